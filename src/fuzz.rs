@@ -31,8 +31,12 @@ pub fn requests(input: &mut BytesMut) -> usize {
     resp::requests(input)
 }
 
-/// What a peer sends: every message that comes out can be sent on and arrives the same.
+/// What a peer sends: every message that comes out can be sent on and arrives the same. Chance seldom finds a checksum, so the bytes
+/// are also read as a tag and a body.
 pub fn peer_frames(bytes: &[u8]) {
+    if let Some((tag, body)) = bytes.split_first() {
+        simpledynamo_protocol::encoding::fuzz((*tag).into(), body);
+    }
     let decoder = Decoder::new(FRAME_BYTES);
     let mut input = BytesMut::from(bytes);
     while let Ok(Some(decoded)) = decoder.decode(&mut input) {

@@ -241,7 +241,8 @@ fn dependencies(manifest: &str, table: &str) -> BTreeSet<String> {
 #[test]
 fn dependencies_point_one_way() {
     let protocol = dependencies("actors/protocol/Cargo.toml", "dependencies");
-    let allowed = ["bytes", "serde", "sha1", "simpledynamo-data", "smallvec"].map(str::to_owned);
+    let allowed =
+        ["bytes", "postcard", "serde", "sha1", "simpledynamo-data", "smallvec"].map(str::to_owned);
     assert_eq!(protocol, BTreeSet::from(allowed), "the protocol package stays pure");
     let data = dependencies("actors/data/Cargo.toml", "dependencies");
     assert!(

@@ -17,6 +17,7 @@
 //! | [`table`] | all commands with their arity, flags and keys |
 //! | [`rights`] | what a user may do |
 //! | [`rdb`] | the same contents in Redis's own format |
+//! | [`short_bytes`] | bytes that need no allocation where they are few |
 //! | [`splitmix`] | dice |
 //! | [`frame`] | what a client is told, and its bytes in RESP2 and RESP3 |
 
@@ -38,7 +39,7 @@ pub mod rdb;
 pub mod rights;
 pub mod run;
 pub mod script;
-mod short_bytes;
+pub mod short_bytes;
 pub mod splitmix;
 pub mod table;
 

@@ -13,9 +13,9 @@ use std::{
 /// So many bytes lie in place: with them the whole takes three words, one more than a shared slice.
 const SHORT_MAX: usize = 22;
 
-/// Immutable bytes; up to [`SHORT_MAX`] of them in place, more of them shared by all copies.
+/// Immutable bytes; up to 22 of them in place, more of them shared by all copies.
 #[derive(Clone)]
-pub(crate) struct ShortBytes(Repr);
+pub struct ShortBytes(Repr);
 
 #[derive(Clone)]
 enum Repr {
@@ -78,8 +78,20 @@ impl PartialOrd for ShortBytes {
 
 impl Ord for ShortBytes {
     fn cmp(&self, other: &ShortBytes) -> Ordering {
-        (**self).cmp(&**other)
+        match (&self.0, &other.0) {
+            // Zeros fill both up, so the length decides only between equal bytes.
+            (Repr::Short { len: l, bytes: left }, Repr::Short { len: r, bytes: right }) => {
+                (numbers(left), l).cmp(&(numbers(right), r))
+            }
+            _ => (**self).cmp(&**other),
+        }
     }
+}
+
+/// Two numbers that compare as the bytes do. The numbers overlap.
+fn numbers(bytes: &[u8; SHORT_MAX]) -> (u128, u64) {
+    let first = bytes.first_chunk().copied().map_or(0, u128::from_be_bytes);
+    (first, bytes.last_chunk().copied().map_or(0, u64::from_be_bytes))
 }
 
 /// As the bytes alone are: a map's keys are looked for by slices, too.
@@ -117,6 +129,15 @@ mod tests {
     #[test]
     fn what_fills_the_place_is_no_part_of_them() {
         assert!(ShortBytes::from(&b"a"[..]) != ShortBytes::from(&b"a\0"[..]));
+    }
+
+    #[test]
+    fn the_last_byte_and_the_length_decide_the_order_of_what_begins_alike() {
+        for common in 0..=SHORT_MAX {
+            let ending = |end: &[u8]| ShortBytes::from([&vec![7; common], end].concat());
+            let all = [ending(b""), ending(b"\0"), ending(b"\0\xff"), ending(b"\x01")];
+            assert!(all.is_sorted_by(|one, next| one < next), "behind {common} bytes");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | [`ballot`], [`record`], [`recent`] | what a replica stores of a key, and how two are ordered |
 //! | [`command`] | what an operation does to one key's value: `simpledynamo-data` |
 //! | [`message`] | everything that travels between nodes, with stable tags |
+//! | [`encoding`] | the bytes of messages and records |
 //! | [`lives`] | which life of a node it is, and whether its directory is an older copy |
 //! | [`condition`] | what nodes tell each other of themselves, and how far their clocks differ |
 //! | [`headroom`] | what a replica stores while its disk is nearly full |
@@ -30,6 +31,7 @@ pub mod checker;
 pub mod condition;
 pub mod differences;
 pub mod effect;
+pub mod encoding;
 pub mod headroom;
 pub mod hedge;
 pub mod history;

@@ -10,13 +10,18 @@
 //! Caveat: results are kept while they fit in [`RESULTS_BYTES_MAX`]. One that does not is
 //! remembered as applied without its result, and a retry that meets it says so.
 
-use crate::{command::Reply, ring::NodeId};
-use serde::{
-    Deserialize, Deserializer, Serialize,
-    de::{SeqAccess, Visitor},
+mod ledger;
+
+pub(crate) use ledger::Ledger;
+
+use crate::{
+    command::Reply,
+    encoding::{Encoded, Sink},
+    ring::NodeId,
 };
-use smallvec::SmallVec;
-use std::{fmt, marker::PhantomData, sync::Arc};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use simpledynamo_data::short_bytes::ShortBytes;
+use std::fmt;
 
 /// Bytes of stored results in one record: a frame (2 MiB) less the largest value (1 MiB), the
 /// largest key (64 KiB) and as much again for everything else.
@@ -61,115 +66,37 @@ pub enum Seen {
     Stale,
 }
 
-/// The exactly-once records of one key, one entry a router that ever wrote it. Shared by all copies
-/// of a record until one of them notes something: a write copies its record a dozen times between
-/// coordinator, messages, store and caches. Every replica reads one from the wire with each accept, so
-/// what there is most often, a single result a router, lies in place.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Recent {
-    #[serde(deserialize_with = "shared_few")]
-    routers: Arc<Few<RouterMemory>>,
-}
+/// The exactly-once records of one key, one entry for each router that ever wrote the key.
+///
+/// They are kept [encoded](crate::encoding). Only the coordinator looks inside, once for each round. Messages, log and
+/// caches copy or share the bytes.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Recent(ShortBytes);
 
-/// Most often one, which then lies in place.
-type Few<T> = SmallVec<[T; 1]>;
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct RouterMemory {
-    router: NodeId,
-    incarnation: u64,
-    done_below: u64,
-    /// Nearly always one: the router's last operation on the key.
-    #[serde(deserialize_with = "few")]
-    results: Few<(u64, Option<Reply>)>,
-}
-
-fn shared_few<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<Arc<Few<T>>, D::Error> {
-    few(deserializer).map(Arc::new)
-}
-
-/// Takes memory as elements come, whatever length is announced.
-fn few<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<Few<T>, D::Error> {
-    /// Elements for which an announced length is believed.
-    const BELIEVED: usize = 64;
-
-    struct Elements<T>(PhantomData<T>);
-
-    impl<'de, T: Deserialize<'de>> Visitor<'de> for Elements<T> {
-        type Value = Few<T>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a sequence")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Few<T>, A::Error> {
-            let mut all = Few::new();
-            all.reserve_exact(elements.size_hint().unwrap_or(0).min(BELIEVED));
-            while let Some(element) = elements.next_element()? {
-                all.push(element);
-            }
-            Ok(all)
-        }
+impl Default for Recent {
+    fn default() -> Recent {
+        Recent(ShortBytes::from(&[0][..]))
     }
-
-    deserializer.deserialize_seq(Elements(PhantomData))
 }
 
 impl Recent {
     /// What is known of `op`.
     #[must_use]
     pub fn seen(&self, op: OpId) -> Seen {
-        let Some(memory) = self.routers.iter().find(|memory| memory.router == op.router) else {
-            return Seen::New;
-        };
-        if op.incarnation > memory.incarnation {
-            return Seen::New;
-        }
-        if op.incarnation < memory.incarnation || op.seq < memory.done_below {
-            return Seen::Stale;
-        }
-        let known = memory.results.iter().find(|(seq, _)| *seq == op.seq);
-        known.map_or(Seen::New, |(_, reply)| Seen::Applied(reply.clone()))
+        self.open().seen(op)
     }
 
-    /// Remembers that `op` was applied with `reply`, and forgets what its router has finished; what
-    /// is forgotten makes room for `reply`. For an `op` that [`Recent::seen`] calls new: of one that
-    /// is stale nothing is remembered, and the first result of one that was applied stays.
+    /// Remembers that `op` was applied with `reply`, and forgets what its router has finished.
     pub fn note(&mut self, op: OpId, done_below: u64, reply: &Reply) {
-        self.forget(op, done_below);
-        if self.seen(op) != Seen::New {
-            return;
-        }
-        let kept = self.results_bytes() + RESULT_BYTES + reply.size() <= RESULTS_BYTES_MAX;
-        let result = (op.seq, kept.then(|| reply.clone()));
-        let mut routers = Arc::make_mut(&mut self.routers).iter_mut();
-        if let Some(memory) = routers.find(|memory| memory.router == op.router) {
-            memory.results.push(result);
-        }
-    }
-
-    /// Whether there is room for the result of `op`, once what its router has finished is forgotten.
-    /// What other routers left here does not count: they may never come back to clear it away.
-    #[must_use]
-    pub fn has_room(&self, op: OpId, done_below: u64) -> bool {
-        let Some(memory) = self.routers.iter().find(|memory| memory.router == op.router) else {
-            return true;
-        };
-        let share = RESULTS_MAX.min(5 * RESULTS_MAX / self.routers.len());
-        if memory.incarnation != op.incarnation || memory.results.len() < share {
-            return true;
-        }
-        memory.results.iter().filter(|(seq, _)| *seq >= done_below).count() < share
+        let mut ledger = self.open();
+        ledger.note(op, done_below, reply);
+        *self = Recent::from(&ledger);
     }
 
     /// Results kept, all routers together.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.routers.iter().map(|memory| memory.results.len()).sum()
+        self.open().len()
     }
 
     /// Whether no result is kept.
@@ -178,49 +105,58 @@ impl Recent {
         self.len() == 0
     }
 
-    /// Bytes that it takes in a message, about.
+    /// Bytes that it takes in a message.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        const ROUTER: usize = 32;
-        self.results_bytes() + ROUTER * self.routers.len()
+        self.0.len()
     }
 
-    /// All kept results together, bytes.
-    fn results_bytes(&self) -> usize {
-        let mut bytes = 0;
-        // Each write asks several times: a chain of iterators took three times as long.
-        for memory in self.routers.iter() {
-            for (_, reply) in &memory.results {
-                bytes += RESULT_BYTES + reply.as_ref().map_or(0, Reply::size);
-            }
-        }
-        bytes
+    /// The records, decoded.
+    #[expect(
+        clippy::expect_used,
+        reason = "to go on without the results would apply operations twice"
+    )]
+    pub(crate) fn open(&self) -> Ledger {
+        Ledger::take(&mut &self.0[..]).expect("the bytes were checked when they were read")
+    }
+}
+
+impl From<&Ledger> for Recent {
+    fn from(ledger: &Ledger) -> Recent {
+        /// One small result of each of nine routers.
+        const USUAL_BYTES: usize = 256;
+        let mut bytes = Vec::with_capacity(USUAL_BYTES);
+        ledger.put(&mut bytes);
+        Recent(bytes.into())
+    }
+}
+
+impl Encoded for Recent {
+    fn put(&self, out: &mut impl Sink) {
+        out.append(&self.0);
     }
 
-    /// Brings the memory of the op's router up to its incarnation and to `done_below`.
-    fn forget(&mut self, op: OpId, done_below: u64) {
-        let fresh = RouterMemory {
-            router: op.router,
-            incarnation: op.incarnation,
-            done_below,
-            results: SmallVec::new(),
-        };
-        let routers = Arc::make_mut(&mut self.routers);
-        let known = routers.iter_mut().find(|memory| memory.router == op.router);
-        match known {
-            None => {
-                // Copies share this memory, for as long as the key is cached anywhere.
-                routers.reserve_exact(1);
-                routers.push(fresh);
-            }
-            Some(memory) if memory.incarnation < op.incarnation => *memory = fresh,
-            Some(memory) if memory.incarnation > op.incarnation => {}
-            Some(memory) => {
-                memory.done_below = memory.done_below.max(done_below);
-                let below = memory.done_below;
-                memory.results.retain(|(seq, _)| *seq >= below);
-            }
-        }
+    fn take(input: &mut &[u8]) -> Option<Recent> {
+        let rest = Ledger::skip(input)?;
+        input.split_off(..input.len() - rest.len()).map(|bytes| Recent(bytes.into()))
+    }
+}
+
+impl Serialize for Recent {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.open().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Recent {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Recent, D::Error> {
+        Ledger::deserialize(deserializer).map(|ledger| Recent::from(&ledger))
+    }
+}
+
+impl fmt::Debug for Recent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.open().fmt(f)
     }
 }
 
@@ -228,7 +164,6 @@ impl Recent {
 mod tests {
     use super::*;
     use crate::record::Value;
-    use serde::de::value::{self, SeqDeserializer};
 
     fn op(router: u32, incarnation: u64, seq: u64) -> OpId {
         OpId { router: NodeId(router), incarnation, seq }
@@ -252,18 +187,12 @@ mod tests {
 
     #[test]
     fn an_announced_length_is_no_promise() {
-        struct Liar;
-        impl Iterator for Liar {
-            type Item = u64;
-            fn next(&mut self) -> Option<u64> {
-                None
-            }
-            fn size_hint(&self) -> (usize, Option<usize>) {
-                (usize::MAX, Some(usize::MAX))
-            }
+        for before in [&[][..], &[1, 1, 1, 1]] {
+            let mut bytes = before.to_vec();
+            (u64::MAX >> 8).put(&mut bytes);
+            assert_eq!(Recent::take(&mut &bytes[..]), None);
+            assert!(postcard::from_bytes::<Recent>(&bytes).is_err());
         }
-        let liar = SeqDeserializer::<_, value::Error>::new(Liar);
-        assert_eq!(few::<_, u64>(liar), Ok(Few::new()));
     }
 
     #[test]

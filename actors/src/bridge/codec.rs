@@ -24,11 +24,12 @@
 //! right length; where the length itself is hit, a wrong frame passes once in 2³². It is no defence
 //! against someone who wants to deceive: that is the network's duty, see [`super::hello`].
 
-use crate::flow::{RecordId, Told, Trace};
+use crate::flow::Trace;
 use bytes::{Buf, BufMut, BytesMut};
-use postcard::{Deserializer, ser_flavors::Flavor, serialize_with_flavor};
-use serde::{Serialize, Serializer};
-use simpledynamo_protocol::{message::Message, ring::NodeId};
+use simpledynamo_protocol::{
+    encoding::{Encoded, Sink},
+    message::Message,
+};
 use std::{fmt, sync::LazyLock};
 
 /// Bytes before the body: length, tag, checksum.
@@ -48,85 +49,6 @@ pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
 
 /// The bit of a tag that says that a trace stands before the body.
 pub const TRACED: u16 = 0x8000;
-
-/// The longest trace: a number, a bit, which cause, and the three numbers of one.
-const TRACE_BYTES_MAX: usize = 10 + 1 + 1 + 5 + 10 + 10;
-
-impl Trace {
-    /// In postcard, and how many bytes of it. By hand, as [`Trace::read`] is, because it is done for
-    /// every message: postcard asks the buffer for room three to five times.
-    fn bytes(&self) -> ([u8; TRACE_BYTES_MAX], usize) {
-        let (mut bytes, mut length) = ([0; TRACE_BYTES_MAX], 0);
-        let mut number = |mut rest: u64| {
-            loop {
-                let more = rest >= 0x80;
-                if let Some(place) = bytes.get_mut(length) {
-                    *place = rest.to_le_bytes()[0] | if more { 0x80 } else { 0 };
-                }
-                length += 1;
-                rest >>= 7;
-                if !more {
-                    break;
-                }
-            }
-        };
-        number(self.seq);
-        number(self.keep.into());
-        match self.cause {
-            Told::Nothing => number(0),
-            Told::Own(seq) => {
-                number(1);
-                number(seq);
-            }
-            Told::Other(RecordId { node, incarnation, seq }) => {
-                number(2);
-                number(node.0.into());
-                number(incarnation);
-                number(seq);
-            }
-        }
-        (bytes, length)
-    }
-
-    /// The trace at the front of these bytes, and what follows it; none where there is none.
-    fn read(bytes: &[u8]) -> Option<(Trace, &[u8])> {
-        let mut rest = bytes;
-        let mut number = || {
-            let mut value = 0_u64;
-            for shift in (0..u64::BITS).step_by(7) {
-                let (byte, left) = rest.split_first()?;
-                rest = left;
-                let bits = u64::from(byte & 0x7f);
-                // Of the tenth byte one bit is left.
-                if bits << shift >> shift != bits {
-                    return None;
-                }
-                value |= bits << shift;
-                if byte & 0x80 == 0 {
-                    return Some(value);
-                }
-            }
-            None
-        };
-        let seq = number()?;
-        let keep = match number()? {
-            0 => false,
-            1 => true,
-            _ => return None,
-        };
-        let cause = match number()? {
-            0 => Told::Nothing,
-            1 => Told::Own(number()?),
-            2 => Told::Other(RecordId {
-                node: NodeId(u32::try_from(number()?).ok()?),
-                incarnation: number()?,
-                seq: number()?,
-            }),
-            _ => return None,
-        };
-        Some((Trace { seq, keep, cause }, rest))
-    }
-}
 
 /// Why bytes are no frame, or a message does not become one. On a connection every one of them ends
 /// it: after a broken frame nobody knows where the next begins.
@@ -170,7 +92,7 @@ impl std::error::Error for CodecError {}
 ///
 /// # Errors
 /// [`CodecError::TooLarge`] where the frame would be larger than `limit` bytes; `out` is then as it
-/// was, and has never held more than `limit` bytes beyond it.
+/// was, and has never held more than `limit` bytes and a word beyond it.
 pub fn encode(
     message: &Message,
     trace: Option<&Trace>,
@@ -182,18 +104,17 @@ pub fn encode(
     if limit < HEADER_BYTES {
         return Err(too_large);
     }
-    out.put_bytes(0, HEADER_BYTES);
-    let room = limit - HEADER_BYTES;
-    let traced = trace.map_or(Ok(()), |trace| {
-        let (bytes, length) = trace.bytes();
-        Tail { out, room }.try_extend(bytes.get(..length).unwrap_or_default())
-    });
-    let room = limit.saturating_sub(out.len() - start);
-    let written = traced.and_then(|()| serialize_with_flavor(&Body(message), Tail { out, room }));
+    out.extend_from_slice(&[0; HEADER_BYTES]);
+    let mut tail = Tail { out, end: start.saturating_add(limit), fits: true };
+    if let Some(trace) = trace {
+        trace.put(&mut tail);
+    }
+    message.put_body(&mut tail);
+    let fits = tail.fits;
     let tag = message.tag() | if trace.is_some() { TRACED } else { 0 };
     let size = out.len() - start;
     let length = u32::try_from(size - LENGTH_BYTES);
-    let (Ok(()), Ok(length)) = (written, length) else {
+    let (true, Ok(length)) = (fits, length) else {
         out.truncate(start);
         return Err(too_large);
     };
@@ -248,6 +169,7 @@ impl Decoder {
     ///
     /// # Errors
     /// Every [`CodecError`]. The buffer is then of no further use.
+    #[inline]
     pub fn decode(&self, received: &mut BytesMut) -> Result<Option<Decoded>, CodecError> {
         let Some(Frame { tag, body, size }) = front(received, self.limit)? else { return Ok(None) };
         let (tag, traced) = (tag & !TRACED, tag & TRACED != 0);
@@ -303,17 +225,10 @@ fn frame(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
 }
 
 /// The message of a whole frame, where this version can read it.
+#[inline]
 fn read(tag: u16, traced: bool, mut rest: &[u8]) -> Option<Decoded> {
-    let mut trace = None;
-    if traced {
-        let (read, body) = Trace::read(rest)?;
-        (trace, rest) = (Some(read), body);
-    }
-    let mut body = Deserializer::from_bytes(rest);
-    let message = Message::deserialize_body(tag, &mut body).ok()??;
-    if !body.finalize().ok()?.is_empty() {
-        return None;
-    }
+    let trace = if traced { Some(Trace::take(&mut rest)?) } else { None };
+    let message = Message::from_body(tag, rest)?;
     Some(match trace {
         Some(trace) => Decoded::Traced(message, trace),
         None => Decoded::Message(message),
@@ -331,9 +246,9 @@ pub(super) fn traced(frames: &[u8]) -> Vec<u64> {
         };
         rest = next;
         let tag = frame.first_chunk().map_or(0, |tag| u16::from_le_bytes(*tag));
-        let trace = frame.get(FOLLOWING_MIN..).unwrap_or_default();
+        let mut trace = frame.get(FOLLOWING_MIN..).unwrap_or_default();
         if tag & TRACED != 0
-            && let Some((Trace { seq, .. }, _)) = Trace::read(trace)
+            && let Some(Trace { seq, .. }) = Trace::take(&mut trace)
         {
             numbers.push(seq);
         }
@@ -356,36 +271,32 @@ fn checksum(length: u32, tag: u16, body: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// A message's body alone, for a serializer.
-struct Body<'a>(&'a Message);
-
-impl Serialize for Body<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize_body(serializer)
-    }
-}
-
-/// Where postcard writes: the end of a shared buffer, up to a bound.
+/// Where a frame is written: the end of a shared buffer, up to a bound.
 struct Tail<'a> {
     out: &'a mut BytesMut,
-    room: usize,
+    end: usize,
+    /// Nothing was left out so far.
+    fits: bool,
 }
 
-impl Flavor for Tail<'_> {
-    type Output = ();
-
-    fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
-        let left = self.room.checked_sub(data.len());
-        self.room = left.ok_or(postcard::Error::SerializeBufferFull)?;
-        self.out.put_slice(data);
-        Ok(())
+impl Sink for Tail<'_> {
+    #[inline]
+    fn append(&mut self, bytes: &[u8]) {
+        if self.out.len() + bytes.len() <= self.end {
+            self.out.extend_from_slice(bytes);
+        } else {
+            self.fits = false;
+        }
     }
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.try_extend(&[byte])
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
+    #[inline]
+    fn append_first(&mut self, bytes: [u8; 8], count: usize) {
+        let end = self.out.len() + count;
+        if end <= self.end {
+            self.out.extend_from_slice(&bytes);
+            self.out.truncate(end);
+        } else {
+            self.fits = false;
+        }
     }
 }

@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 use simpledynamo_data::{content::entity, held::HeldKey};
 use simpledynamo_protocol::{
     ballot::Stamp,
+    encoding::Encoded,
     message::Row,
     recent::Recent,
     record::{CollectionType, Datum, Key, Record, Value},
@@ -138,8 +139,7 @@ pub(super) fn append_value(
     } else {
         row.extend([FORMAT_RECORD, 0, 0, 0, 0]);
     }
-    *row =
-        postcard::to_extend(record, std::mem::take(row)).map_err(|_| "record cannot be encoded")?;
+    record.put(row);
     let (row_key, value) = row.split_at_mut(value_at);
     write_checksum(row_key.get(key_at..).unwrap_or_default(), value);
     Ok(())
@@ -154,9 +154,8 @@ pub(super) fn encode_number(row_key: &[u8], number: u64) -> Vec<u8> {
 
 /// The key and the record of a row.
 pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Damage> {
-    let (key, body) = open(row_key, value)?;
-    let (record, rest) =
-        postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
+    let (key, mut rest) = open(row_key, value)?;
+    let record = Record::take(&mut rest).ok_or("the record cannot be decoded")?;
     if rest.is_empty() { Ok((key, record)) } else { Err("bytes follow the record") }
 }
 

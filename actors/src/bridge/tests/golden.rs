@@ -263,3 +263,24 @@ fn golden_bytes_are_read_as_the_examples() {
         assert!(received.is_empty());
     }
 }
+
+/// `CHANGES` asks for more than the usual few.
+#[test]
+fn changed_bodies_are_read_as_postcard_reads_them() {
+    let changes = std::env::var("CHANGES").map_or(5_000, |count| count.parse().unwrap());
+    for message in examples() {
+        let mut body = Vec::new();
+        for change in 0..changes {
+            if change % 4 == 0 {
+                body.clear();
+                message.put_body(&mut body);
+            }
+            let [how, at, byte, shift, ..] =
+                simpledynamo_data::splitmix::nth(7, change).to_le_bytes();
+            let (at, byte) = (usize::from(at) % (body.len() + 1), byte >> (shift % 8));
+            let removed = at..body.len().min(at + usize::from(how % 2));
+            body.splice(removed, (how > 64).then_some(byte));
+            simpledynamo_protocol::encoding::fuzz(message.tag(), &body);
+        }
+    }
+}

@@ -6,7 +6,7 @@ use crate::{
     command::{Command, Context, apply},
     effect::Effects,
     message::{Outcome, Reason, Request},
-    recent::{Recent, Seen},
+    recent::{Ledger, Recent, Seen},
     record::{Datum, Record},
     time::Now,
 };
@@ -42,7 +42,7 @@ impl Served {
 /// A state under construction.
 pub(crate) struct Fold {
     datum: Option<Datum>,
-    recent: Recent,
+    recent: Ledger,
     /// The version of the state that it builds on.
     version: u64,
     writes: u64,
@@ -53,7 +53,7 @@ impl Fold {
     pub(crate) fn new(base: Option<&Record>, context: Context) -> Fold {
         Fold {
             datum: base.map(|record| record.datum.clone()),
-            recent: base.map(|record| record.recent.clone()).unwrap_or_default(),
+            recent: base.map(|record| record.recent.open()).unwrap_or_default(),
             version: base.map_or(0, |record| record.stamp.version),
             writes: 0,
             context,
@@ -109,7 +109,7 @@ impl Fold {
         Record {
             stamp: Stamp { ballot, version },
             datum: self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall }),
-            recent: self.recent,
+            recent: Recent::from(&self.recent),
         }
     }
 }

@@ -260,8 +260,8 @@ impl Proposer {
         self.lost = self.lost.saturating_sub(1);
         let mut batch = batch.into_iter();
         let mut back = Vec::new();
+        let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
         for mut waiting in batch.by_ref() {
-            let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
             let outcome = fold.serve(&waiting.request, waiting.proposed);
             if fold.changed() {
                 waiting.changes = true;
