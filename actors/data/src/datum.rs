@@ -1,6 +1,6 @@
 //! Keys, values, and what a key holds.
 
-use crate::{content::entity, held::HeldKey, short_bytes::ShortBytes};
+use crate::{content::entity, held::HeldKey, placed_bytes::PlacedBytes};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -100,11 +100,32 @@ macro_rules! immutable_bytes {
 immutable_bytes! {
     /// A key: 1 to 65,535 bytes of any kind (the front end checks). A short one lies where the key
     /// does: each message names one, and the one that is looked for is compared without a detour.
-    Key(ShortBytes)
+    Key(PlacedBytes)
 }
 immutable_bytes! {
     /// A value's bytes, shared by all who have it.
     Value(Arc<[u8]>)
+}
+
+impl Key {
+    /// The key's place on the ring: the leading 64 bits of its SHA-1.
+    #[must_use]
+    #[inline]
+    pub fn prefix(&self) -> u64 {
+        self.0.prefix()
+    }
+
+    /// Has this key and its copies remember their [`Key::prefix`].
+    #[inline]
+    pub fn place(&mut self) {
+        self.place_at(self.prefix());
+    }
+
+    /// The same without hashing. `prefix` must be the [`Key::prefix`] of an equal key.
+    #[inline]
+    pub fn place_at(&mut self, prefix: u64) {
+        self.0.place_at(prefix);
+    }
 }
 
 /// The bytes that `escape_ascii` made `text` of; none where it is malformed.

@@ -35,6 +35,7 @@ pub mod glob;
 pub mod held;
 mod long_double;
 pub mod number;
+mod placed_bytes;
 pub mod rdb;
 pub mod rights;
 pub mod run;

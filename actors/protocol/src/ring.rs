@@ -6,9 +6,10 @@
 //!
 //! The ring is static: every node knows every node from `cluster.toml`.
 
+use crate::record::Key;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
-use std::{cell::RefCell, fmt, str::FromStr, sync::Arc};
+use std::{fmt, str::FromStr, sync::Arc};
 
 /// A node's id; its ring position is the SHA-1 of its decimal text.
 #[derive(
@@ -33,66 +34,18 @@ impl FromStr for NodeId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub [u8; 20]);
 
-/// Positions that each thread remembers: several parts of a node ask for that of the same key, one after the other.
-const REMEMBERED: usize = 64;
-/// The longest key whose position is remembered, bytes.
-const REMEMBERED_BYTES: usize = 43;
-
-/// A key and its position.
-#[derive(Clone, Copy)]
-struct PlacedKey {
-    /// Longer than any remembered key where there is none yet.
-    length: usize,
-    key: [u8; REMEMBERED_BYTES],
-    position: Position,
-}
-
-const NONE_KNOWN: PlacedKey =
-    PlacedKey { length: usize::MAX, key: [0; REMEMBERED_BYTES], position: Position([0; 20]) };
-
-thread_local! {
-    static KNOWN: RefCell<[PlacedKey; REMEMBERED]> = const { RefCell::new([NONE_KNOWN; REMEMBERED]) };
-}
-
 impl Position {
     /// The position of a key or of a node id's text.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Position {
-        let digest = || Position(Sha1::digest(bytes).into());
-        if bytes.len() > REMEMBERED_BYTES {
-            return digest();
-        }
-        KNOWN.with_borrow_mut(|known| {
-            let Some(known) = known.get_mut(place_of(bytes)) else { return digest() };
-            if known.length != bytes.len() || known.key.get(..bytes.len()) != Some(bytes) {
-                if let Some(key) = known.key.get_mut(..bytes.len()) {
-                    key.copy_from_slice(bytes);
-                }
-                (known.length, known.position) = (bytes.len(), digest());
-            }
-            known.position
-        })
+        Position(Sha1::digest(bytes).into())
     }
 
     /// The leading 64 bits: what stored rows are ordered by and what scan cursors count in.
     #[must_use]
     pub fn prefix(&self) -> u64 {
-        let mut prefix = [0; 8];
-        for (to, from) in prefix.iter_mut().zip(self.0) {
-            *to = from;
-        }
-        u64::from_be_bytes(prefix)
+        self.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
     }
-}
-
-/// Where a key is remembered. Keys that differ do so near their ends as a rule.
-fn place_of(bytes: &[u8]) -> usize {
-    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
-    let end = match bytes.last_chunk() {
-        Some(end) => u64::from_le_bytes(*end),
-        None => bytes.iter().fold(0, |end, byte| end << 8 | u64::from(*byte)),
-    };
-    (end.wrapping_mul(ODD) >> 32) as usize % REMEMBERED
 }
 
 impl fmt::Debug for Position {
@@ -119,6 +72,8 @@ impl fmt::Display for RangeId {
 pub struct Ring {
     /// In order of position. At least one.
     nodes: Arc<[(Position, NodeId)]>,
+    /// The ids in the same order, twice: each preference list is a part of it.
+    twice: Arc<[NodeId]>,
     replicas: usize,
 }
 
@@ -131,7 +86,8 @@ impl Ring {
         nodes.sort();
         nodes.dedup();
         let replicas = replicas.min(nodes.len());
-        Ring { nodes: nodes.into(), replicas }
+        let twice = nodes.iter().chain(&nodes).map(|(_, id)| *id).collect();
+        Ring { nodes: nodes.into(), twice, replicas }
     }
 
     /// Node ids in ring order.
@@ -162,6 +118,26 @@ impl Ring {
     #[must_use]
     pub fn range_of(&self, key: &[u8]) -> RangeId {
         self.range_at(Position::of(key))
+    }
+
+    /// The same without hashing a key that is [placed](Key::place).
+    #[must_use]
+    pub fn range_of_key(&self, key: &Key) -> RangeId {
+        let prefix = key.prefix();
+        let at = self.nodes.partition_point(|(node, _)| node.prefix() < prefix);
+        match self.nodes.get(at) {
+            // The other bits decide.
+            Some((node, _)) if node.prefix() == prefix => self.range_of(key),
+            Some(_) => RangeId(u16::try_from(at).unwrap_or(0)),
+            None => RangeId(0),
+        }
+    }
+
+    /// The preference list of a key, without hashing a key that is [placed](Key::place).
+    #[must_use]
+    pub fn replicas_of_key(&self, key: &Key) -> &[NodeId] {
+        let first = usize::from(self.range_of_key(key).0);
+        self.twice.get(first..first + self.replicas).unwrap_or_default()
     }
 
     /// The nodes of a range: its owner, the coordinator, first, then its successors.
@@ -262,6 +238,21 @@ mod tests {
             let mut next = own;
             next.0[19] = next.0[19].wrapping_add(1);
             assert_eq!(ring.range_at(next), RangeId(((at + 1) % 5) as u16));
+        }
+    }
+
+    /// The ids of the nodes are among these keys, and lie exactly on the edges.
+    #[test]
+    fn a_placed_key_lies_where_its_bytes_do() {
+        for ring in [shipped(), Ring::new([NodeId(5554)], 3)] {
+            for number in 5_000..6_000 {
+                let bare = Key::from(number.to_string().as_str());
+                let mut placed = bare.clone();
+                placed.place();
+                assert_eq!((&placed, placed.prefix()), (&bare, Position::of(&bare).prefix()));
+                assert_eq!(ring.range_of_key(&placed), ring.range_of(&bare));
+                assert_eq!(ring.replicas_of_key(&placed), ring.replicas_of(&bare));
+            }
         }
     }
 

@@ -184,7 +184,7 @@ impl Routing {
     fn candidates(&self, pending: &Pending) -> Vec<NodeId> {
         let mut candidates = pending.replicas.clone();
         if self.config.chains {
-            let chain = self.chain(self.ring.range_of(&pending.key));
+            let chain = self.chain(self.ring.range_of_key(&pending.key));
             let place = |node: &NodeId| chain.members.iter().position(|it| it.node == *node);
             let last = candidates.len();
             candidates.sort_by_key(|node| match (place(node), pending.command.is_read()) {
@@ -213,7 +213,7 @@ impl Routing {
     pub fn submit(
         &mut self,
         now: Now,
-        key: Key,
+        mut key: Key,
         command: Command,
         suspected: impl Fn(NodeId) -> bool,
         out: &mut Vec<Step>,
@@ -224,7 +224,8 @@ impl Routing {
         let expires = now.steady.saturating_add(lifetime);
         let now = now.mono;
         let ends = now + self.config.deadline;
-        let replicas = self.ring.replicas_of(&key);
+        key.place();
+        let replicas = self.ring.replicas_of_key(&key).into();
         self.by_key.entry(key.clone()).or_default().push(seq);
         let pending = Pending {
             key,
@@ -462,7 +463,7 @@ impl Routing {
 
     /// Whether `node` is the tail of the key's chain: it answers what the head was asked.
     fn answers_for_others(&self, node: NodeId, key: &Key) -> bool {
-        self.config.chains && self.chain(self.ring.range_of(key)).tail() == Some(node)
+        self.config.chains && self.chain(self.ring.range_of_key(key)).tail() == Some(node)
     }
 
     /// This node itself stood still for `span` (stopped, or starved): that silence says nothing of

@@ -7,7 +7,7 @@
 //! in. After a standstill of the process or of the disk, time-outs wait until the messages that lie
 //! here unread have been read: such a silence says nothing about the other nodes.
 
-use super::voice::{BatchRows, Voice};
+use super::{overlay::BatchRows, voice::Voice};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
@@ -93,7 +93,7 @@ impl Voice for Chains {
         if is_question && !waits_for_the_epoch(&message) {
             return out.push(Effect::List { to: from, question: message });
         }
-        let rows: Rows<'_> = &mut |key: &Key| rows.read(key).as_deref().cloned();
+        let rows: Rows<'_> = &mut |key: &Key| rows.read(key).cloned();
         self.start(now, &mut *rows, out);
         #[cfg(feature = "broken-rules")]
         self.tamper.message(&mut self.chain, now, from, message, rows, out);
@@ -109,7 +109,7 @@ impl Voice for Chains {
     }
 
     fn tick(&mut self, now: Now, rows: &mut BatchRows<'_>, out: &mut Effects) {
-        let rows: Rows<'_> = &mut |key: &Key| rows.read(key).as_deref().cloned();
+        let rows: Rows<'_> = &mut |key: &Key| rows.read(key).cloned();
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.start(now, &mut *rows, out);
@@ -126,7 +126,7 @@ impl Voice for Chains {
     }
 
     fn repeat(&mut self, now: Now, node: NodeId, rows: &mut BatchRows<'_>, out: &mut Effects) {
-        let rows = &mut |key: &Key| rows.read(key).as_deref().cloned();
+        let rows = &mut |key: &Key| rows.read(key).cloned();
         self.act(now, rows, out, |chain, now, rows, out| chain.repeat(now, node, rows, out));
     }
 
@@ -135,7 +135,7 @@ impl Voice for Chains {
     }
 
     fn flush(&mut self, now: Now, rows: &mut BatchRows<'_>, out: &mut Effects) {
-        let rows = &mut |key: &Key| rows.read(key).as_deref().cloned();
+        let rows = &mut |key: &Key| rows.read(key).cloned();
         self.act(now, rows, out, Chain::flush);
     }
 

@@ -94,13 +94,13 @@ impl Front {
         }
         let queue = waited(cause.at, self.0.locals.recorder.now());
         let origin = Origin { cause, queue, handling: 0 };
-        let message = Acceptor::answer_to(query, self.stored(&query.key)?.as_deref()).into();
+        let message = Acceptor::answer_to(query, self.stored(&query.key)?.as_ref()).into();
         Some(Out { to: from, message, origin })
     }
 
     /// The durable record of a key, for people.
     pub(super) fn read(&self, key: &Key) -> Option<Record> {
-        self.stored(key)?.map(Arc::unwrap_or_clone)
+        self.stored(key)?
     }
 
     /// What is stored of a key. `None`: the store has failed, which ends the node.

@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
     message::{self, AskDigests, AskList, Fetch, Listed, Message, Records, askers},
     record::Record,
     register::{counts, digest::Digests},
-    ring::{Position, Ring},
+    ring::Ring,
     time::WallMillis,
 };
 use std::ops::ControlFlow;
@@ -48,12 +48,11 @@ pub(super) fn list<S: Store>(
 ) -> Result<Message, StoreError> {
     let mut page = Page::new(ask.rows.min(ROWS_MAX));
     store.list(ask.from, ask.to, &mut |ListedRow { row, .. }| {
-        let position = Position::of(&row.key);
-        if ring.range_at(position) != ask.range {
+        if ring.range_of_key(&row.key) != ask.range {
             return ControlFlow::Continue(());
         }
         let bytes = row.key.len() + 32;
-        page.push(position.prefix(), bytes, row)
+        page.push(row.key.prefix(), bytes, row)
     })?;
     let Page { rows, next, .. } = page;
     Ok(Listed { ask: ask.ask, rows, next, votes, absent_floor }.into())
@@ -68,7 +67,7 @@ pub(super) fn fetch<S: Store>(store: &CachedStore<S>, ask: &Fetch) -> Result<Mes
         if bytes > RECORDS_BYTES_MAX && !records.is_empty() {
             break;
         }
-        records.push((key.clone(), Record::clone(&record)));
+        records.push((key.clone(), record));
     }
     Ok(Records { ask: ask.ask, records }.into())
 }
@@ -82,7 +81,7 @@ pub(super) fn local_page<S: Store>(
     let mut page = Page::new(rows.min(ROWS_MAX));
     store.range(from, u64::MAX, &mut |key, record| {
         let bytes = key.len() + size(&record);
-        page.push(Position::of(&key).prefix(), bytes, (key, record))
+        page.push(key.prefix(), bytes, (key, record))
     })?;
     Ok(LocalRows { rows: page.rows, next: page.next })
 }

@@ -13,6 +13,7 @@
 //! | `front` | takes messages by a call, without a mailbox; one for each shard |
 //! | `queue` | the work that waits for the writer |
 //! | `writer` | decides with the acceptor, commits to the store, lets the answers out |
+//! | `overlay` | the writes of a batch before their commit |
 //! | `chain` | takes the acceptor's place if the ring has chains |
 //! | `listing` | answers with digests, rows and records, for catch-up and scans |
 //!
@@ -22,6 +23,7 @@
 mod chain;
 mod front;
 mod listing;
+mod overlay;
 mod queue;
 mod voice;
 mod writer;

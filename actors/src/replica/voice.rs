@@ -2,12 +2,8 @@
 //!
 //! The writer has one step for both. It hands in the rows as the present batch has them, and carries out the effects.
 
-use super::writer::RowChange;
-use crate::{
-    maps::QuickMap,
-    messages::Part,
-    storage::{CachedStore, Store, StoreError},
-};
+use super::overlay::BatchRows;
+use crate::messages::Part;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
     headroom::Headroom,
@@ -17,7 +13,6 @@ use simpledynamo_protocol::{
     ring::{NodeId, RangeId},
     time::Now,
 };
-use std::sync::Arc;
 
 /// The state machine that decides what this node stores and answers.
 ///
@@ -87,41 +82,6 @@ pub trait Voice: Send {
     }
 }
 
-/// The stored rows with the changes of the present batch.
-pub struct BatchRows<'a> {
-    overlay: &'a QuickMap<Key, RowChange>,
-    store: &'a CachedStore<Arc<dyn Store>>,
-    /// The row that was read last, where the batch has not changed it yet.
-    pub(super) last: Option<(Key, Option<Arc<Record>>)>,
-    pub(super) failed: Option<StoreError>,
-}
-
-impl<'a> BatchRows<'a> {
-    pub(super) fn new(
-        overlay: &'a QuickMap<Key, RowChange>,
-        store: &'a CachedStore<Arc<dyn Store>>,
-    ) -> BatchRows<'a> {
-        BatchRows { overlay, store, last: None, failed: None }
-    }
-
-    /// What the key holds. Where the store fails, the writer ends before anything that follows is let out.
-    pub(super) fn read(&mut self, key: &Key) -> Option<Arc<Record>> {
-        if let Some(change) = self.overlay.get(key) {
-            return change.new.clone();
-        }
-        match self.store.read(key) {
-            Ok(row) => {
-                self.last = Some((key.clone(), row.clone()));
-                row
-            }
-            Err(error) => {
-                self.failed = Some(error);
-                None
-            }
-        }
-    }
-}
-
 impl Voice for Acceptor {
     fn message(
         &mut self,
@@ -134,15 +94,15 @@ impl Voice for Acceptor {
         match message {
             Message::Prepare(ask) => {
                 let held = rows.read(&ask.key);
-                self.prepare(from, &ask, held.as_deref(), out);
+                self.prepare(from, &ask, held, out);
             }
             Message::Accept(ask) => {
                 let held = rows.read(&ask.key);
-                self.accept(from, ask, held.as_deref(), out);
+                self.accept(from, ask, held, out);
             }
             Message::Collect(ask) => {
                 let held = rows.read(&ask.key);
-                self.collect(&ask, held.as_deref(), out);
+                self.collect(&ask, held, out);
             }
             question => out.push(Effect::List { to: from, question }),
         }
@@ -150,12 +110,12 @@ impl Voice for Acceptor {
 
     fn begin(&mut self, key: &Key, above: u64, rows: &mut BatchRows<'_>, out: &mut Effects) {
         let held = rows.read(key);
-        Acceptor::begin(self, key, above, held.as_deref(), out);
+        Acceptor::begin(self, key, above, held, out);
     }
 
     fn install(&mut self, key: Key, record: Record, rows: &mut BatchRows<'_>, out: &mut Effects) {
         let held = rows.read(&key);
-        Acceptor::install(self, key, record, held.as_deref(), out);
+        Acceptor::install(self, key, record, held, out);
     }
 
     fn part(&mut self, _: Now, part: Part, out: &mut Effects) {

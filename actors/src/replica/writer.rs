@@ -11,8 +11,9 @@
 
 use super::{
     Committed, Out, Replica, listing,
+    overlay::{BatchRows, Overlay},
     queue::{Queue, Queued, Shared, Work},
-    voice::{BatchRows, Voice},
+    voice::Voice,
     waited,
 };
 use crate::{
@@ -22,7 +23,6 @@ use crate::{
     fatal::Fatal,
     flow::{Cause, Origin},
     gate::Gate,
-    maps::QuickMap,
     metrics::Metrics,
     space::Space,
     storage::{CachedStore, Durability, ListedRow, Store, StoreError},
@@ -99,19 +99,10 @@ pub struct Writer {
     awaited: AwaitedKeys,
 }
 
-/// How the batch changes a key.
-pub(super) struct RowChange {
-    /// Before the batch.
-    old: Option<Arc<Record>>,
-    /// After the requests of the batch so far.
-    pub(super) new: Option<Arc<Record>>,
-}
-
 /// What one commit gathers.
 #[derive(Default)]
 struct Batch {
-    writes: Vec<Write>,
-    overlay: QuickMap<Key, RowChange>,
+    overlay: Overlay,
     effects: Effects,
     out: Vec<Out>,
     /// Questions that are answered after the commit.
@@ -201,8 +192,8 @@ impl Writer {
             if let Err(error) = self.gather(first) {
                 return self.fatal.store(&error);
             }
-            if !self.batch.writes.is_empty() {
-                sync(&self.batch.writes).await;
+            if !self.batch.overlay.writes().is_empty() {
+                sync(self.batch.overlay.writes()).await;
             }
             if let Err(error) = self.settle(&replica) {
                 return self.fatal.store(&error);
@@ -239,6 +230,7 @@ impl Writer {
     /// Commits the batch and lets its answers out.
     fn settle(&mut self, replica: &Addr<Replica>) -> Result<(), StoreError> {
         self.commit()?;
+        self.batch.overlay.clear();
         let reads = std::mem::take(&mut self.batch.reads);
         for (to, message, origin) in reads {
             if let Some(message) = self.read(message)? {
@@ -299,15 +291,15 @@ impl Writer {
         step: impl FnOnce(&mut dyn Voice, Now, &mut BatchRows<'_>, &mut Effects),
     ) -> Result<(), StoreError> {
         let mut effects = std::mem::take(&mut self.batch.effects);
-        let mut rows = BatchRows::new(&self.batch.overlay, &self.store);
+        let mut rows =
+            BatchRows { overlay: &mut self.batch.overlay, store: &self.store, failed: None };
         step(&mut *self.voice, self.now, &mut rows, &mut effects);
-        let BatchRows { last, failed, .. } = rows;
-        if let Some(error) = failed {
+        if let Some(error) = rows.failed {
             return Err(error);
         }
         for effect in effects.drain(..) {
             match effect {
-                Effect::Persist(write) => self.persist(write, last.as_ref())?,
+                Effect::Persist(write) => self.persist(write)?,
                 Effect::Send { to, message } => self.batch.out.push(Out { to, message, origin }),
                 Effect::List { to, question } => self.batch.reads.push((to, question, origin)),
                 // Only coordinators begin ballots and note decisions.
@@ -318,61 +310,36 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a write to the batch. `last` is the row that was read last.
-    fn persist(
-        &mut self,
-        write: Write,
-        last: Option<&(Key, Option<Arc<Record>>)>,
-    ) -> Result<(), StoreError> {
-        let change = match &write {
-            Write::Put(key, record) => Some((key, Some(Arc::new(record.clone())))),
-            Write::Remove(key) => Some((key, None)),
-            Write::Seat(range, seat) => {
-                self.changes.info(|| format!("range {range}: the chain is {}", seat.config));
-                None
-            }
-            Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) => None,
-        };
-        if let Some((key, new)) = change {
-            match self.batch.overlay.get_mut(key) {
-                Some(change) => change.new = new,
-                None => {
-                    let old = match last.filter(|(read, _)| read == key) {
-                        Some((_, row)) => row.clone(),
-                        None => self.store.read(key)?,
-                    };
-                    self.batch.overlay.insert(key.clone(), RowChange { old, new });
-                }
-            }
+    /// Adds a write to the batch.
+    fn persist(&mut self, write: Write) -> Result<(), StoreError> {
+        if let Write::Seat(range, seat) = &write {
+            self.changes.info(|| format!("range {range}: the chain is {}", seat.config));
         }
-        self.batch.writes.push(write);
-        Ok(())
+        self.batch.overlay.add(write, &self.store)
     }
 
     /// Makes the batch durable, and updates digests and counters.
     fn commit(&mut self) -> Result<(), StoreError> {
-        if self.batch.writes.is_empty() {
+        if self.batch.overlay.writes().is_empty() {
             return Ok(());
         }
         let mut deleted = 0;
         let tells = self.expired.receiver_count() > 0;
-        for (key, RowChange { old, new }) in &self.batch.overlay {
-            if tells && ends_expired(old.as_deref(), new.as_deref()) {
+        for (key, old, new) in self.batch.overlay.changes() {
+            if tells && ends_expired(old, new) {
                 // Best effort: nobody may listen any more.
                 let _ = self.expired.send(key.clone());
             }
-            self.digests.change(key, old.as_deref(), new.as_deref());
+            self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new));
-            self.awaited.written(key, old.as_deref(), new.as_deref());
+            self.awaited.written(key, old, new);
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         let began = Instant::now();
-        self.store.commit(&self.batch.writes, self.durability)?;
+        self.store.commit(self.batch.overlay.writes(), self.durability)?;
         self.metrics.commit_time.record_time(began.elapsed());
         self.metrics.commit_operations.record(self.batch.operations);
         self.space.note_deleted(deleted);
-        self.batch.writes.clear();
-        self.batch.overlay.clear();
         self.shared.commits.fetch_add(1, Ordering::Relaxed);
         self.shared.committed.fetch_add(self.batch.operations, Ordering::Relaxed);
         self.publish();
@@ -423,12 +390,12 @@ fn ends_expired(old: Option<&Record>, new: Option<&Record>) -> bool {
 }
 
 /// Bytes of the value.
-fn bytes_of(record: &Option<Arc<Record>>) -> u64 {
-    let value = record.as_ref().and_then(|record| record.datum.value());
+fn bytes_of(record: Option<&Record>) -> u64 {
+    let value = record.and_then(|record| record.datum.value());
     value.map_or(0, |value| value.len() as u64)
 }
 
 /// When the entity has something to do by itself.
-fn due_at(record: &Option<Arc<Record>>) -> Option<WallMillis> {
-    record.as_ref().and_then(|record| record.datum.due_at())
+fn due_at(record: Option<&Record>) -> Option<WallMillis> {
+    record.and_then(|record| record.datum.due_at())
 }

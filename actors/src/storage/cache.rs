@@ -25,7 +25,6 @@ use simpledynamo_protocol::{
 use std::{
     hash::{BuildHasher, RandomState},
     ops::ControlFlow,
-    sync::Arc,
 };
 
 /// What an entry costs beside key, value and results, about: structures here and in the cache.
@@ -36,7 +35,7 @@ const SHARDS: usize = 4;
 const TYPICAL_ENTRY_BYTES: usize = 512;
 
 /// A cached answer: a record, or that there is none.
-pub type Cached = Option<Arc<Record>>;
+pub type Cached = Option<Record>;
 
 type Inner = Cache<Key, Entry, Weight, SeedableRandomState, DefaultLifecycle<Key, Entry>>;
 
@@ -51,14 +50,16 @@ struct Entry {
     cached: Cached,
     /// Weighed once: the cache asks often.
     bytes: u64,
+    /// [`Key::prefix`]: a key that is written again is not hashed again.
+    prefix: u64,
 }
 
 impl Entry {
     fn new(key: &Key, cached: Cached) -> Entry {
-        let record = cached.as_deref().map_or(0, |record| {
+        let record = cached.as_ref().map_or(0, |record| {
             record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes()
         });
-        Entry { cached, bytes: (ENTRY_BYTES + key.len() + record) as u64 }
+        Entry { cached, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
 }
 
@@ -131,16 +132,20 @@ impl RecordCache {
         key: &Key,
         fetch: impl FnOnce() -> Result<Cached, E>,
     ) -> Result<Cached, E> {
+        self.entry(key, fetch).map(|entry| entry.cached)
+    }
+
+    fn entry<E>(&self, key: &Key, fetch: impl FnOnce() -> Result<Cached, E>) -> Result<Entry, E> {
         match self.cache.get_value_or_guard(key, None) {
-            GuardResult::Value(entry) => Ok(entry.cached),
+            GuardResult::Value(entry) => Ok(entry),
             GuardResult::Guard(guard) => {
-                let cached = fetch()?;
+                let entry = Entry::new(key, fetch()?);
                 // Refused where a commit has been there: its state is newer than ours.
-                let _refused = guard.insert(Entry::new(key, cached.clone()));
-                Ok(cached)
+                let _refused = guard.insert(entry.clone());
+                Ok(entry)
             }
             // Without a time limit there is none to run out.
-            GuardResult::Timeout => fetch(),
+            GuardResult::Timeout => Ok(Entry::new(key, fetch()?)),
         }
     }
 
@@ -176,25 +181,31 @@ impl<S: Store> CachedStore<S> {
         self.cache.get(key)
     }
 
-    /// As [`Store::get`], without copying the record.
+    /// As [`Store::get`], without copying the key.
     ///
     /// # Errors
     /// As [`Store::get`].
     pub fn read(&self, key: &Key) -> Result<Cached, StoreError> {
-        self.cache.get_or_fetch(key, || Ok(self.store.get(key)?.map(Arc::new)))
+        self.cache.get_or_fetch(key, || self.store.get(key))
+    }
+
+    /// The same with the key's [`Key::prefix`].
+    pub(crate) fn read_with_prefix(&self, key: &Key) -> Result<(Cached, u64), StoreError> {
+        let entry = self.cache.entry(key, || self.store.get(key))?;
+        Ok((entry.cached, entry.prefix))
     }
 }
 
 impl<S: Store> Store for CachedStore<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
-        Ok(self.read(&Key::from(key))?.map(Arc::unwrap_or_clone))
+        self.read(&Key::from(key))
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {
         self.store.commit(batch, durability)?;
         for write in batch {
             match write {
-                Write::Put(key, record) => self.cache.put(key, Some(Arc::new(record.clone()))),
+                Write::Put(key, record) => self.cache.put(key, Some(record.clone())),
                 Write::Remove(key) => self.cache.put(key, None),
                 Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::Seat(..) => {
                 }
@@ -264,7 +275,7 @@ mod tests {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
         let value = Value::from(vec![b'x'; bytes]);
         let datum = Datum::Live { value, expires_at: None };
-        Some(Arc::new(Record { stamp, datum, recent: Recent::default() }))
+        Some(Record { stamp, datum, recent: Recent::default() })
     }
 
     fn fetch(cache: &RecordCache, key: &Key, cached: Cached) -> Cached {

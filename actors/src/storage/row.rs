@@ -86,14 +86,14 @@ pub fn check_key(key: &[u8]) -> Result<(), StoreError> {
 /// The engine's key of a client's key that [`check_key`] accepts.
 pub(super) fn row_key(key: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(HEADER_BYTES + key.len().min(WHOLE_KEY_BYTES_MAX + 1));
-    append_key(&mut row, key);
+    append_key(&mut row, Position::of(key).prefix(), key);
     row
 }
 
-/// Writes the engine's key of a client's key behind `row`.
-pub(super) fn append_key(row: &mut Vec<u8>, key: &[u8]) {
+/// Writes the engine's key of a client's key behind `row`. `prefix` is that of the key's position.
+pub(super) fn append_key(row: &mut Vec<u8>, prefix: u64, key: &[u8]) {
     row.push(DATA_TABLE);
-    row.extend_from_slice(&Position::of(key).prefix().to_be_bytes());
+    row.extend_from_slice(&prefix.to_be_bytes());
     match key.get(..LONG_KEY_HEAD_BYTES) {
         Some(head) if key.len() > WHOLE_KEY_BYTES_MAX => {
             row.extend_from_slice(head);
@@ -161,7 +161,8 @@ pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Dama
 
 /// What a listing shows of a row.
 pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, Damage> {
-    let (key, body) = open(row_key, value)?;
+    let (mut key, body) = open(row_key, value)?;
+    key.place();
     let (listed, _recent): (Listed<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
     let due_at = match &listed.datum {

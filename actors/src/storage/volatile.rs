@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
     effect::Write,
     message::Row,
     record::{Key, Record},
-    ring::{Position, RangeId},
+    ring::RangeId,
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -202,7 +202,7 @@ impl Disk {
 }
 
 fn place(key: &Key) -> Place {
-    (Position::of(key).prefix(), key.clone())
+    (key.prefix(), key.clone())
 }
 
 fn failed() -> StoreError {

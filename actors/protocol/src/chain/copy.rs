@@ -30,7 +30,7 @@ use crate::{
         catchup::{ASK_TIMEOUT, LIST_ROWS, SPARING_RETRY_EVERY},
         digest,
     },
-    ring::{NodeId, Position},
+    ring::NodeId,
     time::Time,
 };
 use std::{
@@ -286,7 +286,7 @@ impl Range {
         }
         let to = *to;
         let next = [mine.next, theirs.next].into_iter().flatten().min();
-        let within = |row: &&Row| next.is_none_or(|next| Position::of(&row.key).prefix() < next);
+        let within = |row: &&Row| next.is_none_or(|next| row.key.prefix() < next);
         let rows = |listed: &Listed| -> BTreeMap<Key, (Stamp, bool)> {
             let rows = listed.rows.iter().filter(within);
             rows.map(|row| (row.key.clone(), (row.stamp, row.deleted_at.is_some()))).collect()

@@ -341,8 +341,9 @@ impl Chain {
         }
         let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
         match message {
-            Message::Request(request) => {
-                let id = self.core.settings.ring.range_of(&request.key);
+            Message::Request(mut request) => {
+                request.key.place();
+                let id = self.core.settings.ring.range_of_key(&request.key);
                 if let Some(range) = self.ranges.get_mut(&id) {
                     range.request(&mut self.core, from, request, step);
                 }

@@ -342,8 +342,7 @@ impl CatchUp {
             return;
         };
         let next = answers.values().filter_map(|listed| listed.next).min();
-        let within =
-            |row: &Row| next.is_none_or(|next| crate::ring::Position::of(&row.key).prefix() < next);
+        let within = |row: &Row| next.is_none_or(|next| row.key.prefix() < next);
         let mut keys: BTreeMap<Key, BTreeMap<NodeId, &Row>> = BTreeMap::new();
         for (from, listed) in &answers {
             for row in listed.rows.iter().filter(|row| within(row)) {

@@ -13,7 +13,7 @@ use crate::{
     ballot::Stamp,
     message::Row,
     record::{Key, Record},
-    ring::{Position, RangeId, Ring},
+    ring::{RangeId, Ring},
     time::WallMillis,
 };
 use simpledynamo_data::{
@@ -71,13 +71,10 @@ impl Digests {
 
     /// A row changed from `old` to `new`.
     pub fn change(&mut self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
-        let position = Position::of(key);
-        let range = self.ring.range_at(position);
-        let bucket = bucket_of(&self.ring, range, position.prefix());
+        let (range, prefix) = (self.ring.range_of_key(key), key.prefix());
+        let bucket = bucket_of(&self.ring, range, prefix);
         let Some(tally) = self.ranges.get_mut(&range) else { return };
-        let digest = |record: Option<&Record>| {
-            record.map_or(0, |record| row(position.prefix(), record.stamp))
-        };
+        let digest = |record: Option<&Record>| record.map_or(0, |record| row(prefix, record.stamp));
         if let Some(sum) = tally.buckets.get_mut(bucket) {
             *sum = sum.wrapping_add(digest(new)).wrapping_sub(digest(old));
         }
@@ -92,8 +89,7 @@ impl Digests {
 
     /// A row that was there at the start.
     pub fn add_row(&mut self, row: &Row) {
-        let position = Position::of(&row.key);
-        let (range, prefix) = (self.ring.range_at(position), position.prefix());
+        let (range, prefix) = (self.ring.range_of_key(&row.key), row.key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
         let Some(tally) = self.ranges.get_mut(&range) else { return };
         if let Some(sum) = tally.buckets.get_mut(bucket) {
@@ -214,7 +210,7 @@ mod tests {
         let ring = ring();
         for i in 0..5_000u32 {
             let key = i.to_be_bytes();
-            let (range, prefix) = (ring.range_of(&key), Position::of(&key).prefix());
+            let (range, prefix) = (ring.range_of(&key), Key::from(&key[..]).prefix());
             let found = interval(&ring, range, bucket_of(&ring, range, prefix));
             assert!(found.iter().any(|(low, high)| (*low..=*high).contains(&prefix)), "{i}");
         }

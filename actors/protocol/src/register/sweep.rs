@@ -23,7 +23,7 @@ use crate::{
     ballot::Stamp,
     message::{Ask, AskList, Collect, Listed, Message, Row},
     record::Key,
-    ring::{NodeId, Position, RangeId, Ring},
+    ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };
 use simpledynamo_data::held::ASK_PRESENT;
@@ -190,7 +190,7 @@ impl Sweep {
             known.into_iter().filter_map(|place| self.watched.remove_entry(&place)).collect();
         let mut outlasted = BTreeMap::new();
         for row in rows.iter().filter(|row| row.deleted_at.is_some_and(is_old)) {
-            let place = Position::of(&row.key).prefix();
+            let place = row.key.prefix();
             let since = match known.get(&place) {
                 Some((stamp, since)) if *stamp == row.stamp => *since,
                 _ => now.mono,
@@ -212,7 +212,7 @@ impl Sweep {
             return;
         };
         let gone = |listed: &Listed, key: &Key, stamp: Stamp| {
-            let seen = listed.next.is_none_or(|next| Position::of(key).prefix() < next);
+            let seen = listed.next.is_none_or(|next| key.prefix() < next);
             match listed.rows.iter().find(|row| row.key == *key) {
                 Some(row) => listed.votes && row.stamp == stamp && row.deleted_at.is_some(),
                 None => listed.votes && seen && stamp.ballot.round <= listed.absent_floor,

@@ -34,6 +34,7 @@ const TICK: u64 = 40_000;
 
 /// What may happen.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
     /// A message arrives; a local one only in the life it was sent in.
     Deliver {

@@ -50,7 +50,7 @@ impl Frame {
     pub(in crate::storage) fn put(&mut self, key: &Key, record: &Record) -> Result<(), Damage> {
         self.add(|bytes| {
             let key_at = bytes.len();
-            row::append_key(bytes, key);
+            row::append_key(bytes, key.prefix(), key);
             let value_at = bytes.len();
             row::append_value(bytes, key_at, key, record)?;
             Ok(Some(value_at))
@@ -60,7 +60,7 @@ impl Frame {
     /// Removes the row of a client's key.
     pub(in crate::storage) fn remove(&mut self, key: &Key) -> Result<(), Damage> {
         self.add(|bytes| {
-            row::append_key(bytes, key);
+            row::append_key(bytes, key.prefix(), key);
             Ok(None)
         })
     }

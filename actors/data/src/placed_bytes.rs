@@ -1,0 +1,78 @@
+//! The bytes of a key with their place on the ring.
+//!
+//! Router, coordinator, digests and store all ask for the place, and SHA-1 takes as many instructions as a hundred copies of
+//! the key. So the first one that asks leaves the place in the key, and copies carry it along. The place is no part of what
+//! the key is: it is not compared, hashed or sent.
+
+use crate::short_bytes::ShortBytes;
+use sha1::{Digest, Sha1};
+use std::{
+    cmp::Ordering,
+    hash::{Hash, Hasher},
+    num::NonZeroU64,
+    ops::Deref,
+};
+
+#[derive(Clone)]
+pub(crate) struct PlacedBytes {
+    bytes: ShortBytes,
+    /// `None` while it is not known. A prefix of zero is computed each time.
+    prefix: Option<NonZeroU64>,
+}
+
+impl PlacedBytes {
+    #[inline]
+    pub(crate) fn prefix(&self) -> u64 {
+        self.prefix.map_or_else(|| prefix_of(self), NonZeroU64::get)
+    }
+
+    #[inline]
+    pub(crate) fn place_at(&mut self, prefix: u64) {
+        debug_assert_eq!(prefix, prefix_of(self), "the place of another key");
+        self.prefix = NonZeroU64::new(prefix);
+    }
+}
+
+fn prefix_of(bytes: &[u8]) -> u64 {
+    Sha1::digest(bytes).first_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+impl<T: Into<ShortBytes>> From<T> for PlacedBytes {
+    fn from(bytes: T) -> PlacedBytes {
+        PlacedBytes { bytes: bytes.into(), prefix: None }
+    }
+}
+
+impl Deref for PlacedBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl PartialEq for PlacedBytes {
+    fn eq(&self, other: &PlacedBytes) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for PlacedBytes {}
+
+impl PartialOrd for PlacedBytes {
+    fn partial_cmp(&self, other: &PlacedBytes) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for PlacedBytes {
+    fn cmp(&self, other: &PlacedBytes) -> Ordering {
+        self.bytes.cmp(&other.bytes)
+    }
+}
+
+impl Hash for PlacedBytes {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.bytes.hash(state);
+    }
+}
