@@ -15,7 +15,7 @@ use super::{
     row::{self, ABSENT_FLOOR, CEILING, Damage},
     table::{self, RowTable},
 };
-use crate::maps::QuickMap;
+use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
     chain,
@@ -25,6 +25,7 @@ use simpledynamo_protocol::{
     ring::RangeId,
 };
 use std::{
+    collections::HashSet,
     ops::ControlFlow,
     path::{Path, PathBuf},
     sync::{
@@ -34,8 +35,8 @@ use std::{
     thread,
 };
 
-/// New rows that a visit copies at once: more than any page has.
-const PIECE_ROWS: usize = 8_192;
+/// New rows that a visit copies at once: commits wait meanwhile.
+const PIECE_ROWS: usize = 1_024;
 
 /// Records on disk.
 pub struct EngineStore {
@@ -228,16 +229,10 @@ impl Target<'_> {
     }
 }
 
-/// The last write of each row: the ones before it need not be stored.
+/// The last write of each row, in any order: the ones before it need not be stored.
 fn last_writes(batch: &[Write]) -> impl Iterator<Item = &Write> {
-    let mut last = QuickMap::default();
-    if batch.len() > 1 {
-        last.extend(batch.iter().enumerate().map(|(place, write)| (Target::of(write), place)));
-    }
-    batch.iter().enumerate().filter_map(move |(place, write)| {
-        let is_last = last.get(&Target::of(write)).is_none_or(|last| *last == place);
-        is_last.then_some(write)
-    })
+    let mut later = HashSet::with_capacity_and_hasher(batch.len(), RandomState::default());
+    batch.iter().rev().filter(move |write| later.insert(Target::of(write)))
 }
 
 /// Adds what a write stores.

@@ -176,10 +176,10 @@ impl Engine {
         let rows = table.sorted();
         let batch = OwnedWriteBatch::with_capacity(self.database.clone(), rows.len() + 1);
         let mut batch = batch.durability(Some(PersistMode::SyncData));
-        for (row_key, value) in rows {
-            match value {
-                Some(value) => batch.insert(&self.rows, row_key.clone(), value.clone()),
-                None => batch.remove(&self.rows, row_key.clone()),
+        for row in rows {
+            match row.value() {
+                Some(value) => batch.insert(&self.rows, row.key(), value),
+                None => batch.remove(&self.rows, row.key()),
             }
         }
         batch.insert(&self.rows, LAST_COMMIT, row::encode_commit(number, self.held()));

@@ -46,7 +46,7 @@ const WHOLE_KEY_BYTES_MAX: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - 1;
 const LONG_KEY_HEAD_BYTES: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - DIGEST_BYTES;
 
 /// Table of the records; the node's own numbers are in table 0.
-const DATA_TABLE: u8 = 0x01;
+pub(super) const DATA_TABLE: u8 = 0x01;
 /// The first table that there is not.
 const END_TABLE: u8 = 0x02;
 
