@@ -1,60 +1,36 @@
 //! The coordinator of one key: carries out the key's requests, in order. It is an actor around
-//! [`Proposer`], which decides, and it lives while the key is in use.
+//! [`Proposer`], which decides, and it has the key while the key is in use.
 //!
 //! All its messages come from the router. What [`Proposer`] wants done goes to the own replica, to
 //! peers through the bridge, and back to the router.
 //!
-//! A coordinator has no timer of its own: it tells the router when to wake it. It asks again only
-//! for an earlier time, so a key with thousands of requests a second costs only a few wakes.
+//! A coordinator has no timer of its own: its door sign tells the router when to wake it. An idle coordinator may get a
+//! request for another key. It then leaves what it knew in a cache, and is the coordinator of that key from then on.
 
 use crate::{
     bridge::Outlet,
     clock::Clock,
     flow::{Cause, Recorder},
-    messages::{Forget, FromNode, Repeat, Retire, Retired, Wake, WakeAt},
+    messages::{Forget, FromNode, Repeat, Retire, Tray, Wake},
     metrics::{Metrics, RoundWatch},
     replica::Front,
 };
-use actix::{Actor, ActorContext, Addr, Context, Handler, Recipient};
+use actix::{Actor, ActorContext, Context, Handler};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Note},
     message,
     record::Key,
-    register::proposer::{Known, Proposer},
+    register::proposer::Proposer,
     ring::NodeId,
-    time::Time,
+    time::Now,
 };
-use std::{
-    rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{rc::Rc, sync::Arc};
 
+mod office;
 mod story;
 
+pub(crate) use office::{DoorSign, Office};
 use story::Story;
-
-/// The router of this node, as its coordinators reach it.
-pub struct RouterLine {
-    answers: Recipient<FromNode>,
-    wakes: Recipient<WakeAt>,
-    ends: Recipient<Retired>,
-}
-
-impl<R> From<Addr<R>> for RouterLine
-where
-    R: Actor<Context = Context<R>> + Handler<FromNode> + Handler<WakeAt> + Handler<Retired>,
-{
-    fn from(router: Addr<R>) -> RouterLine {
-        RouterLine {
-            answers: router.clone().recipient(),
-            wakes: router.clone().recipient(),
-            ends: router.recipient(),
-        }
-    }
-}
 
 /// Whom a coordinator sends to, and what all coordinators of a node share.
 pub struct CoordinatorWays {
@@ -63,7 +39,7 @@ pub struct CoordinatorWays {
     /// Its clocks.
     pub clock: Clock,
     /// The own router.
-    pub router: RouterLine,
+    pub router: Tray,
     /// The own replica.
     pub replica: Front,
     /// The peers.
@@ -72,8 +48,6 @@ pub struct CoordinatorWays {
     pub metrics: Arc<Metrics>,
     /// Takes down what is done.
     pub recorder: Recorder,
-    /// True while no peer is suspected.
-    pub calm: Arc<AtomicBool>,
 }
 
 /// The coordinator of one key.
@@ -82,10 +56,13 @@ pub struct Coordinator {
     /// Shared by all keys, so that it stays in the processor's caches and takes no memory for each
     /// key.
     ways: Rc<CoordinatorWays>,
+    office: Rc<Office>,
+    sign: Rc<DoorSign>,
+    /// `None` before the first request.
     proposer: Option<Proposer>,
     effects: Effects,
-    /// The time at which the router will wake this coordinator.
-    asked: Option<Time>,
+    /// When the clocks were read last.
+    now: Now,
     watch: RoundWatch,
     story: Story,
     #[cfg(feature = "broken-rules")]
@@ -93,34 +70,47 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// An actor for `key` around its state machine.
-    #[must_use]
-    pub fn new(key: Key, ways: Rc<CoordinatorWays>, proposer: Proposer) -> Coordinator {
-        let proposer = Some(proposer);
-        let (effects, watch, story) = (Effects::new(), RoundWatch::default(), Story::default());
+    /// An actor that waits for a request on `key`.
+    pub(crate) fn new(
+        key: Key,
+        ways: Rc<CoordinatorWays>,
+        office: Rc<Office>,
+        sign: Rc<DoorSign>,
+    ) -> Coordinator {
         Coordinator {
             key,
             ways,
-            proposer,
-            effects,
-            asked: None,
-            watch,
-            story,
+            office,
+            sign,
+            proposer: None,
+            effects: Effects::new(),
+            now: Now::default(),
+            watch: RoundWatch::default(),
+            story: Story::default(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
         }
     }
 
-    /// The same with what a negative control needs to begin anew.
-    #[cfg(feature = "broken-rules")]
-    #[must_use]
-    pub(crate) fn tampered(
-        mut self,
-        config: simpledynamo_protocol::register::proposer::Config,
-        ask: message::Ask,
-    ) -> Coordinator {
-        self.tamper.begin(self.key.clone(), config, ask);
-        self
+    /// Becomes the coordinator of `key`, unless it is.
+    fn turn_to(&mut self, key: &Key) {
+        if self.proposer.is_some() && self.key == *key {
+            return;
+        }
+        self.leave_key();
+        let (config, known, ask) = self.office.hand_out(key);
+        #[cfg(feature = "broken-rules")]
+        self.tamper.begin(key.clone(), config.clone(), ask);
+        let seed = ask.asker ^ ask.incarnation << 32 ^ u64::from(config.me.0) << 48;
+        self.proposer = Some(Proposer::new(key.clone(), config, known, ask, seed));
+        (self.key, self.watch, self.story) = (key.clone(), RoundWatch::default(), Story::default());
+    }
+
+    fn leave_key(&mut self) {
+        if let Some(proposer) = self.proposer.take() {
+            debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
+            self.office.known.borrow_mut().put(self.key.clone(), proposer.into_known());
+        }
     }
 
     /// One step of the proposer, and its effects. A negative control may change what goes in and
@@ -161,7 +151,7 @@ impl Coordinator {
                     }
                     if let answer @ message::Message::Answer(_) = message {
                         let cause = recorder.local(&answer, origin);
-                        router.answers.do_send(FromNode { from, message: answer, cause });
+                        router.put(FromNode { from, message: answer, cause });
                     } else {
                         let cause = recorder.ask_own(&message, origin);
                         replica.take(from, message, cause);
@@ -190,9 +180,9 @@ impl Coordinator {
             }
         }
         let next = self.proposer.as_ref().and_then(Proposer::next_wake);
-        if let Some(at) = next.filter(|at| self.asked.is_none_or(|asked| *at < asked)) {
-            self.asked = Some(at);
-            router.wakes.do_send(WakeAt { key: self.key.clone(), at });
+        self.sign.wake_at.set(next);
+        if let Some(at) = next {
+            self.office.wake_by(at);
         }
     }
 }
@@ -205,23 +195,29 @@ impl Handler<FromNode> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, take: FromNode, _: &mut Context<Self>) {
+        self.sign.unread.update(|unread| unread - 1);
+        if let message::Message::Request(request) = &take.message {
+            self.turn_to(&request.key);
+        }
         let receipt = self.ways.recorder.receipt(take.from, &take.message, take.cause);
         let Some(proposer) = &mut self.proposer else {
             return self.ways.recorder.taken_up(receipt);
         };
-        proposer.be_thrifty(self.ways.calm.load(Ordering::Relaxed));
-        let now = self.ways.clock.now();
+        proposer.be_thrifty(self.office.calm.get());
+        if proposer.needs_time(&take.message) {
+            self.now = self.ways.clock.now();
+        }
+        let now = self.now;
         self.watch.heard(&take.message);
         if self.ways.recorder.is_on() {
             self.story.asked(&take.message, take.cause);
         }
         #[cfg(feature = "broken-rules")]
-        let takes = self.tamper.incoming(take.from, take.message);
-        #[cfg(not(feature = "broken-rules"))]
-        let takes = [(take.from, take.message)];
-        for (from, message) in takes {
+        for (from, message) in self.tamper.incoming(take.from, take.message) {
             self.step(take.cause, |proposer, out| proposer.message(now, from, message, out));
         }
+        #[cfg(not(feature = "broken-rules"))]
+        self.step(take.cause, |proposer, out| proposer.message(now, take.from, take.message, out));
         self.ways.recorder.taken_up(receipt);
     }
 }
@@ -230,7 +226,6 @@ impl Handler<Wake> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
-        self.asked = None;
         let now = self.ways.clock.now();
         self.step(self.of_round(), |proposer, out| proposer.wake(now, out));
     }
@@ -258,11 +253,7 @@ impl Handler<Retire> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
-        let idle = self.proposer.take_if(|proposer| proposer.is_idle());
-        let known: Option<Known> = idle.map(Proposer::into_known);
-        if known.is_some() {
-            ctx.stop();
-        }
-        self.ways.router.ends.do_send(Retired { key: self.key.clone(), known });
+        self.leave_key();
+        ctx.stop();
     }
 }

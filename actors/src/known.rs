@@ -1,7 +1,11 @@
-//! What ended coordinators knew: ballots still owned, states last seen chosen.
+//! What coordinators knew of the keys that they have left: ballots still owned, states last seen chosen.
 //!
 //! Losing an entry costs one more round trip for the next write of its key, nothing else, so the
 //! cache is small and bounded in bytes.
+//!
+//! Caveat: a key may get its next coordinator a moment before the last one has left the key here. The next one then prepares,
+//! and the entry is that of a rival who has lost. That is safe because an entry is moved, never copied: no two coordinators
+//! write under one ballot.
 
 use quick_cache::{Weighter, unsync::Cache};
 use simpledynamo_protocol::{record::Key, register::proposer::Known};
@@ -19,6 +23,8 @@ struct Weight;
 struct Entry {
     known: Known,
     bytes: u64,
+    /// [`Key::prefix`].
+    prefix: u64,
 }
 
 impl Entry {
@@ -26,7 +32,7 @@ impl Entry {
         let record = known.record.as_ref().map_or(0, |record| {
             record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes()
         });
-        Entry { known, bytes: (ENTRY_BYTES + key.len() + record) as u64 }
+        Entry { known, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
 }
 
@@ -56,14 +62,16 @@ impl KnownCache {
         }
     }
 
+    /// [Places](Key::place) the key, without hashing it if it is known.
+    pub(crate) fn place(&self, key: &mut Key) {
+        match self.0.peek(key) {
+            Some(entry) => key.place_at(entry.prefix),
+            None => key.place(),
+        }
+    }
+
     /// Takes out what is known of `key`: a running coordinator knows better from then on.
     pub(crate) fn take(&mut self, key: &Key) -> Known {
         self.0.remove(key).map(|(_, entry)| entry.known).unwrap_or_default()
-    }
-}
-
-impl Default for KnownCache {
-    fn default() -> KnownCache {
-        KnownCache::one_of(1)
     }
 }

@@ -6,9 +6,11 @@
 //! the node send to each other.
 
 mod inside;
+mod tray;
 
 pub use inside::*;
 pub use simpledynamo_protocol::routing::Verdict;
+pub use tray::{Arrivals, Tray};
 
 use crate::{
     address::Address,
@@ -325,16 +327,17 @@ pub struct NodeHandle {
     pub flow: Reader,
 }
 
-impl Shards<Recipient<FromNode>> {
+impl Shards<Tray> {
     /// Hands a message to the router that it is for, or to all.
+    #[inline]
     pub(crate) fn tell(&self, told: FromNode) {
         if let Some(router) = self.of_message(&told.message) {
-            return router.do_send(told);
+            return router.put(told);
         }
         let FromNode { from, message, cause } = told;
         for router in self.iter() {
             let message = message.clone();
-            router.do_send(FromNode { from, message, cause });
+            router.put(FromNode { from, message, cause });
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     flow::{self, Recorder},
     letters::Letters,
     membership::{Exchange, Membership, MembershipWays},
-    messages::{Execute, FromNode, NodeHandle},
+    messages::{Execute, NodeHandle, Tray},
     metrics::Metrics,
     replica::{Chains, Close, Front, Locals, Queue, Replica, Shared, Voice, Watch, Writer},
     router::{Router, RouterPart},
@@ -53,7 +53,7 @@ use simpledynamo_protocol::{
 };
 use std::{
     fmt, io,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, PoisonError},
     thread::JoinHandle,
 };
 use tokio::{
@@ -376,11 +376,10 @@ impl Node {
     /// The router of all keys, where they are not spread over threads.
     fn router(&self) -> Router {
         let Addresses { shards, detector, .. } = self.addresses.clone();
-        let (router, replica) = (shards.of(&[]).router.clone().into(), self.front.clone());
+        let (router, replica) = (shards.of(&[]).tray.clone(), self.front.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let calm = Arc::new(AtomicBool::new(true));
-        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder, calm };
+        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder };
         let part = RouterPart::all(self.shortage.clone());
         Router::new(self.settings.clone(), self.incarnation, part, ways, detector)
     }
@@ -507,7 +506,7 @@ impl Contexts {
     }
 
     fn addresses(&self, apart: Option<&WaitingShards>) -> Addresses {
-        let own = || Shard { router: self.router.address(), replica: self.replica.address() };
+        let own = || Shard::new(self.router.address(), self.replica.address());
         Addresses {
             shards: apart.map_or_else(|| own().into(), WaitingShards::addresses),
             replica: self.replica.address(),
@@ -524,8 +523,16 @@ impl Contexts {
 struct Shard {
     /// Of its operations and coordinators.
     router: Addr<Router>,
+    /// Takes messages between nodes for the router.
+    tray: Tray,
     /// Answers queries.
     replica: Addr<Replica>,
+}
+
+impl Shard {
+    fn new(router: Addr<Router>, replica: Addr<Replica>) -> Shard {
+        Shard { tray: Tray::new(router.clone().recipient()), router, replica }
+    }
 }
 
 /// Every actor's address.
@@ -552,8 +559,8 @@ impl Addresses {
     }
 
     /// The routers, for messages between nodes.
-    fn routers(&self) -> Shards<Recipient<FromNode>> {
-        self.shards.map(|shard| shard.router.clone().recipient())
+    fn routers(&self) -> Shards<Tray> {
+        self.shards.map(|shard| shard.tray.clone())
     }
 
     /// The routers, for operations.

@@ -5,35 +5,31 @@
 //! picks a coordinator, at this node or another, and after a silence the next one. [`Routing`]
 //! decides all this, and the actor here executes it.
 //!
-//! The router also starts a coordinator actor for each key that this node coordinates. It keeps a
-//! bounded number of them alive, and remembers in a small cache what ended ones knew. What peers
-//! and replicas answer comes in here, too ([`FromNode`]), and goes on to the coordinator of its
-//! key.
+//! The router also gives each key that this node coordinates to a coordinator actor (`roster`). What peers and replicas
+//! answer comes in here, too ([`Arrivals`]), and goes on to the coordinator of its key.
 //!
-//! One interval drives all time-outs: those of the operations and, through a queue ordered by
-//! deadline, those of the coordinators.
+//! One interval drives all time-outs: those of the operations and those of the coordinators.
 
 use crate::{
-    coordinator::{Coordinator, CoordinatorWays},
+    coordinator::{CoordinatorWays, Office},
     detector::Detector,
     flow::Cause,
-    known::KnownCache,
     maps::QuickMap,
     messages::{
-        Completed, Enter, Execute, Forget, FromNode, Heard, Phase, Reconnected, Repeat,
-        RequestFigures, Restarted, Standing, StandingChanged, TimedOut, Verdict, Wake, WakeAt,
+        Arrivals, Completed, Enter, Execute, Forget, FromNode, Heard, Phase, Reconnected, Repeat,
+        RequestFigures, Restarted, Standing, StandingChanged, TimedOut, Verdict,
     },
     metrics::CommandKind,
     settings::{Replication, Settings},
-    shards::{Pace, Pulse, Share},
+    shards::{Pace, Pulse},
     space::Shortage,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
-use due::PopFirstIf;
+use roster::Roster;
 use simpledynamo_protocol::{
     ballot::Stamp,
     command::Command,
-    message::{self, Reason, Request, askers},
+    message::{self, Reason, Request},
     recent::OpId,
     record::Key,
     ring::NodeId,
@@ -43,17 +39,16 @@ use simpledynamo_protocol::{
 use std::{
     collections::{BTreeSet, VecDeque},
     rc::Rc,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::oneshot;
 
 mod apart;
 mod coordinators;
-mod due;
 mod figures;
 mod reads;
-mod retire;
+mod roster;
 mod story;
 
 pub use apart::RouterPart;
@@ -76,13 +71,6 @@ struct Client {
     retried: bool,
 }
 
-enum Entry {
-    /// Takes messages. `used`: it got one since it was last considered for retirement.
-    Alive { addr: Addr<Coordinator>, used: bool },
-    /// Was asked to end. Its messages wait until it has answered.
-    Retiring { addr: Addr<Coordinator>, held: Vec<FromNode> },
-}
-
 /// The request router of one shard of a node.
 pub struct Router {
     me: NodeId,
@@ -93,25 +81,19 @@ pub struct Router {
     /// Answers of this node's own replica to reads of this router.
     own: Vec<(message::Message, Cause)>,
     clients: QuickMap<u64, Client>,
-    /// When [`Routing`] was last asked for a decision.
-    decided: Time,
+    /// An empty list for the next [`Arrivals`].
+    emptied: VecDeque<FromNode>,
+    /// Read after the messages that are being handled had arrived.
+    now: Now,
     suspected: BTreeSet<NodeId>,
     ways: Rc<CoordinatorWays>,
     detector: Addr<Detector>,
-    coordinators: QuickMap<Key, Entry>,
-    retire_order: VecDeque<Key>,
-    wakes: BTreeSet<(Time, Key)>,
-    known: KnownCache,
+    roster: Roster,
     incarnation: u64,
-    share: Share,
     pulse: Option<Arc<Pulse>>,
     shortage: Shortage,
     pace: Pace,
-    next_asker: u64,
     last_tick: Time,
-    /// The present pass over the coordinators: how many there were when it began, and how long it
-    /// has taken.
-    pass: (usize, Duration),
     figures: RequestFigures,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
@@ -144,7 +126,8 @@ impl Router {
             .one_of(share.of as u64, share.index as u64);
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(share.of);
-        limits.coordinators = limits.coordinators.div_ceil(share.of);
+        let (ways, coordinators) = (Rc::new(ways), limits.coordinators.div_ceil(share.of));
+        let office = Office::new(&settings, incarnation, share);
         Router {
             me: settings.me,
             phase: Phase::Starting,
@@ -152,22 +135,17 @@ impl Router {
             steps: Vec::new(),
             own: Vec::new(),
             clients: QuickMap::default(),
-            decided: Time::default(),
+            emptied: VecDeque::new(),
+            now: Now::default(),
             suspected: BTreeSet::new(),
-            ways: Rc::new(ways),
+            roster: Roster::new(ways.clone(), office, coordinators),
+            ways,
             detector,
-            coordinators: QuickMap::default(),
-            retire_order: VecDeque::new(),
-            wakes: BTreeSet::new(),
-            known: KnownCache::one_of(share.of),
             incarnation,
-            share,
             pace: Pace::of(pulse.is_some()),
             pulse,
             shortage,
-            next_asker: askers::FIRST_COORDINATOR + share.index as u64,
             last_tick: Time::default(),
-            pass: (0, Duration::ZERO),
             figures: RequestFigures::default(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
@@ -181,12 +159,10 @@ impl Router {
         &mut self,
         decision: impl FnOnce(&mut Routing, Now, &dyn Fn(NodeId) -> bool, &mut Vec<Step>) -> R,
     ) -> R {
-        let now = self.ways.clock.now();
-        self.decided = now.mono;
         let (me, able, suspected) = (self.me, self.may_coordinate(), &self.suspected);
         // A node that cannot coordinate asks itself last.
         let doubtful = |node: NodeId| suspected.contains(&node) || node == me && !able;
-        decision(&mut self.routing, now, &doubtful, &mut self.steps)
+        decision(&mut self.routing, self.now, &doubtful, &mut self.steps)
     }
 
     /// The verdict on an operation that is refused on arrival. `None`: the operation is accepted.
@@ -206,13 +182,13 @@ impl Router {
     }
 
     /// Executes what was decided. `cause` is the message that led to it.
-    fn carry_out(&mut self, cause: Cause, ctx: &mut Context<Self>) {
-        self.carry_out_steps(cause, ctx);
-        self.take_own(ctx);
+    fn carry_out(&mut self, cause: Cause) {
+        self.carry_out_steps(cause);
+        self.take_own();
     }
 
     /// The same, without the answers that the own replica gives meanwhile.
-    fn carry_out_steps(&mut self, cause: Cause, ctx: &mut Context<Self>) {
+    fn carry_out_steps(&mut self, cause: Cause) {
         // A step may finish an operation but never starts another, so the list only becomes
         // shorter.
         let mut steps = std::mem::take(&mut self.steps);
@@ -225,7 +201,7 @@ impl Router {
             match step {
                 Step::Ask { to, request, why } => {
                     let cause = caused(request.op, silent, cause);
-                    self.ask(to, request, why, cause, ctx);
+                    self.ask(to, request, why, cause);
                 }
                 Step::Query { to, op, query, first } => {
                     self.ways.metrics.read_round(first);
@@ -252,14 +228,7 @@ impl Router {
     }
 
     /// Asks a coordinator. `why`: the reason, if `cause` does not tell it.
-    fn ask(
-        &mut self,
-        to: NodeId,
-        request: Request,
-        why: Option<&'static str>,
-        cause: Cause,
-        ctx: &mut Context<Self>,
-    ) {
+    fn ask(&mut self, to: NodeId, request: Request, why: Option<&'static str>, cause: Cause) {
         if request.attempt > 1 {
             // This counts attempts at a further coordinator. If there is another reason, it is the
             // same coordinator.
@@ -270,9 +239,7 @@ impl Router {
         if to == self.me {
             let message = request.into();
             let cause = self.ways.recorder.local(&message, cause.into());
-            if let message::Message::Request(request) = message {
-                self.coordinate(self.me, request, cause, ctx);
-            }
+            self.coordinate(FromNode { from: to, message, cause });
         } else {
             self.ways.bridge.send(to, &request.into(), cause);
         }
@@ -283,7 +250,7 @@ impl Router {
     fn finish(&mut self, op: OpId, verdict: Verdict, cause: Cause, agreed: Option<Stamp>) {
         self.figures.operations += 1;
         let client = self.clients.remove(&op.seq);
-        let took = client.as_ref().map(|client| self.decided.since(client.since));
+        let took = client.as_ref().map(|client| self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
             self.ways.metrics.ended(client.command, &verdict, took);
             self.note_end(op, &verdict, client, cause, agreed);
@@ -300,21 +267,34 @@ impl Router {
     }
 
     /// A coordinator at another node has answered.
-    fn answered(
-        &mut self,
-        from: NodeId,
-        message: message::Message,
-        cause: Cause,
-        ctx: &mut Context<Self>,
-    ) {
+    fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
         let receipt = self.ways.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
             self.decide(|routing, now, doubtful, out| {
                 routing.answer(now.mono, from, answer, doubtful, out);
             });
-            self.carry_out(cause, ctx);
+            self.carry_out(cause);
         }
         self.ways.recorder.taken_up(receipt);
+    }
+
+    /// A message between nodes.
+    fn take(&mut self, told: FromNode) {
+        match &told.message {
+            message::Message::Request(_) => return self.coordinate(told),
+            // Nobody asked for it, so it proves no life.
+            message::Message::Announce(announce) => {
+                return self.routing.announced(announce.range, &announce.config);
+            }
+            _ => self.note_life(told.from),
+        }
+        if routing::answers_router(&told.message) {
+            self.told(told.from, told.message, told.cause);
+        } else if let message::Message::Answer(_) = told.message {
+            self.answered(told.from, told.message, told.cause);
+        } else {
+            self.roster.answer(told);
+        }
     }
 
     /// `from` has answered something, so it is alive.
@@ -322,7 +302,7 @@ impl Router {
         if from == self.me {
             return;
         }
-        let now = self.ways.clock.mono();
+        let now = self.now.mono;
         self.routing.heard(now, from);
         self.tell_others(now, from);
         if self.suspected.contains(&from) {
@@ -330,10 +310,11 @@ impl Router {
         }
     }
 
-    fn tick(&mut self, ctx: &mut Context<Self>) {
+    fn tick(&mut self) {
         self.ways.recorder.rest();
-        self.ways.recorder.turn();
-        let now = self.ways.clock.mono();
+        self.now = self.ways.clock.now();
+        let now = self.now.mono;
+        self.ways.recorder.turn_at(now);
         if !self.hears(now) {
             return;
         }
@@ -343,18 +324,11 @@ impl Router {
             let span = gap.saturating_sub(TICK);
             self.routing.stood_still(span);
         }
-        self.retire_idle(gap.min(STOOD_STILL));
-        while let Some((_, key)) = self.wakes.pop_first_if(|(at, _)| *at <= now) {
-            match self.coordinators.get(&key) {
-                Some(Entry::Alive { addr, .. } | Entry::Retiring { addr, .. }) => {
-                    addr.do_send(Wake)
-                }
-                None => {}
-            }
-        }
+        self.roster.retire(now);
+        self.roster.wake(now);
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
-            self.carry_out(Cause::NONE, ctx);
+            self.carry_out(Cause::NONE);
         }
     }
 }
@@ -363,7 +337,7 @@ impl Actor for Router {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        ctx.run_interval(TICK, Router::tick);
+        ctx.run_interval(TICK, |router, _| router.tick());
     }
 }
 
@@ -388,43 +362,31 @@ impl Handler<Execute> for Router {
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
         }
+        self.now = self.ways.clock.now();
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
         let op = self
             .decide(|routing, now, doubtful, out| routing.submit(now, of, command, doubtful, out));
-        self.ways.recorder.turn_at(self.decided);
+        self.ways.recorder.turn_at(self.now.mono);
         let cause = self.note_command(op, name, &key, keep);
-        let since = self.decided;
+        let since = self.now.mono;
         let client = Client { reply, key, command: kind, since, cause, retried: false };
         self.clients.insert(op.seq, client);
-        self.carry_out(cause, ctx);
+        self.carry_out(cause);
     }
 }
 
-impl Handler<FromNode> for Router {
+impl Handler<Arrivals> for Router {
     type Result = ();
 
-    fn handle(&mut self, told: FromNode, ctx: &mut Context<Self>) {
-        let FromNode { from, message, cause } = told;
+    fn handle(&mut self, arrivals: Arrivals, ctx: &mut Context<Self>) {
+        let mut messages = arrivals.take(std::mem::take(&mut self.emptied));
+        self.now = self.ways.clock.now();
         self.ways.recorder.turn_apart();
-        self.pace.keep(ctx);
-        if let message::Message::Request(request) = message {
-            return self.coordinate(from, request, cause, ctx);
+        for message in messages.drain(..) {
+            self.pace.keep(ctx);
+            self.take(message);
         }
-        if let message::Message::Announce(announce) = message {
-            // Nobody asked for it, so it proves no life.
-            return self.routing.announced(announce.range, &announce.config);
-        }
-        self.note_life(from);
-        if routing::answers_router(&message) {
-            return self.told(from, message, cause, ctx);
-        }
-        if let message::Message::Answer(_) = message {
-            return self.answered(from, message, cause, ctx);
-        }
-        let Some(key) = message.key().cloned() else {
-            return log::debug!("from {from}: not for a router: {message}");
-        };
-        self.hand_over(&key, FromNode { from, message, cause }, false);
+        self.emptied = messages;
     }
 }
 
@@ -436,36 +398,29 @@ impl Handler<StandingChanged> for Router {
             Standing::Suspected => self.suspected.insert(changed.node),
             Standing::Trusted | Standing::Me => self.suspected.remove(&changed.node),
         };
-        self.ways.calm.store(self.suspected.is_empty(), Ordering::Relaxed);
+        self.roster.office.calm.set(self.suspected.is_empty());
     }
 }
 
 impl Handler<Restarted> for Router {
     type Result = ();
 
-    fn handle(&mut self, Restarted(node): Restarted, ctx: &mut Context<Self>) {
-        self.routing.restarted(self.ways.clock.mono(), node);
+    fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
+        self.now = self.ways.clock.now();
+        self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
-        self.carry_out(Cause::NONE, ctx);
+        self.carry_out(Cause::NONE);
     }
 }
 
 impl Handler<Reconnected> for Router {
     type Result = ();
 
-    fn handle(&mut self, Reconnected(node): Reconnected, ctx: &mut Context<Self>) {
+    fn handle(&mut self, Reconnected(node): Reconnected, _: &mut Context<Self>) {
+        self.now = self.ways.clock.now();
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
-        self.carry_out(Cause::NONE, ctx);
-        // Only coordinators with a round under way have asked to be woken, some more than once. The
-        // others, usually far more, wait for nobody. A coordinator that is being woken right now is
-        // left out, and waits for its time-out.
-        let waiting: BTreeSet<&Key> = self.wakes.iter().map(|(_, key)| key).collect();
-        for key in waiting {
-            let entry = self.coordinators.get(key);
-            if let Some(Entry::Alive { addr, .. } | Entry::Retiring { addr, .. }) = entry {
-                addr.do_send(Repeat(node));
-            }
-        }
+        self.carry_out(Cause::NONE);
+        self.roster.at_work().for_each(|coordinator| coordinator.do_send(Repeat(node)));
     }
 }
 
@@ -474,31 +429,11 @@ impl Handler<Forget> for Router {
 
     fn handle(&mut self, forget: Forget, _: &mut Context<Self>) -> Self::Result {
         self.routing.forget(self.ways.clock.mono(), forget.0);
-        let mut told = Vec::new();
-        for entry in self.coordinators.values_mut() {
-            let (Entry::Alive { addr, .. } | Entry::Retiring { addr, .. }) = entry;
-            told.push(addr.send(forget));
-            if let Entry::Retiring { held, .. } = entry {
-                held.retain(|take| {
-                    let stays = take.from != forget.0;
-                    if !stays {
-                        self.ways.recorder.put_aside(take.from, &take.message, take.cause);
-                    }
-                    stays
-                });
-            }
-        }
+        let told: Vec<_> =
+            self.roster.at_work().map(|coordinator| coordinator.send(forget)).collect();
         Box::pin(async move {
             // `Err`: that coordinator has ended, and its rounds with it.
             let _ = futures::future::join_all(told).await;
         })
-    }
-}
-
-impl Handler<WakeAt> for Router {
-    type Result = ();
-
-    fn handle(&mut self, wake: WakeAt, _: &mut Context<Self>) {
-        self.wakes.insert((wake.at, wake.key));
     }
 }

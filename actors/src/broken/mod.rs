@@ -160,7 +160,7 @@ pub(crate) struct Tamper {
 impl Tamper {
     /// The coordinator of this key begins.
     pub(crate) fn begin(&mut self, key: Key, config: Config, ask: Ask) {
-        self.made_of = Some((key, config, ask));
+        *self = Tamper { made_of: Some((key, config, ask)), ..Tamper::default() };
     }
 
     /// One step of the proposer, and what becomes of it.

@@ -18,7 +18,6 @@ use simpledynamo_protocol::{
     message::{self, Probe},
     recent::OpId,
     record::{Key, Record},
-    register::proposer::Known,
     ring::NodeId,
     time::Time,
 };
@@ -38,35 +37,15 @@ pub struct FromNode {
 
 // --- coordinators and their router ------------------------------------------------------------
 
-/// Coordinator → router: wake me at this time.
-#[derive(Message, Debug)]
-#[rtype(result = "()")]
-pub struct WakeAt {
-    /// Which coordinator.
-    pub key: Key,
-    /// When.
-    pub at: Time,
-}
-
 /// Router → coordinator: the time that you asked for has come.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Wake;
 
-/// Router → coordinator: end, unless something is under way. The answer is [`Retired`].
+/// Router → coordinator: end. The router has seen that the coordinator has nothing to do.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Retire;
-
-/// Coordinator → router, after [`Retire`].
-#[derive(Message, Debug)]
-#[rtype(result = "()")]
-pub struct Retired {
-    /// Which coordinator.
-    pub key: Key,
-    /// What it knew. `None`: it is busy and goes on.
-    pub known: Option<Known>,
-}
 
 /// Membership → router: its figures.
 #[derive(Message, Clone, Copy, Debug)]

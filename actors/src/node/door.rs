@@ -6,12 +6,11 @@ use crate::{
     conditions::PeerConditions,
     fatal::Fatal,
     flow::{Cause, Recorder},
-    messages::{FromNode, Heard, Met, Probed},
+    messages::{FromNode, Heard, Met, Probed, Tray},
     replica::Front,
     shards::Shards,
     storage::Identity,
 };
-use actix::Recipient;
 use simpledynamo_protocol::{
     lives::Past,
     message::{Actor, Message, News},
@@ -23,7 +22,7 @@ use tokio::sync::broadcast;
 /// Takes in what peers send and hands it to the actor it is for.
 pub(super) struct Door {
     pub(super) addresses: Addresses,
-    pub(super) routers: Shards<Recipient<FromNode>>,
+    pub(super) routers: Shards<Tray>,
     /// The replica's front for this thread.
     pub(super) replica: Front,
     /// Whether keys are spread over threads. Each thread answers the queries for its own keys then.

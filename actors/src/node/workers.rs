@@ -17,10 +17,7 @@ use crate::{
     threads::claim_thread,
 };
 use actix::{Arbiter, AsyncContext, Context};
-use std::{
-    io,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::{io, sync::Arc};
 use tokio::sync::oneshot;
 
 /// Where the actors of shards run.
@@ -59,12 +56,12 @@ struct ShardContexts {
 
 impl ShardContexts {
     fn shard(&self) -> Shard {
-        Shard { router: self.router.address(), replica: self.replica.address() }
+        Shard::new(self.router.address(), self.replica.address())
     }
 
     /// On the shard's own thread.
     fn run(self, share: Share, parts: ShardParts) {
-        let router = self.router.address().into();
+        let router = self.shard().tray;
         let ShardParts { settings, incarnation, clock, metrics, store, queue, fatal, .. } = parts;
         let recorder = parts.twin.open();
         let bridge = parts.links.outlet(recorder.clone());
@@ -72,8 +69,7 @@ impl ShardContexts {
         let (me, outlet) = (settings.me, bridge.clone());
         let replica = Front::new(me, store, queue, false, outlet, locals, fatal);
         self.replica.run(Replica::new(replica.clone()).apart());
-        let calm = Arc::new(AtomicBool::new(true));
-        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder, calm };
+        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder };
         let part = RouterPart { share, pulse: Some(parts.pulse), shortage: parts.shortage };
         let detector = parts.addresses.detector;
         self.router.run(Router::new(settings, incarnation, part, ways, detector));

@@ -36,7 +36,9 @@ pub use writer::{Watch, Writer};
 
 use crate::{
     flow::{Origin, Recorder},
-    messages::{Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, Part, Progress, Repeat},
+    messages::{
+        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, Part, Progress, Repeat, Tray,
+    },
     shards::{Pace, Shards},
 };
 use actix::{
@@ -77,7 +79,7 @@ pub struct Close;
 #[derive(Clone)]
 pub struct Locals {
     /// Answers to coordinators.
-    pub routers: Shards<Recipient<FromNode>>,
+    pub routers: Shards<Tray>,
     /// Answers to catch-up and sweep.
     pub sync: Recipient<FromNode>,
     /// Answers to scans.

@@ -5,18 +5,20 @@
 //! records.
 
 use crate::{clock::Clock, flow::Cause, messages::Part};
+use parking_lot::Mutex;
 use simpledynamo_protocol::{
     message::{Message, Reason},
     record::{Key, Record},
     ring::NodeId,
     time::Now,
 };
+use std::collections::VecDeque;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 use tokio::sync::{
-    mpsc::{Receiver, Sender, channel, error::TrySendError},
+    mpsc::{Receiver, Sender, channel},
     oneshot,
 };
 
@@ -157,17 +159,26 @@ pub(super) struct Queued {
 /// The bounded way to the writer. Cheap to clone, for any thread.
 #[derive(Clone)]
 pub struct Queue {
-    sender: Sender<Queued>,
+    waiting: Arc<Mutex<VecDeque<Queued>>>,
+    /// Rings for the first work in an empty queue.
+    bell: Sender<()>,
     clock: Option<Clock>,
     shared: Arc<Shared>,
 }
 
 impl Queue {
     /// A queue, its shared state, and its receiving end for the writer. Only chains need the clock.
-    pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, Receiver<Queued>) {
+    pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, Intake) {
         let shared = Arc::new(Shared::default());
-        let (sender, receiver) = channel(QUEUE_OPERATIONS);
-        (Queue { sender, clock, shared: shared.clone() }, shared, receiver)
+        let (bell, rung) = channel(1);
+        let queue = Queue { waiting: Arc::default(), bell, clock, shared: shared.clone() };
+        let intake = Intake {
+            waiting: queue.waiting.clone(),
+            taken: VecDeque::new(),
+            rung,
+            shared: shared.clone(),
+        };
+        (queue, shared, intake)
     }
 
     /// Whether this node votes. Everything that it had to hold before it might vote is durable
@@ -181,10 +192,7 @@ impl Queue {
     /// # Errors
     /// The work, where too much waits already.
     pub fn push(&self, work: Work) -> Result<(), Box<Turned>> {
-        if self.sender.capacity() <= RESERVED {
-            return Err(Box::new(Turned { work, reason: Reason::Overloaded }));
-        }
-        self.push_surely(work)
+        self.push_within(work, QUEUE_OPERATIONS - RESERVED)
     }
 
     /// The same for work that must not be lost: it may also take the reserved places.
@@ -192,19 +200,119 @@ impl Queue {
     /// # Errors
     /// The work, where too much waits already.
     pub(super) fn push_surely(&self, work: Work) -> Result<(), Box<Turned>> {
+        self.push_within(work, QUEUE_OPERATIONS)
+    }
+
+    #[inline]
+    fn push_within(&self, work: Work, places: usize) -> Result<(), Box<Turned>> {
         let bytes = work.bytes();
-        if self.shared.waiting.load(Ordering::Relaxed) + bytes > QUEUE_BYTES {
+        let now = self.clock.as_ref().map(Clock::now).unwrap_or_default();
+        let mut waiting = self.waiting.lock();
+        if self.shared.queued.load(Ordering::Relaxed) >= places
+            || self.shared.waiting.load(Ordering::Relaxed) + bytes > QUEUE_BYTES
+            || self.bell.is_closed()
+        {
             return Err(Box::new(Turned { work, reason: Reason::Overloaded }));
         }
         self.shared.waiting.fetch_add(bytes, Ordering::Relaxed);
         self.shared.queued.fetch_add(1, Ordering::Relaxed);
-        let now = self.clock.as_ref().map(Clock::now).unwrap_or_default();
-        let queued = Queued { now, bytes, work };
-        self.sender.try_send(queued).map_err(|turned| {
-            self.shared.waiting.fetch_sub(bytes, Ordering::Relaxed);
-            self.shared.queued.fetch_sub(1, Ordering::Relaxed);
-            let (TrySendError::Full(queued) | TrySendError::Closed(queued)) = turned;
-            Box::new(Turned { work: queued.work, reason: Reason::Overloaded })
-        })
+        let is_first = waiting.is_empty();
+        waiting.push_back(Queued { now, bytes, work });
+        drop(waiting);
+        if is_first {
+            // `Err`: the bell has rung already, or the writer has ended.
+            let _ = self.bell.try_send(());
+        }
+        Ok(())
+    }
+}
+
+/// The writer's end of the queue. It takes all that waits at once.
+pub(super) struct Intake {
+    waiting: Arc<Mutex<VecDeque<Queued>>>,
+    /// Elder than all that waits.
+    taken: VecDeque<Queued>,
+    rung: Receiver<()>,
+    shared: Arc<Shared>,
+}
+
+impl Intake {
+    fn has_work(&mut self) -> bool {
+        if self.taken.is_empty() {
+            // An emptied ring of places begins at its first place again, which is in the processor's caches.
+            self.taken.clear();
+            std::mem::swap(&mut self.taken, &mut self.waiting.lock());
+        }
+        !self.taken.is_empty()
+    }
+
+    /// Waits for work. `false`: there is none, and every [`Queue`] is dropped.
+    pub(super) async fn wait(&mut self) -> bool {
+        while !self.has_work() {
+            if self.rung.recv().await.is_none() {
+                return self.has_work();
+            }
+        }
+        true
+    }
+
+    /// The eldest work. It counts as waiting until [`Intake::release`].
+    #[inline]
+    pub(super) fn pop(&mut self) -> Option<Queued> {
+        self.has_work();
+        self.taken.pop_front()
+    }
+
+    /// Gives back the room of work that was popped.
+    pub(super) fn release(&self, operations: usize, bytes: usize) {
+        self.shared.queued.fetch_sub(operations, Ordering::Relaxed);
+        self.shared.waiting.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Whoever waits for queued work learns that it will not be done.
+impl Drop for Intake {
+    fn drop(&mut self) {
+        self.rung.close();
+        self.waiting.lock().clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::executor::block_on;
+
+    #[test]
+    fn work_of_another_thread_comes_in_order_and_none_is_left_at_the_end() {
+        const COUNT: u32 = 100_000;
+        let (queue, _, mut intake) = Queue::new(None);
+        std::thread::spawn(move || {
+            for number in 0..COUNT {
+                while queue.push(Work::Repeat(NodeId(number))).is_err() {
+                    std::thread::yield_now();
+                }
+            }
+        });
+        let mut next = 0;
+        while block_on(intake.wait()) {
+            let Queued { work, bytes, .. } = intake.pop().unwrap();
+            assert!(matches!(work, Work::Repeat(NodeId(number)) if number == next));
+            intake.release(1, bytes);
+            next += 1;
+        }
+        assert_eq!(next, COUNT);
+    }
+
+    #[test]
+    fn a_full_queue_takes_only_what_must_not_be_lost_and_an_ended_one_nothing() {
+        let (queue, _, intake) = Queue::new(None);
+        let taken = (0..).take_while(|_| queue.push(Work::Tick).is_ok()).count();
+        assert_eq!(taken, QUEUE_OPERATIONS - RESERVED);
+        let (done, told) = oneshot::channel();
+        assert!(queue.push_surely(Work::Part { part: Part::Vote, done }).is_ok());
+        drop(intake);
+        assert!(block_on(told).is_err());
+        assert!(queue.push_surely(Work::Tick).is_err());
     }
 }

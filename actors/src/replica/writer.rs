@@ -12,7 +12,7 @@
 use super::{
     Committed, Out, Replica, listing,
     overlay::{BatchRows, Overlay},
-    queue::{Queue, Queued, Shared, Work},
+    queue::{Intake, Queue, Shared, Work},
     voice::Voice,
     waited,
 };
@@ -43,7 +43,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{broadcast, mpsc::Receiver, oneshot},
+    sync::{broadcast, oneshot},
     time::Instant,
 };
 
@@ -82,7 +82,7 @@ pub struct Writer {
     ring: Ring,
     digests: Digests,
     shared: Arc<Shared>,
-    receiver: Receiver<Queued>,
+    intake: Intake,
     clock: Clock,
     /// With chains: when the present work was handed in.
     now: Now,
@@ -137,7 +137,7 @@ impl Writer {
             watch.due.change(&row.key, None, due_at);
             std::ops::ControlFlow::Continue(())
         })?;
-        let (queue, shared, receiver) = Queue::new(voice.needs_time().then(|| clock.clone()));
+        let (queue, shared, intake) = Queue::new(voice.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {
             voice,
@@ -146,7 +146,7 @@ impl Writer {
             ring,
             digests,
             shared: shared.clone(),
-            receiver,
+            intake,
             clock,
             now: Now::default(),
             fatal,
@@ -172,11 +172,11 @@ impl Writer {
     pub fn spawn(mut self, replica: Addr<Replica>) -> std::io::Result<JoinHandle<()>> {
         std::thread::Builder::new().name("writer".to_owned()).spawn(move || {
             claim_thread();
-            while let Some(first) = self.receiver.blocking_recv() {
+            while futures::executor::block_on(self.intake.wait()) {
                 // Other threads that wait for this processor may have more for the batch. On busy
                 // cores this saved a quarter of the syncs, on idle ones it costs nothing.
                 std::thread::yield_now();
-                let turned = self.gather(first).and_then(|()| self.settle(&replica));
+                let turned = self.gather().and_then(|()| self.settle(&replica));
                 if let Err(error) = turned {
                     return self.fatal.store(&error);
                 }
@@ -188,8 +188,8 @@ impl Writer {
     /// commit will write.
     #[cfg(feature = "harness")]
     pub(crate) async fn run(mut self, replica: Addr<Replica>, mut sync: impl AsyncFnMut(&[Write])) {
-        while let Some(first) = self.receiver.recv().await {
-            if let Err(error) = self.gather(first) {
+        while self.intake.wait().await {
+            if let Err(error) = self.gather() {
                 return self.fatal.store(&error);
             }
             if !self.batch.overlay.writes().is_empty() {
@@ -202,26 +202,24 @@ impl Writer {
     }
 
     /// Takes one batch out of the queue, and has it decided.
-    fn gather(&mut self, first: Queued) -> Result<(), StoreError> {
+    fn gather(&mut self) -> Result<(), StoreError> {
         self.voice.set_headroom(self.space.look().headroom);
         let (mut operations, mut bytes) = (0, 0);
         self.batch.gathered = self.time();
         self.batch.latest = Origin::from(Cause::NONE);
-        let mut next = Some(first);
-        while let Some(queued) = next.take() {
+        while operations < BATCH_OPERATIONS
+            && bytes < BATCH_BYTES
+            && let Some(queued) = self.intake.pop()
+        {
             // Time never goes back here: a thread may have been stopped between reading its clock
             // and handing in its work.
             self.now.mono = self.now.mono.max(queued.now.mono);
             self.now.steady = self.now.steady.max(queued.now.steady);
             self.now.wall = queued.now.wall;
-            self.shared.waiting.fetch_sub(queued.bytes, Ordering::Relaxed);
-            self.shared.queued.fetch_sub(1, Ordering::Relaxed);
             (operations, bytes) = (operations + 1, bytes + queued.bytes);
             self.step(queued.work)?;
-            if operations < BATCH_OPERATIONS && bytes < BATCH_BYTES {
-                next = self.receiver.try_recv().ok();
-            }
         }
+        self.intake.release(operations, bytes);
         self.decide(self.batch.latest, |voice, now, rows, out| voice.flush(now, rows, out))?;
         self.batch.operations = operations as u64;
         Ok(())
@@ -237,7 +235,9 @@ impl Writer {
                 self.batch.out.push(Out { to, message, origin });
             }
         }
-        let mut out = std::mem::take(&mut self.batch.out);
+        // The batch keeps its memory, so that it need not grow step by step again.
+        let mut out = Vec::with_capacity(self.batch.out.len());
+        out.append(&mut self.batch.out);
         if self.time_from.is_some() {
             let handling = waited(self.batch.gathered, self.time());
             out.iter_mut().for_each(|out| out.origin.handling = handling);

@@ -11,7 +11,7 @@ impl Handler<AskFigures> for Router {
         MessageResult(RequestFigures {
             in_flight: self.routing.in_flight() as u64,
             hedges: self.routing.hedges(),
-            coordinators: self.coordinators.len() as u64,
+            coordinators: self.roster.len() as u64,
             ..self.figures
         })
     }

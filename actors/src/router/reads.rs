@@ -3,7 +3,6 @@
 
 use super::Router;
 use crate::flow::Cause;
-use actix::Context;
 use simpledynamo_protocol::{
     message::{Message, Query},
     recent::OpId,
@@ -30,24 +29,18 @@ impl Router {
 
     /// Handles the answers of the own replica, and the answers to the questions that follow from
     /// them. One after the other, because thousands of reads may turn to the own replica at once.
-    pub(super) fn take_own(&mut self, ctx: &mut Context<Self>) {
+    pub(super) fn take_own(&mut self) {
         while let Some((message, cause)) = self.own.pop() {
             self.decide_told(self.me, message);
-            self.carry_out_steps(cause, ctx);
+            self.carry_out_steps(cause);
         }
     }
 
     /// A replica's answer to a read of this router.
-    pub(super) fn told(
-        &mut self,
-        from: NodeId,
-        message: Message,
-        cause: Cause,
-        ctx: &mut Context<Self>,
-    ) {
+    pub(super) fn told(&mut self, from: NodeId, message: Message, cause: Cause) {
         let receipt = self.ways.recorder.receipt(from, &message, cause);
         self.decide_told(from, message);
-        self.carry_out(cause, ctx);
+        self.carry_out(cause);
         self.ways.recorder.taken_up(receipt);
     }
 

@@ -86,7 +86,7 @@ impl Router {
         let Some(client) = self.clients.get_mut(&op.seq) else { return because };
         let begun = client.cause;
         client.retried |= attempt > 1;
-        let first = || self.settings.ring.replicas_of(&request.key).first() == Some(&to);
+        let first = || self.settings.ring.replicas_of_key(&request.key).first() == Some(&to);
         let (event, reason) = match (attempt, why) {
             (1, Some(why)) => (Event::Choose, why),
             (1, None) if self.suspected.is_empty() || first() => return begun,

@@ -178,6 +178,12 @@ impl Proposer {
         }
     }
 
+    /// Whether [`Proposer::message`] may look at the time. A vote that no further round follows needs none.
+    #[must_use]
+    pub fn needs_time(&self, message: &Message) -> bool {
+        !(matches!(message, Message::Accepted(_)) && self.queue.is_empty())
+    }
+
     /// Whether queries ask only a quorum at first. That is right while all replicas are believed to
     /// answer. One that does not costs a read [`LAST_REPLICA_WAIT`].
     pub fn be_thrifty(&mut self, thrifty: bool) {
