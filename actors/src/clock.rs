@@ -42,7 +42,7 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Now {
         let mono = self.mono();
-        Now { mono, wall: (self.wall)() / MICROS, steady: self.steady_at(mono) }
+        Now { mono, wall: (self.wall)() / MICROS, steady: self.steady_at(|| mono) }
     }
 
     /// The wall time now, microseconds since the Unix epoch; for people only.
@@ -55,12 +55,12 @@ impl Clock {
     /// sleeps.
     #[must_use]
     pub fn steady(&self) -> WallMillis {
-        self.steady_at(self.mono())
+        self.steady_at(|| self.mono())
     }
 
-    fn steady_at(&self, mono: Time) -> WallMillis {
+    fn steady_at(&self, mono: impl FnOnce() -> Time) -> WallMillis {
         let since = self.booted.and_then(|booted| awake_or_not()?.checked_sub(booted));
-        self.start.saturating_add(since.unwrap_or(mono.0 / MICROS))
+        self.start.saturating_add(since.unwrap_or_else(|| mono().0 / MICROS))
     }
 
     /// What [`Clock::mono`] counts from.

@@ -115,16 +115,16 @@ impl Parser {
                 State::Start => match input.first() {
                     None => return Ok(None),
                     Some(b'*') => {
-                        let Some(line) = line(input, "too big mbulk count string")? else {
+                        let Some(count) = line(input, "too big mbulk count string", number)? else {
                             return Ok(None);
                         };
-                        self.begin(&line, stranger)?;
+                        self.begin(count, stranger)?;
                     }
                     Some(_) => {
-                        let Some(line) = line(input, "too big inline request")? else {
+                        let Some(words) = line(input, "too big inline request", words)? else {
                             return Ok(None);
                         };
-                        let words = words(&line)?;
+                        let words = words?;
                         if !words.is_empty() {
                             return Ok(Some(Request::Command(words)));
                         }
@@ -166,9 +166,8 @@ impl Parser {
         }
     }
 
-    /// Reads `*3`, the number of arguments. With 0 or less there is no request.
-    fn begin(&mut self, line: &[u8], stranger: bool) -> Result<(), Lost> {
-        let count = line.get(1..).and_then(args::integer);
+    /// Takes the 3 of `*3`, the number of arguments. With 0 or less there is no request.
+    fn begin(&mut self, count: Option<i64>, stranger: bool) -> Result<(), Lost> {
         let Some(left) = count.filter(|count| *count <= ARGUMENTS_MAX) else {
             return lost("invalid multibulk length");
         };
@@ -188,8 +187,9 @@ impl Parser {
             let shown = if shown.is_ascii_graphic() { shown } else { '?' };
             return lost(&format!("expected '$', got '{shown}'"));
         }
-        let Some(line) = line(input, "too big bulk count string")? else { return Ok(false) };
-        let declared = line.get(1..).and_then(args::integer);
+        let Some(declared) = line(input, "too big bulk count string", number)? else {
+            return Ok(false);
+        };
         let Some(declared) = declared.filter(|length| (0..=BULK_BYTES_MAX).contains(length)) else {
             return lost("invalid bulk length");
         };
@@ -237,16 +237,25 @@ impl Parser {
     }
 }
 
-/// Takes a line without its end. `None` until its end has come.
-fn line(input: &mut BytesMut, too_big: &str) -> Result<Option<Bytes>, Lost> {
+/// Takes a line, and gives what `read` makes of it without its end. `None` until its end has come.
+fn line<T>(
+    input: &mut BytesMut,
+    too_big: &str,
+    read: impl FnOnce(&[u8]) -> T,
+) -> Result<Option<T>, Lost> {
     let seen = input.get(..LINE_BYTES_MAX).unwrap_or(input);
     let Some(end) = seen.iter().position(|byte| *byte == b'\n') else {
         return if input.len() >= LINE_BYTES_MAX { lost(too_big) } else { Ok(None) };
     };
-    let line = input.split_to(end + 1).freeze();
-    let bare = line.get(..end).unwrap_or(&line);
-    let bare = bare.strip_suffix(b"\r").unwrap_or(bare);
-    Ok(Some(line.slice_ref(bare)))
+    let (bare, _) = seen.split_at(end);
+    let read = read(bare.strip_suffix(b"\r").unwrap_or(bare));
+    input.advance(end + 1);
+    Ok(Some(read))
+}
+
+/// The number behind the first byte of a line.
+fn number(line: &[u8]) -> Option<i64> {
+    args::integer(line.get(1..)?)
 }
 
 /// The words of an inline request. Double quotes know escapes (`\n`, `\x41`), single quotes only `\'`.

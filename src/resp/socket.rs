@@ -6,7 +6,10 @@
 use crate::tls::{FIRST_BYTE, TlsPort};
 use rustls::ServerConnection;
 use socket2::SockRef;
-use std::io::{self, Read, Write};
+use std::{
+    future::poll_fn,
+    io::{self, Read, Write},
+};
 use tokio::{io::Interest, net::TcpStream};
 
 /// Plain bytes that may wait to be encrypted, and encrypted ones that may wait to be sent.
@@ -68,7 +71,7 @@ impl Socket {
     pub(super) async fn readable(&self) -> io::Result<()> {
         match &self.session {
             Some(session) if session.has_more => Ok(()),
-            _ => self.stream.readable().await,
+            _ => poll_fn(|cx| self.stream.poll_read_ready(cx)).await,
         }
     }
 

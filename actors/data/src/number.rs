@@ -11,13 +11,15 @@ use std::fmt::Write;
 #[must_use]
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
-    let canonical = match digits {
-        [b'0'] => digits.len() == text.len(),
-        [b'1'..=b'9', rest @ ..] => rest.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    let text = std::str::from_utf8(text).ok().filter(|_| canonical)?;
-    text.parse().ok()
+    let is_negative = digits.len() < text.len();
+    if !matches!(digits, [b'1'..=b'9', ..]) {
+        return (text == b"0").then_some(0);
+    }
+    // Below zero there is room for one number more.
+    let negated = digits.iter().try_fold(0_i64, |number, digit| {
+        number.checked_mul(10)?.checked_sub(char::from(*digit).to_digit(10)?.into())
+    })?;
+    if is_negative { Some(negated) } else { negated.checked_neg() }
 }
 
 /// Reads a double as `strtod` does: `-1.5e3`, `.5`, `+2`, `inf`. None for anything else, for what is no

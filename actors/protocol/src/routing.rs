@@ -113,8 +113,9 @@ pub struct Routing {
     /// From one operation's number to the next.
     step: u64,
     pending: Window<Pending>,
-    /// The numbers of those on each key, in order.
-    by_key: BTreeMap<Key, SmallVec<[u64; 2]>>,
+    /// Those in flight by [`Key::prefix`] and number. Two keys with one prefix count as one key here: their results are
+    /// kept longer, and their reads go to coordinators.
+    by_key: BTreeSet<(u64, u64)>,
     timers: BTreeSet<(Time, u64)>,
     /// When each node last answered anything that was asked of it.
     heard: BTreeMap<NodeId, Time>,
@@ -145,7 +146,7 @@ impl Routing {
             seq: 0,
             step: 1,
             pending: Window::new(1),
-            by_key: BTreeMap::new(),
+            by_key: BTreeSet::new(),
             timers: BTreeSet::new(),
             heard: BTreeMap::new(),
             chains: BTreeMap::new(),
@@ -181,8 +182,8 @@ impl Routing {
 
     /// Whom to ask, the best first: in ring order, or, with chains, the head for a write and the
     /// tail for a read, who is not in the chain last.
-    fn candidates(&self, pending: &Pending) -> Vec<NodeId> {
-        let mut candidates = pending.replicas.clone();
+    fn candidates(&self, pending: &Pending) -> SmallVec<[NodeId; 4]> {
+        let mut candidates = SmallVec::from_slice(&pending.replicas);
         if self.config.chains {
             let chain = self.chain(self.ring.range_of_key(&pending.key));
             let place = |node: &NodeId| chain.members.iter().position(|it| it.node == *node);
@@ -225,13 +226,13 @@ impl Routing {
         let now = now.mono;
         let ends = now + self.config.deadline;
         key.place();
-        let replicas = self.ring.replicas_of_key(&key).into();
-        self.by_key.entry(key.clone()).or_default().push(seq);
+        let replicas = SmallVec::from_slice(self.ring.replicas_of_key(&key));
+        self.by_key.insert((key.prefix(), seq));
         let pending = Pending {
             key,
             command,
             replicas,
-            attempts: Vec::new(),
+            attempts: SmallVec::new(),
             reading: None,
             next: now,
             ends,
@@ -239,7 +240,7 @@ impl Routing {
             expires,
         };
         self.pending.push(seq, pending);
-        self.timers.insert((now, seq));
+        // Either way gives the operation its first timer.
         if !self.start_reading(now, seq, &suspected, out) {
             self.ask_next(now, seq, None, suspected, out);
         }
@@ -550,7 +551,7 @@ impl Routing {
     ) {
         let op = self.op(seq);
         let Some(pending) = self.pending.get_mut(seq) else { return };
-        let done_below = self.by_key.get(&pending.key).and_then(|seqs| seqs.first()).copied();
+        let done_below = eldest(&self.by_key, &pending.key);
         // The coordinator gives up a little earlier, so that its word is here before the end.
         let left = pending.ends.since(now);
         let left = left.saturating_sub((left / 10).max(LAST_WORD));
@@ -592,15 +593,13 @@ impl Routing {
     fn finish(&mut self, seq: u64, verdict: Verdict, agreed: Option<Stamp>, out: &mut Vec<Step>) {
         let Some(pending) = self.pending.remove(seq) else { return };
         self.timers.remove(&(pending.next, seq));
-        if let Some(seqs) = self.by_key.get_mut(&pending.key) {
-            // They are in order.
-            if let Ok(at) = seqs.binary_search(&seq) {
-                seqs.remove(at);
-            }
-            if seqs.is_empty() {
-                self.by_key.remove(&pending.key);
-            }
-        }
+        self.by_key.remove(&(pending.key.prefix(), seq));
         out.push(Step::Finish { op: self.op(seq), verdict, agreed });
     }
+}
+
+/// The number of the eldest operation in flight on a key.
+fn eldest(by_key: &BTreeSet<(u64, u64)>, key: &Key) -> Option<u64> {
+    let (prefix, seq) = by_key.range((key.prefix(), 0)..).next()?;
+    (*prefix == key.prefix()).then_some(*seq)
 }

@@ -34,6 +34,7 @@ use crate::{
     metrics::{Histogram, Reading},
 };
 use bytes::BytesMut;
+use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use simpledynamo_data::splitmix;
 use simpledynamo_protocol::{
@@ -177,10 +178,11 @@ enum PeerClock {
 
 impl PeerClock {
     /// The end of a request, by the peer's clock. `now`: the own clocks.
-    fn end_of(self, request: &Request, now: Now, grace: Duration) -> WallMillis {
+    fn end_of(self, request: &Request, now: impl FnOnce() -> Now, grace: Duration) -> WallMillis {
         match self {
             PeerClock::Unknown => NO_END,
             PeerClock::OldVersion => {
+                let now = now();
                 let half = u64::try_from(grace.as_millis() / 2).unwrap_or(u64::MAX);
                 // The own steady clock may differ from the wall clock since that was set.
                 let ahead = now.wall.cast_signed().saturating_sub(now.steady.cast_signed());
@@ -266,12 +268,13 @@ impl Link {
         queue.traced |= trace.is_some();
         let timed = match message {
             Message::Request(request) => {
-                let now = recorder.clock().now();
-                if request.expires < now.steady {
+                let clock = recorder.clock();
+                if request.expires < clock.steady() {
                     // A clock of the peer that is not known would give it another life.
                     return (Sent::TooLate, 0, false);
                 }
-                let expires = queue.clock.end_of(request, now, self.0.route.tombstone_grace);
+                let expires =
+                    queue.clock.end_of(request, || clock.now(), self.0.route.tombstone_grace);
                 Some(Request { expires, ..request.clone() }.into())
             }
             _ => None,
@@ -472,7 +475,11 @@ impl Link {
     async fn write<S: AsyncWrite + Unpin>(&self, stream: &mut S, batch: &[u8]) -> io::Result<()> {
         let mut left = batch;
         while !left.is_empty() {
-            let taken = timeout(STALL_TIME_MAX, stream.write(left)).await;
+            // The system nearly always takes bytes at once, and then no timer is needed.
+            let taken = match poll_immediate(stream.write(left)).await {
+                Some(taken) => Ok(taken),
+                None => timeout(STALL_TIME_MAX, stream.write(left)).await,
+            };
             let taken = taken.unwrap_or_else(|_| {
                 Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not read"))
             })?;

@@ -265,6 +265,7 @@ impl Listening {
         let lifetime = self.0.request_lifetime.as_millis();
         let lifetime = u64::try_from(lifetime).unwrap_or(u64::MAX);
         let first_end = self.0.recorder.clock().steady().saturating_add(lifetime);
+        let mut superseded = std::pin::pin!(admitted.close.notified());
         loop {
             if received.is_empty() && received.capacity() > KEPT_BYTES_MAX {
                 received = BytesMut::new();
@@ -272,7 +273,7 @@ impl Listening {
             received.reserve(READ_BYTES);
             let read = tokio::select! {
                 biased;
-                () = admitted.close.notified() => return Err(io::Error::other("superseded by a newer one")),
+                () = &mut superseded => return Err(io::Error::other("superseded by a newer one")),
                 read = stream.read_buf(&mut received) => match read {
                     // Encrypted connections know a farewell, and frames need none.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),

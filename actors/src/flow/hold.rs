@@ -8,7 +8,7 @@
 use super::memory::Memory;
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
 use std::{
-    cell::RefCell,
+    cell::Cell,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -21,7 +21,7 @@ pub(super) type Kept = ArcMutexGuard<RawMutex, Memory>;
 
 thread_local! {
     /// What this thread keeps, of one recorder at a time.
-    static KEPT: RefCell<Option<Kept>> = const { RefCell::new(None) };
+    static KEPT: Cell<Option<Kept>> = const { Cell::new(None) };
 }
 
 /// Gives back what this thread keeps.
@@ -54,22 +54,27 @@ impl Hold {
     }
 
     /// For a thread that takes records down, which then calls [`Hold::keep`].
+    #[inline(always)]
     pub(super) fn take(&self) -> Kept {
         match KEPT.take() {
             Some(kept) if Arc::ptr_eq(Kept::mutex(&kept), &self.memory) => kept,
             // Of another node in this process, or nothing.
-            other => {
-                drop(other);
-                self.memory.lock_arc()
-            }
+            other => self.take_for(other),
         }
     }
 
+    #[cold]
+    fn take_for(&self, other: Option<Kept>) -> Kept {
+        drop(other);
+        self.memory.lock_arc()
+    }
+
     /// Keeps it, unless somebody waits.
+    #[inline(always)]
     pub(super) fn keep(&self, kept: Kept) {
         let alone = !self.shared.load(Ordering::Relaxed);
         if alone && self.wanted.load(Ordering::Relaxed) == 0 {
-            KEPT.set(Some(kept));
+            KEPT.with(|place| place.set(Some(kept)));
         }
     }
 
@@ -145,6 +150,6 @@ mod tests {
             assert!(other.join().is_ok_and(|none| none));
         });
         hold.keep(kept);
-        assert!(KEPT.with_borrow(Option::is_some), "nobody waits any more");
+        assert!(KEPT.take().is_some(), "nobody waits any more");
     }
 }

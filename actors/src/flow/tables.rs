@@ -70,6 +70,11 @@ impl Tables {
         if self.lives.get(hint) == Some(&life) {
             return hint as u64;
         }
+        self.find_life(life, slot)
+    }
+
+    #[cold]
+    fn find_life(&mut self, life: (NodeId, u64), slot: usize) -> u64 {
         let at = self.lives.iter().position(|other| *other == life);
         let at = at.unwrap_or_else(|| self.new_life(life));
         if let (Some(hint), Ok(at)) = (self.life_hints.get_mut(slot), u16::try_from(at)) {
@@ -102,6 +107,11 @@ impl Tables {
         if hinted.is_some_and(|other| std::ptr::eq(*other, text)) {
             return hint;
         }
+        self.find_text(text, slot)
+    }
+
+    #[cold]
+    fn find_text(&mut self, text: &'static str, slot: usize) -> u8 {
         // The same text may stand at two places of the program: then it has two places here.
         let at = self.texts.iter().position(|other| std::ptr::eq(*other, text));
         let at = at.unwrap_or_else(|| {

@@ -8,6 +8,7 @@ use crate::{
     ring::NodeId,
     time::{Time, WallMillis},
 };
+use smallvec::SmallVec;
 
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
@@ -34,8 +35,8 @@ pub(super) enum End {
 pub(super) struct Pending {
     pub(super) key: Key,
     pub(super) command: Command,
-    pub(super) replicas: Vec<NodeId>,
-    pub(super) attempts: Vec<Attempt>,
+    pub(super) replicas: SmallVec<[NodeId; 4]>,
+    pub(super) attempts: SmallVec<[Attempt; 1]>,
     /// A read that this router makes itself, before any attempt.
     pub(super) reading: Option<Reading>,
     /// When the next attempt is due.

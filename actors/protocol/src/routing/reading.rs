@@ -134,8 +134,8 @@ impl Routing {
         let (Some(quorum), Some(pending)) = (self.config.reads, self.pending.get_mut(seq)) else {
             return false;
         };
-        let alone = self.by_key.get(&pending.key).is_none_or(|seqs| seqs.len() == 1);
-        if !alone || !pending.command.is_read() {
+        // The newest operation is the eldest on its key only if it is alone there.
+        if !pending.command.is_read() || super::eldest(&self.by_key, &pending.key) != Some(seq) {
             return false;
         }
         let me = self.me;

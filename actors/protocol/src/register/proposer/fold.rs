@@ -125,7 +125,7 @@ impl Proposer {
     /// Takes the requests of the next round from the front of the queue and applies them.
     pub(super) fn fold(&mut self, now: Now) -> (Fold, Vec<Served>) {
         let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
-        let mut served = Vec::new();
+        let mut served = Vec::with_capacity(self.queue.len().min(FOLD_MAX));
         let mut bytes = 0;
         while served.len() < FOLD_MAX && bytes <= FOLD_BYTES_MAX {
             let Some(waiting) = self.queue.pop_front() else { break };

@@ -147,7 +147,7 @@ impl Proposer {
     fn start_accept(&mut self, now: Now, record: Record, served: Vec<Served>, out: &mut Effects) {
         let batch = served.iter().map(|served| &served.waiting);
         Self::note_round(RoundKind::Accept, record.stamp, batch, out);
-        for to in self.config.replicas.clone() {
+        for &to in &self.config.replicas {
             self.send(to, Accept { key: self.key.clone(), record: record.clone() }, out);
         }
         self.known.record = Some(record.clone());
@@ -162,7 +162,7 @@ impl Proposer {
             return;
         }
         tally.vote(from);
-        if tally.votes.len() < self.config.write_quorum {
+        if tally.votes() < self.config.write_quorum {
             return;
         }
         let Phase::Accepting { served, lost, .. } = std::mem::replace(&mut self.phase, Phase::Idle)

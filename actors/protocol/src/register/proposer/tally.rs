@@ -1,52 +1,60 @@
 //! Who has answered a round.
 
 use crate::ring::NodeId;
-use std::collections::BTreeSet;
+use smallvec::SmallVec;
 
 /// Who has answered a round, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Tally {
     replicas: usize,
-    pub(super) votes: BTreeSet<NodeId>,
-    against: BTreeSet<NodeId>,
+    /// In the order of the nodes, each with whether it votes.
+    answers: SmallVec<[(NodeId, bool); 3]>,
 }
 
 impl Tally {
     pub(super) fn new(replicas: usize) -> Tally {
-        Tally { replicas, votes: BTreeSet::new(), against: BTreeSet::new() }
+        Tally { replicas, answers: SmallVec::new() }
     }
 
-    /// The last answer of a replica counts, because a refusal may belong to the first half of the
-    /// round.
+    /// A vote counts after a refusal, too, because the refusal may belong to the first half of the round.
     pub(super) fn vote(&mut self, from: NodeId) {
-        self.against.remove(&from);
-        self.votes.insert(from);
+        self.answer(from, true);
     }
 
     pub(super) fn refuse(&mut self, from: NodeId) {
-        if !self.votes.contains(&from) {
-            self.against.insert(from);
+        self.answer(from, false);
+    }
+
+    fn answer(&mut self, from: NodeId, votes: bool) {
+        let at = self.answers.partition_point(|(node, _)| *node < from);
+        match self.answers.get_mut(at) {
+            Some((node, has_voted)) if *node == from => *has_voted |= votes,
+            _ => self.answers.insert(at, (from, votes)),
         }
     }
 
     /// Forgets its answer.
     pub(super) fn forget(&mut self, from: NodeId) {
-        self.votes.remove(&from);
-        self.against.remove(&from);
+        self.answers.retain(|(node, _)| *node != from);
     }
 
     /// Whether it has answered.
     pub(super) fn has(&self, from: NodeId) -> bool {
-        self.votes.contains(&from) || self.against.contains(&from)
+        self.answers.iter().any(|(node, _)| *node == from)
+    }
+
+    /// How many votes there are.
+    pub(super) fn votes(&self) -> usize {
+        self.answers.iter().filter(|(_, votes)| *votes).count()
     }
 
     /// How many votes there could be at most.
     pub(super) fn possible(&self) -> usize {
-        self.replicas - self.against.len()
+        self.replicas + self.votes() - self.answers.len()
     }
 
     /// Whether every replica has answered, except `spared` of them.
     pub(super) fn complete_but(&self, spared: usize) -> bool {
-        self.votes.len() + self.against.len() + spared >= self.replicas
+        self.answers.len() + spared >= self.replicas
     }
 }
