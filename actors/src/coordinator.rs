@@ -204,6 +204,9 @@ impl Handler<FromNode> for Coordinator {
             return self.ways.recorder.taken_up(receipt);
         };
         proposer.be_thrifty(self.office.calm.get());
+        if matches!(take.message, message::Message::Request(_)) {
+            proposer.set_watermarks(self.office.watermarks.borrow().clone());
+        }
         if proposer.needs_time(&take.message) {
             self.now = self.ways.clock.now();
         }

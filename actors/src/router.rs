@@ -47,6 +47,7 @@ use tokio::sync::oneshot;
 mod apart;
 mod coordinators;
 mod figures;
+mod finished;
 mod reads;
 mod roster;
 mod story;
@@ -94,6 +95,8 @@ pub struct Router {
     shortage: Shortage,
     pace: Pace,
     last_tick: Time,
+    /// When the other nodes were last told what is finished here, and what they were told.
+    reported: (Time, message::Finished),
     figures: RequestFigures,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
@@ -131,6 +134,7 @@ impl Router {
         Router {
             me: settings.me,
             phase: Phase::Starting,
+            reported: (Time::default(), routing.finished()),
             routing,
             steps: Vec::new(),
             own: Vec::new(),
@@ -282,7 +286,10 @@ impl Router {
     fn take(&mut self, told: FromNode) {
         match &told.message {
             message::Message::Request(_) => return self.coordinate(told),
-            // Nobody asked for it, so it proves no life.
+            // Nobody asked for these two, so they prove no life.
+            message::Message::Finished(finished) => {
+                return self.note_finished(told.from, *finished);
+            }
             message::Message::Announce(announce) => {
                 return self.routing.announced(announce.range, &announce.config);
             }
@@ -326,6 +333,7 @@ impl Router {
         }
         self.roster.retire(now);
         self.roster.wake(now);
+        self.report_finished();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
             self.carry_out(Cause::NONE);
@@ -421,6 +429,7 @@ impl Handler<Reconnected> for Router {
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
         self.carry_out(Cause::NONE);
         self.roster.at_work().for_each(|coordinator| coordinator.do_send(Repeat(node)));
+        self.repeat_finished(node);
     }
 }
 

@@ -5,14 +5,16 @@
 //! The router that took the request numbers it and says with every request which of its operations
 //! **on this key** are over (`done_below`); their results are dropped, and whatever of them still
 //! wanders through the network is refused as stale. So a record keeps one result for each request in
-//! flight on the key, and no clock is asked.
+//! flight on the key, and no clock is asked. The results of a router that writes the key no more go by its [`Watermarks`].
 //!
 //! Caveat: results are kept while they fit in [`RESULTS_BYTES_MAX`]. One that does not is
 //! remembered as applied without its result, and a retry that meets it says so.
 
 mod ledger;
+mod watermarks;
 
 pub(crate) use ledger::Ledger;
+pub use watermarks::Watermarks;
 
 use crate::{
     command::Reply,
@@ -163,7 +165,7 @@ impl fmt::Debug for Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Value;
+    use crate::{message::Finished, record::Value};
 
     fn op(router: u32, incarnation: u64, seq: u64) -> OpId {
         OpId { router: NodeId(router), incarnation, seq }
@@ -254,6 +256,24 @@ mod tests {
         assert_eq!(recent.seen(op(1, 2, 2)), Seen::New, "the older bound is gone with its life");
         assert_eq!(recent.seen(op(1, 2, 1)), Seen::Stale);
         assert_eq!(recent.seen(op(1, 1, 50)), Seen::Stale);
+    }
+
+    #[test]
+    fn a_watermark_makes_stale_what_its_own_router_has_finished() {
+        let ops = [op(1, 1, 4), op(1, 1, 6), op(2, 1, 5), op(3, 2, 4), op(4, 1, 4)];
+        let mut ledger = noted(&ops.map(|op| (op, 0))).open();
+        let mut marks = Watermarks::default();
+        for node in 1..=3 {
+            marks.raise(NodeId(node), Finished { incarnation: 1, routers: 2, below: 6 });
+        }
+        for routers in [0, u32::MAX] {
+            marks.raise(NodeId(4), Finished { incarnation: 1, routers, below: 6 });
+        }
+        ledger.forget_finished(&marks);
+        // Over; in flight; of the node's other router; of a later life; told nonsense.
+        let expected = [Seen::Stale, applied(6), applied(5), applied(4), applied(4)];
+        assert_eq!(ops.map(|op| ledger.seen(op)), expected);
+        assert_eq!(ledger.len(), 4);
     }
 
     /// The largest reply that is kept.

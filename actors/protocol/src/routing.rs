@@ -29,7 +29,7 @@ use crate::{
     chain::config::Config as Chain,
     command::Command,
     hedge::Hedge,
-    message::{Answer, Outcome, Reason, Request},
+    message::{Answer, Finished, Outcome, Reason, Request},
     recent::OpId,
     record::Key,
     ring::{NodeId, RangeId, Ring},
@@ -201,6 +201,14 @@ impl Routing {
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.pending.len()
+    }
+
+    /// How far this router has finished its operations.
+    #[must_use]
+    pub fn finished(&self) -> Finished {
+        let below = self.pending.iter().next().map_or(self.seq + self.step, |(eldest, _)| eldest);
+        let routers = u32::try_from(self.step).unwrap_or(u32::MAX);
+        Finished { incarnation: self.incarnation, routers, below }
     }
 
     /// Operations for which one more node was asked before the time-out.

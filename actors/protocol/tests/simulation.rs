@@ -191,6 +191,14 @@ fn installing_whatever_is_larger_loses_what_was_chosen_or_read() {
     assert!(["chosen", "linearizability"].contains(&violation.rule), "{violation:?}");
 }
 
+/// A late request of an operation whose result was dropped is applied again, and clients see it.
+#[test]
+fn control_results_dropped_without_making_their_requests_stale() {
+    let inner = &["stamps", "chosen", "held", "counts"];
+    let (_, violation) = caught(Mutant::FinishedForgotten, Strategy::Quorum, inner);
+    assert_eq!(violation.rule, "linearizability", "{violation:?}");
+}
+
 /// Nor only the rules about what members hold and which chains there are.
 #[test]
 fn broken_rules_of_the_chain_are_seen_by_clients() {

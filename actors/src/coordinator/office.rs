@@ -3,6 +3,7 @@
 use crate::{known::KnownCache, settings::Settings, shards::Share};
 use simpledynamo_protocol::{
     message::{Ask, askers},
+    recent::Watermarks,
     record::Key,
     register::proposer::{Config, Known},
     ring::Ring,
@@ -24,6 +25,7 @@ pub(crate) struct Office {
     next_ask: Cell<Ask>,
     routers: u64,
     pub(crate) known: RefCell<KnownCache>,
+    pub(crate) watermarks: RefCell<Watermarks>,
     /// True while no peer is suspected.
     pub(crate) calm: Cell<bool>,
     /// No coordinator wants to be woken earlier.
@@ -49,6 +51,7 @@ impl Office {
             next_ask: Cell::new(Ask { incarnation, asker, n: 0 }),
             routers: share.of as u64,
             known: RefCell::new(KnownCache::one_of(share.of)),
+            watermarks: RefCell::default(),
             calm: Cell::new(true),
             first_wake: Cell::new(None),
         }

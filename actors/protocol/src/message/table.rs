@@ -192,6 +192,7 @@ messages! {
     24 AskCondition: Membership  -> Membership,  Other,   IN_ORDER;
     25 Condition:    Membership  -> Membership,  Other,   IN_ORDER;
     26 News:         Client      -> Client,      Other,   IN_ORDER;
+    27 Finished:     Router      -> Router,      Other,   ANY_ORDER;
     // Chains.
     40 ConfigRound:  Replica     -> Replica,     Other,   ANY_ORDER;
     41 Forward:      Replica     -> Replica,     Accept,  ANY_ORDER;

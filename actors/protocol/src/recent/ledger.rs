@@ -1,6 +1,6 @@
 //! The exactly-once records of a key while a coordinator applies requests to the key.
 
-use super::{OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Seen};
+use super::{OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Seen, Watermarks};
 use crate::{
     command::Reply,
     encoding::{Encoded, Sink},
@@ -100,6 +100,19 @@ impl Ledger {
         let result = (op.seq, kept.then(|| reply.clone()));
         if let Some(memory) = self.routers.iter_mut().find(|memory| memory.router == op.router) {
             memory.results.push(result);
+        }
+    }
+
+    /// Forgets the results of operations that are over. A request of such an operation is stale from then on.
+    pub(crate) fn forget_finished(&mut self, marks: &Watermarks) {
+        for memory in &mut self.routers {
+            let op = |seq| OpId { router: memory.router, incarnation: memory.incarnation, seq };
+            let over =
+                memory.results.iter().map(|(seq, _)| *seq).filter(|seq| marks.is_over(op(*seq)));
+            if let Some(last) = over.max() {
+                memory.done_below = memory.done_below.max(last.saturating_add(1));
+                memory.results.retain(|(seq, _)| *seq > last);
+            }
         }
     }
 

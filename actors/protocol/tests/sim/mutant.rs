@@ -21,6 +21,8 @@ pub enum Mutant {
     NoWriteBack,
     /// States carry no record of what was applied.
     NoExactlyOnce,
+    /// A router whose results are dropped by its watermark is forgotten with them.
+    FinishedForgotten,
     /// A restarted node's floor is 0.
     VolatileCeiling,
     /// A replica answers before its write is durable.
@@ -130,6 +132,12 @@ impl Tamper {
                 Message::Accept(accept) => {
                     if self.is(Mutant::NoExactlyOnce) {
                         accept.record.recent = Default::default();
+                    }
+                    if self.is(Mutant::FinishedForgotten) {
+                        let mut recent = serde_json::to_value(&accept.record.recent).unwrap();
+                        let routers = recent["routers"].as_array_mut().unwrap();
+                        routers.retain(|router| !router["results"][0].is_null());
+                        accept.record.recent = serde_json::from_value(recent).unwrap();
                     }
                     let ballot = accept.record.stamp.ballot;
                     if known.owned == Some(ballot) {

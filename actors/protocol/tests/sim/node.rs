@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
     command::Command,
     effect::{Effect, Effects, Write},
     message::{Alive, Ask, Fetch, Message, Probe, Query, Records, Welcome, askers},
-    recent::OpId,
+    recent::{OpId, Watermarks},
     record::Key,
     register::{
         acceptor::{Acceptor, Durable, Standing},
@@ -80,6 +80,7 @@ pub struct Node {
     lives: BTreeMap<NodeId, u64>,
     proposers: BTreeMap<Key, Proposer>,
     known: BTreeMap<Key, Known>,
+    watermarks: Watermarks,
     /// Given out; no coordinator has the number of a router.
     askers: u64,
     pub(super) sync: super::catchup::Sync,
@@ -100,6 +101,7 @@ impl Node {
             lives: BTreeMap::new(),
             proposers: BTreeMap::new(),
             known: BTreeMap::new(),
+            watermarks: Watermarks::default(),
             askers: askers::ROUTER,
             sync: super::catchup::Sync::default(),
             setup,
@@ -164,6 +166,7 @@ impl Node {
         self.disk.crash();
         self.proposers.clear();
         self.known.clear();
+        self.watermarks = Watermarks::default();
         self.tamper.crash();
         self.sync = super::catchup::Sync::default();
     }
@@ -194,6 +197,9 @@ impl Node {
         if self.lives.get(&from).is_some_and(|life| sent_in < *life) {
             // A frame of a former connection.
             return;
+        }
+        if let Message::Finished(finished) = message {
+            return self.watermarks.raise(from, finished);
         }
         if from != self.id {
             self.suspicion.heard(step.now.mono, from);
@@ -438,6 +444,11 @@ impl Node {
                 Step::Finish { op, verdict, .. } => {
                     let verdict = self.tamper.verdict(verdict);
                     step.out.push(Out::Finish { op, verdict });
+                    // At once, while earlier attempts may still be on their way.
+                    if self.chain.is_none() && step.rng.chance(250) {
+                        let report = |to| Out::Send { to, message: self.routing.finished().into() };
+                        step.out.extend(self.setup.ring.nodes().map(report));
+                    }
                 }
                 Step::TimedOut { node, sent, .. } => {
                     if self.suspicion.timed_out(step.now.mono, node, sent).is_some() {
@@ -487,6 +498,7 @@ impl Node {
         let Some(proposer) = self.proposers.get_mut(key) else { return };
         let before = proposer.clone().into_known();
         let mut effects = Effects::new();
+        proposer.set_watermarks(self.watermarks.clone());
         proposer.message(step.now, from, message, &mut effects);
         self.after(key, &before, effects, step);
     }

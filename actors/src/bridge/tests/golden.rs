@@ -73,6 +73,7 @@ pub(super) fn examples() -> Vec<Message> {
         AskCondition { ask }.into(),
         condition(ask).into(),
         News { topic: Topic::Channel, name: "c".into(), body: "m".into() }.into(),
+        Finished { incarnation: 2, routers: 1, below: 300 }.into(),
     ];
     all.extend(of_chains(range, ask, (key, record), answer));
     all
@@ -165,6 +166,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
         "290000001900ed52ac150207ac0280d095ffbc3181d095ffbc310102ac0201040506070801000105302e312e30",
     ),
     (26, "News", "0b0000001a0090cb3d53000163016d"),
+    (27, "Finished", "0a0000001b00923aceda0201ac02"),
     (40, "ConfigRound", "0d0000002800c5f0702c0400016b03b22b"),
     (
         41,

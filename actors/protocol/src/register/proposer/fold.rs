@@ -125,6 +125,7 @@ impl Proposer {
     /// Takes the requests of the next round from the front of the queue and applies them.
     pub(super) fn fold(&mut self, now: Now) -> (Fold, Vec<Served>) {
         let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
+        fold.recent.forget_finished(&self.watermarks);
         let mut served = Vec::with_capacity(self.queue.len().min(FOLD_MAX));
         let mut bytes = 0;
         while served.len() < FOLD_MAX && bytes <= FOLD_BYTES_MAX {

@@ -36,6 +36,7 @@ use crate::{
     ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Note, RoundKind},
     message::{Answer, Ask, Message, Outcome, Reason, Request},
+    recent::Watermarks,
     record::{Key, Record},
     ring::NodeId,
     time::{Now, Time},
@@ -125,6 +126,7 @@ pub struct Proposer {
     lost: u32,
     /// Queries ask a quorum first, not all replicas.
     thrifty: bool,
+    watermarks: Watermarks,
     ask: Ask,
     seed: u64,
 }
@@ -145,6 +147,7 @@ impl Proposer {
             above: 0,
             lost: 0,
             thrifty: false,
+            watermarks: Watermarks::default(),
             ask,
             seed: seed | 1,
         }
@@ -188,6 +191,11 @@ impl Proposer {
     /// answer. One that does not costs a read [`LAST_REPLICA_WAIT`].
     pub fn be_thrifty(&mut self, thrifty: bool) {
         self.thrifty = thrifty;
+    }
+
+    /// New states go without the results of the operations that are over by these marks.
+    pub fn set_watermarks(&mut self, watermarks: Watermarks) {
+        self.watermarks = watermarks;
     }
 
     /// To be called when `node` is found to have lost its store, **before it is welcomed**. No
