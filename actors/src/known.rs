@@ -8,7 +8,10 @@
 //! write under one ballot.
 
 use quick_cache::{Weighter, unsync::Cache};
-use simpledynamo_protocol::{record::Key, register::proposer::Known};
+use simpledynamo_protocol::{
+    record::{Key, Record},
+    register::proposer::Known,
+};
 
 /// Bytes of a node's caches together, about: some 100,000 keys of 100 B.
 const KNOWN_BYTES: u64 = 32 * 1024 * 1024;
@@ -29,9 +32,7 @@ struct Entry {
 
 impl Entry {
     fn new(key: &Key, known: Known) -> Entry {
-        let record = known.record.as_ref().map_or(0, |record| {
-            record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes()
-        });
+        let record = known.record.as_ref().map_or(0, Record::bytes);
         Entry { known, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
 }

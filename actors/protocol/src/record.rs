@@ -17,6 +17,14 @@ pub struct Record {
     pub recent: Recent,
 }
 
+impl Record {
+    /// Bytes of its value and its results.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.datum.value().map_or(0, |value| value.len()) + self.recent.bytes()
+    }
+}
+
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.datum {

@@ -115,5 +115,5 @@ impl<T> Page<T> {
 }
 
 fn size(record: &Record) -> usize {
-    record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes() + 64
+    record.bytes() + 64
 }

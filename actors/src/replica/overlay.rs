@@ -10,6 +10,9 @@ use simpledynamo_protocol::{
 };
 use std::{collections::hash_map::Entry, sync::Arc};
 
+/// Bytes of the records that one batch reads and makes: a small request may be for a large record.
+const OVERLAY_BYTES: usize = 32 << 20;
+
 /// The writes of one batch.
 #[derive(Default)]
 pub(super) struct Overlay {
@@ -17,6 +20,7 @@ pub(super) struct Overlay {
     writes: Vec<Write>,
     /// Each key that the batch has read or written.
     rows: QuickMap<Key, TouchedRow>,
+    bytes: usize,
 }
 
 struct TouchedRow {
@@ -33,12 +37,14 @@ impl TouchedRow {
     fn of<'a>(
         key: &Key,
         rows: &'a mut QuickMap<Key, TouchedRow>,
+        bytes: &mut usize,
         store: &CachedStore<Arc<dyn Store>>,
     ) -> Result<&'a mut TouchedRow, StoreError> {
         match rows.entry(key.clone()) {
             Entry::Occupied(row) => Ok(row.into_mut()),
             Entry::Vacant(place) => {
                 let (old, prefix) = store.read_with_prefix(key)?;
+                *bytes += old.as_ref().map_or(0, Record::bytes);
                 Ok(place.insert(TouchedRow { prefix, old, written: None }))
             }
         }
@@ -60,6 +66,11 @@ impl Overlay {
         &self.writes
     }
 
+    /// Whether the batch should take no more work.
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= OVERLAY_BYTES
+    }
+
     /// Adds a write.
     pub(super) fn add(
         &mut self,
@@ -67,9 +78,12 @@ impl Overlay {
         store: &CachedStore<Arc<dyn Store>>,
     ) -> Result<(), StoreError> {
         if let Write::Put(key, _) | Write::Remove(key) = &mut write {
-            let row = TouchedRow::of(key, &mut self.rows, store)?;
+            let row = TouchedRow::of(key, &mut self.rows, &mut self.bytes, store)?;
             row.written = Some(self.writes.len());
             key.place_at(row.prefix);
+        }
+        if let Write::Put(_, record) = &write {
+            self.bytes += record.bytes();
         }
         self.writes.push(write);
         Ok(())
@@ -87,6 +101,7 @@ impl Overlay {
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.rows.clear();
+        self.bytes = 0;
     }
 }
 
@@ -100,13 +115,42 @@ pub struct BatchRows<'a> {
 impl BatchRows<'_> {
     /// What the key holds. Where the store fails, the writer ends before anything that follows is let out.
     pub(super) fn read(&mut self, key: &Key) -> Option<&Record> {
-        let Overlay { writes, rows } = self.overlay;
-        let row = TouchedRow::of(key, rows, self.store)
+        if self.overlay.is_full() {
+            // One step may read any number of rows: a tail answers all reads that are confirmed.
+            self.overlay.rows.retain(|_, row| row.written.is_some());
+        }
+        let Overlay { writes, rows, bytes } = self.overlay;
+        let row = TouchedRow::of(key, rows, bytes, self.store)
             .map_err(|error| self.failed = Some(error))
             .ok()?;
         match row.written {
             Some(at) => left_by(writes.get(at)?)?.1,
             None => row.old.as_ref(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{Durability, RecordCache, VolatileStore};
+    use simpledynamo_protocol::record::Datum;
+
+    #[test]
+    fn a_full_overlay_lets_go_of_what_was_read_and_keeps_what_was_written() {
+        let store: Arc<dyn Store> = Arc::new(VolatileStore::default());
+        let store = CachedStore::new(store, RecordCache::new(0));
+        let datum = Datum::Live { value: vec![0; OVERLAY_BYTES / 8].into(), expires_at: None };
+        let large = Record { stamp: Default::default(), datum, recent: Default::default() };
+        let keys: Vec<_> = (0..20).map(|number| Key::from(vec![number])).collect();
+        let puts: Vec<_> = keys.iter().map(|key| Write::Put(key.clone(), large.clone())).collect();
+        store.commit(&puts, Durability::Sync).unwrap();
+        let mut overlay = Overlay::default();
+        overlay.add(Write::Remove(keys[0].clone()), &store).unwrap();
+        let mut rows = BatchRows { overlay: &mut overlay, store: &store, failed: None };
+        assert!(keys[1..].iter().all(|key| rows.read(key).is_some()));
+        assert_eq!(rows.read(&keys[0]), None);
+        assert!(overlay.is_full() && overlay.rows.len() == 1);
+        assert!(overlay.changes().eq([(&keys[0], Some(&large), None)]));
     }
 }

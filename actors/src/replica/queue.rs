@@ -92,9 +92,7 @@ impl Work {
     }
 
     fn bytes(&self) -> usize {
-        let record = |record: &Record| {
-            64 + record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes()
-        };
+        let record = |record: &Record| 64 + record.bytes();
         match self {
             Work::Message { message: Message::Accept(ask), .. } => record(&ask.record),
             Work::Message { message: Message::Forward(forward), .. } => {

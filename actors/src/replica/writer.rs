@@ -209,6 +209,7 @@ impl Writer {
         self.batch.latest = Origin::from(Cause::NONE);
         while operations < BATCH_OPERATIONS
             && bytes < BATCH_BYTES
+            && !self.batch.overlay.is_full()
             && let Some(queued) = self.intake.pop()
         {
             // Time never goes back here: a thread may have been stopped between reading its clock

@@ -56,9 +56,7 @@ struct Entry {
 
 impl Entry {
     fn new(key: &Key, cached: Cached) -> Entry {
-        let record = cached.as_ref().map_or(0, |record| {
-            record.datum.value().map_or(0, |value| value.len()) + record.recent.bytes()
-        });
+        let record = cached.as_ref().map_or(0, Record::bytes);
         Entry { cached, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
 }

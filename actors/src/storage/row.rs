@@ -129,8 +129,7 @@ pub(super) fn append_value(
     record: &Record,
 ) -> Result<(), Damage> {
     let value_at = row.len();
-    let datum = record.datum.value().map_or(0, |value| value.len());
-    row.reserve(ABOUT_BYTES + datum + record.recent.bytes());
+    row.reserve(ABOUT_BYTES + record.bytes());
     if value_at - key_at == ENGINE_KEY_BYTES_MAX {
         let rest = key.get(LONG_KEY_HEAD_BYTES..).unwrap_or_default();
         row.extend([FORMAT_LONG_KEY, 0, 0, 0, 0]);
