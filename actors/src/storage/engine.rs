@@ -60,6 +60,8 @@ pub(super) struct Engine {
     held: AtomicU64,
     /// Held by whoever writes, so that the numbers in the journals follow each other.
     taking: Mutex<()>,
+    /// What [`Engine::weigh`] found last.
+    weight: AtomicU64,
 }
 
 impl Engine {
@@ -122,8 +124,8 @@ impl Engine {
         let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES);
         let rows =
             database.keyspace(KEYSPACE, options).map_err(|e| engine_error(path, "open", e))?;
-        let (held, taking) = Default::default();
-        Ok(Engine { rows, database, path: path.into(), held, taking })
+        let (held, taking, weight) = Default::default();
+        Ok(Engine { rows, database, path: path.into(), held, taking, weight })
     }
 
     fn error(&self, doing: &'static str, error: fjall::Error) -> StoreError {
@@ -275,9 +277,14 @@ impl Engine {
         self.rows.rotate_memtable_and_wait().map_err(|e| self.error("flush", e))
     }
 
-    /// Bytes of the disk that it takes.
+    /// Finds out how much of the disk it takes. Waits while fjall writes or syncs its journal, so no commit calls this.
+    pub(super) fn weigh(&self) {
+        self.weight.store(self.database.disk_space().unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Bytes of the disk that it took when it was last weighed.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.database.disk_space().unwrap_or(0)
+        self.weight.load(Ordering::Relaxed)
     }
 
     /// How full the disk is.

@@ -17,7 +17,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// Rows in memory that are handed over together, bytes.
@@ -27,6 +27,8 @@ const SPARE_PART: u64 = 16;
 /// Between two parts of a segment that is filled. Without pauses, five nodes that fill segments on one disk halve each
 /// other's rate of writes.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How often the engine is weighed: its merges change its size by themselves.
+const WEIGH_EVERY: Duration = Duration::from_secs(1);
 
 /// What commits and the keeper share.
 pub(super) struct Shared {
@@ -78,6 +80,7 @@ impl Keeper {
         engine: Engine,
         spare: Option<Spare>,
     ) -> Result<Keeper, StoreError> {
+        engine.weigh();
         let work = Mutex::new(Chores { spare, ..Chores::default() });
         let (tables, changed, failed) = Default::default();
         let shared = Arc::new(Shared { engine, tables, work, changed, failed });
@@ -105,6 +108,7 @@ impl Shared {
     fn keep(&self) {
         claim_thread();
         let mut work = self.work.lock();
+        let mut weigh_at = Instant::now() + WEIGH_EVERY;
         while !work.closed {
             if self.has_failed() {
                 self.changed.wait(&mut work);
@@ -126,7 +130,10 @@ impl Shared {
                 work.making = false;
                 made.map(|spare| work.spare = Some(spare))
             } else {
-                self.changed.wait(&mut work);
+                if self.changed.wait_until(&mut work, weigh_at).timed_out() {
+                    MutexGuard::unlocked(&mut work, || self.engine.weigh());
+                    weigh_at = Instant::now() + WEIGH_EVERY;
+                }
                 continue;
             };
             if let Err(error) = done {

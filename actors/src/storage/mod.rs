@@ -161,8 +161,8 @@ pub trait Store: Send + Sync + 'static {
         self.commit(&[], Durability::Sync)
     }
 
-    /// Bytes of the disk that it takes, about; zero where it takes none or does not know. May wait for
-    /// a commit that is under way.
+    /// Bytes of the disk that it takes, about; zero where it takes none or does not know. May be a second
+    /// old.
     fn disk_bytes(&self) -> u64 {
         0
     }
