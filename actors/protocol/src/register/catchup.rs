@@ -12,6 +12,9 @@
 //!   present state once more. A read would not be enough. Where the other two agree it leaves the
 //!   third as it is, possibly with the rest of a failed write, and the pass would never end.
 //!
+//! Under load many buckets differ only for a moment, by a write that is on its way. So a node that votes compares the digests
+//! of a large range several times, and lists only the buckets that differed **each** time.
+//!
 //! Why not copy whatever is larger? That loses reads. C promises ballot 9 to X, then copies (7,
 //! v6), which only B holds. A reader finds that B and C agree on v6 and returns it. X has the
 //! promises of A and C from before, and chooses (9, v6'), which knows nothing of v6.
@@ -46,6 +49,15 @@ use std::{
 
 /// Rows in one listing: some 64 KiB a message.
 pub const LIST_ROWS: u32 = 512;
+
+/// Keys of a range from which its digests are compared again. Below it, a bucket's listing is shorter than the digests.
+const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
+
+/// Comparisons in a row that find no further bucket equal. After them the other buckets are listed.
+const VAIN_COMPARISONS: u32 = 3;
+
+/// Comparisons in one look at a range, at most.
+const COMPARISONS_MAX: u32 = 32;
 
 /// Repairs that run at once. Copying must not crowd out clients.
 pub const REPAIRS_MAX: usize = 16;
@@ -114,6 +126,12 @@ pub struct CatchUp {
     until: Time,
     /// Replicas that take part in the current range, this node included.
     present: Vec<NodeId>,
+    /// The buckets that have differed in each comparison of the present look.
+    differing: Vec<usize>,
+    /// Comparisons since one of them was last found equal.
+    vain: u32,
+    /// All comparisons of the present look.
+    comparisons: u32,
     intervals: VecDeque<(u64, u64)>,
     /// What is still to be copied, by source.
     wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
@@ -146,6 +164,9 @@ impl CatchUp {
             stage: Stage::Resting,
             until: Time::default(),
             present: Vec::new(),
+            differing: Vec::new(),
+            vain: 0,
+            comparisons: 0,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
             to_repair: VecDeque::new(),
@@ -291,6 +312,11 @@ impl CatchUp {
 
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
+        (self.differing, self.vain, self.comparisons) = ((0..digest::BUCKETS).collect(), 0, 0);
+        self.ask_digests(now, range, out);
+    }
+
+    fn ask_digests(&mut self, now: Time, range: RangeId, out: &mut Vec<Step>) {
         let ask = self.next_ask(now);
         self.stage = Stage::Digests { ask, answers: BTreeMap::new(), learners: BTreeSet::new() };
         for to in self.ring.preference_list(range) {
@@ -308,10 +334,20 @@ impl CatchUp {
         let differs = |bucket: &usize| {
             answers.values().any(|other| other.buckets.get(*bucket) != mine.buckets.get(*bucket))
         };
-        self.intervals = (0..digest::BUCKETS)
-            .filter(differs)
-            .flat_map(|bucket| digest::interval(&self.ring, *range, bucket))
-            .collect();
+        let before = self.differing.len();
+        self.differing.retain(differs);
+        self.vain = if self.differing.len() < before { 0 } else { self.vain + 1 };
+        self.comparisons += 1;
+        let may_shrink = !self.differing.is_empty()
+            && self.vain < VAIN_COMPARISONS
+            && self.comparisons < COMPARISONS_MAX;
+        // What is equal without one replica says nothing about that replica.
+        let all_answered = answers.len() == self.ring.replicas();
+        if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
+            return self.ask_digests(now, *range, out);
+        }
+        let interval = |bucket: &usize| digest::interval(&self.ring, *range, *bucket);
+        self.intervals = self.differing.iter().flat_map(interval).collect();
         self.still_owed.clear();
         self.next_interval(now, out);
     }
