@@ -70,7 +70,8 @@ pub trait Clients {
 pub async fn run(plan: Plan) -> io::Result<Record> {
     plan.check()?;
     raise_open_files();
-    let supply = Rc::new(Supply::new(plan.keys, plan.value_bytes, plan.workload)?);
+    let supply = Supply::new(plan.keys, plan.value_bytes, plan.workload)?;
+    let supply = Rc::new(supply.of_round(plan.round));
     let run = Rc::new(Run { plan, supply, meter: RefCell::new(None), over: Cell::new(false) });
     let clients: Rc<dyn Clients> = match run.plan.protocol {
         Protocol::Redis => Rc::new(redis::connect(&run).await?),

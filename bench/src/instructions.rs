@@ -278,7 +278,7 @@ fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io:
     })
 }
 
-/// Commands as lines, replies as their lines.
+/// Commands as lines, which are sent as client libraries send them; replies as their lines.
 struct Connection(BufReader<TcpStream>);
 
 impl Connection {
@@ -291,7 +291,9 @@ impl Connection {
 
     /// The reply's lines; those of an array without the lines that only say how long something is.
     fn ask(&mut self, line: &str) -> io::Result<Vec<String>> {
-        self.0.get_mut().write_all(format!("{line}\r\n").as_bytes())?;
+        let words: Vec<_> =
+            line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+        self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
         let (mut left, mut told) = (1, Vec::new());
         while left > 0 {
             let mut line = String::new();

@@ -222,6 +222,7 @@ pub struct Supply {
     block: Vec<u8>,
     zipf: Vec<u32>,
     pub workload: Workload,
+    round: u32,
 }
 
 impl Supply {
@@ -235,7 +236,12 @@ impl Supply {
             let law = law.map_err(|error| io::Error::other(error.to_string()))?;
             zipf = (0..ZIPF_DRAWS).map(|_| rng.sample(law) as u32 - 1).collect();
         }
-        Ok(Supply { keys, value_bytes, block, zipf, workload })
+        Ok(Supply { keys, value_bytes, block, zipf, workload, round: 0 })
+    }
+
+    /// Each round draws other keys: those of the round before are in the caches.
+    pub fn of_round(self, round: u32) -> Supply {
+        Supply { round, ..self }
     }
 
     /// Appends a value of key `number`.
@@ -273,7 +279,7 @@ pub struct Draw {
 
 impl Draw {
     pub fn new(supply: &Rc<Supply>, client: usize) -> Draw {
-        let mut rng = SmallRng::seed_from_u64(client as u64 + 1);
+        let mut rng = SmallRng::seed_from_u64((u64::from(supply.round) << 32) + client as u64 + 1);
         let at = rng.random_range(0..ZIPF_DRAWS);
         Draw { rng, supply: Rc::clone(supply), at }
     }

@@ -1,7 +1,7 @@
 //! The report's text.
 
 use super::{Cells, Key, median};
-use crate::{meter::Record, plan::Workload};
+use crate::{meter::Record, plan::Workload, suite::duels};
 use std::{collections::BTreeSet, fmt::Write};
 
 /// Systems in the order of the report; others follow.
@@ -31,7 +31,7 @@ systems took turns. Servers and load generator share the machine.
 - `redis`: a master and two replicas, no persistence. `redis-aof`: `appendfsync always` on all three. `-wait`: `WAIT 1` after each
   write, or after each batch that has a write where pipelined; the replica acknowledges what it has received. Reads are the
   master's own, which are not linearizable through a failover.
-- `valkey-…`: the same with Valkey, where apt has it. Only measured with 64 clients, as `ring3-…`: three nodes of this program.
+- `valkey-…`: the same with Valkey, where it is installed. Only measured with 64 clients, as `ring3-…`: three nodes of this program.
 - `ring-sync`, `ring-os`: five nodes of this program with quorums, three replicas a key, `durability` `sync` or `os`. `chain-…`: the
   same with chains. `sync` compares with etcd and `redis-aof-wait`, `os` with `redis-wait`.
 - Clients connect to all nodes of a ring and of etcd in turn. Redis protocol, pipelined: a batch of so many is sent once the last
@@ -41,6 +41,11 @@ systems took turns. Servers and load generator share the machine.
 - In an open loop latency counts from when an operation was due, whether or not it could be sent then.
 
 ";
+
+const DUELS: &str = "\
+Writes of 64 clients. Both systems are up and warm, and take turns run by run; Redis and Valkey are sent `WAIT 1`. The ratio is the
+median over the pairs of runs. *tail*: both are offered half of what the ring has just done in a closed loop. *many-keys*: the ring has
+ten times more keys than its caches hold, and its rival is a ring whose keys all fit.";
 
 const COMMANDS: &str = "\
 Values of 100 B, keys drawn uniformly. 64 clients: closed loop. One client: an operation every 10 ms, so that each finds its keys
@@ -90,6 +95,7 @@ pub fn write(records: &[Record], cells: &Cells, plots: &[String]) -> String {
     for record in records.iter().filter(|record| record.kind == "about") {
         line(&mut text, &format!("- {}", record.name.as_deref().unwrap_or_default()));
     }
+    duels(&mut text, records);
     throughput(&mut text, cells);
     ratios(&mut text, cells);
     commands(&mut text, cells);
@@ -184,6 +190,30 @@ fn name(workload: Option<Workload>) -> &'static str {
         Some(Workload::Two) => "a script that sets 2 keys",
         Some(Workload::Ten) => "a script that sets 10 keys",
         None => "-",
+    }
+}
+
+/// The ratios of runs that followed each other.
+fn duels(text: &mut String, records: &[Record]) {
+    if !records.iter().any(|record| record.kind == duels::KIND) {
+        return;
+    }
+    let titles =
+        columns(&["ring / rival / contest", "figure", "ring", "rival", "ratio", "least to most"]);
+    heading(text, &format!("## Duels\n\n{DUELS}"), &titles);
+    for duel in duels::DUELS {
+        let (name, (figure, unit)) = (duel.name(), duel.contest.figure());
+        let [ring, rival] = duels::SIDES.map(|side| {
+            let is_its = |run: &&Record| run.system == side && run.name.as_ref() == Some(&name);
+            records.iter().filter(is_its).cloned().collect::<Vec<_>>()
+        });
+        let mut ratios: Vec<_> =
+            ring.iter().zip(&rival).map(|(ring, rival)| figure(ring) / figure(rival)).collect();
+        ratios.sort_by(f64::total_cmp);
+        let [least, .., most] = ratios[..] else { continue };
+        let [ring, rival] = [ring, rival].map(|runs| thousands(median(&runs, figure)));
+        let ratio = format!("{:.2}", ratios[ratios.len() / 2]);
+        row(text, &[name, unit.to_owned(), ring, rival, ratio, format!("{least:.2} to {most:.2}")]);
     }
 }
 

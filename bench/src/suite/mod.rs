@@ -6,6 +6,7 @@
 //!
 //! One thread does all, and asks between any two steps whether it was interrupted.
 
+pub mod duels;
 mod parts;
 pub mod plan;
 pub mod servers;
@@ -35,7 +36,7 @@ const LOOK: Duration = Duration::from_millis(50);
 /// `load suite`
 #[derive(Args)]
 pub struct Suite {
-    /// About five minutes: few runs, short ones
+    /// About six minutes: few runs, short ones
     #[arg(long, conflicts_with = "full")]
     quick: bool,
     /// Long runs and ten million keys: hours
@@ -368,6 +369,7 @@ impl Session {
             ),
             format!("etcd: {}", told("etcd", &["--version"])),
             format!("Redis: {}", told("redis-server", &["--version"])),
+            format!("Valkey: {}", told("valkey-server", &["--version"])),
         ];
         let record = |line: String| Record {
             kind: "about".to_owned(),

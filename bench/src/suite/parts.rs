@@ -2,8 +2,10 @@
 
 use super::{
     Session, alone,
+    duels::{self, Contest, Duel},
     plan::{
-        BLOW_AFTER, Block, CACHE_VALUE, COMMANDS, FAILOVER_CLIENTS, FAILOVER_RATE, Part, Task, wait,
+        BLOW_AFTER, Block, CACHE_VALUE, COMMANDS, DUEL_PAIRS, DUEL_WARMUP, FAILOVER_CLIENTS,
+        FAILOVER_RATE, Part, Task, wait,
     },
     servers::{Group, IDS, Servers},
 };
@@ -11,7 +13,7 @@ use crate::{
     drive,
     fill::Fill,
     meter::Record,
-    plan::{Blow, Plan, Workload},
+    plan::{Blow, Plan, Protocol, Workload},
     report,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -102,6 +104,7 @@ impl Session {
                 }
                 Ok(vec![self.drive(plan)?])
             }
+            Task::Duel(duel) => self.duel(bench, *duel),
             Task::HalfPeak { system, workload } => self.half_peak(bench, system, *workload),
             Task::Failover { blow, victim } => self.failover(bench, *blow, *victim),
             Task::Memory => self.memory(bench, block.fill),
@@ -142,6 +145,33 @@ impl Session {
 
     fn drive(&self, plan: Plan) -> io::Result<Record> {
         alone(&self.interrupt, drive::run(plan))
+    }
+
+    fn duel(&self, rival: &mut Bench, duel: Duel) -> io::Result<Vec<Record>> {
+        let dir = self.data.join("ring");
+        let servers = Servers::start(duel.ring, &self.dynamo, &dir, "", &self.interrupt)?;
+        let mut ring = Bench { servers: Some(servers), start_seconds: 0.0, filled: None };
+        self.fill(&mut ring, (self.settings.ring_keys(duel), VALUE))?;
+        let [ours, theirs] = duels::SIDES;
+        let mut plans = [self.plan(&mut ring, ours)?, self.plan(rival, theirs)?];
+        plans[1].wait = u32::from(!duel.rival.is_ring() && plans[1].protocol == Protocol::Redis);
+        for plan in &mut plans {
+            (plan.kind, plan.note) = (duels::KIND.to_owned(), Some(duel.name()));
+            plan.pipeline = if duel.contest == Contest::Pipelined { 16 } else { 1 };
+            self.drive(Plan { seconds: DUEL_WARMUP, round: 0, ..plan.clone() })?;
+        }
+        let mut records = Vec::new();
+        for round in 1..=DUEL_PAIRS {
+            let mut rate = 0.0;
+            if duel.contest == Contest::Tail {
+                rate = (self.drive(plans[0].clone())?.ops_per_second / 2.0).round();
+            }
+            for plan in &plans {
+                records.push(self.drive(Plan { round, rate, ..plan.clone() })?);
+            }
+        }
+        ring.servers()?.check()?;
+        Ok(records)
     }
 
     fn half_peak(

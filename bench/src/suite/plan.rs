@@ -7,7 +7,10 @@
 //! Caveat: the times are those of a quiet machine with two processors; a slower one takes longer, and
 //! nothing is cut short for it.
 
-use super::servers::{Group, IDS};
+use super::{
+    duels::{self, Contest, DUELS, Duel},
+    servers::{Group, IDS},
+};
 use crate::plan::{Blow, Workload};
 use clap::ValueEnum;
 
@@ -54,6 +57,8 @@ pub struct Settings {
     /// Values of [`CACHE_VALUE`] bytes, for more data than memory.
     pub cache_keys: u64,
     ring_sizes: &'static [u32],
+    /// How many of [`DUELS`] are fought.
+    duels: usize,
 }
 
 /// Bytes of a value where there is to be more data than memory.
@@ -65,6 +70,12 @@ pub const FAILOVER_RATE: f64 = 2_000.0;
 pub const FAILOVER_CLIENTS: usize = 32;
 /// Seconds from the start of counting to the blow.
 pub const BLOW_AFTER: f64 = 2.0;
+/// Pairs of runs in a duel.
+pub const DUEL_PAIRS: u32 = 9;
+/// Seconds of load before a duel: a new node makes the segments of its log meanwhile.
+pub const DUEL_WARMUP: f64 = 6.0;
+/// A node's 64 MiB of cache hold some 150,000 records of 100 B, and five nodes keep three copies of each key.
+pub const TEN_CACHES_KEYS: u64 = 2_500_000;
 
 use Workload::{Mixed, Read, Write, Zipf};
 
@@ -93,6 +104,7 @@ const QUICK: Settings = Settings {
     client_counts: &[1, 64, 1_000],
     cache_keys: 20_000,
     ring_sizes: &[5, 20],
+    duels: 2,
 };
 
 const DEFAULT: Settings = Settings {
@@ -116,6 +128,7 @@ const DEFAULT: Settings = Settings {
     // 384 MB a node on average: ten times the 4 MiB for records and the engine's own 32 MiB.
     cache_keys: 160_000,
     ring_sizes: &[5, 10, 20, 30, 50],
+    duels: DUELS.len(),
     ..QUICK
 };
 
@@ -170,6 +183,8 @@ pub enum Task {
         /// Written again before it, where that has not just been done: keys, bytes of a value.
         refill: Option<(u64, usize)>,
     },
+    /// Runs of the block's servers, the rival, in turn with runs of a ring.
+    Duel(Duel),
     /// An open loop at half of the best rate that was measured.
     HalfPeak { system: &'static str, workload: Workload },
     /// A server is struck; the place of a node, or whoever leads.
@@ -235,7 +250,8 @@ fn word(workload: Workload) -> &'static str {
 impl Settings {
     /// All blocks, in order.
     pub fn blocks(&self) -> Vec<Block> {
-        let mut blocks = Vec::new();
+        let mut blocks: Vec<_> =
+            DUELS.iter().take(self.duels).map(|duel| self.duel(*duel)).collect();
         for round in 1..=self.rounds {
             let groups = Group::ALL.iter().chain(self.beside);
             blocks.extend(groups.map(|group| self.throughput(*group, round)));
@@ -256,6 +272,20 @@ impl Settings {
 
     fn run_seconds(&self) -> f64 {
         self.warmup + self.seconds + 0.1
+    }
+
+    /// Keys that the ring has in a duel.
+    pub fn ring_keys(&self, duel: Duel) -> u64 {
+        if duel.contest == Contest::ManyKeys { TEN_CACHES_KEYS } else { self.keys }
+    }
+
+    fn duel(&self, duel: Duel) -> Block {
+        let runs = 2.0 * (DUEL_WARMUP + f64::from(DUEL_PAIRS) * self.run_seconds());
+        let seconds = runs + fill_seconds(self.ring_keys(duel), 100);
+        let parts =
+            vec![part(format!("{}/{}", duels::KIND, duel.name()), seconds, Task::Duel(duel))];
+        let title = format!("{} in turn with {}", duel.ring.name(), duel.rival.name());
+        Block { title, group: Some(duel.rival), limits: "", fill: self.keys, parts }
     }
 
     fn throughput(&self, group: Group, round: u32) -> Block {
@@ -470,8 +500,8 @@ mod tests {
 
     #[test]
     fn plans_fit_into_the_time_they_promise() {
-        assert!(minutes(Size::Quick) < 5.0, "{}", minutes(Size::Quick));
-        assert!(minutes(Size::Default) < 35.0, "{}", minutes(Size::Default));
+        assert!(minutes(Size::Quick) < 6.0, "{}", minutes(Size::Quick));
+        assert!(minutes(Size::Default) < 45.0, "{}", minutes(Size::Default));
     }
 
     #[test]
