@@ -478,3 +478,34 @@ fn node_that_loses_its_disk_while_its_clock_is_behind_comes_back() -> Result<(),
     t.restart("5554").wipe_disk();
     t.heal_and_settle()
 }
+
+#[test]
+fn the_next_write_drops_the_results_that_other_routers_have_finished_with() -> Result<(), Failure> {
+    for workers in [0, 3] {
+        let mut t = Config { workers, ..Config::new(1) }.start();
+        for node in ["5554", "5556", "5558", "5560"] {
+            t.client(node).incr("greeting")?;
+        }
+        t.advance(ms(500))?;
+        assert_eq!(t.client("5562").incr("greeting")?, Outcome::Reply(Reply::Int(5)));
+        t.advance(ms(100))?;
+        assert_eq!(t.stored("5558", "greeting").map(|record| record.recent.len()), Some(1));
+    }
+    Ok(())
+}
+
+#[test]
+fn few_coordinators_serve_many_keys_and_end_when_nobody_asks() -> Result<(), Failure> {
+    let mut t = Config { coordinators: 2, ..Config::new(1) }.start();
+    let most =
+        |t: &mut Sim| t.statuses().map(|all| all.values().map(|it| it.requests.coordinators).max());
+    for count in 1..=3 {
+        for key in 0..30 {
+            assert_eq!(t.client("5554").incr(&key.to_string())?, Outcome::Reply(Reply::Int(count)));
+        }
+        assert_eq!(most(&mut t)?, Some(2));
+    }
+    t.advance(ms(3_000))?;
+    assert_eq!(most(&mut t)?, Some(0));
+    Ok(())
+}
