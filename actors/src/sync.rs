@@ -265,7 +265,12 @@ impl Sync {
                         .to_owned()
                 });
             }
-            self.start_pass();
+            // A pass that is asked for during another one says that something was missed, and the node is not level then.
+            if self.catch_up.is_busy() {
+                self.last_pass = now.mono;
+            } else {
+                self.start_pass();
+            }
         }
         if self.catch_up.next_wake().is_some_and(|at| at <= now.mono) {
             self.catch_up.wake(now.mono, &mut self.steps);
