@@ -15,6 +15,7 @@
 //! | `writer` | decides with the acceptor, commits to the store, lets the answers out |
 //! | `overlay` | the writes of a batch before their commit |
 //! | `chain` | takes the acceptor's place if the ring has chains |
+//! | `inventory` | reads the whole store at a start |
 //! | `listing` | answers with digests, rows and records, for catch-up and scans |
 //!
 //! The actor [`Replica`] is for other threads, for the writer's results, and for what must stay in
@@ -22,6 +23,7 @@
 
 mod chain;
 mod front;
+mod inventory;
 mod listing;
 mod overlay;
 mod queue;

@@ -10,7 +10,7 @@
 //! Listings and digests are answered here, too, after the commit of what came before them.
 
 use super::{
-    Committed, Out, Replica, listing,
+    Committed, Out, Replica, inventory, listing,
     overlay::{BatchRows, Overlay},
     queue::{Intake, Queue, Shared, Work},
     voice::Voice,
@@ -25,7 +25,7 @@ use crate::{
     gate::Gate,
     metrics::Metrics,
     space::Space,
-    storage::{CachedStore, Durability, ListedRow, Store, StoreError},
+    storage::{CachedStore, Durability, Store, StoreError},
     threads::claim_thread,
 };
 use actix::Addr;
@@ -131,12 +131,7 @@ impl Writer {
         fatal: Fatal,
         watch: Watch,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
-        let mut digests = Digests::new(ring.clone());
-        store.list(0, u64::MAX, &mut |ListedRow { row, due_at }| {
-            digests.add_row(&row);
-            watch.due.change(&row.key, None, due_at);
-            std::ops::ControlFlow::Continue(())
-        })?;
+        let digests = inventory::read(&*store, ring.clone(), &watch.due)?;
         let (queue, shared, intake) = Queue::new(voice.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {

@@ -1,0 +1,112 @@
+//! What a start learns from the whole store: the digests, and which entities have something to do.
+//!
+//! The node serves nobody meanwhile, so a large store is read with all processors.
+
+use crate::{
+    due::DueIndex,
+    storage::{ListedRow, Store, StoreError},
+};
+use parking_lot::Mutex;
+use simpledynamo_protocol::{message::Row, register::digest::Digests, ring::Ring};
+use std::{
+    num::NonZero,
+    ops::ControlFlow,
+    sync::atomic::{AtomicU64, Ordering},
+    thread,
+};
+
+/// Leading bits of a position that tell its part of the ring. Each thread takes one part after the other.
+const PART_BITS: u32 = 6;
+/// A store of so many bytes is worth further threads.
+const LARGE_BYTES: u64 = 256 << 20;
+/// More threads than so many would wait for each other at the digests.
+const THREADS_MAX: usize = 8;
+/// Rows that are added to the digests under one lock.
+const GATHERED_ROWS: usize = 256;
+
+/// Reads all rows: returns their digests, and notes entities in `due`.
+pub(super) fn read(store: &dyn Store, ring: Ring, due: &DueIndex) -> Result<Digests, StoreError> {
+    let processors = || thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
+    let threads = if store.disk_bytes() < LARGE_BYTES { 1 } else { processors() };
+    read_with(threads, store, ring, due)
+}
+
+fn read_with(
+    threads: usize,
+    store: &dyn Store,
+    ring: Ring,
+    due: &DueIndex,
+) -> Result<Digests, StoreError> {
+    let (digests, failure, next) =
+        (Mutex::new(Digests::new(ring)), Mutex::new(None), AtomicU64::new(0));
+    let bits = if threads > 1 { PART_BITS } else { 0 };
+    let work = || {
+        let parts = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        for part in parts.take_while(|part| part >> bits == 0) {
+            let from = part.rotate_right(bits);
+            if let Err(error) = read_part(store, (from, from | u64::MAX >> bits), &digests, due) {
+                *failure.lock() = Some(error);
+                return;
+            }
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 1..threads {
+            // `Err`: the system gives no thread, and the others read its parts.
+            let _ = thread::Builder::new().spawn_scoped(scope, work);
+        }
+        work();
+    });
+    failure.into_inner().map_or_else(|| Ok(digests.into_inner()), Err)
+}
+
+fn read_part(
+    store: &dyn Store,
+    (from, to): (u64, u64),
+    digests: &Mutex<Digests>,
+    due: &DueIndex,
+) -> Result<(), StoreError> {
+    let mut rows = Vec::with_capacity(GATHERED_ROWS);
+    let add = |rows: &mut Vec<Row>| {
+        let mut digests = digests.lock();
+        rows.drain(..).for_each(|row| digests.add_row(&row));
+    };
+    store.list(from, to, &mut |ListedRow { row, due_at }| {
+        due.change(&row.key, None, due_at);
+        rows.push(row);
+        if rows.len() == GATHERED_ROWS {
+            add(&mut rows);
+        }
+        ControlFlow::Continue(())
+    })?;
+    add(&mut rows);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{Durability, VolatileStore};
+    use simpledynamo_protocol::{
+        effect::Write,
+        record::{Datum, Key, Record},
+        ring::NodeId,
+    };
+
+    #[test]
+    fn any_number_of_threads_finds_the_digests_that_the_writes_left() {
+        let (store, ring) = (VolatileStore::default(), Ring::new([1, 2, 3].map(NodeId), 3));
+        let mut written = Digests::new(ring.clone());
+        for number in 0..2_000_u64 {
+            let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000 + number % 7) };
+            let record = Record { stamp: Default::default(), datum, recent: Default::default() };
+            let key = Key::from(number.to_string().as_str());
+            written.change(&key, None, Some(&record));
+            store.commit(&[Write::Put(key, record)], Durability::Sync).unwrap();
+        }
+        for threads in [1, 3] {
+            let read = read_with(threads, &store, ring.clone(), &DueIndex::default()).unwrap();
+            assert!(ring.ranges().all(|range| read.of(range) == written.of(range)), "{threads}");
+        }
+    }
+}
