@@ -29,6 +29,8 @@ use std::{
 const VALUE: usize = 100;
 /// Seconds between the last write and the look at memory.
 const REST: Duration = Duration::from_secs(5);
+/// Filling overloads a ring, and leaves some replicas behind. Within this time each node has begun a pass that copies.
+const SETTLING: Duration = Duration::from_secs(45);
 /// Clients of the runs at half the peak load.
 const HALF_PEAK_CLIENTS: usize = 64;
 /// Milliseconds after which a client gives a silent connection up when a server is struck.
@@ -152,6 +154,10 @@ impl Session {
         let servers = Servers::start(duel.ring, &self.dynamo, &dir, "", &self.interrupt)?;
         let mut ring = Bench { servers: Some(servers), start_seconds: 0.0, filled: None };
         self.fill(&mut ring, (self.settings.ring_keys(duel), VALUE))?;
+        if duel.contest == Contest::ManyKeys {
+            self.interrupt.sleep(SETTLING)?;
+            ring.servers()?.level(0)?;
+        }
         let [ours, theirs] = duels::SIDES;
         let mut plans = [self.plan(&mut ring, ours)?, self.plan(rival, theirs)?];
         plans[1].wait = u32::from(!duel.rival.is_ring() && plans[1].protocol == Protocol::Redis);
