@@ -14,8 +14,9 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     history::{Operation, Outcome},
-    message::{Accept, Accepted, Digests, Query, Request},
+    message::{Accept, Accepted, Digests, Listed, Query, Request},
     record::Key,
+    ring::NodeId,
 };
 use std::{
     sync::{
@@ -508,4 +509,29 @@ fn few_coordinators_serve_many_keys_and_end_when_nobody_asks() -> Result<(), Fai
     t.advance(ms(3_000))?;
     assert_eq!(most(&mut t)?, Some(0));
     Ok(())
+}
+
+/// A second pass behind the first would say that something was missed, and a large store would never be level.
+#[test]
+fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
+    const LATE: NodeId = NodeId(5558);
+    let passes =
+        |t: &mut Sim| t.inside(LATE, |node| async move { Some(node.metrics.passes.get()) });
+    let mut t = sim(1);
+    t.crash(LATE);
+    for key in 0..150 {
+        t.client("5554").set(&key.to_string(), "v")?;
+    }
+    t.advance(ms(5_000))?;
+    t.every_link(|link| {
+        link.only::<Listed>().delay(ms(700)..ms(800));
+    });
+    t.restart(LATE).keep_disk();
+    t.advance(ms(5_000))?;
+    let begun = passes(&mut t)?;
+    t.advance(ms(40_000))?;
+    let level = t.statuses()?.get(&LATE).map(|status| status.level);
+    assert_eq!(level, Some(false), "the pass is too short to show anything");
+    assert_eq!(passes(&mut t)?, begun);
+    t.heal_and_settle()
 }
