@@ -109,6 +109,7 @@ impl Reload {
             ("deadline", now.deadline != next.deadline),
             ("tombstone_grace", now.tombstone_grace != next.tombstone_grace),
             ("durability", now.durability != next.durability),
+            ("sync_method", now.sync_method != next.sync_method),
             ("workers", now.workers != next.workers),
             ("users", now.users_file != next.users_file),
             ("[tls]", now.tls != next.tls),

@@ -710,6 +710,31 @@ fn node_with_workers_has_them_and_stops_cleanly() {
     assert!(log.contains("keys are spread over 3 workers"), "{log}");
 }
 
+/// Only a direct write is filled up to whole blocks, and the first segment of a log ends with its last write.
+#[test]
+fn nodes_sync_with_fdatasync_when_told_and_keep_their_keys_under_the_other_method() {
+    let home = Home::new();
+    let path = home.path().join("cluster.toml");
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(&path, format!("sync_method = \"fdatasync\"\n{text}")).unwrap();
+    let up = home.up();
+    home.done(&["set", "greeting", "hello"]);
+    let unfilled = IDS
+        .iter()
+        .flat_map(|id| fs::read_dir(home.path().join(format!("data/{id}/store.log"))).unwrap())
+        .map(|segment| segment.unwrap().metadata().unwrap().len())
+        .filter(|bytes| !bytes.is_multiple_of(4096));
+    assert!(unfilled.count() >= 2);
+
+    for id in IDS {
+        home.done(&["kill", &id.to_string()]);
+    }
+    up.stop();
+    fs::write(&path, text).unwrap();
+    let _up = home.up();
+    assert_eq!(home.done(&["get", "greeting"]).trim(), "hello");
+}
+
 /// What the node says while it is up.
 fn runs_and_stops(home: &Home) -> String {
     let mut said = String::new();

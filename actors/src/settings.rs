@@ -1,6 +1,6 @@
 //! What a node must know to start: made by the configuration, checked there, never wrong here.
 
-pub use crate::storage::Durability;
+pub use crate::storage::{Durability, SyncMethod};
 use crate::{address::Address, hidden::Hidden, storage::KEY_BYTES_MAX};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
@@ -150,6 +150,8 @@ pub struct Settings {
     pub strategy: String,
     /// When a write counts as kept.
     pub durability: Durability,
+    /// How the commit log syncs.
+    pub sync_method: SyncMethod,
     /// Bounds.
     pub limits: Limits,
     /// What is taken down of requests.

@@ -9,7 +9,7 @@ use super::{
 use log::LevelFilter;
 use simpledynamo_actors::{
     address::{Address, Host},
-    settings::{Durability, Flow, FlowMode, Limits},
+    settings::{Durability, Flow, FlowMode, Limits, SyncMethod},
     storage::KEY_BYTES_MAX,
 };
 use simpledynamo_protocol::{recent::RESULTS_BYTES_MAX, ring::NodeId, routing::DEADLINE_MAX};
@@ -108,6 +108,7 @@ pub(super) fn cluster(
         deadline: times.deadline,
         tombstone_grace: times.grace,
         durability: durability(&typed.durability)?,
+        sync_method: sync_method(&typed.sync_method)?,
         workers: workers(&typed.workers)?,
         limits: limits(&typed.limits)?,
         level: level(&typed.logging.level)?,
@@ -180,6 +181,17 @@ fn durability(typed: &Typed<String>) -> Checked<Durability> {
         other => fail(
             place(typed),
             format!("durability \"{other}\" is unknown: write \"sync\" or \"os\""),
+        ),
+    }
+}
+
+fn sync_method(typed: &Typed<String>) -> Checked<SyncMethod> {
+    match or(typed, "direct".to_owned()).as_str() {
+        "direct" => Ok(SyncMethod::Direct),
+        "fdatasync" => Ok(SyncMethod::Fdatasync),
+        other => fail(
+            place(typed),
+            format!("sync_method \"{other}\" is unknown: write \"direct\" or \"fdatasync\""),
         ),
     }
 }

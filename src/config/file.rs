@@ -31,6 +31,8 @@ pub(super) struct ClusterFile {
     pub(super) tombstone_grace: Typed<TimeText>,
     #[serde(default, deserialize_with = "choice")]
     pub(super) durability: Typed<String>,
+    #[serde(default, deserialize_with = "choice")]
+    pub(super) sync_method: Typed<String>,
     #[serde(default, deserialize_with = "count")]
     pub(super) workers: Typed<u32>,
     #[serde(default, deserialize_with = "texts")]

@@ -24,7 +24,7 @@ use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
 pub use simpledynamo_actors::{address::Address, hidden::Hidden, settings::Replication};
 
-use simpledynamo_actors::settings::{Durability, Flow, Limits, Peer, Settings};
+use simpledynamo_actors::settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::ring::{NodeId, Position, Ring};
 use std::{
@@ -116,6 +116,8 @@ pub struct Cluster {
     pub workers: usize,
     /// When a write counts as kept.
     pub durability: Durability,
+    /// How the commit log syncs.
+    pub sync_method: SyncMethod,
     /// Bounds.
     pub limits: Limits,
     /// How much the log says.
@@ -321,6 +323,7 @@ impl Cluster {
             workers: self.workers,
             strategy: self.strategy(),
             durability: self.durability,
+            sync_method: self.sync_method,
             limits: self.limits.clone(),
             flow: self.flow.clone(),
             cluster_id: self.cluster_id(),

@@ -67,6 +67,7 @@ fn shipped_file_is_the_defaults() {
         deadline: Duration::from_secs(2),
         tombstone_grace: Duration::from_secs(3600),
         durability: Durability::Sync,
+        sync_method: SyncMethod::Direct,
         workers: 0,
         limits: Limits::default(),
         level: LevelFilter::Info,
@@ -230,6 +231,10 @@ fn choices_are_named() {
          \"info\", \"debug\" or \"trace\""
     );
     assert_eq!(parse(&ring_of_three("durability = \"os\"")).unwrap().durability, Durability::Os);
+    assert_eq!(
+        head("sync_method = \"fsync\""),
+        "cluster.toml:1:15: sync_method \"fsync\" is unknown: write \"direct\" or \"fdatasync\""
+    );
     assert_eq!(
         head("workers = 65"),
         "cluster.toml:1:11: workers is a number of threads, at most 64: write no more than the \

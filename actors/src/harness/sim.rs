@@ -17,7 +17,7 @@ use crate::{
     clock::Clock,
     entity::{Entity, EntityTypes},
     messages::{NodeHandle, Phase, Status},
-    settings::{Durability, Flow, Limits, Peer, Replication, Settings},
+    settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},
 };
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
@@ -158,6 +158,7 @@ impl Config {
             replication: self.replication,
             strategy: strategy.to_owned(),
             durability: Durability::Sync,
+            sync_method: SyncMethod::Direct,
             // In memory: the traces travel, and what is taken down is nobody's.
             flow: Flow { memory_bytes: 64 * 1024, ..Flow::default() },
             limits: Limits {

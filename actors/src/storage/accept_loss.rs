@@ -8,8 +8,8 @@
 //! it has, where the range's other nodes have no more.
 
 use super::{
-    DataDir, Durability, EngineStore, Mark, Place, Store, StoreError, end_mark::EndMark,
-    open::STORE, renew,
+    DataDir, Durability, EngineStore, Mark, Place, Store, StoreError, SyncMethod,
+    end_mark::EndMark, open::STORE, renew,
 };
 use simpledynamo_protocol::{chain::config::Seat, effect::Write, ring::RangeId};
 use std::path::Path;
@@ -36,7 +36,8 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     if !content.clean && rows.is_dir() {
         renew::renew(&rows)?;
     }
-    let store = EngineStore::open_log(&rows, true)?.holding(dir);
+    // Every file system has this method.
+    let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.holding(dir);
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS);
     let seats = chains.iter().map(|range| Write::Seat(*range, Seat::loss_accepted()));
     let writes: Vec<_> = seats.chain([Write::Ceiling(ceiling)]).collect();

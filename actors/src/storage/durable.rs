@@ -7,7 +7,7 @@
 //! syncs, a loss of power can leave any part of the last commits: that node is a learner anyway.
 
 use super::{
-    DataDir, Durability, ListedRow, Meta, Store, StoreError, chain_row,
+    DataDir, Durability, ListedRow, Meta, Store, StoreError, SyncMethod, chain_row,
     commit_log::{self, CommitLog, Frame},
     end_mark::EndMark,
     engine::Engine,
@@ -70,12 +70,16 @@ impl EngineStore {
     /// [`StoreError::Corrupt`] where its files are damaged, [`StoreError::InUse`], or the operating
     /// system's.
     pub fn open(path: &Path) -> Result<EngineStore, StoreError> {
-        EngineStore::open_log(path, false)
+        EngineStore::open_log(path, false, SyncMethod::default())
     }
 
     /// As [`EngineStore::open`]. Where a `broken` log is allowed, what can be read of the log is kept: for a node that
     /// copies everything from its peers anyway.
-    pub(super) fn open_log(path: &Path, broken: bool) -> Result<EngineStore, StoreError> {
+    pub(super) fn open_log(
+        path: &Path,
+        broken: bool,
+        method: SyncMethod,
+    ) -> Result<EngineStore, StoreError> {
         let dir = log_of(path);
         let engine = Engine::open(path, commit_log::engine_must_have(&dir)?)?;
         let mut found = RowTable::default();
@@ -91,7 +95,7 @@ impl EngineStore {
         } else {
             engine.sync()?;
         }
-        let (log, spare) = CommitLog::begin(&dir, last)?;
+        let (log, spare) = CommitLog::begin(&dir, last, method)?;
         let writer = LogWriter { log, frame: Frame::default(), unsynced: false, failed: false };
         Ok(EngineStore {
             keeper: Keeper::start(path, engine, spare)?,

@@ -74,6 +74,16 @@ pub enum Durability {
     Os,
 }
 
+/// How the commit log puts a commit on the disk. Both methods are equally durable, and each reads the other's log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SyncMethod {
+    /// One write past the page cache (`O_DIRECT`, `O_DSYNC`), where the system has such writes.
+    #[default]
+    Direct,
+    /// A write to the page cache, and an `fdatasync`.
+    Fdatasync,
+}
+
 /// What the replica keeps beside its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {

@@ -10,7 +10,7 @@
 
 use super::{
     DataDir, Durability, EngineStore, Expected, Identity, Mark, Place, Store, StoreError,
-    directory, durable::log_of, end_mark::EndMark, renew,
+    SyncMethod, directory, durable::log_of, end_mark::EndMark, renew,
 };
 use simpledynamo_protocol::effect::Write;
 use std::path::Path;
@@ -33,6 +33,15 @@ impl NodeStore {
     /// [`StoreError::InUse`], [`StoreError::Foreign`], [`StoreError::Unclaimed`], a corrupt
     /// identity, or the operating system's. A corrupt store is no error: see [`Identity::learner`].
     pub fn open(path: &Path, expected: &Expected) -> Result<NodeStore, StoreError> {
+        NodeStore::open_with(path, expected, SyncMethod::default())
+    }
+
+    /// As [`NodeStore::open`], with a log that syncs by this method.
+    pub(crate) fn open_with(
+        path: &Path,
+        expected: &Expected,
+        method: SyncMethod,
+    ) -> Result<NodeStore, StoreError> {
         let dir = DataDir::open(path)?;
         let place = Place::Disk(dir.clone());
         let rows = path.join(STORE);
@@ -44,7 +53,7 @@ impl NodeStore {
         if identity.is_member() && !had_rows {
             identity.start_learning("its store is gone")?;
         }
-        let store = open_rows(&mut identity, &rows)?.holding(dir);
+        let store = open_rows(&mut identity, &rows, method)?.holding(dir);
         let store = marked(&mut identity, store, path)?;
         if expected.durability == Durability::Sync {
             // An earlier life may have run without.
@@ -55,7 +64,11 @@ impl NodeStore {
     }
 }
 
-fn open_rows(identity: &mut Identity, rows: &Path) -> Result<EngineStore, StoreError> {
+fn open_rows(
+    identity: &mut Identity,
+    rows: &Path,
+    method: SyncMethod,
+) -> Result<EngineStore, StoreError> {
     if let Some(what) = identity.damaged() {
         let what = what.to_owned();
         set_aside(identity, rows, &what)?;
@@ -66,13 +79,13 @@ fn open_rows(identity: &mut Identity, rows: &Path) -> Result<EngineStore, StoreE
     }
     // A learner that has not begun to copy needs nothing of what is here.
     let broken = identity.learner().is_some() && !identity.has_begun_learning();
-    match EngineStore::open_log(rows, broken) {
+    match EngineStore::open_log(rows, broken, method) {
         Err(damage) if damage.is_corrupt() => {
             // On the record first: a crash while setting aside must not hide it.
             let what = damage.finding();
             identity.mark_damaged(&what)?;
             set_aside(identity, rows, &what)?;
-            EngineStore::open(rows)
+            EngineStore::open_log(rows, false, method)
         }
         other => other,
     }

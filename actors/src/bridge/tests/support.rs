@@ -11,7 +11,7 @@ use crate::{
     address::{Address, Host},
     clock::Clock,
     flow::{Cause, Recorder},
-    settings::{Durability, Flow, Limits, Peer, Settings},
+    settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod},
 };
 use simpledynamo_protocol::{
     lives::Past,
@@ -209,6 +209,7 @@ pub(super) fn settings(me: u16) -> Settings {
         tombstone_grace: Duration::from_secs(3600),
         workers: 0,
         durability: Durability::Os,
+        sync_method: SyncMethod::Direct,
         limits: Limits::default(),
         flow: Flow::default(),
         cluster_id: 7,

@@ -25,7 +25,7 @@ mod tests;
 
 pub(super) use frame::Frame;
 
-use super::{Durability, StoreError, directory};
+use super::{Durability, StoreError, SyncMethod, directory};
 use segment::{BLOCK_BYTES, Blocks, Frames, Head, Segment};
 use std::{
     ffi::OsStr,
@@ -51,6 +51,7 @@ pub(super) struct CommitLog {
     current: Segment,
     /// The number in the name of the next new file.
     next: u64,
+    method: SyncMethod,
     blocks: Blocks,
 }
 
@@ -66,7 +67,11 @@ pub(super) struct NewSegment(PathBuf);
 impl CommitLog {
     /// Begins an empty log in the directory. The engine has all commits up to `held`, so what is there is not needed any
     /// more.
-    pub(super) fn begin(dir: &Path, held: u64) -> Result<(CommitLog, Option<Spare>), StoreError> {
+    pub(super) fn begin(
+        dir: &Path,
+        held: u64,
+        method: SyncMethod,
+    ) -> Result<(CommitLog, Option<Spare>), StoreError> {
         directory::create(dir)?;
         // What a process that was killed while it made a segment left behind.
         for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new("new"))) {
@@ -87,7 +92,8 @@ impl CommitLog {
             Some(segment) => segment,
             None => Segment::create(&name(dir, next), 0, Head::new(held)?, &|| true)?,
         };
-        let log = CommitLog { dir: dir.into(), current, next: next + 1, blocks: Blocks::default() };
+        let blocks = Blocks::default();
+        let log = CommitLog { dir: dir.into(), current, next: next + 1, method, blocks };
         Ok((log, whole.pop().map(Spare)))
     }
 
@@ -100,7 +106,7 @@ impl CommitLog {
     ) -> Result<(), StoreError> {
         let bytes = frame.seal(self.current.head.seed, number, before);
         let bytes = bytes.map_err(|damage| StoreError::corrupt(self.current.path(), damage))?;
-        self.current.append(bytes, durability, &mut self.blocks)
+        self.current.append(bytes, durability, self.method, &mut self.blocks)
     }
 
     /// Makes durable what was written to the current segment without.

@@ -4,11 +4,13 @@
 //! synced without a change of the file system's own records. Its first block holds the [`Head`] of the present use.
 //! Frames of earlier uses have checksums from another seed, so nothing needs to be erased.
 //!
-//! Where the system allows it, a synced commit is one write past the page cache, which returns once the disk has it
-//! (`O_DIRECT`, `O_DSYNC`). Else it is a write and an `fdatasync`.
+//! A synced commit is one write past the page cache, or a write and an `fdatasync`: see [`SyncMethod`].
+//!
+//! **A block with a synced commit is not written again** during a use. A disk that loses power may destroy the whole block
+//! that it writes, and the next start would take that for a torn last write.
 
 use super::frame::{self, ALIGNMENT};
-use crate::storage::{Durability, StoreError, directory};
+use crate::storage::{Durability, StoreError, SyncMethod, directory};
 use std::{
     fs::{self, File, OpenOptions},
     io,
@@ -136,9 +138,11 @@ impl Segment {
         &mut self,
         frame: &[u8],
         durability: Durability,
+        method: SyncMethod,
         blocks: &mut Blocks,
     ) -> Result<(), StoreError> {
         if durability == Durability::Sync
+            && method == SyncMethod::Direct
             && !self.unsynced
             && frame.len() <= DIRECT_BYTES_MAX
             && let Some(direct) = &self.direct
@@ -168,6 +172,7 @@ impl Segment {
         if self.unsynced {
             self.file.sync_data().map_err(|e| self.failed("sync", e))?;
             self.unsynced = false;
+            self.end = self.end.next_multiple_of(BLOCK_BYTES as u64);
         }
         Ok(())
     }
@@ -235,7 +240,7 @@ impl<'a> Frames<'a> {
         Some((broken, before))
     }
 
-    /// A synced frame begins with a block, any other where the one before it ends.
+    /// The first frame after a sync begins with a block. Any other begins where the one before it ends.
     fn next_places(&self) -> [usize; 2] {
         [self.at, self.at.next_multiple_of(BLOCK_BYTES)]
     }

@@ -11,9 +11,9 @@ struct Sample {
 }
 
 impl Sample {
-    fn new() -> Sample {
+    fn new(method: SyncMethod) -> Sample {
         let dir = tempfile::tempdir().unwrap();
-        let (log, spare) = CommitLog::begin(dir.path(), 0).unwrap();
+        let (log, spare) = CommitLog::begin(dir.path(), 0, method).unwrap();
         assert!(spare.is_none());
         Sample { dir, log, last: 0 }
     }
@@ -75,8 +75,12 @@ fn frames(path: &Path) -> Vec<usize> {
 
 #[test]
 fn segments_that_are_used_again_show_only_their_present_commits() {
-    for durability in [Durability::Sync, Durability::Os] {
-        let mut sample = Sample::new();
+    for case @ (durability, method) in [
+        (Durability::Sync, SyncMethod::Direct),
+        (Durability::Sync, SyncMethod::Fdatasync),
+        (Durability::Os, SyncMethod::Direct),
+    ] {
+        let mut sample = Sample::new(method);
         sample.commit(10, durability);
         let first = sample.turn(None);
         sample.commit(10, durability);
@@ -91,26 +95,19 @@ fn segments_that_are_used_again_show_only_their_present_commits() {
         // Behind the last commit lie frames of the first use. They are no commits that follow.
         let last = *frames(&first).last().unwrap();
         let whole = edit(&first, |bytes| bytes[last + 40] ^= 1);
-        assert_eq!(sample.read(10, false).unwrap(), 22, "{durability:?}: the last write is torn");
+        assert_eq!(sample.read(10, false).unwrap(), 22, "{case:?}: the last write is torn");
         fs::write(&first, &whole).unwrap();
         for damage in [frames(&first)[1], frames(&first)[1] + 40] {
             edit(&first, |bytes| bytes[damage] ^= 1);
-            assert!(
-                sample.read(10, false).unwrap_err().is_corrupt(),
-                "{durability:?}: in the middle"
-            );
-            assert_eq!(
-                sample.read(10, true).unwrap(),
-                21,
-                "{durability:?}: a learner keeps the rest"
-            );
+            assert!(sample.read(10, false).unwrap_err().is_corrupt(), "{case:?}: in the middle");
+            assert_eq!(sample.read(10, true).unwrap(), 21, "{case:?}: a learner keeps the rest");
             fs::write(&first, &whole).unwrap();
         }
         assert!(sample.read(5, false).unwrap_err().is_corrupt(), "the engine has lost some");
         let (from, to) = (frames(&second)[4], frames(&second)[6]);
         let whole = edit(&second, |bytes| bytes[from..to].fill(0));
-        assert!(sample.read(10, false).unwrap_err().is_corrupt(), "{durability:?}: zeros");
-        assert_eq!(sample.read(16, false).unwrap(), 23, "{durability:?}: the engine has them");
+        assert!(sample.read(10, false).unwrap_err().is_corrupt(), "{case:?}: zeros");
+        assert_eq!(sample.read(16, false).unwrap(), 23, "{case:?}: the engine has them");
         fs::write(&second, whole).unwrap();
         fs::remove_file(&second).unwrap();
         let missing = sample.read(10, false).unwrap_err().to_string();
@@ -120,7 +117,7 @@ fn segments_that_are_used_again_show_only_their_present_commits() {
 
 #[test]
 fn synced_and_unsynced_commits_may_follow_each_other() {
-    let mut sample = Sample::new();
+    let mut sample = Sample::new(SyncMethod::Direct);
     for durability in [Durability::Os, Durability::Sync, Durability::Sync, Durability::Os] {
         sample.commit(3, durability);
     }
@@ -130,10 +127,29 @@ fn synced_and_unsynced_commits_may_follow_each_other() {
     assert_eq!(sample.read(5, false).unwrap(), 13);
 }
 
+/// A disk that loses power may destroy the whole block that it writes.
+#[test]
+fn a_torn_block_takes_no_synced_commit_along() {
+    for method in [SyncMethod::Direct, SyncMethod::Fdatasync] {
+        for first in [Durability::Sync, Durability::Os] {
+            for torn in [Durability::Sync, Durability::Os] {
+                let mut sample = Sample::new(method);
+                sample.commit(9, first);
+                sample.commit(1, Durability::Sync);
+                sample.commit(1, torn);
+                let path = sample.log.current.path();
+                let block = frames(path).last().unwrap() / BLOCK_BYTES * BLOCK_BYTES;
+                edit(path, |bytes| bytes[block..].fill(0xa5));
+                assert_eq!(sample.read(0, false).unwrap(), 10, "{method:?}, {first:?}, {torn:?}");
+            }
+        }
+    }
+}
+
 #[test]
 fn commits_of_any_length_come_back() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _) = CommitLog::begin(dir.path(), 0).unwrap();
+    let (mut log, _) = CommitLog::begin(dir.path(), 0, SyncMethod::Direct).unwrap();
     let lengths = [1, 7, 4_090, 4_096, 100_000, (1 << 20) + 1, 3];
     for (before, length) in lengths.into_iter().enumerate() {
         let mut frame = Frame::default();
