@@ -134,6 +134,17 @@ fn shards_under_every_kind_of_fault_stay_linearizable() {
     torture("quorum", "2");
 }
 
+/// The seed delays one node by 45 ms for more than 3 s. The node stays in its chains, and transactions run out of time.
+#[test]
+fn transactions_behind_a_slow_node_stay_whole() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = dynamo(&["torture", "--minutes", "0.02", "--clients", "8", "--keys", "30"]);
+    command.args(["--replication", "chain", "--faults", "delay", "--seed", "20279"]);
+    let (code, out, err) = told(command.env("TMPDIR", dir.path()).output().unwrap());
+    assert_eq!(code, 0, "{out}{err}");
+}
+
 fn torture(replication: &str, workers: &str) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 /// How long the ring is left alone between two faults.
 const CALM: Range<Duration> = ms(200)..ms(1_000);
 /// How long a fault lasts: below and above time-outs, deadline and reconnects.
-const LASTS: Range<Duration> = ms(200)..ms(3_500);
+pub(super) const LASTS: Range<Duration> = ms(200)..ms(3_500);
 /// By how much a delayed chunk is late: below and above the request time-out.
 const LATE: Range<Duration> = ms(5)..ms(150);
 /// How often it is looked whether the run ends.
@@ -118,7 +118,7 @@ pub(super) async fn conduct(
         }
         let fault = bag.swap_remove(index(&mut rng, bag.len()));
         first = first && !bag.is_empty();
-        let node = index(&mut rng, shared.doors.len());
+        let node = index(&mut rng, shared.cluster.nodes.len());
         ring.living()?;
         shared.disturb(node, fault)?;
         strike(shared, ring, node, fault, &mut rng).await?;
@@ -155,7 +155,7 @@ async fn strike(
                 Fault::Delay => (Ways::Both, Flow { late: late..late, ..Flow::OPEN }),
                 _ => (Ways::Both, Flow::CUT),
             };
-            let nodes = shared.doors.len();
+            let nodes = shared.cluster.nodes.len();
             for other in (0..nodes).filter(|other| *other != node) {
                 if ways != Ways::In {
                     ring.flow(node, other, |of| *of = flow.clone());

@@ -106,10 +106,13 @@ impl Figures {
         }
     }
 
-    /// A client was told an error.
+    /// A client was told an error. An unexpected error is shown with the fault that began last.
     pub(super) fn error(&mut self, mut text: String, expected: bool) {
         while text.len() > TEXT_BYTES_MAX {
             text.pop();
+        }
+        if !expected && let Some((fault, _)) = &self.last {
+            text = format!("{text} (last fault: {fault})");
         }
         if self.errors.len() >= TEXTS_MAX && !self.errors.contains_key(&text) {
             text = "others".to_owned();
@@ -160,7 +163,7 @@ impl Figures {
                 millis(row.own_gap)
             ))?;
         }
-        out::line("errors        expected  unexpected (of a node that was not disturbed)")?;
+        out::line("errors        expected  unexpected (no fault explains them)")?;
         for (text, (expected, unexpected)) in &self.errors {
             out::line(format!("  {expected:>20}  {unexpected:>10}  {text}"))?;
         }

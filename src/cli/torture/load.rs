@@ -5,13 +5,14 @@
 //! again after a fault. A lost connection, or no answer in time, is an unknown outcome.
 //!
 //! What they ask is the harness's own mix: counters and texts, and every value written blindly is
-//! written once only. An error, or a lost connection, is expected only of a node that was disturbed
-//! at some time of the operation.
+//! written once only.
 
 use super::{
     super::client::{Client, Reply as Answer},
     Shared,
     accounts::of_last,
+    excuses::{FaultMark, LATE_REPLY},
+    faults::LASTS,
     slices::key,
 };
 use crate::processes::words::{spell, understand};
@@ -44,7 +45,7 @@ impl Worker {
     /// Client `id`, which begins at some node.
     pub(super) fn new(id: u32, shared: Rc<Shared>) -> Worker {
         let rng = Rng::new(shared.seed, u64::from(id) + 1);
-        let node = usize::try_from(id).unwrap_or(0) % shared.doors.len();
+        let node = usize::try_from(id).unwrap_or(0) % shared.cluster.nodes.len();
         Worker { asker: Asker::new(id), node, shared, connection: None, rng }
     }
 
@@ -85,7 +86,7 @@ impl Worker {
 
     /// Talks to another node from now on.
     pub(super) fn go_to(&mut self, node: usize) {
-        self.node = node % self.shared.doors.len();
+        self.node = node % self.shared.cluster.nodes.len();
         self.connection = None;
     }
 
@@ -99,16 +100,16 @@ impl Worker {
                 return false;
             }
             let Some(node) = shared.cluster.nodes.get(self.node) else { return false };
-            let before = shared.standing(self.node);
+            let before = shared.faults.borrow().mark();
             match Client::connect(node, password).await {
                 Ok(client) => self.connection = Some(client),
                 Err(error) => {
-                    if !shared.excused(self.node, before) {
+                    if !shared.faults.borrow().disturbed(self.node, before) {
                         shared.unexpected(format!("node {} cannot be reached: {error}", node.id));
                     }
                     self.go_to(self.node + 1);
                     refused += 1;
-                    if refused % shared.doors.len() == 0 {
+                    if refused % shared.cluster.nodes.len() == 0 {
                         sleep(PAUSE).await;
                     }
                 }
@@ -120,24 +121,31 @@ impl Worker {
     /// Does one operation on the connection there is, and tells the figures.
     pub(super) async fn perform(&mut self, key: Key, command: Command) -> Operation {
         let shared = Rc::clone(&self.shared);
-        let before = shared.standing(self.node);
+        let before = shared.faults.borrow().mark();
         let (began, call) = (Instant::now(), shared.now());
         let answer = match spell(&key, &command) {
-            Ok(words) => self.send(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await,
+            Ok(words) => {
+                let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+                self.send(&words, self.patience()).await
+            }
             Err(error) => Err(error),
         };
         let at = shared.now();
         let (outcome, error) = understand(answer);
-        let excused = shared.excused(self.node, before);
+        let disturbed = shared.faults.borrow().disturbed(self.node, before);
         let coordinator = shared.coordinator(&key);
-        shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), excused);
-        self.note(&outcome, error, excused);
+        shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
+        self.note(&outcome, error, before);
         let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
 
-    async fn send(&mut self, words: &[&[u8]]) -> io::Result<Answer> {
-        let patience = self.shared.cluster.deadline + SPARE;
+    /// How long a reply may take.
+    fn patience(&self) -> Duration {
+        self.shared.cluster.deadline + SPARE
+    }
+
+    async fn send(&mut self, words: &[&[u8]], patience: Duration) -> io::Result<Answer> {
         match &mut self.connection {
             Some(client) => client.call(words, patience).await,
             None => Err(io::ErrorKind::NotConnected.into()),
@@ -145,29 +153,37 @@ impl Worker {
     }
 
     /// Tells the figures of an error, and leaves a node that could not say what was done.
-    fn note(&mut self, outcome: &Outcome, error: Option<String>, excused: bool) {
+    fn note(&mut self, outcome: &Outcome, error: Option<String>, before: FaultMark) {
         let Some(text) = error else { return };
-        if matches!(outcome, Outcome::Unknown | Outcome::NotApplied) {
-            self.go_to(self.node + 1);
+        if matches!(outcome, Outcome::Reply(_)) {
+            return self.shared.unexpected(text);
         }
-        let expected = excused && !matches!(outcome, Outcome::Reply(_));
-        self.shared.figures.borrow_mut().error(text, expected);
+        self.count(text, before);
+        self.go_to(self.node + 1);
     }
 
-    /// Asks for anything, as of a transaction; only errors are told to the figures.
+    fn count(&self, error: String, before: FaultMark) {
+        let expected = self.shared.faults.borrow().explains(&error, self.node, before);
+        self.shared.figures.borrow_mut().error(error, expected);
+    }
+
+    /// Asks for anything, as of a transaction; only errors are told to the figures. The client outwaits the
+    /// longest fault, so that a late reply is told from a reply that never comes.
     pub(super) async fn ask(&mut self, words: &[&str]) -> Outcome {
-        let before = self.shared.standing(self.node);
+        let (before, began) = (self.shared.faults.borrow().mark(), Instant::now());
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let (outcome, error) = of_last(self.send(&words).await);
-        let excused = self.shared.excused(self.node, before);
-        self.note(&outcome, error, excused);
+        let (outcome, error) = of_last(self.send(&words, self.patience() + LASTS.end).await);
+        if error.is_none() && began.elapsed() > self.patience() {
+            self.count(LATE_REPLY.to_owned(), before);
+        }
+        self.note(&outcome, error, before);
         outcome
     }
 
     /// Goes to any node, now and then.
     pub(super) fn wander(&mut self) {
         if self.below(CHANGE_ONE_IN) == 0 {
-            let node = self.below(self.shared.doors.len() as u64);
+            let node = self.below(self.shared.cluster.nodes.len() as u64);
             self.go_to(usize::try_from(node).unwrap_or(0));
         }
     }

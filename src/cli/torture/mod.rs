@@ -9,6 +9,7 @@
 //! | module | its one duty |
 //! |---|---|
 //! | `faults` | which node suffers what, when |
+//! | `excuses` | which errors the faults explain |
 //! | `load` | clients, and what they were told |
 //! | `accounts` | transactions over several keys, and what must always hold between them |
 //! | `slices` | the history, in parts of bounded size |
@@ -20,6 +21,7 @@
 //! share this machine, so its times are upper bounds. Clocks and disks are left alone.
 
 mod accounts;
+mod excuses;
 mod faults;
 mod figures;
 mod judge;
@@ -33,6 +35,7 @@ use crate::{
 };
 use accounts::Accounts;
 use clap::Args;
+use excuses::FaultLog;
 use faults::{Fault, Kind};
 use figures::Figures;
 use judge::Judged;
@@ -58,7 +61,8 @@ const PROGRESS: Duration = Duration::from_millis(500);
 
 /// The end of the help.
 pub(super) const CAVEATS: &str = "\
-An error counts as expected only where the node asked was disturbed at some time of the operation.
+An error counts as expected where the node asked was disturbed at some time of the operation. While
+a node is slow, a transaction over several keys may also get BUSY, or a late reply, at any node.
 History is checked in slices of 20,000 operations with fresh keys each, so memory stays bounded; a
 file written with --record can be judged again by `dynamo check`.
 
@@ -125,14 +129,6 @@ fn minutes(text: &str) -> Result<Duration, String> {
     number.map(|number| Duration::from_secs_f64(60.0 * number)).ok_or_else(wrong)
 }
 
-/// A node as the faults leave it.
-#[derive(Default)]
-struct Door {
-    disturbed: Cell<bool>,
-    /// Counts beginnings and ends of faults.
-    changes: Cell<u64>,
-}
-
 /// What the tasks of a run share; all are on one thread.
 struct Shared {
     seed: u64,
@@ -146,7 +142,7 @@ struct Shared {
     end: Cell<Instant>,
     stopping: Cell<bool>,
     failure: RefCell<Option<Failure>>,
-    doors: Vec<Door>,
+    faults: RefCell<FaultLog>,
     /// What happens at the moment, for the terminal.
     now_at: RefCell<String>,
     checked: Cell<u32>,
@@ -181,20 +177,6 @@ impl Shared {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn is_disturbed(&self, node: usize) -> bool {
-        self.doors.get(node).is_some_and(|door| door.disturbed.get())
-    }
-
-    /// To be given to [`Shared::excused`] later.
-    fn standing(&self, node: usize) -> u64 {
-        self.doors.get(node).map_or(0, |door| door.changes.get())
-    }
-
-    /// Whether a node is disturbed, or was at some time since `before`.
-    fn excused(&self, node: usize, before: u64) -> bool {
-        self.is_disturbed(node) || self.standing(node) != before
-    }
-
     fn unexpected(&self, text: String) {
         self.figures.borrow_mut().error(text, false);
     }
@@ -209,21 +191,18 @@ impl Shared {
     /// A fault begins at a node.
     fn disturb(&self, node: usize, fault: Fault) -> Result<(), Failure> {
         self.figures.borrow_mut().fault(fault.to_string(), node);
-        self.change(node, true, &fault.to_string())
+        self.faults.borrow_mut().begin(node, fault);
+        self.announce(node, &fault.to_string())
     }
 
     /// A node is level again.
     fn calm(&self, node: usize) -> Result<(), Failure> {
-        self.change(node, false, "level again")
+        self.faults.borrow_mut().end();
+        self.announce(node, "level again")
     }
 
-    fn change(&self, node: usize, disturbed: bool, what: &str) -> Result<(), Failure> {
-        let (Some(door), Some(described)) = (self.doors.get(node), self.cluster.nodes.get(node))
-        else {
-            return Ok(());
-        };
-        door.disturbed.set(disturbed);
-        door.changes.set(door.changes.get() + 1);
+    fn announce(&self, node: usize, what: &str) -> Result<(), Failure> {
+        let Some(described) = self.cluster.nodes.get(node) else { return Ok(()) };
         let text = format!("{}: {what}", described.id);
         let file = self.dir.join("faults.txt");
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
@@ -298,7 +277,7 @@ fn share(
         end: Cell::new(start),
         stopping: Cell::new(false),
         failure: RefCell::new(None),
-        doors: (0..nodes).map(|_| Door::default()).collect(),
+        faults: RefCell::default(),
         now_at: RefCell::new("starting".to_owned()),
         checked: Cell::new(0),
         slices: RefCell::new(Slices::new(sender, arguments.record.as_deref())?),
@@ -324,7 +303,7 @@ async fn session(
     complete: mpsc::Receiver<Slice>,
 ) -> Result<(), Failure> {
     ring.start().await?;
-    let nodes = shared.doors.len();
+    let nodes = shared.cluster.nodes.len();
     out::line(format!(
         "{nodes} nodes, {} clients, {} keys at a time, seed {}, directory {}",
         shared.clients,
