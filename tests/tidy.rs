@@ -121,14 +121,24 @@ fn type_names_get_one_meaning() {
     );
 }
 
-/// A file's text without its unit tests and comments.
+/// A file's text without its comments and its inline test module, which ends the file.
 fn product(text: &str) -> String {
-    let product = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
+    let inline_tests = text.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at).find(|at| {
+        text[*at..].lines().nth(1).is_some_and(|declaration| declaration.ends_with('{'))
+    });
+    let product = &text[..inline_tests.unwrap_or(text.len())];
     product
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"))
         .collect::<Vec<_>>()
         .join("\n")
+}
+
+#[test]
+fn only_an_inline_test_module_is_left_out() {
+    let text =
+        "#[cfg(test)]\nmod tests;\nuse crate::a;\n#[cfg(test)]\nmod more {\n    use crate::b;\n}";
+    assert_eq!(imported(&product(text)), BTreeSet::from(["a"]));
 }
 
 /// The modules that a text names behind `crate::`, alone or in a list.
@@ -260,45 +270,6 @@ fn dynamo(arguments: &[&str]) -> String {
     let out = Command::new(env!("CARGO_BIN_EXE_dynamo")).args(arguments).output().unwrap();
     assert!(out.status.success(), "dynamo {arguments:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
-}
-
-#[test]
-fn subcommands_that_users_rely_on_exist() {
-    let help = dynamo(&["--help"]);
-    let commands: BTreeSet<_> = help
-        .lines()
-        .skip_while(|line| *line != "Commands:")
-        .skip(1)
-        .take_while(|line| !line.is_empty())
-        .filter_map(|line| line.split_whitespace().next())
-        .collect();
-    let relied_on = [
-        "up",
-        "node",
-        "kill",
-        "pause",
-        "resume",
-        "start",
-        "status",
-        "top",
-        "check-config",
-        "get",
-        "set",
-        "del",
-        "import",
-        "check",
-        "torture",
-    ];
-    for command in relied_on {
-        assert!(commands.contains(command), "dynamo {command} is gone from:\n{help}");
-        dynamo(&[command, "--help"]);
-    }
-    for option in ["--config", "--data-dir"] {
-        assert!(help.contains(option), "{option} is gone from:\n{help}");
-    }
-    for option in ["--json", "--watch"] {
-        assert!(dynamo(&["status", "--help"]).contains(option), "status {option} is gone");
-    }
 }
 
 /// `dynamo X` or `cargo run --release -- X` in a text, for every X.

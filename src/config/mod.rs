@@ -20,6 +20,7 @@ mod tests;
 pub use error::ConfigError;
 pub use units::{parse_size, parse_time, size, time};
 
+pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
 pub use simpledynamo_actors::{address::Address, hidden::Hidden, settings::Replication};
@@ -56,21 +57,6 @@ impl Environment {
         let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(Hidden);
         Environment { secret: read("DYNAMO_SECRET"), password: read("DYNAMO_PASSWORD") }
     }
-}
-
-/// `[tls]`: with it, all connections are encrypted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// What the nodes show.
-    pub certificate: PathBuf,
-    /// Its key.
-    pub key: PathBuf,
-    /// Whose certificates they trust.
-    pub authority: PathBuf,
-    /// Clients must show a certificate, too.
-    pub client_certificates: bool,
-    /// Connections that are not encrypted are taken and made, too, while a ring changes over.
-    pub plain: bool,
 }
 
 /// One node of the ring.

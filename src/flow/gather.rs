@@ -170,7 +170,7 @@ pub async fn ask_news(cluster: &Cluster, wanted: &Wanted, book: &mut Book) -> us
 /// The network's, or what the node says.
 pub async fn ask(node: &Node, question: &str, password: Option<&str>) -> io::Result<String> {
     let get = async {
-        let mut stream = tls::connect(node, node.http).await?;
+        let mut stream = tls::connect(node.tls, node.http).await?;
         let proof = password.map_or_else(String::new, |password| {
             let pair = STANDARD.encode(format!("dynamo:{password}"));
             format!("Authorization: Basic {pair}\r\n")

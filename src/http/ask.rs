@@ -42,7 +42,7 @@ async fn get_with(
 ) -> io::Result<io::Result<String>> {
     let strange = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let address = node.http;
-    let mut stream = tls::connect(node, address).await?;
+    let mut stream = tls::connect(node.tls, address).await?;
     let proof = password
         .map_or_else(String::new, |password| format!("Authorization: Bearer {}\r\n", password.0));
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{proof}\r\n");

@@ -65,7 +65,7 @@ impl Client {
         patience: Duration,
     ) -> io::Result<Client> {
         let user = password.map(|password| (Some(RING), password));
-        Client::greet(tls::connect(node, node.client), user, patience).await
+        Client::greet(tls::connect(node.tls, node.client), user, patience).await
     }
 
     /// As [`Client::connect`], to any server that speaks the protocol.

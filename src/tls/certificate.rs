@@ -2,7 +2,7 @@
 //!
 //! Caveat: the authority's file is read at the start only.
 
-use crate::config::TlsFiles;
+use super::TlsFiles;
 use rustls::{
     RootCertStore, SignatureScheme,
     client::ResolvesClientCert,

@@ -18,16 +18,30 @@ mod peers;
 pub use link::MaybeTlsStream;
 pub use peers::EncryptedNet;
 
-use crate::config::{Node, TlsFiles};
 use certificate::{Certificate, provider, trusted};
 use rustls::{ClientConfig, ServerConfig, pki_types::ServerName, server::WebPkiClientVerifier};
 use simpledynamo_actors::address::{Address, Host};
-use std::{fmt, io, ptr, sync::Arc, time::SystemTime};
+use std::{fmt, io, path::PathBuf, ptr, sync::Arc, time::SystemTime};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The first byte of a TLS connection: no other protocol that is spoken here begins with it.
 pub const FIRST_BYTE: u8 = 0x16;
+
+/// `[tls]`: with it, all connections are encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// What the nodes show.
+    pub certificate: PathBuf,
+    /// Its key.
+    pub key: PathBuf,
+    /// Whose certificates they trust.
+    pub authority: PathBuf,
+    /// Clients must show a certificate, too.
+    pub client_certificates: bool,
+    /// Connections that are not encrypted are taken and made, too, while a ring changes over.
+    pub plain: bool,
+}
 
 /// How this process connects to nodes that encrypt.
 pub struct Dialer {
@@ -78,14 +92,14 @@ impl Dialer {
     }
 }
 
-/// Connects to one of a node's addresses, as its configuration says.
+/// Connects to one of a node's addresses: encrypted with a dialer, plain without one.
 ///
 /// # Errors
 /// The network's, or the certificate is not to be trusted.
-pub async fn connect(node: &Node, address: Address) -> io::Result<MaybeTlsStream> {
+pub async fn connect(dialer: Option<&Dialer>, address: Address) -> io::Result<MaybeTlsStream> {
     let sockets = address.look_up().await?;
     let stream = TcpStream::connect(&*sockets).await?;
-    let Some(dialer) = node.tls else { return Ok(MaybeTlsStream::Plain(stream)) };
+    let Some(dialer) = dialer else { return Ok(MaybeTlsStream::Plain(stream)) };
     match dialer.encrypt(stream, address.host).await {
         Err(_) if dialer.plain => Ok(MaybeTlsStream::Plain(TcpStream::connect(&*sockets).await?)),
         other => other,

@@ -1,10 +1,7 @@
 //! Clients that encrypt.
 
 use super::*;
-use crate::{
-    config::{Node, TlsFiles},
-    tls::{self, Dialer, MaybeTlsStream, TlsPorts, authority},
-};
+use crate::tls::{self, Dialer, MaybeTlsStream, TlsFiles, TlsPorts, authority};
 use simpledynamo_actors::address::{Address, Host};
 use std::path::Path;
 
@@ -27,10 +24,7 @@ async fn front(files: &TlsFiles) -> Front {
 }
 
 async fn connect(address: SocketAddr, files: &TlsFiles) -> std::io::Result<MaybeTlsStream> {
-    let dialer: &'static Dialer = Box::leak(Box::new(Dialer::load(files).unwrap()));
-    let at = Address::from(address);
-    let node = Node { id: NodeId(1), client: at, peer: at, http: at, tls: Some(dialer) };
-    tls::connect(&node, at).await
+    tls::connect(Some(&Dialer::load(files).unwrap()), Address::from(address)).await
 }
 
 #[actix::test]
