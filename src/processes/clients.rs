@@ -3,9 +3,12 @@
 //!
 //! A connection lost to a node that was killed meanwhile is an unknown outcome, and no more. One
 //! lost to a node that lives, an error, or no answer for [`SILENCE_MAX`] is noted besides, for
-//! `Cluster::refused`.
+//! `Cluster::refused`, and for `Cluster::refused_outside_stalls` unless the host stalled meanwhile.
 
-use super::words::{spell, understand};
+use super::{
+    stalls::StallDetector,
+    words::{spell, understand},
+};
 use crate::{
     config::Cluster,
     local::client::{Client, Reply as Answer},
@@ -52,10 +55,12 @@ pub(super) struct Noted {
     pub(super) ended: Cell<u64>,
     pub(super) operations: RefCell<Vec<Operation>>,
     pub(super) refused: RefCell<Vec<String>>,
+    pub(super) refused_outside_stalls: RefCell<Vec<String>>,
+    pub(super) stalls: Rc<StallDetector>,
 }
 
 impl Noted {
-    pub(super) fn new(cluster: Rc<Cluster>) -> Noted {
+    pub(super) fn new(cluster: Rc<Cluster>, stalls: Rc<StallDetector>) -> Noted {
         Noted {
             doors: cluster.nodes.iter().map(|_| Door::default()).collect(),
             cluster,
@@ -63,6 +68,8 @@ impl Noted {
             ended: Cell::new(0),
             operations: RefCell::default(),
             refused: RefCell::default(),
+            refused_outside_stalls: RefCell::default(),
+            stalls,
         }
     }
 
@@ -99,10 +106,16 @@ impl Noted {
         self.doors.get(node).map_or(0, |door| door.kills.get())
     }
 
-    fn refuse(&self, node: usize, what: &str) {
-        let mut refused = self.refused.borrow_mut();
-        if let Some(node) = self.cluster.nodes.get(node).filter(|_| refused.len() < REFUSED_MAX) {
-            refused.push(format!("{}: {what}", node.id));
+    fn refuse(&self, node: usize, what: &str, stalled: bool) {
+        let Some(node) = self.cluster.nodes.get(node) else { return };
+        let note = |list: &RefCell<Vec<String>>| {
+            if list.borrow().len() < REFUSED_MAX {
+                list.borrow_mut().push(format!("{}: {what}", node.id));
+            }
+        };
+        note(&self.refused);
+        if !stalled {
+            note(&self.refused_outside_stalls);
         }
     }
 
@@ -202,9 +215,11 @@ pub(super) async fn work(batch: Rc<Batch>, mut asker: Asker, mut rng: Rng) {
         let kills = noted.kills(node);
         // A node that is being killed has its door closed by now.
         let lives = || noted.kills(node) == kills && noted.is_open(node);
+        let began = Instant::now();
+        let stalled = || noted.stalls.stalled_since(began);
         if let Err(error) = connections.to(node, noted).await {
             if lives() {
-                noted.refuse(node, &format!("cannot be reached: {error}"));
+                noted.refuse(node, &format!("cannot be reached: {error}"), stalled());
             }
             continue;
         }
@@ -219,10 +234,12 @@ pub(super) async fn work(batch: Rc<Batch>, mut asker: Asker, mut rng: Rng) {
                     matches!(&outcome, Outcome::Reply(it) if !matches!(it, Reply::Error(_)));
                 if !replied && lives() {
                     let why = error.unwrap_or_else(|| outcome.to_string());
-                    noted.refuse(node, &format!("{command} of {key} → {why}"));
+                    // A stall explains a missing result, never a wrong one.
+                    let stalled = !matches!(outcome, Outcome::Reply(_)) && stalled();
+                    noted.refuse(node, &format!("{command} of {key} → {why}"), stalled);
                 }
             }
-            Err(error) => noted.refuse(node, &format!("{command} of {key}: {error}")),
+            Err(error) => noted.refuse(node, &format!("{command} of {key}: {error}"), false),
         }
         batch.under_way.set(batch.under_way.get() - 1);
         noted.ended.set(noted.ended.get() + 1);

@@ -42,7 +42,7 @@ pub struct Ring {
 impl Ring {
     pub(super) fn new(fleet: Fleet) -> Ring {
         Ring {
-            noted: Rc::new(Noted::new(Rc::clone(&fleet.cluster))),
+            noted: Rc::new(Noted::new(Rc::clone(&fleet.cluster), Rc::clone(&fleet.stalls))),
             fleet,
             planned: BTreeMap::new(),
             count: 0,

@@ -8,7 +8,10 @@
 //! the thread that started them end, the kernel ends them (`--owner`); a node that is paused at that
 //! moment ends when it goes on.
 
-use super::proxy::{Flow, Links};
+use super::{
+    proxy::{Flow, Links},
+    stalls::StallDetector,
+};
 use crate::{
     config::{Cluster, Environment},
     failure::Failure,
@@ -67,6 +70,8 @@ pub(crate) struct Fleet {
     pub(crate) cluster: Rc<Cluster>,
     /// Where everything is.
     pub(crate) dir: PathBuf,
+    /// The host's stalls while the processes run.
+    pub(crate) stalls: Rc<StallDetector>,
     program: PathBuf,
     links: Links,
     launched: Vec<Option<Launched>>,
@@ -121,7 +126,8 @@ impl Fleet {
         let cluster = Rc::new(Cluster::load(&file, &Environment::of_process())?);
         let none = || ids.iter().map(|_| None).collect();
         let (launched, dying) = (none(), none());
-        Ok(Fleet { cluster, dir, program, links, launched, dying, wiped: 0, _ports: ports })
+        let stalls = Rc::new(StallDetector::start(&dir)?);
+        Ok(Fleet { cluster, dir, stalls, program, links, launched, dying, wiped: 0, _ports: ports })
     }
 
     /// Starts every node and waits until all serve.

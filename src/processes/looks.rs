@@ -14,7 +14,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 impl Processes {
     /// What a node answers to a question that is no operation.
@@ -26,9 +26,14 @@ impl Processes {
         let noted = Rc::clone(&self.ring.noted);
         let mut connections = std::mem::take(&mut self.connections);
         let ask = async move { (connections.call(index, &noted, words).await, connections) };
+        let began = Instant::now();
         let (answer, connections) = self.through("a node answers", ask)?;
         self.connections = connections;
-        answer.map_err(|error| self.failure(&format!("{node} does not answer: {error}")))
+        let answer =
+            answer.map_err(|error| self.failure(&format!("{node} does not answer: {error}")))?;
+        let timed_out = matches!(&answer, Answer::Error(text) if text.starts_with("NOQUORUM"));
+        self.timed_out_in_stall = timed_out && self.ring.noted.stalls.stalled_since(began);
+        Ok(answer)
     }
 }
 

@@ -23,6 +23,7 @@
 //! | `clients` | what is asked, and the history of it |
 //! | `looks` | what nodes say of themselves; what must be so in the end |
 //! | `faults` | crashes, restarts, pauses, links; what is planned |
+//! | `stalls` | whether the host was too busy for time-outs to be judged |
 //!
 //! `dynamo torture` works on the same fleet, with clients of its own that measure besides.
 //!
@@ -40,6 +41,7 @@ mod faults;
 pub(crate) mod fleet;
 mod looks;
 pub(crate) mod proxy;
+pub(crate) mod stalls;
 pub(crate) mod words;
 
 use crate::out;
@@ -145,6 +147,8 @@ pub struct Processes {
     runtime: Runtime,
     /// Whether something failed, so that what is left of the run is kept.
     failed: Cell<bool>,
+    /// Whether the last single request got no result, during a stall of the host.
+    timed_out_in_stall: bool,
     _turn: MutexGuard<'static, ()>,
 }
 
@@ -168,6 +172,7 @@ impl Processes {
             local: LocalSet::new(),
             runtime,
             failed: Cell::new(false),
+            timed_out_in_stall: false,
             _turn: turn,
         };
         for node in processes.ids() {
@@ -181,6 +186,13 @@ impl Processes {
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.ring.fleet.dir
+    }
+
+    /// Whether the last single request, such as one of [`Cluster::client`], got no result while the host stalled. A
+    /// scenario that needed the result cannot go on, and that is no fault of the cluster.
+    #[must_use]
+    pub fn timed_out_in_stall(&self) -> bool {
+        self.timed_out_in_stall
     }
 
     /// A failure of this run: what is left of it is kept.
@@ -385,6 +397,10 @@ impl Cluster for Processes {
         self.ring.noted.refused.borrow().clone()
     }
 
+    fn refused_outside_stalls(&self) -> Vec<String> {
+        self.ring.noted.refused_outside_stalls.borrow().clone()
+    }
+
     fn ask(&mut self, node: NodeId, key: &str, command: Command) -> Result<Outcome, Failure> {
         let index = self.index(node);
         if !self.ring.is_running(node) {
@@ -396,8 +412,11 @@ impl Cluster for Processes {
             let end = connections.operate(NOBODY, index, &noted, asked).await;
             (end, connections)
         };
+        let began = Instant::now();
         let (end, connections) = self.through("an operation has ended", ask)?;
         self.connections = connections;
+        let replied = matches!(end, Ok((Outcome::Reply(_), _)));
+        self.timed_out_in_stall = !replied && self.ring.noted.stalls.stalled_since(began);
         match end {
             Ok((outcome, _)) => Ok(outcome),
             Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {

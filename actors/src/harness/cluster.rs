@@ -241,6 +241,12 @@ pub trait Cluster: Faults + Sized {
     /// reads them, the first of them only: whoever loses no more than a node at a time has none.
     fn refused(&self) -> Vec<String>;
 
+    /// [`Cluster::refused`] without the operations that timed out while the host was measured to stall. Simulated
+    /// time never stalls.
+    fn refused_outside_stalls(&self) -> Vec<String> {
+        self.refused()
+    }
+
     /// One operation at a node, from its call to its end; [`Cluster::client`] reads better. An end
     /// that does not come, because the node is down or crashes, is an unknown outcome.
     ///

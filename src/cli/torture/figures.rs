@@ -180,6 +180,11 @@ impl Figures {
     }
 }
 
+/// Prints for how long the host stalled.
+pub(super) fn print_stalls([processor, disk]: [Duration; 2]) -> io::Result<()> {
+    out::line(format!("host stalls   processor {}, disk {}", millis(processor), millis(disk)))
+}
+
 /// Prints how the comparison of the replicas ended.
 pub(super) fn print_compared(compared: usize, different: &[String]) -> io::Result<()> {
     out::line(format!(

@@ -100,11 +100,12 @@ impl Worker {
                 return false;
             }
             let Some(node) = shared.cluster.nodes.get(self.node) else { return false };
-            let before = shared.faults.borrow().mark();
+            let (before, began) = (shared.faults.borrow().mark(), Instant::now());
             match Client::connect(node, password).await {
                 Ok(client) => self.connection = Some(client),
                 Err(error) => {
-                    if !shared.faults.borrow().disturbed(self.node, before) {
+                    let disturbed = shared.faults.borrow().disturbed(self.node, before);
+                    if !disturbed && !shared.stall_excuses(began) {
                         shared.unexpected(format!("node {} cannot be reached: {error}", node.id));
                     }
                     self.go_to(self.node + 1);
@@ -135,7 +136,7 @@ impl Worker {
         let disturbed = shared.faults.borrow().disturbed(self.node, before);
         let coordinator = shared.coordinator(&key);
         shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
-        self.note(&outcome, error, before);
+        self.note(&outcome, error, before, began);
         let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
@@ -153,17 +154,24 @@ impl Worker {
     }
 
     /// Tells the figures of an error, and leaves a node that could not say what was done.
-    fn note(&mut self, outcome: &Outcome, error: Option<String>, before: FaultMark) {
+    fn note(
+        &mut self,
+        outcome: &Outcome,
+        error: Option<String>,
+        before: FaultMark,
+        began: Instant,
+    ) {
         let Some(text) = error else { return };
         if matches!(outcome, Outcome::Reply(_)) {
             return self.shared.unexpected(text);
         }
-        self.count(text, before);
+        self.count(text, before, began);
         self.go_to(self.node + 1);
     }
 
-    fn count(&self, error: String, before: FaultMark) {
-        let expected = self.shared.faults.borrow().explains(&error, self.node, before);
+    fn count(&self, error: String, before: FaultMark, began: Instant) {
+        let explained = self.shared.faults.borrow().explains(&error, self.node, before);
+        let expected = explained || self.shared.stall_excuses(began);
         self.shared.figures.borrow_mut().error(error, expected);
     }
 
@@ -174,9 +182,9 @@ impl Worker {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let (outcome, error) = of_last(self.send(&words, self.patience() + LASTS.end).await);
         if error.is_none() && began.elapsed() > self.patience() {
-            self.count(LATE_REPLY.to_owned(), before);
+            self.count(LATE_REPLY.to_owned(), before, began);
         }
-        self.note(&outcome, error, before);
+        self.note(&outcome, error, before, began);
         outcome
     }
 

@@ -31,7 +31,10 @@ mod slices;
 use super::{Failure, Strategy, out, up::StopSignals};
 use crate::{
     config::Cluster,
-    processes::fleet::{Fleet, IDS, Plan},
+    processes::{
+        fleet::{Fleet, IDS, Plan},
+        stalls::StallDetector,
+    },
 };
 use accounts::Accounts;
 use clap::Args;
@@ -66,8 +69,8 @@ a node is slow, a transaction over several keys may also get BUSY, or a late rep
 History is checked in slices of 20,000 operations with fresh keys each, so memory stays bounded; a
 file written with --record can be judged again by `dynamo check`.
 
-Exit codes: 0 linearizable, replicas equal, no unexpected error (see --busy); 1 not so, or something failed: the
-directory with logs, data and faults.txt is then kept and named.";
+Exit codes: 0 linearizable, replicas equal, no unexpected error (see --excuse-stalls and --busy);
+1 not so, or something failed: the directory with logs, data and faults.txt is then kept and named.";
 
 /// `torture`
 #[derive(Args, Debug)]
@@ -106,6 +109,10 @@ pub(super) struct TortureArguments {
     /// the run.
     #[arg(long)]
     busy: bool,
+    /// For a machine that may be busy: time-outs count as expected while its processor or disk is measured to
+    /// stall.
+    #[arg(long)]
+    excuse_stalls: bool,
     /// For tests of the judge, in debug builds only: one in N writes is acknowledged and never sent,
     /// as by a ring that loses what it has acknowledged.
     #[cfg(debug_assertions)]
@@ -143,6 +150,8 @@ struct Shared {
     stopping: Cell<bool>,
     failure: RefCell<Option<Failure>>,
     faults: RefCell<FaultLog>,
+    stalls: Rc<StallDetector>,
+    excuse_stalls: bool,
     /// What happens at the moment, for the terminal.
     now_at: RefCell<String>,
     checked: Cell<u32>,
@@ -179,6 +188,11 @@ impl Shared {
 
     fn unexpected(&self, text: String) {
         self.figures.borrow_mut().error(text, false);
+    }
+
+    /// Whether a stall of the host excuses a time-out of an operation that started at `began`.
+    fn stall_excuses(&self, began: Instant) -> bool {
+        self.excuse_stalls && self.stalls.stalled_since(began)
     }
 
     /// Index of the first coordinator of a key.
@@ -278,6 +292,8 @@ fn share(
         stopping: Cell::new(false),
         failure: RefCell::new(None),
         faults: RefCell::default(),
+        stalls: Rc::clone(&ring.stalls),
+        excuse_stalls: arguments.excuse_stalls,
         now_at: RefCell::new("starting".to_owned()),
         checked: Cell::new(0),
         slices: RefCell::new(Slices::new(sender, arguments.record.as_deref())?),
@@ -333,6 +349,7 @@ async fn session(
     out::progress("");
     shared.slices.borrow_mut().flush()?;
     shared.figures.borrow().print(ran, &judged)?;
+    figures::print_stalls(shared.stalls.totals())?;
     shared.accounts.print()?;
     if let Some(first) = &judged.first {
         out::line(first)?;

@@ -1,0 +1,168 @@
+//! Stall detection: measures whether the host gives a test cluster its processor and its disk in time.
+//!
+//! Time-outs say nothing about the cluster while the host is overloaded. Two probe threads measure that, apart from the
+//! nodes: one sleeps, and one syncs a small file. The time by which a probe overruns its allowance is lost time. The host
+//! stalls when a probe loses [`LOST_MAX`] within one [`WINDOW`].
+//!
+//! Caveat: the probes cannot tell who loads the host. The cluster's own load stays below the limit on two cores.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Lost time is added up over windows of this length.
+const WINDOW: Duration = Duration::from_millis(400);
+/// Lost time that makes a window a stall: the default `request_timeout`.
+const LOST_MAX: Duration = Duration::from_millis(100);
+/// Time that a cluster gets to recover from a stall: the default `deadline`.
+const RECOVERY: Duration = Duration::from_secs(2);
+/// The processor probe's sleep, which is also its allowance.
+const SLEEP: Duration = Duration::from_millis(5);
+/// The disk probe's pause between two syncs.
+const SYNC_PAUSE: Duration = Duration::from_millis(50);
+/// The time that a slow but idle disk needs for a sync.
+const SYNC_ALLOWANCE: Duration = Duration::from_millis(20);
+
+/// The measurements of one probe.
+struct Probe {
+    allowance: Duration,
+    /// The start of the step that is running.
+    step: Instant,
+    window: Instant,
+    /// Lost time in the current window.
+    lost: Duration,
+    last_stall: Option<Instant>,
+    stalled: Duration,
+}
+
+impl Probe {
+    fn new(allowance: Duration, now: Instant) -> Probe {
+        let (lost, stalled) = (Duration::ZERO, Duration::ZERO);
+        Probe { allowance, step: now, window: now, lost, last_stall: None, stalled }
+    }
+
+    /// Lost time in the current window, including a step that has not returned.
+    fn lost(&self, now: Instant) -> Duration {
+        self.lost + (now - self.step).saturating_sub(self.allowance)
+    }
+
+    fn end_step(&mut self, now: Instant) {
+        self.lost = self.lost(now);
+        self.step = now;
+        if self.lost >= LOST_MAX {
+            self.last_stall = Some(now);
+            self.stalled += now - self.window;
+        } else if now - self.window < WINDOW {
+            return;
+        }
+        (self.window, self.lost) = (now, Duration::ZERO);
+    }
+
+    fn stalled_since(&self, began: Instant, now: Instant) -> bool {
+        self.lost(now) >= LOST_MAX || self.last_stall.is_some_and(|end| began < end + RECOVERY)
+    }
+}
+
+/// Measures the host's stalls until it is dropped.
+pub(crate) struct StallDetector {
+    processor: Arc<Mutex<Probe>>,
+    disk: Arc<Mutex<Probe>>,
+}
+
+impl StallDetector {
+    /// Starts the probes. The disk probe writes to a file without a name in `dir`.
+    pub(crate) fn start(dir: &Path) -> io::Result<StallDetector> {
+        let path = dir.join("stall-probe");
+        let file = File::create(&path)?;
+        std::fs::remove_file(path)?;
+        let processor = spawn(SLEEP, || thread::sleep(SLEEP))?;
+        let disk = spawn(SYNC_PAUSE + SYNC_ALLOWANCE, move || {
+            thread::sleep(SYNC_PAUSE);
+            // Err: a disk that fails does not stall, so it excuses nothing.
+            let _ = file.write_all_at(b"probe", 0).and_then(|()| file.sync_data());
+        })?;
+        Ok(StallDetector { processor, disk })
+    }
+
+    /// Whether the host has stalled since `began`, or so shortly before that the cluster had not recovered.
+    pub(crate) fn stalled_since(&self, began: impl Into<Instant>) -> bool {
+        let began = began.into();
+        let probes = [&self.processor, &self.disk];
+        probes.iter().any(|probe| lock(probe).stalled_since(began, Instant::now()))
+    }
+
+    /// For how long the processor and the disk have stalled so far.
+    pub(crate) fn totals(&self) -> [Duration; 2] {
+        [&self.processor, &self.disk].map(|probe| lock(probe).stalled)
+    }
+}
+
+fn lock(probe: &Mutex<Probe>) -> MutexGuard<'_, Probe> {
+    probe.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Repeats `step` on a thread, until the returned probe is dropped.
+fn spawn(allowance: Duration, step: impl Fn() + Send + 'static) -> io::Result<Arc<Mutex<Probe>>> {
+    let probe = Arc::new(Mutex::new(Probe::new(allowance, Instant::now())));
+    let weak: Weak<Mutex<Probe>> = Arc::downgrade(&probe);
+    thread::Builder::new().name("stall-probe".to_owned()).spawn(move || {
+        loop {
+            step();
+            let Some(probe) = weak.upgrade() else { return };
+            lock(&probe).end_step(Instant::now());
+        }
+    })?;
+    Ok(probe)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_actors::harness::ms;
+
+    /// A probe after `count` steps that were each `late`; with the time of its start and the present time.
+    fn after(count: u32, late: Duration) -> (Probe, Instant, Instant) {
+        let start = Instant::now();
+        let mut probe = Probe::new(SLEEP, start);
+        (1..=count).for_each(|step| probe.end_step(start + (SLEEP + late) * step));
+        (probe, start, start + (SLEEP + late) * count)
+    }
+
+    #[test]
+    fn small_delays_never_add_up_to_a_stall() {
+        let (probe, start, now) = after(10_000, ms(1));
+        assert!(!probe.stalled_since(start, now));
+        assert_eq!(probe.stalled, Duration::ZERO);
+    }
+
+    #[test]
+    fn one_long_delay_or_many_short_ones_are_a_stall() {
+        for (count, late) in [(1, LOST_MAX), (20, ms(10))] {
+            let (probe, start, now) = after(count, late);
+            assert!(probe.stalled_since(start, now), "{count} × {late:?}");
+            assert_eq!(probe.stalled, now - start);
+        }
+    }
+
+    #[test]
+    fn step_that_has_not_returned_is_a_stall() {
+        let (probe, _, now) = after(3, Duration::ZERO);
+        assert!(!probe.stalled_since(now, now + SLEEP));
+        assert!(probe.stalled_since(now, now + SLEEP + LOST_MAX));
+    }
+
+    #[test]
+    fn stall_excuses_nothing_that_begins_after_the_recovery() {
+        let (mut probe, _, end) = after(1, LOST_MAX);
+        (1..=1_000).for_each(|step| probe.end_step(end + SLEEP * step));
+        let now = probe.step;
+        assert!(probe.stalled_since(end + RECOVERY - ms(1), now));
+        assert!(!probe.stalled_since(end + RECOVERY, now));
+    }
+}
