@@ -1,4 +1,6 @@
 //! Programs with entities of their own are the nodes of a ring. One is killed while all ask: each message counts once.
+//!
+//! An executable of its own: nodes that run inside it change the process's umask, logger and panic hook.
 
 #![allow(
     clippy::unwrap_used,
@@ -21,7 +23,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
-use support::free_ports;
+use support::{LONG_DEADLINE, free_ports};
 
 mod support;
 
@@ -135,7 +137,7 @@ fn visit(config: &Path) -> Vec<u64> {
 fn described() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(3 * IDS.len());
-    let mut config = String::new();
+    let mut config = LONG_DEADLINE.to_owned();
     for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
         writeln!(
             config,

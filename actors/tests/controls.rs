@@ -3,6 +3,9 @@
 //! A test that cannot fail shows nothing. Only what was done wrong counts as found (an invariant, or
 //! what clients saw), not that something took too long.
 //!
+//! A control first runs the seed that last caught it, and searches from seed 0 only if that seed no longer does. It
+//! then prints the seed to write into the table below.
+//!
 //! `SHOW=1` prints what was found, `OPERATIONS=60` lets clients do no more than that: small pictures.
 //! `COUNT=300` goes on to the end of 300 seeds, and tells in how many of them the swarm objects.
 
@@ -38,14 +41,16 @@ fn number<T: FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-/// The first seed at which the swarm objects.
+/// The first run to which the swarm objects; `last` is the seed that last caught the control.
 #[expect(clippy::print_stdout, reason = "which seed found it, for who runs a control by hand")]
-fn found(rule: Rule, strategy: Replication) -> Outcome {
+fn found(rule: Rule, strategy: Replication, last: u64) -> Outcome {
     let name = strategy.name();
     let (count, operations) = (number("COUNT"), number("OPERATIONS"));
     let selection = Selection { replication: Some(strategy), operations, ..Selection::default() };
-    let all = (0..).map(|seed| (seed, Case::draw(seed).select(selection.clone())));
-    let runs = all.filter(|(_, case)| matters(rule, case)).take(count.unwrap_or(SEEDS));
+    let draw = |seed| (seed, Case::draw(seed).select(selection.clone()));
+    let search = (0..).map(draw).filter(|(_, case)| matters(rule, case));
+    let runs =
+        count.is_none().then(|| draw(last)).into_iter().chain(search.take(count.unwrap_or(SEEDS)));
     let (mut first, mut objections) = (None, 0);
     for (seed, case) in runs {
         let outcome = case.without(rule).run();
@@ -60,6 +65,9 @@ fn found(rule: Rule, strategy: Replication) -> Outcome {
         }
         first.get_or_insert(outcome);
         if count.is_none() {
+            if seed != last {
+                println!("{rule:?}, {name}: replace seed {last} by {seed} in {}", file!());
+            }
             break;
         }
     }
@@ -76,10 +84,10 @@ fn found(rule: Rule, strategy: Replication) -> Outcome {
 }
 
 macro_rules! controls {
-    ($($name:ident: $rule:ident $strategy:ident,)+) => {
+    ($($name:ident: $rule:ident $strategy:ident $last:literal,)+) => {
         $(#[test]
         fn $name() {
-            assert!(found(Rule::$rule, Replication::$strategy).verdict.is_err());
+            assert!(found(Rule::$rule, Replication::$strategy, $last).verdict.is_err());
         })+
 
         #[test]
@@ -96,30 +104,30 @@ macro_rules! controls {
 }
 
 controls! {
-    a_quorum_of_one: Majority Quorum,
-    a_read_without_write_back: WriteBack Quorum,
-    no_exactly_once_record: ExactlyOnce Quorum,
-    a_volatile_ceiling: DurableCeiling Quorum,
-    an_answer_before_the_sync: AnswerAfterSync Quorum,
-    a_ballot_used_again_after_a_time_out: FreshBallot Quorum,
-    catch_up_that_copies_whatever_is_larger: InstallChosen Quorum,
-    a_failed_condition_of_a_retry_unrecorded: RecordFailure Quorum,
-    a_learner_that_votes: LearnerSilent Quorum,
-    unknown_told_as_not_applied: HonestUnknown Quorum,
-    a_tail_that_asks_nobody: TailConfirms Chain,
-    a_suspicion_that_changes_the_chain: RegisterDecides Chain,
-    an_old_epoch_that_is_accepted: OldEpochRefused Chain,
-    a_new_head_that_forgets: HeadKeeps Chain,
-    a_member_that_joins_without_copying: JoinerCopies Chain,
-    a_volatile_seat: DurableSeat Chain,
-    no_exactly_once_record_in_a_chain: ExactlyOnce Chain,
-    an_answer_before_the_sync_in_a_chain: AnswerAfterSync Chain,
-    unknown_told_as_not_applied_in_a_chain: HonestUnknown Chain,
-    a_lost_journal_end_that_nobody_notices: EndMark Quorum,
-    a_lost_journal_end_that_nobody_notices_in_a_chain: EndMark Chain,
-    a_forgotten_sync: JournalsAnew Quorum,
-    a_forgotten_sync_in_a_chain: JournalsAnew Chain,
-    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain,
-    an_older_copy_that_votes: LivesCompared Quorum,
-    an_older_copy_that_votes_in_a_chain: LivesCompared Chain,
+    a_quorum_of_one: Majority Quorum 0,
+    a_read_without_write_back: WriteBack Quorum 0,
+    no_exactly_once_record: ExactlyOnce Quorum 0,
+    a_volatile_ceiling: DurableCeiling Quorum 0,
+    an_answer_before_the_sync: AnswerAfterSync Quorum 0,
+    a_ballot_used_again_after_a_time_out: FreshBallot Quorum 0,
+    catch_up_that_copies_whatever_is_larger: InstallChosen Quorum 0,
+    a_failed_condition_of_a_retry_unrecorded: RecordFailure Quorum 0,
+    a_learner_that_votes: LearnerSilent Quorum 0,
+    unknown_told_as_not_applied: HonestUnknown Quorum 0,
+    a_tail_that_asks_nobody: TailConfirms Chain 0,
+    a_suspicion_that_changes_the_chain: RegisterDecides Chain 0,
+    an_old_epoch_that_is_accepted: OldEpochRefused Chain 0,
+    a_new_head_that_forgets: HeadKeeps Chain 0,
+    a_member_that_joins_without_copying: JoinerCopies Chain 0,
+    a_volatile_seat: DurableSeat Chain 696,
+    no_exactly_once_record_in_a_chain: ExactlyOnce Chain 0,
+    an_answer_before_the_sync_in_a_chain: AnswerAfterSync Chain 0,
+    unknown_told_as_not_applied_in_a_chain: HonestUnknown Chain 0,
+    a_lost_journal_end_that_nobody_notices: EndMark Quorum 526,
+    a_lost_journal_end_that_nobody_notices_in_a_chain: EndMark Chain 81,
+    a_forgotten_sync: JournalsAnew Quorum 2,
+    a_forgotten_sync_in_a_chain: JournalsAnew Chain 15,
+    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 9,
+    an_older_copy_that_votes: LivesCompared Quorum 29,
+    an_older_copy_that_votes_in_a_chain: LivesCompared Chain 9,
 }

@@ -25,7 +25,7 @@ macro_rules! on_both_backends {
         mod on_processes {
             $(#[test]
             fn $body() -> Result<(), super::Failure> {
-                super::play(super::processes(3), super::$body)
+                crate::stalls::play_unless_stalled(|| super::processes(3), super::$body)
             })*
         }
     };
@@ -106,7 +106,7 @@ fn slow_links_lose_nothing(t: &mut impl Cluster) -> Result<(), Failure> {
         }
     }
     t.clients(5).run(Mix::default()).operations(200)?;
-    same(t.refused(), Vec::new())?;
+    same(t.refused_outside_stalls(), Vec::new())?;
     t.heal_and_settle()?;
     Ok(t.history().assert_linearizable()?)
 }

@@ -3,10 +3,7 @@
 //! Ports are free ones, data lies in temporary directories, and the processes
 //! end with the test: `up` is stopped on drop, and its nodes end with it.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
-mod support;
-
+use crate::support::{LONG_DEADLINE, free_ports};
 use std::{
     fs,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
@@ -16,7 +13,6 @@ use std::{
     process::{Child, Command, Output, Stdio},
     time::{Duration, Instant},
 };
-use support::free_ports;
 use tempfile::TempDir;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
@@ -49,7 +45,7 @@ struct Home {
 impl Home {
     fn new() -> Home {
         let ports = free_ports(15);
-        let mut text = String::new();
+        let mut text = LONG_DEADLINE.to_owned();
         for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
             text.push_str(&format!(
                 "[[node]]\nid = {id}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"\nhttp = \
@@ -85,8 +81,18 @@ impl Home {
         out
     }
 
-    /// The states of all nodes, by id.
+    /// The states of all nodes, by id. A node of a busy host can miss the time that `status` gives it, so this waits
+    /// until every running node answers.
     fn states(&self) -> Vec<(u64, String)> {
+        let mut states = Vec::new();
+        until("an answer of every node that runs", || {
+            states = self.states_now();
+            states.iter().all(|(_, state)| state != "no answer")
+        });
+        states
+    }
+
+    fn states_now(&self) -> Vec<(u64, String)> {
         let (_, out, _) = self.run(&["status", "--json"]);
         let json: serde_json::Value = serde_json::from_str(&out).unwrap();
         let mut states: Vec<_> = json
@@ -171,25 +177,20 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
 fn help_names_every_subcommand_and_shows_examples() {
     let (code, out, _) = run(&["--help"]);
     assert_eq!(code, 0);
-    for word in [
-        "up",
-        "node",
-        "kill",
-        "pause",
-        "resume",
-        "start",
-        "status",
-        "check-config",
-        "get",
-        "set",
-        "del",
-        "--config",
-        "--data-dir",
-        "Examples:",
-        "DYNAMO_PASSWORD",
-        "Exit codes",
-    ] {
+    let listed = out.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let listed = listed.take_while(|line| !line.is_empty());
+    let listed: Vec<_> = listed.filter_map(|line| line.split_whitespace().next()).collect();
+    let relied_on =
+        "up node kill pause resume start status top check-config get set del import check torture";
+    for command in relied_on.split(' ') {
+        assert!(listed.contains(&command), "dynamo {command} is missing: {out}");
+        assert_eq!(run(&[command, "--help"]).0, 0, "{command}");
+    }
+    for word in ["--config", "--data-dir", "Examples:", "DYNAMO_PASSWORD", "Exit codes"] {
         assert!(out.contains(word), "{word} is missing: {out}");
+    }
+    for option in ["--json", "--watch"] {
+        assert!(run(&["status", "--help"]).1.contains(option), "status {option} is missing");
     }
     assert!(!out.contains('\x1b'), "colours without a terminal: {out}");
     let (code, _, err) = run(&[]);
@@ -257,7 +258,7 @@ fn addresses_off_the_loopback_range_are_refused_unless_closed() {
     for command in [["check-config"].as_slice(), &["up"], &["node", "5554"]] {
         let (code, _, err) = home.run(command);
         assert_eq!(code, 2, "{command:?}");
-        assert!(err.contains("cluster.toml:3:10: the client address 0.0.0.0:"), "{err}");
+        assert!(err.contains("cluster.toml:4:10: the client address 0.0.0.0:"), "{err}");
         assert!(err.contains("neither secret nor password is set"), "{err}");
         assert!(err.contains("DYNAMO_SECRET and DYNAMO_PASSWORD"), "{err}");
     }
@@ -674,7 +675,7 @@ fn a_node_takes_what_may_change_from_its_file_at_a_hangup() {
     let node = &mut nodes.0[0];
     let mut log = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);
     log.find(|line| line.contains("node 5554 is up")).unwrap();
-    let other = text.replacen("127.0.0.1", "127.0.0.9", 5);
+    let other = text.replace(LONG_DEADLINE, "").replacen("127.0.0.1", "127.0.0.9", 5);
     let files = [
         (text.clone(), "in force: nothing new"),
         (

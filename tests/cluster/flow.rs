@@ -2,10 +2,7 @@
 //! paused, with everything recorded. Each receipt has its sending, each record its cause, each answer
 //! leads back to its command; what is missing is what a killed node had not yet written.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
-mod support;
-
+use crate::support::{LONG_DEADLINE, free_ports};
 use simpledynamo::{
     config::{Cluster, Environment},
     flow::{Book, Line, Story, diagram, diagram::Row, gather, text},
@@ -33,7 +30,7 @@ const CLIENTS: u64 = 6;
 const KEYS: u64 = 12;
 /// Far above anything a healthy ring needs; only a failing test waits so long.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A client leaves a node that is silent for longer than any deadline.
+/// A client leaves a node that is silent for so long.
 const SILENCE: Duration = Duration::from_secs(5);
 
 fn wait(what: &str, mut holds: impl FnMut() -> bool) {
@@ -54,10 +51,10 @@ struct Home {
 impl Home {
     /// Nodes that record as `flow` says.
     fn start(flow: &str) -> Home {
-        let ports = support::free_ports(15).into_iter();
+        let ports = free_ports(15).into_iter();
         let addresses: Vec<_> =
             ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
-        let mut file = format!("[logging]\nflow = \"{flow}\"\n");
+        let mut file = format!("{LONG_DEADLINE}[logging]\nflow = \"{flow}\"\n");
         for (id, [client, peer, http]) in IDS.iter().zip(addresses.as_chunks().0) {
             file.push_str(&format!(
                 "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"

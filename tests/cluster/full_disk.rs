@@ -1,11 +1,10 @@
 //! A node that finds its disk full waits for room, and begins by itself when there is some.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
+use crate::support::free_ports;
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     os::unix::fs::{DirBuilderExt, symlink},
     process::{Child, Command},
     time::{Duration, Instant},
@@ -45,9 +44,7 @@ fn answers(port: u16) -> bool {
 #[test]
 fn start_on_a_full_disk_waits_for_room() {
     let dir = tempfile::tempdir().unwrap();
-    let held = [0; 3].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [port, peer, http] = held.each_ref().map(|held| held.local_addr().unwrap().port());
-    drop(held);
+    let [port, peer, http] = free_ports(3).try_into().unwrap();
     let config = format!(
         "replicas = 1\n[[node]]\nid = 1\nclient = \"127.0.0.1:{port}\"\npeer = \"127.0.0.1:{peer}\"\n\
          http = \"127.0.0.1:{http}\"\n"

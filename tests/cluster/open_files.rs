@@ -1,11 +1,10 @@
 //! A node that may open few files: clients are turned away before the store or a peer lacks one.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
+use crate::support::{LONG_DEADLINE, free_ports};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     process::{Child, Command},
     time::{Duration, Instant},
 };
@@ -57,11 +56,9 @@ fn admitted(port: u16) -> Client {
 #[test]
 fn idle_clients_leave_the_store_its_files() {
     let dir = tempfile::tempdir().unwrap();
-    let held = [0; 3].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [port, peer, http] = held.each_ref().map(|held| held.local_addr().unwrap().port());
-    drop(held);
+    let [port, peer, http] = free_ports(3).try_into().unwrap();
     let config = format!(
-        "replicas = 1\n[[node]]\nid = 1\nclient = \"127.0.0.1:{port}\"\npeer = \"127.0.0.1:{peer}\"\n\
+        "{LONG_DEADLINE}replicas = 1\n[[node]]\nid = 1\nclient = \"127.0.0.1:{port}\"\npeer = \"127.0.0.1:{peer}\"\n\
          http = \"127.0.0.1:{http}\"\n"
     );
     fs::write(dir.path().join("cluster.toml"), config).unwrap();

@@ -1,7 +1,5 @@
 //! `dynamo simulate` as a person calls it: figures, exit codes, replay, two processes that agree.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::process::{Command, Output};
 
 fn simulate(arguments: &str) -> Output {

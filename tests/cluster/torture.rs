@@ -1,11 +1,10 @@
 //! `dynamo check` and `dynamo torture` from outside.
 //!
-//! The torture test runs five real processes behind proxies for some seconds, every kind of fault at
-//! least once, one ring after another: an error that comes of an overloaded machine would be judged as one
-//! of the ring. It asks for no figures, only for the verdict: times are the machine's business.
+//! The torture tests run five real processes behind proxies for some seconds, with every kind of fault at least once.
+//! They always judge safety. They judge time-outs except where the host was measured to stall, so their clusters run
+//! one at a time.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
+use crate::seeds;
 use std::{
     fs,
     io::Write,
@@ -103,7 +102,7 @@ fn unreadable_history_is_told_with_its_line() {
 fn ring_that_loses_acknowledged_writes_is_found_out() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let mut command = dynamo(&["torture", "--minutes", "0.02", "--clients", "8", "--keys", "30"]);
+    let mut command = small_torture("0.02", seeds::of_commit());
     command.args(["--faults", "pause", "--lose-one-in", "20"]).env("TMPDIR", dir.path());
     let (code, out, err) = told(command.output().unwrap());
     assert_eq!(code, 1, "{out}{err}");
@@ -139,17 +138,23 @@ fn shards_under_every_kind_of_fault_stay_linearizable() {
 fn transactions_behind_a_slow_node_stay_whole() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let mut command = dynamo(&["torture", "--minutes", "0.02", "--clients", "8", "--keys", "30"]);
-    command.args(["--replication", "chain", "--faults", "delay", "--seed", "20279"]);
+    let mut command = small_torture("0.02", 20_279);
+    command.args(["--replication", "chain", "--faults", "delay"]);
     let (code, out, err) = told(command.env("TMPDIR", dir.path()).output().unwrap());
     assert_eq!(code, 0, "{out}{err}");
+}
+
+fn small_torture(minutes: &str, seed: u64) -> Command {
+    let mut command = dynamo(&["torture", "--clients", "8", "--keys", "30", "--excuse-stalls"]);
+    command.args(["--minutes", minutes, "--seed", &seed.to_string()]);
+    command
 }
 
 fn torture(replication: &str, workers: &str) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let record = dir.path().join("history.jsonl");
-    let mut command = dynamo(&["torture", "--minutes", "0.1", "--clients", "8", "--keys", "30"]);
+    let mut command = small_torture("0.1", seeds::of_commit());
     command.args(["--replication", replication, "--workers", workers]);
     command.env("TMPDIR", dir.path()).arg("--record").arg(&record);
     let (code, out, err) = told(command.output().unwrap());

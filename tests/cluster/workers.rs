@@ -1,5 +1,6 @@
 //! Nodes whose keys are spread over threads: what holds on one thread holds on several.
 
+use crate::stalls::play_unless_stalled;
 use simpledynamo::processes;
 use simpledynamo_actors::{
     harness::{self, Cluster, Failure, Faults, Mix, ms, play},
@@ -39,7 +40,7 @@ fn every_node_serves_every_key(t: &mut impl Cluster) -> Result<(), Failure> {
             }
         }
     }
-    let refused = t.refused();
+    let refused = t.refused_outside_stalls();
     if let Some(first) = refused.first() {
         return Err(Failure { text: first.clone() });
     }
@@ -73,8 +74,8 @@ macro_rules! with_workers {
 
             $(#[test]
             fn $body() -> Result<(), Failure> {
-                play(ring(""), super::$body)?;
-                play(ring("replication = \"chain\""), super::$body)
+                play_unless_stalled(|| ring(""), super::$body)?;
+                play_unless_stalled(|| ring("replication = \"chain\""), super::$body)
             })*
         }
     };
@@ -99,11 +100,10 @@ fn every_shard_forgets_the_votes_of_a_former_life() -> Result<(), Failure> {
         t.cut(third, first, true);
         t.disk(first).slow(ms(300)..ms(301));
         t.after(ms(30), move |t| t.restart(second).wipe_disk());
-        if t.client(first).set(&key, "after")? == Outcome::Reply(Reply::Ok) {
-            let held = [t.held(second, &key)?, t.held(third, &key)?];
-            let after = held.iter().flatten().filter(|held| held.value == Some("after".into()));
-            assert_ne!(after.count(), 0, "{key} is acknowledged and at {first} only: {held:?}");
-        }
+        assert_eq!(t.client(first).set(&key, "after")?, Outcome::Reply(Reply::Ok), "{key}");
+        let held = [t.held(second, &key)?, t.held(third, &key)?];
+        let after = held.iter().flatten().filter(|held| held.value == Some("after".into()));
+        assert_ne!(after.count(), 0, "{key} is acknowledged and at {first} only: {held:?}");
         t.heal_and_settle()?;
         t.history().assert_linearizable()?;
     }

@@ -84,10 +84,10 @@ impl Drop for Ring {
     }
 }
 
-/// A released configuration with other ports, and the addresses for clients.
+/// A released configuration with other ports and a long deadline, and the addresses for clients.
 fn at_free_ports(text: &str) -> (String, Vec<SocketAddr>) {
-    let (mut lines, mut clients) = (Vec::new(), Vec::new());
-    for line in text.lines() {
+    let (mut lines, mut clients) = (vec![support::LONG_DEADLINE.to_owned()], Vec::new());
+    for line in text.lines().filter(|line| !line.starts_with("deadline = ")) {
         let Some((field, _)) = line.split_once(" = \"127.0.0.1:") else {
             lines.push(line.to_owned());
             continue;

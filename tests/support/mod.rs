@@ -5,6 +5,9 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
+/// A line of `cluster.toml` for tests that are not about time-outs: a request outwaits any stall of a busy host.
+pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
+
 /// So many ports that nobody has; none twice in this process. From below the range that the system
 /// takes the ports of outgoing connections from: one of those could get a node's before the node.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {

@@ -1,15 +1,16 @@
 //! The register under random schedules and faults, and what happens when a rule is taken out.
 //!
 //! The cluster is simulated ([`sim`]); a run is a function of its seed. A fixed range of seeds is
-//! tried every time, and a few that nobody has tried before. A failure names its seed; this shows
+//! tried every time, and a few that are new with each commit. A failure names its seed; this shows
 //! every event of it:
 //!
 //! ```text
-//! SEED=17 cargo test -p simpledynamo-protocol --test simulation replay -- --nocapture
+//! SEED=17 cargo test -p simpledynamo-protocol --test simulation replay -- --ignored --nocapture
 //! ```
 //!
 //! Each control breaks one rule on purpose. A safety rule must object within [`CONTROL_SEEDS`]
-//! seeds; that nothing is answered any more, or that replicas never agree, does not count.
+//! seeds; that nothing is answered any more, or that replicas never agree, does not count. A control first
+//! runs the seed that last caught it, and searches from seed 0 only if that seed no longer does.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,8 +20,9 @@
 )]
 #![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
 #![allow(unreachable_pub, missing_docs, reason = "modules of a test")]
-#![expect(clippy::disallowed_types, reason = "fresh seeds come from the clock")]
 
+#[path = "../../../tests/seeds/mod.rs"]
+mod seeds;
 mod sim;
 
 use sim::{
@@ -29,12 +31,15 @@ use sim::{
     node::Strategy,
     world::{Ended, World},
 };
-use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Seeds tried in every run of the tests: about 20 s of one core.
+/// The allocator of the nodes. The simulation allocates so much that it saves a good part of its time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Seeds tried in every run of the tests.
 const SEEDS: u64 = 3_000;
 
-/// Seeds drawn afresh each time.
+/// Seeds that are new with each commit.
 const FRESH_SEEDS: u64 = 200;
 
 /// A broken rule is found within so many seeds.
@@ -45,7 +50,7 @@ fn run(seed: u64, strategy: Strategy) -> Ended {
         let name = format!("{strategy:?}").to_lowercase();
         panic!(
             "rule `{rule}` is broken: {text}\nreplay: STRATEGY={name} SEED={seed} cargo test -p \
-             simpledynamo-protocol --test simulation replay -- --nocapture"
+             simpledynamo-protocol --test simulation replay -- --ignored --nocapture"
         )
     })
 }
@@ -78,7 +83,7 @@ fn run_all(seeds: impl Iterator<Item = u64>, strategy: Strategy) {
 fn fixed_seeds(strategy: Strategy) {
     let from = std::env::var("FROM").ok().and_then(|from| from.parse().ok()).unwrap_or(0);
     let count = std::env::var("COUNT").ok().and_then(|count| count.parse().ok()).unwrap_or(SEEDS);
-    run_all(from..from + count, strategy);
+    run_all((from..from + count).chain(seeds::failed("protocol")), strategy);
 }
 
 #[test]
@@ -92,8 +97,7 @@ fn fixed_seeds_hold_every_rule_of_the_chain() {
 }
 
 fn fresh_seeds(strategy: Strategy) {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
-    let first = since.as_micros() as u64;
+    let first = seeds::of_commit();
     run_all(first..first + FRESH_SEEDS, strategy);
 }
 
@@ -103,10 +107,11 @@ fn fresh_seeds_hold_every_rule() {
     fresh_seeds(Strategy::Chain);
 }
 
-/// Shows the run of `SEED`, every event; without it there is nothing to replay.
 #[test]
+#[ignore = "a tool: shows every event of the run of SEED"]
 fn replay() {
-    let Some(seed) = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()) else { return };
+    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = seed.expect("SEED=NUMBER in the environment");
     let mut world = World::new(seed, strategy(), None);
     world.log = Some(Vec::new());
     println!("{:?}", world.chaos());
@@ -132,19 +137,20 @@ fn the_same_seed_gives_the_same_run() {
     assert_ne!(log(1), log(2));
 }
 
-/// The first seed at which a safety rule objects to `mutant`.
+/// A safety rule's objection to `mutant`; `last` is the seed that last caught it.
 fn caught(
     mutant: Mutant,
     strategy: Strategy,
+    last: u64,
     without: &'static [&'static str],
-) -> (u64, Violation) {
-    for seed in 0..CONTROL_SEEDS {
+) -> Violation {
+    for seed in std::iter::once(last).chain(0..CONTROL_SEEDS) {
         let mut world = World::new(seed, strategy, Some(mutant));
         world.without = without;
         match world.run() {
             Err(violation) if violation.is_about_safety() => {
                 println!("{strategy:?} {mutant:?}: seed {seed}, rule `{}`", violation.rule);
-                return (seed, violation);
+                return violation;
             }
             Ok(_) | Err(_) => {}
         }
@@ -153,41 +159,41 @@ fn caught(
 }
 
 macro_rules! controls {
-    ($($name:ident: $strategy:ident $mutant:ident,)+) => {
+    ($($name:ident: $strategy:ident $mutant:ident $last:literal,)+) => {
         $(#[test]
         fn $name() {
-            caught(Mutant::$mutant, Strategy::$strategy, &[]);
+            caught(Mutant::$mutant, Strategy::$strategy, $last, &[]);
         })+
     };
 }
 
 controls! {
-    control_a_quorum_of_one: Quorum QuorumOfOne,
-    control_a_read_answers_without_write_back: Quorum NoWriteBack,
-    control_no_exactly_once_record: Quorum NoExactlyOnce,
-    control_a_volatile_ceiling: Quorum VolatileCeiling,
-    control_an_answer_before_the_sync: Quorum AnswerBeforeSync,
-    control_a_ballot_used_again_after_a_time_out: Quorum BallotReused,
-    control_installing_whatever_is_larger: Quorum InstallLarger,
-    control_a_failed_condition_of_a_retry_unrecorded: Quorum FailureUnrecorded,
-    control_a_learner_votes_at_once: Quorum LearnerVotes,
-    control_votes_of_a_life_before_the_store_was_lost: Quorum FormerLifeVotes,
-    control_unknown_told_as_not_applied: Quorum UnknownToldAsNotApplied,
-    control_chain_a_tail_answers_without_confirming: Chain TailUnconfirmed,
-    control_chain_a_suspicion_alone_changes_it: Chain SuspicionChanges,
-    control_chain_an_old_epoch_is_accepted: Chain OldEpochAccepted,
-    control_chain_a_new_head_forgets_what_is_in_flight: Chain HeadForgets,
-    control_chain_who_joins_copies_nothing: Chain CopiesNothing,
-    control_chain_a_restarted_node_forgets_its_epoch: Chain VolatileSeat,
-    control_chain_no_exactly_once_record: Chain NoExactlyOnce,
-    control_chain_an_answer_before_the_sync: Chain AnswerBeforeSync,
-    control_chain_unknown_told_as_not_applied: Chain UnknownToldAsNotApplied,
+    control_a_quorum_of_one: Quorum QuorumOfOne 0,
+    control_a_read_answers_without_write_back: Quorum NoWriteBack 67,
+    control_no_exactly_once_record: Quorum NoExactlyOnce 0,
+    control_a_volatile_ceiling: Quorum VolatileCeiling 2,
+    control_an_answer_before_the_sync: Quorum AnswerBeforeSync 2,
+    control_a_ballot_used_again_after_a_time_out: Quorum BallotReused 6,
+    control_installing_whatever_is_larger: Quorum InstallLarger 6,
+    control_a_failed_condition_of_a_retry_unrecorded: Quorum FailureUnrecorded 56,
+    control_a_learner_votes_at_once: Quorum LearnerVotes 6,
+    control_votes_of_a_life_before_the_store_was_lost: Quorum FormerLifeVotes 67,
+    control_unknown_told_as_not_applied: Quorum UnknownToldAsNotApplied 6,
+    control_chain_a_tail_answers_without_confirming: Chain TailUnconfirmed 17,
+    control_chain_a_suspicion_alone_changes_it: Chain SuspicionChanges 4,
+    control_chain_an_old_epoch_is_accepted: Chain OldEpochAccepted 684,
+    control_chain_a_new_head_forgets_what_is_in_flight: Chain HeadForgets 4,
+    control_chain_who_joins_copies_nothing: Chain CopiesNothing 0,
+    control_chain_a_restarted_node_forgets_its_epoch: Chain VolatileSeat 33,
+    control_chain_no_exactly_once_record: Chain NoExactlyOnce 0,
+    control_chain_an_answer_before_the_sync: Chain AnswerBeforeSync 0,
+    control_chain_unknown_told_as_not_applied: Chain UnknownToldAsNotApplied 0,
 }
 
 /// Not only the rule about what replicas hold objects: what clients saw is lost.
 #[test]
 fn installing_whatever_is_larger_loses_what_was_chosen_or_read() {
-    let (_, violation) = caught(Mutant::InstallLarger, Strategy::Quorum, &["held"]);
+    let violation = caught(Mutant::InstallLarger, Strategy::Quorum, 20, &["held"]);
     assert!(["chosen", "linearizability"].contains(&violation.rule), "{violation:?}");
 }
 
@@ -195,16 +201,16 @@ fn installing_whatever_is_larger_loses_what_was_chosen_or_read() {
 #[test]
 fn control_results_dropped_without_making_their_requests_stale() {
     let inner = &["stamps", "chosen", "held", "counts"];
-    let (_, violation) = caught(Mutant::FinishedForgotten, Strategy::Quorum, inner);
+    let violation = caught(Mutant::FinishedForgotten, Strategy::Quorum, 22, inner);
     assert_eq!(violation.rule, "linearizability", "{violation:?}");
 }
 
 /// Nor only the rules about what members hold and which chains there are.
 #[test]
 fn broken_rules_of_the_chain_are_seen_by_clients() {
-    for mutant in [Mutant::HeadForgets, Mutant::VolatileSeat] {
+    for (mutant, last) in [(Mutant::HeadForgets, 6), (Mutant::VolatileSeat, 205)] {
         let inner = &["order", "epochs", "stamps", "chosen"];
-        let (_, violation) = caught(mutant, Strategy::Chain, inner);
+        let violation = caught(mutant, Strategy::Chain, last, inner);
         assert!(["linearizability", "counts"].contains(&violation.rule), "{violation:?}");
     }
 }

@@ -1,12 +1,5 @@
 //! Entities in a simulated ring: each message counts once, whatever dies meanwhile, and no handler harms a node.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{

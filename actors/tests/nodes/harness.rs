@@ -1,12 +1,11 @@
 //! Scenarios: whole nodes, one fault each, on simulated time.
 
-#![allow(clippy::print_stdout, reason = "figures of the swarm, for whoever looks")]
-
+use crate::seeds;
 use actix::{Actor, AsyncContext};
 use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, Mix, Sim, WALL_START, ms, sim,
-        swarm::{Figures, swarm},
+        swarm::{Case, Figures, swarm},
     },
     messages::{Execute, NodeHandle, Verdict},
     settings::Replication,
@@ -18,12 +17,9 @@ use simpledynamo_protocol::{
     record::Key,
     ring::NodeId,
 };
-use std::{
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{SystemTime, UNIX_EPOCH},
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering},
 };
 use tokio::sync::oneshot;
 
@@ -128,7 +124,7 @@ fn nodes_that_were_cut_off_are_soon_back() -> Result<(), Failure> {
 /// Seeds that every run of the tests tries.
 const SEEDS: u64 = 16;
 
-/// Seeds that nobody has tried before.
+/// Seeds that are new with each commit.
 const FRESH_SEEDS: u64 = 8;
 
 fn swarm_of(seeds: impl Iterator<Item = u64>) {
@@ -148,15 +144,20 @@ fn swarm_of_fixed_seeds_finds_nothing() {
 
 #[test]
 fn swarm_of_fresh_seeds_finds_nothing() {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let first = u64::try_from(since.as_millis()).unwrap_or(0) % 1_000_000_000;
+    let first = seeds::of_commit();
     swarm_of(first..first + FRESH_SEEDS);
 }
 
-/// What the swarm once found, in `register/proposer/rounds.rs`.
 #[test]
-fn seed_that_read_by_an_old_acknowledgement_holds() {
-    swarm_of([13].into_iter());
+fn swarm_of_seeds_that_once_failed_finds_nothing() {
+    let failed = seeds::failed("swarm");
+    assert!(failed.contains(&13), "the list is not read: {failed:?}");
+    for seed in failed {
+        for replication in [Replication::Quorum, Replication::Chain] {
+            let outcome = Case::draw(seed).replicated(replication).run();
+            assert!(outcome.verdict.is_ok(), "{outcome}");
+        }
+    }
 }
 
 #[test]

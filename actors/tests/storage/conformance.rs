@@ -1,7 +1,5 @@
 //! One suite over both stores, so that what holds in tests with the volatile one holds on disk.
 
-#![allow(clippy::unwrap_used, reason = "clippy knows test functions, not their helpers")]
-
 use simpledynamo_actors::storage::{
     CachedStore, Durability, EngineStore, KEY_BYTES_MAX, ListedRow, Meta, RecordCache, Store,
     StoreError, VolatileStore,

@@ -1,12 +1,6 @@
 //! What a node's directory suffers while no process has it: the next start knows whether anything that
 //! was acknowledged is gone.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "clippy knows test functions, not their helpers"
-)]
-
 use simpledynamo_actors::storage::{
     Durability, Expected, NodeStore, Store, StoreError, accept_loss,
 };

@@ -1,12 +1,6 @@
 //! The durable store: what was acknowledged is there after any end of the process, and damage is
 //! reported, never served and never skipped.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "clippy knows test functions, not their helpers"
-)]
-
 use simpledynamo_actors::storage::{DataDir, Durability, EngineStore, Store, StoreError};
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
@@ -43,7 +37,8 @@ fn version(store: &dyn Store, key: &str) -> Option<u64> {
 /// This test binary again, running only `test`.
 fn again(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args([test, "--exact", "--nocapture"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let test = format!("durable::{test}");
+    command.args([&test, "--exact", "--nocapture"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     command
 }
 

@@ -1,8 +1,6 @@
 //! Whose directory it is, how often it was started, and when a node must say that it may have
 //! forgotten something.
 
-#![allow(clippy::unwrap_used, reason = "clippy knows test functions, not their helpers")]
-
 use simpledynamo_actors::storage::{
     Durability, Expected, Identity, MemoryPlace, NodeStore, Place, Store, StoreError, accept_loss,
     boot_id,

@@ -1,7 +1,5 @@
 //! The volatile store's faults, and the cache's agreement with the store behind it.
 
-#![allow(clippy::unwrap_used, reason = "clippy knows test functions, not their helpers")]
-
 use simpledynamo_actors::storage::{
     CachedStore, CommitFault, Durability, RecordCache, Store, StoreError, VolatileStore,
 };

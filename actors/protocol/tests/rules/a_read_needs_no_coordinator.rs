@@ -1,8 +1,6 @@
 //! Reads that a router makes itself: the rules, one test each. It fails when the rule is taken out of
 //! `routing/reading.rs`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
     command::{Command, Reply},

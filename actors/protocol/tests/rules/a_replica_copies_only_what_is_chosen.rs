@@ -1,16 +1,7 @@
 //! Catching up, as a state machine between three replicas in memory: what is copied, what is
 //! repaired, what is left alone, and when a replica calls itself level.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-#![allow(unreachable_pub, missing_docs, dead_code, reason = "a module of several tests")]
-
-mod stores;
-
+use crate::stores::{A, B, C, Store, Stores, hold, live, ring, stamp, stores, tombstone};
 use simpledynamo_protocol::{
     effect::Effects,
     message::{Ask, Message},
@@ -24,7 +15,6 @@ use simpledynamo_protocol::{
     time::Time,
 };
 use std::collections::VecDeque;
-use stores::{A, B, C, Store, Stores, hold, live, ring, stamp, stores, tombstone};
 
 /// Time-outs after which a replica that is not level never will be.
 const WAKES_MAX: u32 = 60;

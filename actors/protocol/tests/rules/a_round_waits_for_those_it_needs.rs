@@ -2,13 +2,6 @@
 //! ballot is refused, and otherwise only after its time. Before its router's patience ends it says
 //! what it knows.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
     command::{Command, Condition, Expiry, Reply},

@@ -1,7 +1,5 @@
 //! The replica's rules, one test each: it fails when the rule is taken out of `acceptor.rs`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Write},

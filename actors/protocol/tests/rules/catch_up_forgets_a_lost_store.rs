@@ -1,8 +1,6 @@
 //! What a replica showed before it lost its store is no vote: the range it belongs to is looked at
 //! again, and the pass is not called complete.
 
-#![allow(clippy::expect_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
 use simpledynamo_protocol::{
     message::{Ask, Message},
     register::catchup::{CatchUp, Step},

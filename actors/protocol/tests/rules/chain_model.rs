@@ -19,14 +19,7 @@
 //!
 //! Caveat: no crashes, no copying, no doubled frames: the simulation has all three.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-#![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
-
+use crate::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
     ballot::Stamp,
     chain::{
@@ -44,11 +37,7 @@ use simpledynamo_protocol::{
     time::{Now, Time},
 };
 use stateright::{Checker, Model, Property};
-use std::{
-    collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 /// The chain, in order.
 const NODES: [NodeId; 3] = [NodeId(5554), NodeId(5558), NodeId(5560)];
@@ -95,16 +84,16 @@ struct Seen {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Cluster {
-    chains: Vec<Chain>,
-    rows: Vec<Option<Record>>,
+    chains: Vec<CopyOnWrite<Chain>>,
+    rows: Vec<CopyOnWrite<Option<Record>>>,
     clocks: Vec<u64>,
     /// By a hash, so that its order does not depend on the way here.
-    network: BTreeMap<u64, Envelope>,
+    network: BTreeMap<u64, CopyOnWrite<Envelope>>,
     tried: u8,
     timers: u8,
-    clients: Vec<Seen>,
-    named: BTreeMap<Stamp, Record>,
-    epochs: BTreeMap<u64, Config>,
+    clients: CopyOnWrite<Vec<Seen>>,
+    named: CopyOnWrite<BTreeMap<Stamp, Record>>,
+    epochs: CopyOnWrite<BTreeMap<u64, Config>>,
     wrong: Option<&'static str>,
     /// Whether answers that come at once come in this step.
     answered: bool,
@@ -152,18 +141,18 @@ impl Model for Scenario {
             let (durable, kept) = (Durable::default(), chain::Kept::first(&ring(), me));
             // As if it had compared itself with its predecessor long ago.
             let now = Time(LONG * 1_000);
-            Chain::new(settings, 1, durable, &kept, Standing::Voter, now)
+            Chain::new(settings, 1, durable, &kept, Standing::Voter, now).into()
         };
         vec![Cluster {
             chains: NODES.into_iter().map(chain).collect(),
-            rows: vec![None; NODES.len()],
+            rows: vec![None.into(); NODES.len()],
             clocks: vec![0; NODES.len()],
             network: BTreeMap::new(),
             tried: 0,
             timers: 0,
-            clients: vec![Seen::default(); self.operations.len()],
-            named: BTreeMap::new(),
-            epochs: BTreeMap::new(),
+            clients: vec![Seen::default(); self.operations.len()].into(),
+            named: CopyOnWrite::default(),
+            epochs: CopyOnWrite::default(),
             wrong: None,
             answered: true,
         }]
@@ -198,7 +187,7 @@ impl Model for Scenario {
         match action {
             Action::Try(number) => self.ask(&mut state, number),
             Action::Deliver(hash, answered) => {
-                let envelope = state.network.remove(&hash)?;
+                let envelope = (*state.network.remove(&hash)?).clone();
                 state.answered = answered;
                 self.deliver(&mut state, envelope);
             }
@@ -263,11 +252,11 @@ impl Scenario {
         let Cluster { network, chains, .. } = state;
         let epoch =
             |node: NodeId| chains[index(node)].seat(range()).map_or(0, |seat| seat.config.epoch);
-        network.retain(|_, Envelope { to, message, .. }| match message {
-            Message::Survey(survey) => survey.config.epoch >= epoch(*to),
-            Message::Announce(announce) => announce.config.epoch > epoch(*to),
-            Message::Confirm(confirm) => confirm.config.epoch >= epoch(*to),
-            Message::Confirmed(confirmed) => confirmed.epoch >= epoch(*to),
+        network.retain(|_, envelope| match (&envelope.message, envelope.to) {
+            (Message::Survey(survey), to) => survey.config.epoch >= epoch(to),
+            (Message::Announce(announce), to) => announce.config.epoch > epoch(to),
+            (Message::Confirm(confirm), to) => confirm.config.epoch >= epoch(to),
+            (Message::Confirmed(confirmed), to) => confirmed.epoch >= epoch(to),
             _ => true,
         });
     }
@@ -279,10 +268,10 @@ impl Scenario {
         act: impl FnOnce(&mut Chain, Now, chain::Rows<'_>, &mut Effects),
     ) {
         let now = Now { mono: Time(state.clocks[at]), wall: 0, steady: 0 };
-        let (row, mut effects) = (state.rows[at].clone(), Effects::new());
+        let (row, mut effects) = ((*state.rows[at]).clone(), Effects::new());
         act(&mut state.chains[at], now, &mut |_| row.clone(), &mut effects);
         self.carry_out(state, at, effects);
-        let (row, mut effects) = (state.rows[at].clone(), Effects::new());
+        let (row, mut effects) = ((*state.rows[at]).clone(), Effects::new());
         state.chains[at].flush(now, &mut |_| row.clone(), &mut effects);
         self.carry_out(state, at, effects);
     }
@@ -298,7 +287,7 @@ impl Scenario {
                     if *first != record {
                         state.wrong = Some("one stamp names two contents");
                     }
-                    state.rows[at] = Some(record);
+                    state.rows[at] = Some(record).into();
                 }
                 Effect::Persist(Write::Seat(of, seat)) if of == range() => {
                     let epoch = seat.config.epoch;
@@ -354,9 +343,8 @@ impl Scenario {
         if from == to || (at_once && state.answered) {
             self.deliver(state, envelope);
         } else if !at_once {
-            let mut hasher = DefaultHasher::new();
-            envelope.hash(&mut hasher);
-            state.network.insert(hasher.finish(), envelope);
+            let envelope = CopyOnWrite::from(envelope);
+            state.network.insert(envelope.digest(), envelope);
         }
     }
 

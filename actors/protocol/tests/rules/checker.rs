@@ -1,11 +1,6 @@
 //! The checker accepts what one register could have shown, and nothing else.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-#![allow(unreachable_pub, reason = "modules of a test")]
-
-mod histories;
-
-use histories::*;
+use crate::histories::*;
 use proptest::prelude::*;
 use simpledynamo_protocol::{
     checker::{self, Report, Violation},

@@ -18,14 +18,7 @@
 //!
 //! Caveat: no crashes, and no delay between a node and its own replica: the simulation has both.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-#![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
-
+use crate::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
     command::{Command, Condition, Context, Expiry, Reply, apply},
@@ -41,11 +34,7 @@ use simpledynamo_protocol::{
     time::{Now, Time},
 };
 use stateright::{Checker, Model, Property};
-use std::{
-    collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 /// Replicas; the first two coordinate.
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -93,18 +82,18 @@ struct Seen {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Cluster {
-    acceptors: Vec<Acceptor>,
-    rows: Vec<Option<Record>>,
-    proposers: Vec<Proposer>,
+    acceptors: Vec<CopyOnWrite<Acceptor>>,
+    rows: Vec<CopyOnWrite<Option<Record>>>,
+    proposers: Vec<CopyOnWrite<Proposer>>,
     /// By a hash, so that its order does not depend on the way here.
-    network: BTreeMap<u64, Envelope>,
+    network: BTreeMap<u64, CopyOnWrite<Envelope>>,
     /// Tries that were made, as bits.
     tried: u8,
-    clients: Vec<Seen>,
+    clients: CopyOnWrite<Vec<Seen>>,
     /// Of each coordinator: its latest ballot and question, and the timers that have fired.
     latest: Vec<(Ballot, Ask, u8)>,
     /// Who stored each state.
-    votes: BTreeMap<Stamp, (Record, u8)>,
+    votes: CopyOnWrite<BTreeMap<Stamp, (CopyOnWrite<Record>, u8)>>,
     wrong: Option<&'static str>,
     /// Whether what a replica says arrives in this step.
     answered: bool,
@@ -116,7 +105,7 @@ struct Cluster {
 enum Action {
     Try(usize),
     /// The message arrives; the answer arrives at once, or is lost.
-    Deliver(Envelope, bool),
+    Deliver(u64, bool),
     Wake(usize),
 }
 
@@ -148,23 +137,23 @@ impl Model for Scenario {
             contended: false,
         };
         let ask = Ask { incarnation: 1, asker: 1, n: 0 };
-        let voter = |id| Acceptor::new(id, Durable::default(), Standing::Voter);
+        let voter = |id| Acceptor::new(id, Durable::default(), Standing::Voter).into();
         vec![Cluster {
             acceptors: NODES.into_iter().map(voter).collect(),
-            rows: vec![None; NODES.len()],
+            rows: vec![None.into(); NODES.len()],
             proposers: NODES[..COORDINATORS]
                 .iter()
                 .map(|id| {
                     let mut proposer = Proposer::new(key(), config(*id), Known::default(), ask, 1);
                     proposer.be_thrifty(*id == NODES[0]);
-                    proposer
+                    proposer.into()
                 })
                 .collect(),
             network: BTreeMap::new(),
             tried: 0,
             latest: vec![(Ballot::ZERO, ask, 0); COORDINATORS],
-            clients: vec![Seen::default(); self.operations.len()],
-            votes: BTreeMap::new(),
+            clients: vec![Seen::default(); self.operations.len()].into(),
+            votes: CopyOnWrite::default(),
             wrong: None,
             answered: true,
             beyond: false,
@@ -182,9 +171,9 @@ impl Model for Scenario {
                 actions.push(Action::Try(number));
             }
         }
-        for envelope in state.network.values() {
-            actions.push(Action::Deliver(envelope.clone(), true));
-            actions.push(Action::Deliver(envelope.clone(), false));
+        for hash in state.network.keys() {
+            actions.push(Action::Deliver(*hash, true));
+            actions.push(Action::Deliver(*hash, false));
         }
         let timers = (0..COORDINATORS).filter(|at| {
             state.proposers[*at].next_wake().is_some() && state.latest[*at].2 < self.timers
@@ -196,7 +185,8 @@ impl Model for Scenario {
         let mut state = last.clone();
         match action {
             Action::Try(number) => self.ask(&mut state, number),
-            Action::Deliver(envelope, answered) => {
+            Action::Deliver(hash, answered) => {
+                let envelope = (*last.network[&hash]).clone();
                 state.answered = answered;
                 self.deliver(&mut state, envelope);
                 state.answered = true;
@@ -252,7 +242,7 @@ impl Scenario {
     fn deliver(&self, state: &mut Cluster, envelope: Envelope) {
         let Envelope { from, to, message } = envelope;
         let at = index(to);
-        let (acceptor, stored) = (&mut state.acceptors[at], state.rows[at].clone());
+        let (acceptor, stored) = (&mut state.acceptors[at], (*state.rows[at]).clone());
         let mut effects = Effects::new();
         match message {
             Message::Prepare(ask) => acceptor.prepare(from, &ask, stored.as_ref(), &mut effects),
@@ -276,7 +266,8 @@ impl Scenario {
     /// round at which a coordinator begins; that is left out.)
     fn forget_what_cannot_matter(state: &mut Cluster) {
         let Cluster { network, latest, acceptors, rows, .. } = state;
-        network.retain(|_, Envelope { from, to, message }| {
+        network.retain(|_, envelope| {
+            let Envelope { from, to, message } = &**envelope;
             let (ballot, ask, _) = latest[index(*from)];
             let stored = rows[index(*to)].as_ref();
             let promise = acceptors[index(*to)].promised(&key(), stored);
@@ -302,7 +293,7 @@ impl Scenario {
                 Effect::List { .. } | Effect::Note(_) => {}
                 Effect::Begin { key, above } => {
                     let at = index(id);
-                    let stored = state.rows[at].clone();
+                    let stored = (*state.rows[at]).clone();
                     let mut effects = Effects::new();
                     state.acceptors[at].begin(&key, above, stored.as_ref(), &mut effects);
                     self.carry_out(state, id, effects);
@@ -331,8 +322,9 @@ impl Scenario {
                     accept.record.recent = Default::default();
                 }
                 let record = &accept.record;
-                let first = state.votes.entry(record.stamp).or_insert_with(|| (record.clone(), 0));
-                if first.0 != *record {
+                let first =
+                    state.votes.entry(record.stamp).or_insert_with(|| (record.clone().into(), 0));
+                if *first.0 != *record {
                     state.wrong = Some("one stamp names two contents");
                 }
             }
@@ -350,16 +342,15 @@ impl Scenario {
         if from == to || (is_answer && state.answered) {
             self.deliver(state, envelope);
         } else if !is_answer {
-            let mut hasher = DefaultHasher::new();
-            envelope.hash(&mut hasher);
-            state.network.insert(hasher.finish(), envelope);
+            let envelope = CopyOnWrite::from(envelope);
+            state.network.insert(envelope.digest(), envelope);
         }
     }
 
     fn store(state: &mut Cluster, id: NodeId, record: Record) {
         let at = index(id);
-        state.rows[at] = Some(record.clone());
-        let (_, voters) = state.votes.entry(record.stamp).or_insert((record, 0));
+        state.rows[at] = Some(record.clone()).into();
+        let (_, voters) = state.votes.entry(record.stamp).or_insert_with(|| (record.into(), 0));
         *voters |= 1 << at;
         let mut chosen = state.votes.values().filter(|(_, voters)| voters.count_ones() >= 2);
         let Some((mut before, _)) = chosen.next().cloned() else { return };

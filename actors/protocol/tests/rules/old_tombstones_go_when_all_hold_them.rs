@@ -1,16 +1,7 @@
 //! The sweep, as a state machine between three replicas in memory: which tombstones are collected,
 //! and that expired keys are read.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-#![allow(unreachable_pub, missing_docs, dead_code, reason = "a module of several tests")]
-
-mod stores;
-
+use crate::stores::{A, B, C, Stores, hold, live, ring, stores, tombstone};
 use simpledynamo_protocol::{
     message::{Ask, Message},
     record::{Datum, Key, Record, Value},
@@ -22,7 +13,6 @@ use simpledynamo_protocol::{
     time::{Now, Time},
 };
 use std::{collections::VecDeque, time::Duration};
-use stores::{A, B, C, Stores, hold, live, ring, stores, tombstone};
 
 const GRACE: Duration = Duration::from_secs(3_600);
 

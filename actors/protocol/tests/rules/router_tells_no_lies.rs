@@ -1,7 +1,5 @@
 //! The router's rules, one test each: it fails when the rule is taken out of `routing.rs`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},

@@ -1,12 +1,5 @@
 //! The router's decisions: whom it asks, how often, how long, and what it tells.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test fails by panicking"
-)]
-
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},

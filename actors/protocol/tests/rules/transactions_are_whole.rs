@@ -5,13 +5,6 @@
 //! Clients append numbers to several lists, to one list after they have counted another one, and read several lists at once. So the lists themselves tell which
 //! transactions took effect, and in which order. Each rule has a control: without it a wrong schedule is found.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    clippy::panic,
-    reason = "a test fails by panicking"
-)]
-
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,

@@ -1,7 +1,5 @@
 //! A voter does not wait for learners, which copy from it; a learner needs both others to vote.
 
-#![allow(clippy::expect_used, reason = "a test fails by panicking")]
-
 use simpledynamo_protocol::{
     message::{AskDigests, Digests, Message},
     register::catchup::{ASK_TIMEOUT, CatchUp, Step},

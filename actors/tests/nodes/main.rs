@@ -1,0 +1,12 @@
+//! Simulation tests: whole nodes, with the production actors, in simulated time.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
+
+#[path = "../../../tests/seeds/mod.rs"]
+mod seeds;
+
+mod backup;
+mod chain;
+mod entities;
+mod harness;

@@ -1,0 +1,21 @@
+//! Cluster tests: the `dynamo` binary and clusters of its processes, from outside.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "notes, shown with --nocapture")]
+
+#[path = "../seeds/mod.rs"]
+#[expect(dead_code, reason = "no simulation with a list of failed seeds runs here")]
+mod seeds;
+#[path = "../support/mod.rs"]
+mod support;
+
+mod backends;
+mod cli;
+mod flow;
+mod full_disk;
+mod open_files;
+mod phases;
+mod simulate;
+mod stalls;
+mod torture;
+mod workers;
