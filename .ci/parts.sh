@@ -1,0 +1,201 @@
+# shellcheck shell=bash
+# The parts of CI. A part is a function `part_NAME` below a comment of one line, which `.ci/run --list` shows.
+
+# CI builds each thing once and needs no debugger. These settings save processor time and disk space; the machine code
+# of the release binary stays the same.
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_RELEASE_DEBUG=false
+
+# Each commit gets untried seeds, and each run of a commit gets the same ones. tests/seeds/mod.rs does the same.
+seed=$((16#$(git rev-parse HEAD | cut -c 1-8)))
+export PROPTEST_RNG_SEED=$seed
+
+# The parts that only `.ci/run --all` runs.
+# shellcheck disable=SC2034 # .ci/run reads it
+trials=(bench fuzz damage torture)
+
+list_parts() {
+    sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
+}
+
+is_committed() {
+    [ -z "$(git status --porcelain --untracked-files=no)" ]
+}
+
+# with_binary COMMAND...: runs a command with DYNAMO set to the release binary, which is built if it is out of date.
+with_binary() {
+    if [ -z "${DYNAMO:-}" ]; then
+        part_release
+        local -x DYNAMO=$PWD/target/release/dynamo
+        ! is_committed || DYNAMO=$PWD/target/install/bin/dynamo
+    fi
+    "$@"
+}
+
+dynamo() {
+    "$DYNAMO" "$@"
+}
+
+# A toolchain without a component can often fetch it.
+need_component() {
+    cargo "$1" --version >/dev/null 2>&1 || rustup component add "$2"
+}
+
+# Debian's packages for all other parts, in one go
+part_packages() {
+    local missing=() as_root=()
+    command -v redis-cli >/dev/null || missing+=(redis-tools)
+    command -v redis-server >/dev/null || missing+=(redis-server)
+    command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core)
+    command -v debootstrap >/dev/null || missing+=(debootstrap)
+    command -v openssl >/dev/null || missing+=(openssl)
+    command -v npm >/dev/null || missing+=(nodejs npm)
+    [ -x /bin/kill ] || missing+=(procps)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+    [ "$(id -u)" = 0 ] || as_root=(sudo)
+    # tests/alerts/run downloads a package, so the lists are needed even if nothing is missing.
+    "${as_root[@]}" apt-get update -qq
+    # RUNLEVEL=1: Debian starts no service.
+    [ "${#missing[@]}" = 0 ] || "${as_root[@]}" env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# rustfmt, on every Rust file
+part_format() {
+    need_component fmt rustfmt
+    cargo fmt --all --check
+    cargo fmt --manifest-path bench/Cargo.toml --check
+    cargo fmt --manifest-path .fuzz/Cargo.toml --check
+}
+
+# the scripts that are not exempt, with shellcheck, ruff, mypy and eslint
+part_scripts() {
+    .ci/lint-scripts
+}
+
+# licenses, bans and sources of the dependencies (deny.toml)
+part_deny() {
+    local tools=$PWD/target/tools/deny
+    PATH=$PATH:$tools/bin
+    if ! command -v cargo-deny >/dev/null; then
+        if command -v micromamba >/dev/null; then
+            micromamba create --quiet --yes --prefix "$tools" --channel conda-forge cargo-deny
+        else
+            cargo install --quiet --locked --root "$tools" cargo-deny
+        fi
+    fi
+    cargo-deny --log-level error check licenses bans sources
+}
+
+# clippy, without and with the rules that the negative controls remove
+part_clippy() {
+    need_component clippy clippy
+    cargo clippy --workspace --lib --bins --examples -- -D warnings
+    cargo clippy --workspace --all-targets --features simpledynamo-actors/broken-rules -- -D warnings
+}
+
+# rustdoc, without warnings
+part_doc() {
+    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+}
+
+# the test executables
+part_build() {
+    cargo test --workspace --no-run
+}
+
+# the README's test command
+part_test() {
+    cargo test --workspace
+}
+
+# the swarm's negative controls
+part_controls() {
+    cargo test --workspace --features simpledynamo-actors/broken-rules --test controls
+}
+
+# the release binary: by the README's `cargo install`, or by `cargo build` while changes are uncommitted
+part_release() {
+    if is_committed; then tests/install/build; else cargo build --release; fi
+}
+
+# the swarm on 2,000 seeds of this commit, and on 20 of them twice
+part_seeds() {
+    with_binary dynamo simulate --from "$seed" --seeds 2000
+    with_binary dynamo simulate --from "$seed" --seeds 20 --check-determinism
+}
+
+# the installed program, the Debian package, the service and the containers' configuration
+part_install() {
+    with_binary tests/install/run
+}
+
+# clusters of several hosts, in network namespaces
+part_hosts() {
+    with_binary tests/hosts/run
+}
+
+# a crate outside the repository, with entities of its own
+part_actors() {
+    tests/actors/run
+}
+
+# redis-cli, redis-py, ioredis and redis-benchmark
+part_clients() {
+    with_binary tests/clients/run
+}
+
+# backup and restore under load
+part_backup() {
+    with_binary tests/backup/run
+}
+
+# the exports of `dynamo flow`
+part_flow() {
+    with_binary tests/flow/run
+}
+
+# the alert rules, in promtool
+part_alerts() {
+    tests/alerts/run
+}
+
+# the web page, in Chromium
+part_page() {
+    with_binary tests/page/run
+}
+
+# with --all: clippy and the tests of bench/
+part_bench() {
+    local bench=(--locked --manifest-path bench/Cargo.toml --target-dir target/bench)
+    need_component clippy clippy
+    cargo clippy "${bench[@]}" --all-targets -- -D warnings
+    cargo test "${bench[@]}"
+}
+
+# with --all: clippy and a build of the fuzz targets
+part_fuzz() {
+    local fuzz=(--manifest-path .fuzz/Cargo.toml --target-dir target/bench)
+    need_component clippy clippy
+    cargo clippy "${fuzz[@]}" -- -D warnings
+    cargo build "${fuzz[@]}"
+}
+
+# with --all: damaged files under load; without the safety rule the trials must fail
+part_damage() {
+    with_binary tests/damage --trials 40
+    local told
+    if told=$(with_binary tests/damage --trials 200 --strategy quorum --control --quiet 2>&1); then
+        echo "the control found no lost write"
+        return 1
+    fi
+    echo "$told"
+    grep -q 'was acknowledged' <<<"$told"
+}
+
+# with --all: two minutes of `dynamo torture` with quorums, and two with chains
+part_torture() {
+    local replication
+    for replication in quorum chain; do
+        with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls
+    done
+}
