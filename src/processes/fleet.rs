@@ -9,6 +9,7 @@
 //! moment ends when it goes on.
 
 use super::{
+    foreign_load,
     proxy::{Flow, Links},
     stalls::StallDetector,
 };
@@ -150,7 +151,9 @@ impl Fleet {
         let data_dir = self.dir.join("data");
         let config = self.dir.join(format!("{}.toml", described.id));
         let where_it_is = Place { config, data_dir };
-        *place = Some(launch_program(&self.program, &where_it_is, described, Tie::Owned)?);
+        let launched = launch_program(&self.program, &where_it_is, described, Tie::Owned)?;
+        foreign_load::add_node(launched.child.id());
+        *place = Some(launched);
         Ok(())
     }
 

@@ -23,7 +23,7 @@
 //! | `clients` | what is asked, and the history of it |
 //! | `looks` | what nodes say of themselves; what must be so in the end |
 //! | `faults` | crashes, restarts, pauses, links; what is planned |
-//! | `stalls` | whether the host was too busy for time-outs to be judged |
+//! | `stalls`, `foreign_load` | whether the host was too busy for time-outs to be judged |
 //!
 //! `dynamo torture` works on the same fleet, with clients of its own that measure besides.
 //!
@@ -33,12 +33,14 @@
 //! Caveats: the seed decides what clients ask and where, not how processes and the machine's other
 //! work interleave: a second run of a seed is another run. One ring lives at a time in a test
 //! process, since two would wait for each other's processor and disk: whoever makes a second one
-//! while the first lives, in one thread, waits for ever. Between the calls of a scenario the
+//! while the first lives, in one thread, waits for ever ([`Config::start_beside_others`] does not
+//! wait). Between the calls of a scenario the
 //! processes go on, its clients and plans do not.
 
 mod clients;
 mod faults;
 pub(crate) mod fleet;
+mod foreign_load;
 mod looks;
 pub(crate) mod proxy;
 pub(crate) mod stalls;
@@ -105,7 +107,21 @@ impl Config {
     /// If the ring does not come up: nothing a scenario does would mean anything.
     #[must_use]
     pub fn start(self) -> Processes {
-        match Processes::start(self) {
+        self.start_in(Some(ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// [`Config::start`] without waiting until other clusters of this process have ended: for tests that run side by
+    /// side, one for each processor.
+    ///
+    /// # Panics
+    /// As [`Config::start`].
+    #[must_use]
+    pub fn start_beside_others(self) -> Processes {
+        self.start_in(None)
+    }
+
+    fn start_in(self, turn: Option<MutexGuard<'static, ()>>) -> Processes {
+        match Processes::start(self, turn) {
             Ok(processes) => processes,
             Err(failure) => panic!("{failure}"),
         }
@@ -149,12 +165,11 @@ pub struct Processes {
     failed: Cell<bool>,
     /// Whether the last single request got no result, during a stall of the host.
     timed_out_in_stall: bool,
-    _turn: MutexGuard<'static, ()>,
+    _turn: Option<MutexGuard<'static, ()>>,
 }
 
 impl Processes {
-    fn start(config: Config) -> Result<Processes, Failure> {
-        let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    fn start(config: Config, turn: Option<MutexGuard<'static, ()>>) -> Result<Processes, Failure> {
         let Config { seed, nodes, settings, program: named } = config;
         let program = program(named)?;
         let text = |error: &dyn ToString| Failure { text: error.to_string() };

@@ -1,11 +1,11 @@
 //! Stall detection: measures whether the host gives a test cluster its processor and its disk in time.
 //!
 //! Time-outs say nothing about the cluster while the host is overloaded. Two probe threads measure that, apart from the
-//! nodes: one sleeps, and one syncs a small file. The time by which a probe overruns its allowance is lost time. The host
+//! nodes, as lost time. The processor probe loses the share of its sleep that other programs took from the cluster
+//! ([`super::foreign_load`]). The disk probe syncs a small file. Each also loses the time by which it is late. The host
 //! stalls when a probe loses [`LOST_MAX`] within one [`WINDOW`].
-//!
-//! Caveat: the probes cannot tell who loads the host. The cluster's own load stays below the limit on two cores.
 
+use super::foreign_load::Ticks;
 use std::{
     fs::File,
     io,
@@ -22,8 +22,8 @@ const WINDOW: Duration = Duration::from_millis(400);
 const LOST_MAX: Duration = Duration::from_millis(100);
 /// Time that a cluster gets to recover from a stall: the default `deadline`.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// The processor probe's sleep, which is also its allowance.
-const SLEEP: Duration = Duration::from_millis(5);
+/// The processor probe's sleep, which is also its allowance: long beside the kernel's clock ticks.
+const SLEEP: Duration = Duration::from_millis(200);
 /// The disk probe's pause between two syncs.
 const SYNC_PAUSE: Duration = Duration::from_millis(50);
 /// The time that a slow but idle disk needs for a sync.
@@ -52,8 +52,9 @@ impl Probe {
         self.lost + (now - self.step).saturating_sub(self.allowance)
     }
 
-    fn end_step(&mut self, now: Instant) {
-        self.lost = self.lost(now);
+    /// Ends a step in which other programs have `taken` so much time.
+    fn end_step(&mut self, now: Instant, taken: Duration) {
+        self.lost = self.lost(now) + taken;
         self.step = now;
         if self.lost >= LOST_MAX {
             self.last_stall = Some(now);
@@ -81,11 +82,20 @@ impl StallDetector {
         let path = dir.join("stall-probe");
         let file = File::create(&path)?;
         std::fs::remove_file(path)?;
-        let processor = spawn(SLEEP, || thread::sleep(SLEEP))?;
+        let mut before = Ticks::now();
+        let processor = spawn(SLEEP, move || {
+            thread::sleep(SLEEP);
+            let now = Ticks::now();
+            let share =
+                now.as_ref().zip(before.as_ref()).map(|(now, before)| now.taken_since(before));
+            before = now;
+            SLEEP.mul_f64(share.unwrap_or(0.0))
+        })?;
         let disk = spawn(SYNC_PAUSE + SYNC_ALLOWANCE, move || {
             thread::sleep(SYNC_PAUSE);
             // Err: a disk that fails does not stall, so it excuses nothing.
             let _ = file.write_all_at(b"probe", 0).and_then(|()| file.sync_data());
+            Duration::ZERO
         })?;
         Ok(StallDetector { processor, disk })
     }
@@ -108,14 +118,17 @@ fn lock(probe: &Mutex<Probe>) -> MutexGuard<'_, Probe> {
 }
 
 /// Repeats `step` on a thread, until the returned probe is dropped.
-fn spawn(allowance: Duration, step: impl Fn() + Send + 'static) -> io::Result<Arc<Mutex<Probe>>> {
+fn spawn(
+    allowance: Duration,
+    mut step: impl FnMut() -> Duration + Send + 'static,
+) -> io::Result<Arc<Mutex<Probe>>> {
     let probe = Arc::new(Mutex::new(Probe::new(allowance, Instant::now())));
     let weak: Weak<Mutex<Probe>> = Arc::downgrade(&probe);
     thread::Builder::new().name("stall-probe".to_owned()).spawn(move || {
         loop {
-            step();
+            let taken = step();
             let Some(probe) = weak.upgrade() else { return };
-            lock(&probe).end_step(Instant::now());
+            lock(&probe).end_step(Instant::now(), taken);
         }
     })?;
     Ok(probe)
@@ -126,12 +139,14 @@ mod tests {
     use super::*;
     use simpledynamo_actors::harness::ms;
 
+    const STEP: Duration = ms(20);
+
     /// A probe after `count` steps that were each `late`; with the time of its start and the present time.
     fn after(count: u32, late: Duration) -> (Probe, Instant, Instant) {
         let start = Instant::now();
-        let mut probe = Probe::new(SLEEP, start);
-        (1..=count).for_each(|step| probe.end_step(start + (SLEEP + late) * step));
-        (probe, start, start + (SLEEP + late) * count)
+        let mut probe = Probe::new(STEP, start);
+        (1..=count).for_each(|step| probe.end_step(start + (STEP + late) * step, Duration::ZERO));
+        (probe, start, start + (STEP + late) * count)
     }
 
     #[test]
@@ -143,7 +158,7 @@ mod tests {
 
     #[test]
     fn one_long_delay_or_many_short_ones_are_a_stall() {
-        for (count, late) in [(1, LOST_MAX), (20, ms(10))] {
+        for (count, late) in [(1, LOST_MAX), (10, ms(20))] {
             let (probe, start, now) = after(count, late);
             assert!(probe.stalled_since(start, now), "{count} × {late:?}");
             assert_eq!(probe.stalled, now - start);
@@ -151,16 +166,23 @@ mod tests {
     }
 
     #[test]
+    fn time_that_other_programs_took_is_a_stall() {
+        let (mut probe, start, _) = after(0, Duration::ZERO);
+        probe.end_step(start + STEP, LOST_MAX);
+        assert!(probe.stalled_since(start, start + STEP));
+    }
+
+    #[test]
     fn step_that_has_not_returned_is_a_stall() {
         let (probe, _, now) = after(3, Duration::ZERO);
-        assert!(!probe.stalled_since(now, now + SLEEP));
-        assert!(probe.stalled_since(now, now + SLEEP + LOST_MAX));
+        assert!(!probe.stalled_since(now, now + STEP));
+        assert!(probe.stalled_since(now, now + STEP + LOST_MAX));
     }
 
     #[test]
     fn stall_excuses_nothing_that_begins_after_the_recovery() {
         let (mut probe, _, end) = after(1, LOST_MAX);
-        (1..=1_000).for_each(|step| probe.end_step(end + SLEEP * step));
+        (1..=1_000).for_each(|step| probe.end_step(end + STEP * step, Duration::ZERO));
         let now = probe.step;
         assert!(probe.stalled_since(end + RECOVERY - ms(1), now));
         assert!(!probe.stalled_since(end + RECOVERY, now));

@@ -25,7 +25,7 @@ macro_rules! on_both_backends {
         mod on_processes {
             $(#[test]
             fn $body() -> Result<(), super::Failure> {
-                crate::stalls::play_unless_stalled(|| super::processes(3), super::$body)
+                crate::stalls::play_unless_stalled(3, "", super::$body)
             })*
         }
     };

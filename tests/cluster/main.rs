@@ -19,3 +19,7 @@ mod simulate;
 mod stalls;
 mod torture;
 mod workers;
+
+/// The allocator of the nodes. Simulations allocate so much that it saves a good part of their time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

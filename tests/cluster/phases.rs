@@ -5,7 +5,6 @@
 //! an operation fail: what is in flight to the very node that is killed has an unknown outcome, all
 //! else is answered. On processes, a time-out during a measured stall of the host does not count.
 
-use simpledynamo::processes::{self, Processes, processes};
 use simpledynamo_actors::{
     harness::{self, Cluster, Failure, Mix, Pairs, Sim, ms, play, seed_or, sim},
     settings::Replication,
@@ -49,14 +48,14 @@ macro_rules! on_both_backends {
         mod on_processes {
             $(#[test]
             fn $phase() -> Result<(), super::Failure> {
-                crate::stalls::play_unless_stalled(|| super::processes(1), super::$phase)
+                crate::stalls::play_unless_stalled(1, "", super::$phase)
             })*
 
             mod chain {
                 $(#[test]
                 fn $phase() -> Result<(), super::super::Failure> {
-                    use {super::super::chains_of_processes, crate::stalls::play_unless_stalled};
-                    play_unless_stalled(|| chains_of_processes(1), super::super::$phase)
+                    let settings = "replication = \"chain\"";
+                    crate::stalls::play_unless_stalled(1, settings, super::super::$phase)
                 })*
             }
         }
@@ -67,12 +66,6 @@ macro_rules! on_both_backends {
 fn simulated_chains(seed: u64) -> Sim {
     harness::Config { replication: Replication::Chain, ..harness::Config::new(seed_or(seed)) }
         .start()
-}
-
-/// The shipped ring with chains, as processes.
-fn chains_of_processes(seed: u64) -> Processes {
-    let settings = "replication = \"chain\"\n".to_owned();
-    processes::Config { settings, ..processes::Config::new(seed_or(seed)) }.start()
 }
 
 on_both_backends!(

@@ -1,7 +1,6 @@
 //! Nodes whose keys are spread over threads: what holds on one thread holds on several.
 
 use crate::stalls::play_unless_stalled;
-use simpledynamo::processes;
 use simpledynamo_actors::{
     harness::{self, Cluster, Failure, Faults, Mix, ms, play},
     settings::Replication,
@@ -67,15 +66,10 @@ macro_rules! with_workers {
         mod on_processes {
             use super::*;
 
-            fn ring(settings: &str) -> processes::Processes {
-                let settings = format!("workers = 3\n{settings}");
-                processes::Config { settings, ..processes::Config::new(11) }.start()
-            }
-
             $(#[test]
             fn $body() -> Result<(), Failure> {
-                play_unless_stalled(|| ring(""), super::$body)?;
-                play_unless_stalled(|| ring("replication = \"chain\""), super::$body)
+                play_unless_stalled(11, "workers = 3", super::$body)?;
+                play_unless_stalled(11, "workers = 3\nreplication = \"chain\"", super::$body)
             })*
         }
     };
@@ -100,6 +94,8 @@ fn every_shard_forgets_the_votes_of_a_former_life() -> Result<(), Failure> {
         t.cut(third, first, true);
         t.disk(first).slow(ms(300)..ms(301));
         t.after(ms(30), move |t| t.restart(second).wipe_disk());
+        // Only the third replica can make the write durable. It comes back long after the first one's own vote.
+        t.after(ms(1_000), Faults::heal);
         assert_eq!(t.client(first).set(&key, "after")?, Outcome::Reply(Reply::Ok), "{key}");
         let held = [t.held(second, &key)?, t.held(third, &key)?];
         let after = held.iter().flatten().filter(|held| held.value == Some("after".into()));

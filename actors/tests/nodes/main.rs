@@ -10,3 +10,7 @@ mod backup;
 mod chain;
 mod entities;
 mod harness;
+
+/// The allocator of the nodes. Simulations allocate so much that it saves a good part of their time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,0 +1,104 @@
+//! Foreign load: the processor time that other programs take from a test cluster, read from `/proc`.
+//!
+//! The scheduler favors threads that sleep, so a sleeping probe hardly notices a host that gives the cluster a sixth of
+//! the time it needs. This module subtracts the time of this process and its nodes from the time of the whole host.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{Mutex, PoisonError},
+};
+
+/// Processors that a test cluster keeps busy.
+const PROCESSORS_NEEDED: u64 = 2;
+
+/// The nodes that this process has started and that still exist.
+static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// From now on the processor time of this process counts as the cluster's own.
+pub(super) fn add_node(pid: u32) {
+    NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
+}
+
+/// Processor times at one moment, in clock ticks.
+#[derive(Default)]
+pub(super) struct Ticks {
+    processors: u64,
+    /// Of all processors, idle time included.
+    total: u64,
+    /// Without idle time, and without the time of processes that give way to this one.
+    busy: u64,
+    /// By pid.
+    own: BTreeMap<u32, u64>,
+}
+
+impl Ticks {
+    /// None where `/proc` cannot be read.
+    pub(super) fn now() -> Option<Ticks> {
+        let me = std::process::id();
+        let (ticks, niceness) = of_process(me)?;
+        let mut own = BTreeMap::from([(me, ticks)]);
+        let mut nodes = NODES.lock().unwrap_or_else(PoisonError::into_inner);
+        own.extend(nodes.iter().filter_map(|pid| Some((*pid, of_process(*pid)?.0))));
+        nodes.retain(|pid| own.contains_key(pid));
+        drop(nodes);
+
+        let host = fs::read_to_string("/proc/stat").ok()?;
+        let mut lines = host.lines().take_while(|line| line.starts_with("cpu"));
+        let columns = lines.next()?.split_whitespace().skip(1).take(8);
+        let columns: Vec<u64> = columns.map_while(|ticks| ticks.parse().ok()).collect();
+        let [_user, nice, _system, idle, iowait, ..] = columns[..] else { return None };
+        let total = columns.iter().sum::<u64>();
+        let busy = total - idle - iowait - if niceness > 0 { 0 } else { nice };
+        Some(Ticks { processors: lines.count() as u64, total, busy, own })
+    }
+
+    /// The share of the needed processor time that other programs have taken since `before`, from 0 to 1.
+    pub(super) fn taken_since(&self, before: &Ticks) -> f64 {
+        let used = |(pid, ticks): (&u32, &u64)| {
+            ticks.saturating_sub(before.own.get(pid).copied().unwrap_or(0))
+        };
+        let foreign =
+            self.busy.saturating_sub(before.busy).saturating_sub(self.own.iter().map(used).sum());
+        let total = self.total.saturating_sub(before.total);
+        let needed = total * self.processors.min(PROCESSORS_NEEDED) / self.processors.max(1);
+        needed.saturating_sub(total.saturating_sub(foreign)) as f64 / needed.max(1) as f64
+    }
+}
+
+/// The processor time and the niceness of a process.
+fn of_process(pid: u32) -> Option<(u64, i64)> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The fields from the third on follow the program's name, which may contain anything.
+    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+    let field = |number: usize| fields.get(number - 3)?.parse::<i64>().ok();
+    Some((u64::try_from(field(14)? + field(15)?).ok()?, field(19)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The share taken in 100 ticks of each processor.
+    fn taken(processors: u64, busy: u64, own: u64) -> f64 {
+        let after =
+            Ticks { processors, total: 100 * processors, busy, own: BTreeMap::from([(1, own)]) };
+        after.taken_since(&Ticks::default())
+    }
+
+    #[test]
+    fn only_other_programs_take_time_and_only_from_the_needed_processors() {
+        assert_eq!(taken(2, 200, 200), 0.0, "the cluster's own load");
+        assert_eq!(taken(2, 200, 50), 0.75);
+        assert_eq!(taken(8, 650, 50), 0.0, "two processors are left");
+        assert_eq!(taken(8, 800, 50), 0.75);
+        assert_eq!(taken(1, 100, 100), 0.0);
+    }
+
+    #[test]
+    fn times_of_this_host_are_read() {
+        let ticks = Ticks::now().unwrap();
+        assert!(ticks.processors > 0 && 0 < ticks.busy && ticks.busy < ticks.total);
+        assert!(ticks.own.contains_key(&std::process::id()));
+    }
+}
