@@ -57,7 +57,8 @@ impl Look<Get> for Counter {
 
 entity!(Counter as "counter": Add, Get);
 
-/// What the other test starts five times: a node whose clients count until the file `stop` is there.
+/// What the other test starts five times: a node whose clients count until the file `stop` is there. It ends when the
+/// file `end` is there, because the last requests of other nodes need it.
 #[test]
 #[ignore = "a node of the ring that the other test starts"]
 fn node() {
@@ -83,6 +84,10 @@ fn node() {
             }
         });
         futures::future::join_all(work).await;
+        println!("stopped");
+        while !Path::new("end").exists() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     });
 }
 
@@ -166,6 +171,9 @@ fn each_message_counts_once_while_a_node_is_killed() {
     until("it goes no further", dir, |lines| counted(lines) > before + 600);
     let counted_by_guest = visit(&dir.join("cluster.toml"));
     fs::write(dir.join("stop"), "").unwrap();
+    let stopped = |lines: &[String]| lines.iter().filter(|line| *line == "stopped").count();
+    until("the clients do not stop", dir, |lines| stopped(lines) == IDS.len());
+    fs::write(dir.join("end"), "").unwrap();
     for mut node in nodes {
         assert!(node.wait().unwrap().success());
     }
