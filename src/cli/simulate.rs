@@ -10,7 +10,7 @@ mod report;
 
 use super::{Failure, Strategy, out};
 use clap::Args;
-use report::{Found, Run, told};
+use report::{Found, SeedRun, told};
 use simpledynamo_actors::harness::swarm::{
     Case, Figures, Outcome, Selection, arguments, replicated, shrink,
 };
@@ -185,7 +185,7 @@ fn one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     let mut figures = Figures::default();
     figures.add(&outcome);
     if arguments.check_determinism {
-        let run = Run::of(&outcome);
+        let run = SeedRun::of(&outcome);
         compare(&[run], &terse_arguments(seed, &selection))?;
     }
     match &outcome.verdict {
@@ -215,12 +215,12 @@ fn terse_arguments(seed: u64, selection: &Selection) -> Vec<String> {
 }
 
 fn terse(outcome: &Outcome) -> Result<(), Failure> {
-    out::line(Run::of(outcome))?;
+    out::line(SeedRun::of(outcome))?;
     if outcome.verdict.is_ok() { Ok(()) } else { Err(Failure::new("failed")) }
 }
 
 /// What this program, in a process of its own, says of runs; the words of a failure are its own.
-fn in_another_process(arguments: &[String]) -> Result<Vec<Run>, Failure> {
+fn in_another_process(arguments: &[String]) -> Result<Vec<SeedRun>, Failure> {
     let program = std::env::current_exe()?;
     let child = Command::new(program).args(arguments).stderr(Stdio::null()).output()?;
     let text = String::from_utf8_lossy(&child.stdout);
@@ -325,7 +325,7 @@ fn fresh() -> u64 {
 struct Ended {
     figures: Figures,
     failed: Vec<u64>,
-    runs: Vec<Run>,
+    runs: Vec<SeedRun>,
 }
 
 fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Ended, Failure> {
@@ -368,11 +368,11 @@ fn collect(
     for outcome in receiver {
         ended.figures.add(&outcome);
         if arguments.terse {
-            out::line(Run::of(&outcome))?;
+            out::line(SeedRun::of(&outcome))?;
             continue;
         }
         if arguments.check_determinism {
-            ended.runs.push(Run::of(&outcome));
+            ended.runs.push(SeedRun::of(&outcome));
         }
         if outcome.verdict.is_err() {
             out::progress("");
@@ -398,7 +398,7 @@ fn collect(
 }
 
 /// Runs the same again in another process; every digest must be the same.
-fn compare(here: &[Run], arguments: &[String]) -> Result<(), Failure> {
+fn compare(here: &[SeedRun], arguments: &[String]) -> Result<(), Failure> {
     let there = in_another_process(arguments)?;
     for run in here {
         let Some(other) = there.iter().find(|other| other.seed == run.seed) else {

@@ -10,7 +10,7 @@
 
 use super::{
     foreign_load,
-    proxy::{Flow, Links},
+    proxy::{Flow, Proxies},
     stalls::StallDetector,
 };
 use crate::{
@@ -74,7 +74,7 @@ pub(crate) struct Fleet {
     /// The host's stalls while the processes run.
     pub(crate) stalls: Rc<StallDetector>,
     program: PathBuf,
-    links: Links,
+    links: Proxies,
     launched: Vec<Option<Launched>>,
     /// Killed, not yet known to be gone.
     dying: Vec<Option<Launched>>,
@@ -105,7 +105,7 @@ impl Fleet {
             nodes.push(addresses);
         }
         let peers: Vec<SocketAddr> = nodes.iter().map(|[_, peer, _]| *peer).collect();
-        let links = Links::start(&peers, seed)?;
+        let links = Proxies::start(&peers, seed)?;
         let describe = |of: Option<usize>| {
             let mut text = format!("{settings}\n");
             for (to, (id, [client, peer, http])) in ids.iter().zip(&nodes).enumerate() {

@@ -62,7 +62,7 @@ impl Flow {
 }
 
 /// The proxy of one directed link.
-pub(crate) struct Link {
+pub(crate) struct Proxy {
     /// Index of the node that dials.
     pub(crate) from: usize,
     /// Index of the node that is dialed.
@@ -76,8 +76,8 @@ pub(crate) struct Link {
 }
 
 /// The proxies of a ring; they end when this is dropped.
-pub(crate) struct Links {
-    pub(crate) all: Vec<Link>,
+pub(crate) struct Proxies {
+    pub(crate) all: Vec<Proxy>,
     /// None once the thread was told to end.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -91,10 +91,10 @@ struct Post {
     back: watch::Receiver<Flow>,
 }
 
-impl Links {
+impl Proxies {
     /// Starts a proxy for each pair of nodes; `peers` are their true addresses. `seed` decides how
     /// late chunks are.
-    pub(crate) fn start(peers: &[SocketAddr], seed: u64) -> io::Result<Links> {
+    pub(crate) fn start(peers: &[SocketAddr], seed: u64) -> io::Result<Proxies> {
         let (mut all, mut posts) = (Vec::new(), Vec::new());
         for from in 0..peers.len() {
             for (to, target) in peers.iter().enumerate().filter(|(to, _)| *to != from) {
@@ -103,7 +103,7 @@ impl Links {
                 socket.set_nonblocking(true)?;
                 let (forward, there) = watch::channel(Flow::OPEN);
                 let (backward, back) = watch::channel(Flow::OPEN);
-                all.push(Link { from, to, address, forward, backward });
+                all.push(Proxy { from, to, address, forward, backward });
                 posts.push(Post { listener: socket.into(), target: *target, there, back });
             }
         }
@@ -120,11 +120,11 @@ impl Links {
             };
             LocalSet::new().block_on(&runtime, run);
         })?;
-        Ok(Links { all, stop: Some(stop), thread: Some(proxies) })
+        Ok(Proxies { all, stop: Some(stop), thread: Some(proxies) })
     }
 }
 
-impl Drop for Links {
+impl Drop for Proxies {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {

@@ -30,7 +30,7 @@ const SYNC_PAUSE: Duration = Duration::from_millis(50);
 const SYNC_ALLOWANCE: Duration = Duration::from_millis(20);
 
 /// The measurements of one probe.
-struct Probe {
+struct StallProbe {
     allowance: Duration,
     /// The start of the step that is running.
     step: Instant,
@@ -41,10 +41,10 @@ struct Probe {
     stalled: Duration,
 }
 
-impl Probe {
-    fn new(allowance: Duration, now: Instant) -> Probe {
+impl StallProbe {
+    fn new(allowance: Duration, now: Instant) -> StallProbe {
         let (lost, stalled) = (Duration::ZERO, Duration::ZERO);
-        Probe { allowance, step: now, window: now, lost, last_stall: None, stalled }
+        StallProbe { allowance, step: now, window: now, lost, last_stall: None, stalled }
     }
 
     /// Lost time in the current window, including a step that has not returned.
@@ -72,8 +72,8 @@ impl Probe {
 
 /// Measures the host's stalls until it is dropped.
 pub(crate) struct StallDetector {
-    processor: Arc<Mutex<Probe>>,
-    disk: Arc<Mutex<Probe>>,
+    processor: Arc<Mutex<StallProbe>>,
+    disk: Arc<Mutex<StallProbe>>,
 }
 
 impl StallDetector {
@@ -113,7 +113,7 @@ impl StallDetector {
     }
 }
 
-fn lock(probe: &Mutex<Probe>) -> MutexGuard<'_, Probe> {
+fn lock(probe: &Mutex<StallProbe>) -> MutexGuard<'_, StallProbe> {
     probe.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -121,9 +121,9 @@ fn lock(probe: &Mutex<Probe>) -> MutexGuard<'_, Probe> {
 fn spawn(
     allowance: Duration,
     mut step: impl FnMut() -> Duration + Send + 'static,
-) -> io::Result<Arc<Mutex<Probe>>> {
-    let probe = Arc::new(Mutex::new(Probe::new(allowance, Instant::now())));
-    let weak: Weak<Mutex<Probe>> = Arc::downgrade(&probe);
+) -> io::Result<Arc<Mutex<StallProbe>>> {
+    let probe = Arc::new(Mutex::new(StallProbe::new(allowance, Instant::now())));
+    let weak: Weak<Mutex<StallProbe>> = Arc::downgrade(&probe);
     thread::Builder::new().name("stall-probe".to_owned()).spawn(move || {
         loop {
             let taken = step();
@@ -142,9 +142,9 @@ mod tests {
     const STEP: Duration = ms(20);
 
     /// A probe after `count` steps that were each `late`; with the time of its start and the present time.
-    fn after(count: u32, late: Duration) -> (Probe, Instant, Instant) {
+    fn after(count: u32, late: Duration) -> (StallProbe, Instant, Instant) {
         let start = Instant::now();
-        let mut probe = Probe::new(STEP, start);
+        let mut probe = StallProbe::new(STEP, start);
         (1..=count).for_each(|step| probe.end_step(start + (STEP + late) * step, Duration::ZERO));
         (probe, start, start + (STEP + late) * count)
     }

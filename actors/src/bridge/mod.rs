@@ -244,7 +244,14 @@ impl Bridge {
         tasks.push(spawn_local(listening.clone().run(net, listener)).abort_handle());
         let outlet = links.outlet(recorder.clone());
         let known = (credentials, places);
-        Ok(BridgeHandle(Rc::new(Running { local, outlet, listening, tasks, counters, known })))
+        Ok(BridgeHandle(Rc::new(RunningBridge {
+            local,
+            outlet,
+            listening,
+            tasks,
+            counters,
+            known,
+        })))
     }
 }
 
@@ -333,9 +340,9 @@ impl Outlet {
 
 /// A running bridge; cheap to clone. It stops when the last clone is dropped.
 #[derive(Clone)]
-pub struct BridgeHandle(Rc<Running>);
+pub struct BridgeHandle(Rc<RunningBridge>);
 
-struct Running {
+struct RunningBridge {
     local: SocketAddr,
     outlet: Outlet,
     listening: Listening,
@@ -436,14 +443,14 @@ impl BridgeHandle {
     }
 }
 
-impl Running {
+impl RunningBridge {
     fn stop(&self) {
         self.tasks.iter().for_each(AbortHandle::abort);
         self.listening.close();
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningBridge {
     fn drop(&mut self) {
         self.stop();
     }

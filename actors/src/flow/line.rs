@@ -25,7 +25,7 @@ pub const VERSION: u32 = 1;
 
 /// Appends `record` of this life of this node to `out`, with a line feed.
 pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<u8>) {
-    let mut line = Line { out };
+    let mut line = JsonLine { out };
     line.out.extend_from_slice(b"{\"v\":1");
     line.number(",\"wall\":", record.wall);
     line.number(",\"mono\":", record.mono);
@@ -51,11 +51,11 @@ pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<
     line.out.extend_from_slice(b"}\n");
 }
 
-struct Line<'a> {
+struct JsonLine<'a> {
     out: &'a mut Vec<u8>,
 }
 
-impl Line<'_> {
+impl JsonLine<'_> {
     fn digits(&mut self, number: u64) {
         self.out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
     }

@@ -26,7 +26,7 @@ const WORDS: [(Found, &str); 6] = [
 
 /// A run as its digest. `Display` and `FromStr`: `17 40213 0123456789abcdef held`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct SeedRun {
     pub(super) seed: u64,
     /// Entries of its message log.
     pub(super) entries: u64,
@@ -35,8 +35,8 @@ pub(super) struct Run {
     pub(super) found: Found,
 }
 
-impl Run {
-    pub(super) fn of(outcome: &Outcome) -> Run {
+impl SeedRun {
+    pub(super) fn of(outcome: &Outcome) -> SeedRun {
         let found = match outcome.broke {
             None => Found::Nothing,
             Some(Broke::Invariant) => Found::Invariant,
@@ -46,21 +46,21 @@ impl Run {
             Some(Broke::Panic) => Found::Panic,
         };
         let (entries, digest) = outcome.digest;
-        Run { seed: outcome.seed, entries, digest, found }
+        SeedRun { seed: outcome.seed, entries, digest, found }
     }
 }
 
-impl fmt::Display for Run {
+impl fmt::Display for SeedRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = WORDS.iter().find(|(found, _)| *found == self.found).map_or("", |it| it.1);
         write!(f, "{} {} {:016x} {word}", self.seed, self.entries, self.digest)
     }
 }
 
-impl FromStr for Run {
+impl FromStr for SeedRun {
     type Err = ();
 
-    fn from_str(text: &str) -> Result<Run, ()> {
+    fn from_str(text: &str) -> Result<SeedRun, ()> {
         let mut words = text.split(' ');
         let mut word = || words.next().ok_or(());
         let seed = word()?.parse().map_err(|_| ())?;
@@ -68,7 +68,7 @@ impl FromStr for Run {
         let digest = u64::from_str_radix(word()?, 16).map_err(|_| ())?;
         let found = word()?;
         let found = WORDS.iter().find(|(_, known)| *known == found).ok_or(())?.0;
-        Ok(Run { seed, entries, digest, found })
+        Ok(SeedRun { seed, entries, digest, found })
     }
 }
 
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn runs_are_read_as_they_are_written() {
         for (found, _) in WORDS {
-            let run = Run { seed: 7, entries: 40_213, digest: 0x0123_4567_89ab_cdef, found };
+            let run = SeedRun { seed: 7, entries: 40_213, digest: 0x0123_4567_89ab_cdef, found };
             assert_eq!(run.to_string().parse(), Ok(run));
         }
-        assert_eq!("7 40213".parse::<Run>(), Err(()));
-        assert_eq!("7 1 zz held".parse::<Run>(), Err(()));
+        assert_eq!("7 40213".parse::<SeedRun>(), Err(()));
+        assert_eq!("7 1 zz held".parse::<SeedRun>(), Err(()));
     }
 }
