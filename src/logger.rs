@@ -4,11 +4,14 @@
 //! standard error; colours only on a terminal. A record costs 6 to 7 µs, so nothing is logged per
 //! request at level info. Libraries log from level warn on; `RUST_LOG` can ask for more.
 //!
+//! `RUST_LOG=flow=debug` adds a line for each message. Such a line has the time of its message, in microseconds.
+//!
 //! A record is one line whatever strangers put into it: control characters are escaped.
 
-use crate::{log_file::LogFile, printable::printable};
+use crate::{flow::text::utc, log_file::LogFile, printable::printable};
 use env_logger::Target;
 use log::LevelFilter;
+use simpledynamo_actors::flow::LOG_TARGET;
 use simpledynamo_protocol::ring::NodeId;
 use std::{io::Write, path::Path, sync::OnceLock};
 
@@ -30,10 +33,13 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     builder.format(move |to, record| {
         let level = record.level();
         let style = to.default_level_style(level);
-        let time = to.timestamp_millis();
         let target = record.target();
         let text = record.args().to_string();
-        writeln!(to, "{time} {style}{level:<5}{style:#} {id} {target}: {}", printable(&text))
+        let (time, text) = match split_time(&text).filter(|_| target == LOG_TARGET) {
+            Some(split) => split,
+            None => (to.timestamp_millis().to_string(), text.as_str()),
+        };
+        writeln!(to, "{time} {style}{level:<5}{style:#} {id} {target}: {}", printable(text))
     });
     if let Some(file) = FILE.get_or_init(|| LogFile::of_process(path)) {
         builder.target(Target::Pipe(Box::new(file)));
@@ -42,9 +48,24 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     if builder.try_init().is_ok() {
         set_level(level);
     }
+    if !log::log_enabled!(target: LOG_TARGET, log::Level::Debug) {
+        log::debug!("RUST_LOG=flow=debug logs each message, and `dynamo flow` draws a request");
+    }
 }
 
-fn is_set_by_environment() -> bool {
+/// The time that a line of the message log starts with, as a timestamp, and the rest of the line.
+fn split_time(text: &str) -> Option<(String, &str)> {
+    let (micros, rest) = text.split_once(' ')?;
+    Some((utc(micros.parse().ok()?).replace(" UTC", "Z").replace(' ', "T"), rest))
+}
+
+/// Whether a line of a log file belongs to the message log.
+pub(crate) fn is_message_line(line: &str) -> bool {
+    line.split_whitespace().nth(3).and_then(|target| target.strip_suffix(':')) == Some(LOG_TARGET)
+}
+
+/// Whether `RUST_LOG` decides what is logged.
+pub(crate) fn is_set_by_environment() -> bool {
     std::env::var_os("RUST_LOG").is_some()
 }
 

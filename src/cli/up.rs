@@ -17,6 +17,8 @@ use super::{
 };
 use crate::{
     config::Cluster,
+    local::merged_log::MergedLog,
+    logger,
     pidfile::{Claimed, PidFile, holder},
 };
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -60,6 +62,8 @@ pub(super) async fn run(cluster: &Cluster, place: &Place) -> Result<(), Failure>
             "there is no cluster.toml here: starting the built-in ring of five; `dynamo init` writes its file, to edit it",
         );
     }
+    let logs = cluster.nodes.iter().map(|node| place.log(node.id));
+    let _merged = logger::is_set_by_environment().then(|| MergedLog::follow(logs)).transpose()?;
     let mut signals = RingSignals::new()?;
     let mut ring =
         Ring { cluster, place, launched: Vec::new(), gone: BTreeSet::new(), back: BTreeMap::new() };

@@ -4,6 +4,7 @@
 
 pub(crate) mod client;
 pub(crate) mod launch;
+pub(crate) mod merged_log;
 
 use crate::config::{BUILT_IN, Cluster, ConfigError, Environment, node_dir};
 use simpledynamo_protocol::ring::NodeId;

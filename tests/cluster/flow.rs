@@ -48,21 +48,25 @@ struct Home {
     up: Child,
 }
 
+/// A directory with the cluster.toml of five nodes and these settings, and the nodes' client addresses.
+fn described(settings: &str) -> (TempDir, Vec<SocketAddr>) {
+    let ports = free_ports(15).into_iter();
+    let addresses: Vec<_> = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
+    let mut file = format!("{LONG_DEADLINE}{settings}");
+    for (id, [client, peer, http]) in IDS.iter().zip(addresses.as_chunks().0) {
+        file.push_str(&format!(
+            "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
+        ));
+    }
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("cluster.toml"), file).unwrap();
+    (dir, addresses.as_chunks().0.iter().map(|[client, _, _]| *client).collect())
+}
+
 impl Home {
     /// Nodes that record as `flow` says.
     fn start(flow: &str) -> Home {
-        let ports = free_ports(15).into_iter();
-        let addresses: Vec<_> =
-            ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
-        let mut file = format!("{LONG_DEADLINE}[logging]\nflow = \"{flow}\"\n");
-        for (id, [client, peer, http]) in IDS.iter().zip(addresses.as_chunks().0) {
-            file.push_str(&format!(
-                "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
-            ));
-        }
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("cluster.toml"), file).unwrap();
-        let clients = addresses.as_chunks().0.iter().map(|[client, _, _]| *client).collect();
+        let (dir, clients) = described(&format!("[logging]\nflow = \"{flow}\"\n"));
         let mut up = command(dir.path(), &["up"]).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(up.stdout.take().unwrap()).lines();
         let mut lines = lines.map_while(Result::ok);
@@ -323,6 +327,55 @@ fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
         (told, inferred) = (told + taken.len(), inferred + guessed.len());
     }
     assert!(inferred > told, "{told} receipts were taken down, {inferred} were not");
+}
+
+/// The lines that `up` prints for one `SET` with `RUST_LOG=flow=debug`, without their prefixes.
+fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
+    let (dir, clients) = described(settings);
+    let mut up = command(dir.path(), &["up"]);
+    let mut up = up.env("RUST_LOG", "flow=debug").stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(up.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let home = Home { dir, clients, up };
+    assert!(lines.any(|line| line.starts_with("redis-cli")), "the cluster did not start");
+    let mut client = BufReader::new(TcpStream::connect(home.clients[0]).unwrap());
+    assert_eq!(ask(&mut client, &["SET", "greeting", "hello"]).unwrap(), "+OK\r\n");
+    let up = nix::unistd::Pid::from_raw(home.up.id().try_into().unwrap());
+    let mut logged = Vec::new();
+    for line in lines {
+        let Some((_, message)) = line.split_once(" flow: ") else { continue };
+        if message.contains("client Reply \"greeting\"") {
+            // The nodes write their last lines as they stop.
+            nix::sys::signal::kill(up, nix::sys::signal::Signal::SIGTERM).unwrap();
+        }
+        logged.push(message.to_owned());
+    }
+    let command = logged.iter().find(|line| line.ends_with("SET \"greeting\"")).unwrap();
+    let request = format!("{} ", command.split(' ').next().unwrap());
+    logged.iter().filter_map(|line| line.strip_prefix(&request).map(str::to_owned)).collect()
+}
+
+#[test]
+fn log_tells_the_story_of_a_request_by_its_id() {
+    // The time-out is long, so that a busy host does not send the request another way.
+    let patient = "request_timeout = \"30s\"\n";
+    let both = [
+        "client → 5554/router SET \"greeting\"",
+        "5554/router → 5558/coordinator Request \"greeting\" (SET)",
+        "/coordinator → 5554/router Answer (done)",
+        "5554/router → client Reply \"greeting\"",
+    ];
+    let of_quorums =
+        ["5558/coordinator → 5558/replica Accept ", "/replica → 5558/coordinator Accepted "];
+    let of_chains =
+        ["5558/replica → 5560/replica Forward ", "5560/replica → 5562/replica Forward "];
+    for (settings, own) in
+        [("[logging]\nflow = \"off\"\n", of_quorums), ("replication = \"chain\"\n", of_chains)]
+    {
+        let story = logged_messages_of_a_write(&format!("{patient}{settings}"));
+        let count = |part: &str| story.iter().filter(|line| line.contains(part)).count();
+        assert!(both.iter().all(|part| count(part) == 1), "{story:#?}");
+        assert!(own.iter().all(|part| count(part) > 0), "{story:#?}");
+    }
 }
 
 /// What is missing of a story, and messages of which nothing says that they came in or why not.

@@ -12,6 +12,7 @@
 
 use super::{
     line,
+    message_log::MessageLog,
     record::{Event, Record},
     recorder::Shared,
 };
@@ -35,21 +36,26 @@ pub const GATHER_ALL: Duration = Duration::from_millis(10);
 /// Files that share the bound: one is deleted at a time.
 const PARTS: u64 = 8;
 
-/// Starts the writer.
+/// Starts the writer. It writes files where it has a directory, and log lines where it has a message log.
 pub(super) fn spawn(
     shared: Arc<Shared>,
-    directory: PathBuf,
+    mut message_log: Option<MessageLog>,
     bytes: u64,
     gather: Duration,
     space: Arc<Space>,
 ) -> io::Result<JoinHandle<()>> {
-    fs::create_dir_all(&directory)?;
-    let mut files = Files { directory, bytes, part: None, number: 0 };
+    shared.directory.iter().try_for_each(fs::create_dir_all)?;
+    let open = |directory| Files { directory, bytes, part: None, number: 0 };
+    let mut files = shared.directory.clone().map(open);
     std::thread::Builder::new().name("flow".to_owned()).spawn(move || {
         let (mut batch, mut text) = (Vec::new(), Vec::new());
         let refusals = Gate::default();
         let outgoing = &shared.outgoing;
         while let Some((records, missed)) = outgoing.take(gather, std::mem::take(&mut batch)) {
+            if let Some(message_log) = &mut message_log {
+                message_log.write(&records, missed);
+            }
+            let Some(files) = &mut files else { continue };
             text.clear();
             for record in &records {
                 line::write(record, shared.node.0, shared.incarnation, &mut text);

@@ -15,6 +15,7 @@
 //! | `memory`, `hold` | the ring of recent records, and its lock |
 //! | `outgoing` | records that wait for the writer |
 //! | `line` | a record as JSON |
+//! | `message_log` | the records' messages as log lines |
 //! | `files` | the writer thread, and its files |
 //!
 //! **What the causes are.** A received message is caused by its sending. What a coordinator sends in
@@ -38,6 +39,7 @@ pub mod files;
 mod hold;
 mod line;
 mod memory;
+mod message_log;
 mod outgoing;
 mod packed;
 mod record;
@@ -47,6 +49,7 @@ mod trace;
 
 pub use line::VERSION;
 pub use memory::{Counts, Filter};
+pub use message_log::LOG_TARGET;
 pub use packed::Draft;
 pub use record::{Actor, Cause, Event, KEY_BYTES, Place, Record, RecordId, ShortKey, request_id};
 pub use recorder::{Origin, Reader, Recorder, Twin};

@@ -23,6 +23,7 @@ use super::{
     files,
     hold::{self, Hold, Kept},
     memory::{ANCHOR_EVERY, Counts, Filter, Memory},
+    message_log::{self, MessageLog},
     outgoing::Outgoing,
     packed::{Draft, Packed},
     record::{Cause, Event, Record, RecordId, ShortKey},
@@ -56,7 +57,7 @@ pub(super) struct Shared {
     pub(super) incarnation: u64,
     memory: Hold,
     pub(super) outgoing: Arc<Outgoing>,
-    directory: Option<PathBuf>,
+    pub(super) directory: Option<PathBuf>,
 }
 
 /// Where a message comes from inside a node.
@@ -133,7 +134,7 @@ impl Recorder {
     }
 
     /// The recorder of this life of `node`, and its writer. Without a directory it keeps everything
-    /// in memory only, and there is no writer.
+    /// in memory only, and there is no writer. While the message log is on, everything is recorded.
     ///
     /// # Errors
     /// The directory cannot be made, or there is no thread.
@@ -145,7 +146,8 @@ impl Recorder {
         clock: Clock,
         space: &Arc<Space>,
     ) -> io::Result<(Recorder, Option<JoinHandle<()>>)> {
-        if settings.mode == FlowMode::Off {
+        let is_logged = directory.is_some() && message_log::is_enabled();
+        if settings.mode == FlowMode::Off && !is_logged {
             return Ok((Recorder::off(clock), None));
         }
         let outgoing = Arc::new(Outgoing::default());
@@ -159,15 +161,14 @@ impl Recorder {
                 directory.map(|_| outgoing.clone()),
             )),
             outgoing,
-            directory: directory.map(Path::to_path_buf),
+            directory: directory.filter(|_| settings.mode != FlowMode::Off).map(Path::to_path_buf),
         });
-        let all = settings.mode == FlowMode::All;
+        let all = settings.mode == FlowMode::All || is_logged;
         let gather = if all { files::GATHER_ALL } else { files::GATHER };
         let bytes = settings.file_bytes;
-        let spawn = |at: &Path| {
-            files::spawn(shared.clone(), at.to_path_buf(), bytes, gather, space.clone())
-        };
-        let writer = directory.map(spawn);
+        let message_log = is_logged.then(|| MessageLog::new(node, incarnation));
+        let writer = directory
+            .map(|_| files::spawn(shared.clone(), message_log, bytes, gather, space.clone()));
         let slow = u64::try_from(settings.slow.as_micros()).unwrap_or(u64::MAX);
         let (shared, one_in) = (Some(shared), settings.one_in);
         let recorder = Common { shared, clock, all, slow, one_in }.open(false);
@@ -368,6 +369,13 @@ impl Recorder {
         let mut name = Name::NONE;
         self.record_at(shared, |record, _| {
             record.describe(from, shared.node, message);
+            // The middle of a chain has no other record that names the request.
+            if self.0.common.all
+                && let Message::Forward(forward) = message
+                && let Some(answer) = forward.answers.first()
+            {
+                record.request(answer.op, answer.attempt);
+            }
             record.event(Event::Receive);
             name = record.tables.name(id);
             record.message(name);
