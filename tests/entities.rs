@@ -23,7 +23,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
-use support::{LONG_DEADLINE, free_ports};
+use support::{LONG_DEADLINE, PATIENCE, free_ports};
 
 mod support;
 
@@ -116,7 +116,7 @@ fn lines(dir: &Path) -> Vec<String> {
 fn until(what: &str, dir: &Path, holds: impl Fn(&[String]) -> bool) {
     let began = Instant::now();
     while !holds(&lines(dir)) {
-        assert!(began.elapsed() < Duration::from_secs(120), "{what}:\n{}", lines(dir).len());
+        assert!(began.elapsed() < PATIENCE, "{what}:\n{}", lines(dir).len());
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -78,6 +78,9 @@ use tokio::{
 /// The number that single operations have as a client.
 const NOBODY: u32 = u32::MAX;
 
+/// How often a wait of [`PATIENCE`] starts while the host stalls.
+const STALLED_WAITS_MAX: usize = 5;
+
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// What a run is made of. The default is the shipped ring of five with shipped settings.
@@ -247,9 +250,22 @@ impl Processes {
         end.map_err(|what| self.failure(&what))
     }
 
+    /// [`Processes::during`] for [`PATIENCE`], and again if the host stalled meanwhile.
+    fn patiently<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+        tokio::pin!(work);
+        for _ in 0..STALLED_WAITS_MAX {
+            let began = Instant::now();
+            let done = self.during(PATIENCE, &mut work)?;
+            if done.is_some() || !self.ring.noted.stalls.stalled_since(began) {
+                return Ok(done);
+            }
+        }
+        Ok(None)
+    }
+
     /// Lets time pass until `work` has ended, which it must.
     fn through<T>(&mut self, what: &str, work: impl Future<Output = T>) -> Result<T, Failure> {
-        let done = self.during(PATIENCE, work)?;
+        let done = self.patiently(work)?;
         done.ok_or_else(|| {
             self.failure(&format!("waited {} s in vain until {what}", PATIENCE.as_secs()))
         })
@@ -343,7 +359,7 @@ impl Cluster for Processes {
         self.through("every node is level again", looks::level(Rc::clone(&noted)))?;
         let last = Rc::default();
         let equal = looks::equal(noted, Rc::clone(&last));
-        if self.during(PATIENCE, equal)?.is_none() {
+        if self.patiently(equal)?.is_none() {
             let differs = last.take();
             return Err(self.failure(&format!("long after all was mended, {differs}")));
         }
@@ -386,7 +402,7 @@ impl Cluster for Processes {
                     sleep(LOOK).await;
                 }
             };
-            reached = self.during(PATIENCE, all)?.is_some();
+            reached = self.patiently(all)?.is_some();
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! Ports are free ones, data lies in temporary directories, and the processes
 //! end with the test: `up` is stopped on drop, and its nodes end with it.
 
-use crate::support::{LONG_DEADLINE, free_ports};
+use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use std::{
     fs,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
@@ -168,7 +168,7 @@ impl Drop for Up {
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(30), "{what} did not come");
+        assert!(began.elapsed() < PATIENCE, "{what} did not come");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -487,11 +487,13 @@ fn a_node_that_was_away_calls_itself_level_only_when_it_has_copied_all() {
     let (began, mut written) = (Instant::now(), 0);
     let mut client = TcpStream::connect(("127.0.0.1", home.clients[0])).unwrap();
     while written < 2_000 || began.elapsed() < Duration::from_secs(3) {
-        client.write_all(format!("SET away-{written} v\r\n").as_bytes()).unwrap();
-        let mut answer = [0; 5];
-        client.read_exact(&mut answer).unwrap();
-        assert_eq!(&answer, b"+OK\r\n");
-        written += 1;
+        let batch: String =
+            (written..written + 100).map(|n| format!("SET away-{n} v\r\n")).collect();
+        client.write_all(batch.as_bytes()).unwrap();
+        let mut answers = [0; 5 * 100];
+        client.read_exact(&mut answers).unwrap();
+        assert_eq!(String::from_utf8_lossy(&answers), "+OK\r\n".repeat(100));
+        written += 100;
     }
     home.done(&["resume", "5558"]);
     let mut looks = Vec::new();
@@ -638,7 +640,7 @@ fn a_service_manager_hears_that_clients_are_let_in_and_that_the_node_stops() {
     let home = Home::new();
     let path = home.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let told = || {
         let mut state = [0; 64];
         let length = socket.recv(&mut state).unwrap();

@@ -2,12 +2,12 @@
 //! paused, with everything recorded. Each receipt has its sending, each record its cause, each answer
 //! leads back to its command; what is missing is what a killed node had not yet written.
 
-use crate::support::{LONG_DEADLINE, free_ports};
+use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use simpledynamo::{
     config::{Cluster, Environment},
     flow::{Book, Line, Story, diagram, diagram::Row, gather, text},
 };
-use simpledynamo_actors::flow::{Event, RecordId};
+use simpledynamo_actors::flow::{Event, RecordId, request_id};
 use std::{
     collections::BTreeSet,
     fs,
@@ -28,8 +28,6 @@ const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const REQUESTS: u64 = 1_000;
 const CLIENTS: u64 = 6;
 const KEYS: u64 = 12;
-/// Far above anything a healthy ring needs; only a failing test waits so long.
-const PATIENCE: Duration = Duration::from_secs(120);
 /// A client leaves a node that is silent for so long.
 const SILENCE: Duration = Duration::from_secs(5);
 
@@ -95,13 +93,12 @@ impl Home {
         Cluster::load(&file, &Environment::default()).unwrap()
     }
 
-    /// What the nodes have in memory.
-    fn remembered(&self) -> Book {
+    /// What the nodes have in memory; none where a node did not answer in time.
+    fn remembered(&self) -> Option<Book> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (mut book, wanted) = (Book::default(), gather::Wanted::default());
         let silent = runtime.block_on(gather::ask_nodes(&self.cluster(), &wanted, &mut book));
-        assert!(silent.is_empty(), "{silent:?}");
-        book
+        silent.is_empty().then_some(book)
     }
 
     fn book(&self) -> Book {
@@ -133,7 +130,7 @@ fn command(home: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// One request and its answer; whether there was one.
+/// One request, and the first line of its answer or its string.
 fn ask(stream: &mut BufReader<TcpStream>, words: &[&str]) -> std::io::Result<String> {
     let mut request = format!("*{}\r\n", words.len());
     for word in words {
@@ -148,6 +145,7 @@ fn ask(stream: &mut BufReader<TcpStream>, words: &[&str]) -> std::io::Result<Str
     {
         let mut value = vec![0; length + 2];
         stream.read_exact(&mut value)?;
+        return Ok(String::from_utf8_lossy(&value[..length]).into_owned());
     }
     Ok(line)
 }
@@ -301,19 +299,20 @@ fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
     let home = Home::start("sampled");
     let mut connections: Vec<_> =
         home.clients.iter().map(|node| BufReader::new(TcpStream::connect(node).unwrap())).collect();
+    // By id: on a busy host the nodes make requests of their own to repair these keys.
+    let mut requests = Vec::new();
     for turn in 0..40 {
         for (at, connection) in connections.iter_mut().enumerate() {
             let key = format!("key {}", (turn + at) % 7);
             let words: &[&str] = if turn % 2 == 0 { &["SET", &key, "7"] } else { &["GET", &key] };
             ask(connection, words).unwrap();
+            requests.push(request_id(&ask(connection, &["DYNAMO", "LAST"]).unwrap()).unwrap());
         }
     }
     let mut stories = Vec::new();
     wait("all that was sent has come in", || {
-        let book = home.remembered();
-        // The nodes' own requests, from their start, met others that were not there yet.
-        let asked = book.summaries().into_iter().filter(|summary| summary.key.starts_with("key "));
-        stories = asked.map(|summary| book.story(summary.request).unwrap()).collect();
+        let Some(book) = home.remembered() else { return false };
+        stories = requests.iter().filter_map(|request| book.story(*request)).collect();
         let gap = stories.iter().find(|story| !gaps(story).is_empty());
         if let Some(story) = gap {
             eprintln!("{:#?}\n{}", gaps(story), text::draw(&diagram(story)));

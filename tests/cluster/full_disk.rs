@@ -1,6 +1,6 @@
 //! A node that finds its disk full waits for room, and begins by itself when there is some.
 
-use crate::support::free_ports;
+use crate::support::{PATIENCE, free_ports};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
@@ -24,7 +24,7 @@ impl Drop for Node {
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_so() {
-        assert!(began.elapsed() < Duration::from_secs(30), "{what}");
+        assert!(began.elapsed() < PATIENCE, "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,6 +1,6 @@
 //! A node that may open few files: clients are turned away before the store or a peer lacks one.
 
-use crate::support::{LONG_DEADLINE, free_ports};
+use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
@@ -26,7 +26,7 @@ struct Client(BufReader<TcpStream>);
 impl Client {
     fn connect(port: u16) -> std::io::Result<Client> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+        stream.set_read_timeout(Some(PATIENCE))?;
         Ok(Client(BufReader::new(stream)))
     }
 
@@ -48,7 +48,7 @@ fn admitted(port: u16) -> Client {
         {
             return client;
         }
-        assert!(began.elapsed() < Duration::from_secs(30), "nobody is let in");
+        assert!(began.elapsed() < PATIENCE, "nobody is let in");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -24,10 +24,8 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use support::PATIENCE;
 use tempfile::TempDir;
-
-/// Far above what a healthy ring needs to start; only a failing test waits so long.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A released ring, started by this version at free ports.
 struct Ring {

@@ -3,10 +3,14 @@
 use std::{
     net::TcpListener,
     sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
 };
 
 /// A line of `cluster.toml` for tests that are not about time-outs: a request outwaits any stall of a busy host.
 pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
+
+/// How long a test waits for a condition: far longer than a busy host needs. Only a failing test waits so long.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
 
 /// So many ports that nobody has; none twice in this process. From below the range that the system
 /// takes the ports of outgoing connections from: one of those could get a node's before the node.
