@@ -28,6 +28,8 @@ const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const REQUESTS: u64 = 1_000;
 const CLIENTS: u64 = 6;
 const KEYS: u64 = 12;
+/// Lines of cluster.toml with which a busy host sends no request a second way.
+const NO_RETRIES: &str = "request_timeout = \"30s\"\nhedge_after = \"30s\"\n";
 /// A client leaves a node that is silent for so long.
 const SILENCE: Duration = Duration::from_secs(5);
 
@@ -62,9 +64,9 @@ fn described(settings: &str) -> (TempDir, Vec<SocketAddr>) {
 }
 
 impl Home {
-    /// Nodes that record as `flow` says.
-    fn start(flow: &str) -> Home {
-        let (dir, clients) = described(&format!("[logging]\nflow = \"{flow}\"\n"));
+    /// Nodes with these lines of cluster.toml.
+    fn start(settings: &str) -> Home {
+        let (dir, clients) = described(settings);
         let mut up = command(dir.path(), &["up"]).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(up.stdout.take().unwrap()).lines();
         let mut lines = lines.map_while(Result::ok);
@@ -246,7 +248,7 @@ fn faults(book: &Book, story: &Story, disturbed: &[u32]) -> Vec<String> {
 
 #[test]
 fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
-    let home = Home::start("all");
+    let home = Home::start("[logging]\nflow = \"all\"\n");
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let workers: Vec<_> = (0..CLIENTS)
         .map(|me| {
@@ -296,7 +298,7 @@ fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
 /// asked for from outside, the diagrams are whole all the same.
 #[test]
 fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
-    let home = Home::start("sampled");
+    let home = Home::start(NO_RETRIES);
     let mut connections: Vec<_> =
         home.clients.iter().map(|node| BufReader::new(TcpStream::connect(node).unwrap())).collect();
     // By id: on a busy host the nodes make requests of their own to repair these keys.
@@ -355,8 +357,6 @@ fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
 
 #[test]
 fn log_tells_the_story_of_a_request_by_its_id() {
-    // The time-out is long, so that a busy host does not send the request another way.
-    let patient = "request_timeout = \"30s\"\n";
     let both = [
         "client → 5554/router SET \"greeting\"",
         "5554/router → 5558/coordinator Request \"greeting\" (SET)",
@@ -370,7 +370,7 @@ fn log_tells_the_story_of_a_request_by_its_id() {
     for (settings, own) in
         [("[logging]\nflow = \"off\"\n", of_quorums), ("replication = \"chain\"\n", of_chains)]
     {
-        let story = logged_messages_of_a_write(&format!("{patient}{settings}"));
+        let story = logged_messages_of_a_write(&format!("{NO_RETRIES}{settings}"));
         let count = |part: &str| story.iter().filter(|line| line.contains(part)).count();
         assert!(both.iter().all(|part| count(part) == 1), "{story:#?}");
         assert!(own.iter().all(|part| count(part) > 0), "{story:#?}");
