@@ -7,6 +7,8 @@ use std::{
     collections::BTreeMap,
     fs,
     sync::{Mutex, PoisonError},
+    thread,
+    time::Duration,
 };
 
 /// Processors that a test cluster keeps busy.
@@ -18,6 +20,15 @@ static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 /// From now on the processor time of this process counts as the cluster's own.
 pub(super) fn add_node(pid: u32) {
     NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
+}
+
+/// Whether other programs take more than half of the processor time that a test cluster needs. The measurement takes a
+/// tenth of a second.
+#[must_use]
+pub fn host_is_busy() -> bool {
+    let before = Ticks::now();
+    thread::sleep(Duration::from_millis(100));
+    Ticks::now().zip(before).is_some_and(|(now, before)| now.taken_since(&before) > 0.5)
 }
 
 /// Processor times at one moment, in clock ticks.

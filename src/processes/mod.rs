@@ -50,6 +50,7 @@ use crate::out;
 use clients::{Batch, Connections, work};
 pub use faults::Ring;
 use fleet::{Fleet, IDS, LOOK, PATIENCE, Plan};
+pub use foreign_load::host_is_busy;
 use simpledynamo_actors::harness::{
     Asker, Cluster, Disk, Failure, Faults, Held, Id, Mix, Pairs, Rng, seed_or,
 };

@@ -1,10 +1,15 @@
 //! Scenarios on processes whose single requests must succeed, unless the host stalls.
 
-use simpledynamo::processes::{Config, Processes};
+use simpledynamo::processes::{Config, Processes, host_is_busy};
 use simpledynamo_actors::harness::{Cluster, Failure, play, seed_or};
 
 /// How often a scenario is started while stalls interrupt it.
 const TRIES: usize = 3;
+
+/// Time-outs for a host that is measured to be busy. With the default ones its nodes would suspect each other all the
+/// time, and a scenario would take ten times as long.
+const LONGER_TIME_OUTS: &str =
+    "request_timeout = \"500ms\"\nhedge_after = \"250ms\"\ndeadline = \"5s\"\n";
 
 /// Plays a scenario on a new cluster with these lines of cluster.toml.
 ///
@@ -17,7 +22,9 @@ pub(crate) fn play_unless_stalled(
 ) -> Result<(), Failure> {
     for _ in 0..TRIES {
         let mut interrupted = false;
-        let config = Config { settings: settings.to_owned(), ..Config::new(seed_or(seed)) };
+        let time_outs = if host_is_busy() { LONGER_TIME_OUTS } else { "" };
+        let config =
+            Config { settings: format!("{time_outs}{settings}"), ..Config::new(seed_or(seed)) };
         play(config.start_beside_others(), |t| match scenario(t) {
             Err(failure) if t.timed_out_in_stall() => {
                 println!("the host stalled, so only safety is judged: {failure}");
