@@ -81,7 +81,7 @@ impl EngineStore {
         method: SyncMethod,
     ) -> Result<EngineStore, StoreError> {
         let dir = log_of(path);
-        let engine = Engine::open(path, commit_log::engine_must_have(&dir)?)?;
+        let engine = Engine::open(path, commit_log::start(&dir)?)?;
         let mut found = RowTable::default();
         let mut add = |key: &[u8], value: Option<&[u8]>| found.set(key, value);
         let last = commit_log::read(&dir, engine.held(), broken, &mut add)?;
@@ -379,3 +379,6 @@ impl Store for EngineStore {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

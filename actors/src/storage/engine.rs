@@ -10,7 +10,9 @@
 //! breaks, it drops the rest without an error: [`super::journal`] looks for batches that are missing first.
 
 use super::{
-    StoreError, directory, journal, manifest, renew,
+    StoreError,
+    commit_log::LogStart,
+    directory, journal, manifest, renew,
     row::{self, Damage, LAST_COMMIT},
     table::RowTable,
 };
@@ -69,24 +71,27 @@ impl Engine {
     ///
     /// A new one is made beside and renamed into place: what exists is complete, wherever the process was killed.
     ///
-    /// `logged`: a log goes on from this commit at the latest. The engine then need not have its last batch, which a loss of
+    /// `log` describes the commit log, if there is one. The engine then need not have its last batch, which a loss of
     /// power may have torn anywhere.
-    pub(super) fn open(path: &Path, logged: Option<u64>) -> Result<Engine, StoreError> {
+    pub(super) fn open(path: &Path, log: Option<LogStart>) -> Result<Engine, StoreError> {
         if !path.try_exists().map_err(|e| StoreError::io(path, "open", e))? {
             Engine::create(path)?;
         }
-        let first = check_journals(path, logged.is_some())?;
+        let walk = check_journals(path, log.is_some())?;
         manifest::check(path)?;
         let mut engine = Engine::open_database(path)?;
         match engine.number(LAYOUT)? {
             LAYOUT_VERSION => {
-                engine.check_segments(first)?;
-                let held = engine.number_of(engine.get(LAST_COMMIT)?)?;
-                if let Some(logged) = logged.filter(|logged| held < *logged) {
-                    let what = format!("commits {} to {logged} are gone", held + 1);
+                engine.check_segments(walk.first())?;
+                *engine.held.get_mut() = engine.number_of(engine.get(LAST_COMMIT)?)?;
+                if !log.is_some_and(|log| log.from_zero) {
+                    engine.repair_zeroed_number(&walk)?;
+                }
+                let held = engine.held();
+                if let Some(log) = log.filter(|log| held < log.held) {
+                    let what = format!("commits {} to {} are gone", held + 1, log.held);
                     return Err(StoreError::corrupt(path, what));
                 }
-                *engine.held.get_mut() = held;
                 Ok(engine)
             }
             0 => Err(StoreError::corrupt(path, "the layout mark is missing")),
@@ -95,6 +100,21 @@ impl Engine {
                 Err(StoreError::TooNew { path: path.into(), format })
             }
         }
+    }
+
+    /// Restores a commit number that an older release overwrote with 0 when it flushed an empty
+    /// memtable. The journals prove the true number, because their batches form an unbroken chain
+    /// from that number to the 0. Without this proof the number stays 0, and the store counts as
+    /// damaged.
+    ///
+    /// A log that continues from commit 0 needs no repair: that release has opened the store since.
+    fn repair_zeroed_number(&self, walk: &journal::Walk) -> Result<(), StoreError> {
+        let Some(number) = walk.zeroed().filter(|_| self.held() == 0) else { return Ok(()) };
+        log::info!(
+            "{}: an older release reset the commit number to 0; it is {number} again",
+            self.path.display()
+        );
+        self.advance(&RowTable::default(), number)
     }
 
     fn create(path: &Path) -> Result<(), StoreError> {
@@ -168,9 +188,16 @@ impl Engine {
 
     /// Takes the rows of a table, all of them or none, durably. It has then all commits up to the table's last one.
     pub(super) fn take(&self, table: &RowTable) -> Result<(), StoreError> {
+        self.advance(table, table.last)
+    }
+
+    /// Writes the rows, and raises the commit number to `number`. The number never falls: an empty
+    /// memtable has no last commit.
+    fn advance(&self, table: &RowTable, number: u64) -> Result<(), StoreError> {
         let _taking = self.taking.lock();
-        self.write(table, table.last)?;
-        self.held.store(table.last, Ordering::SeqCst);
+        let number = number.max(self.held());
+        self.write(table, number)?;
+        self.held.store(number, Ordering::SeqCst);
         Ok(())
     }
 
@@ -215,8 +242,11 @@ impl Engine {
         let tree = &self.rows.tree;
         let flushed = tree.get_highest_persisted_seqno().map_or(0, |newest| newest + 1);
         let row = tree.get(LAST_COMMIT, flushed.max(first.sequence));
-        let number = self.number_of(row.map_err(|e| self.error("read", e.into()))?)?;
-        if number >= first.before {
+        let row = row.map_err(|e| self.error("read", e.into()))?;
+        // A stored 0 says nothing (see `repair_zeroed_number`), but flushes are in order.
+        let overlaps = row.is_some() && flushed > first.sequence;
+        let number = self.number_of(row)?;
+        if number >= first.before || number == 0 && overlaps {
             return Ok(());
         }
         let what = format!("a journal is gone, with commits {} to {}", number + 1, first.before);
@@ -270,10 +300,8 @@ impl Engine {
     }
 
     /// The engine removes files that were merged only with the next flush, and flushes only what there is.
-    fn let_go(&self) -> Result<(), StoreError> {
-        let taking = self.taking.lock();
-        self.write(&RowTable::default(), self.held())?;
-        drop(taking);
+    pub(super) fn let_go(&self) -> Result<(), StoreError> {
+        self.take(&RowTable::default())?;
         self.rows.rotate_memtable_and_wait().map_err(|e| self.error("flush", e))
     }
 
@@ -298,8 +326,17 @@ impl Engine {
     }
 }
 
-/// Looks for commits that the engine would drop without a word; says where the journals begin.
-fn check_journals(path: &Path, logged: bool) -> Result<Option<journal::First>, StoreError> {
+#[cfg(test)]
+impl Engine {
+    /// Writes the commit number 0, as older releases did for an empty memtable.
+    pub(super) fn zero_number(&self) {
+        self.write(&RowTable::default(), 0).unwrap();
+        self.held.store(0, Ordering::SeqCst);
+    }
+}
+
+/// Looks for commits that the engine would drop without a word.
+fn check_journals(path: &Path, logged: bool) -> Result<journal::Walk, StoreError> {
     let journals = renew::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
     // Without one the engine begins to count anew, and no longer sees what it has.
     if journals.is_empty() {
@@ -314,7 +351,7 @@ fn check_journals(path: &Path, logged: bool) -> Result<Option<journal::First>, S
             return Err(StoreError::corrupt(&file, what));
         }
     }
-    Ok(walk.first())
+    Ok(walk)
 }
 
 /// Tells damage from a disk that refuses and from the engine's own refusals.

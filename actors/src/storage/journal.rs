@@ -62,6 +62,8 @@ pub(super) struct Walk {
     first: Option<First>,
     /// The last commit's number.
     last: Option<u64>,
+    /// The newest commit number other than 0.
+    last_nonzero: Option<u64>,
 }
 
 impl Walk {
@@ -78,6 +80,8 @@ impl Walk {
                 if let Some(last) = self.last.replace(number).filter(|last| *last != before) {
                     return Ok(Some(format!("commit {before} is missing behind commit {last}")));
                 }
+                self.last_nonzero =
+                    [number, before].into_iter().find(|it| *it > 0).or(self.last_nonzero);
                 self.first.get_or_insert(First { sequence, before });
             }
             newest = Some(sequence);
@@ -102,6 +106,11 @@ impl Walk {
     /// Where the journals begin; none where no batch has a commit's number.
     pub(super) fn first(&self) -> Option<First> {
         self.first
+    }
+
+    /// The number of the last commit, if the batches after it have the number 0.
+    pub(super) fn zeroed(&self) -> Option<u64> {
+        self.last_nonzero.filter(|_| self.last == Some(0))
     }
 }
 

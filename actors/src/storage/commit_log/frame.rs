@@ -205,9 +205,9 @@ pub(super) fn read(segment: &[u8], at: usize, seed: u64) -> Option<StoredCommit<
     (checksum(seed, rows) == sum).then_some(StoredCommit { number, before, rows: Rows(rows), end })
 }
 
-/// The number of the commit whose frame begins at `at`. The frame need not be whole.
-pub(super) fn number_at(segment: &[u8], at: usize, seed: u64) -> Option<u64> {
-    Header::read(segment.get(at..)?, seed).map(|header| header.number)
+/// The numbers of the commit whose frame begins at `at`, and of its predecessor. The frame need not be whole.
+pub(super) fn numbers_at(segment: &[u8], at: usize, seed: u64) -> Option<(u64, u64)> {
+    Header::read(segment.get(at..)?, seed).map(|header| (header.number, header.before))
 }
 
 /// Where the next frame behind `at` begins, but for those places, and the number of the commit before it.

@@ -184,14 +184,28 @@ impl Full {
     }
 }
 
-/// The last commit that the engine must have, as the log says; none where there is no log.
-pub(super) fn engine_must_have(dir: &Path) -> Result<Option<u64>, StoreError> {
-    let mut held = None;
+/// What the start of a log requires of the engine.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LogStart {
+    /// The last commit that the engine must have.
+    pub(super) held: u64,
+    /// The log has a commit without a predecessor.
+    pub(super) from_zero: bool,
+}
+
+/// Reads the start of each segment; none where there is no log.
+pub(super) fn start(dir: &Path) -> Result<Option<LogStart>, StoreError> {
+    let mut found = None;
     for (_, path) in segments(dir)? {
+        let start = start_of(&path)?;
         // A damaged first block is reported when the log is read.
-        held = held.max(Head::read(&start_of(&path)?).map(|head| head.held));
+        let Some(head) = Head::read(&start) else { continue };
+        let first = frame::numbers_at(&start, BLOCK_BYTES, head.seed);
+        let log: &mut LogStart = found.get_or_insert_default();
+        log.held = log.held.max(head.held);
+        log.from_zero |= first.is_some_and(|(_, before)| before == 0);
     }
-    Ok(held)
+    Ok(found)
 }
 
 /// Bytes of the disk that the log takes.
@@ -212,7 +226,7 @@ pub(super) fn read(
     for (_, path) in segments(dir)? {
         let start = start_of(&path)?;
         let first =
-            Head::read(&start).and_then(|head| frame::number_at(&start, BLOCK_BYTES, head.seed));
+            Head::read(&start).and_then(|head| frame::numbers_at(&start, BLOCK_BYTES, head.seed));
         found.push((first, path));
     }
     found.sort();

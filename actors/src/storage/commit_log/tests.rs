@@ -70,7 +70,7 @@ fn frames(path: &Path) -> Vec<usize> {
     let segment = fs::read(path).unwrap();
     let seed = Head::read(&segment).unwrap().seed;
     let places = (BLOCK_BYTES..segment.len()).step_by(8);
-    places.filter(|at| frame::number_at(&segment, *at, seed).is_some()).collect()
+    places.filter(|at| frame::numbers_at(&segment, *at, seed).is_some()).collect()
 }
 
 #[test]

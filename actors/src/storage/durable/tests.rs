@@ -1,0 +1,133 @@
+//! The durable store across compactions and restarts.
+
+use super::*;
+use simpledynamo_protocol::{
+    ballot::{Ballot, Stamp},
+    recent::Recent,
+    record::{Datum, Value},
+};
+use std::fs;
+
+/// Commits one new key, named after the number of keys so far.
+fn add_key(store: &EngineStore, durability: Durability) {
+    let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
+    let datum = Datum::Live { value: Value::from("value"), expires_at: None };
+    let key = Key::from(format!("key {}", keys(store)).as_str());
+    let record = Record { stamp, datum, recent: Recent::default() };
+    store.commit(&[Write::Put(key, record)], durability).unwrap();
+}
+
+fn keys(store: &EngineStore) -> u64 {
+    let mut keys = 0;
+    let mut count = |_| {
+        keys += 1;
+        ControlFlow::Continue(())
+    };
+    store.list(0, u64::MAX, &mut count).unwrap();
+    keys
+}
+
+/// Runs the steps on a new store, then checks that a restart finds every commit.
+///
+/// | step | |
+/// |---|---|
+/// | `w` | a commit |
+/// | `c` | the flushes of a compaction |
+/// | `s` | an orderly stop, without the restart |
+/// | `r` | a restart |
+/// | `0` | an older release flushes an empty memtable |
+/// | `j` | the engine rotates its journal and deletes the old one |
+fn survives(steps: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
+    let open = || EngineStore::open(&path).unwrap_or_else(|error| panic!("{steps}: {error}"));
+    let (mut store, mut commits) = (open(), 0);
+    for step in steps.chars().chain("rwr".chars()) {
+        match step {
+            'w' => {
+                add_key(&store, Durability::Sync);
+                commits += 1;
+            }
+            'c' => store.hand_over().and_then(|()| store.engine().let_go()).unwrap(),
+            's' => store.settle().unwrap(),
+            '0' => {
+                store.hand_over().unwrap();
+                store.engine().zero_number();
+                store.engine().let_go().unwrap();
+            }
+            'j' => {
+                store.engine().let_go().unwrap();
+                drop(store);
+                fs::write(path.join("0.jnl"), []).unwrap();
+                store = open();
+            }
+            'r' => {
+                drop(store);
+                store = open();
+            }
+            other => panic!("no step {other}"),
+        }
+        assert_eq!((keys(&store), store.last_commit()), (commits, commits), "{steps}, at {step}");
+    }
+}
+
+#[test]
+fn a_compaction_without_new_commits_keeps_the_commit_number() {
+    for steps in ["c", "wcc", "wccc", "wccs", "wccw", "wrc", "wsc", "wccwcc"] {
+        survives(steps);
+    }
+}
+
+/// The repair at the next start would hide this fault from the test above.
+#[test]
+fn the_engines_commit_number_never_falls() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = EngineStore::open(&dir.path().join("store")).unwrap();
+    add_key(&store, Durability::Sync);
+    for _ in 0..2 {
+        store.hand_over().unwrap();
+        assert_eq!(store.engine().held(), 1);
+    }
+}
+
+#[test]
+fn a_store_whose_commit_number_an_older_release_zeroed_opens_whole() {
+    for steps in ["0", "wc0", "wc0s", "wc0w", "wc00", "wc0ws", "wc0w0", "wcj0", "wcjw0ws"] {
+        survives(steps);
+    }
+}
+
+/// An older release that opened a zeroed store with an empty log continued from commit 0.
+#[test]
+fn a_log_that_continues_from_a_zeroed_number_is_replayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
+    let store = EngineStore::open(&path).unwrap();
+    add_key(&store, Durability::Sync);
+    store.settle().unwrap();
+    store.engine().zero_number();
+    store.writer.lock().log.clear(0).unwrap();
+    store.last_commit.store(0, Ordering::SeqCst);
+    store.number_above(1);
+    add_key(&store, Durability::Sync);
+    drop(store);
+    let store = EngineStore::open(&path).unwrap();
+    assert_eq!((keys(&store), store.last_commit()), (2, 2));
+}
+
+#[test]
+fn a_zeroed_number_does_not_hide_a_lost_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
+    let store = EngineStore::open(&path).unwrap();
+    add_key(&store, Durability::Sync);
+    store.settle().unwrap();
+    store.engine().zero_number();
+    let journal = fs::read(path.join("0.jnl")).unwrap();
+    add_key(&store, Durability::Sync);
+    store.settle().unwrap();
+    drop(store);
+    fs::write(path.join("0.jnl"), journal).unwrap();
+    let error = EngineStore::open(&path).err().unwrap();
+    assert!(error.to_string().contains("commits 2 to 2 are gone"), "{error}");
+}
