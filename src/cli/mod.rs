@@ -18,6 +18,7 @@ mod init;
 mod manual;
 mod node;
 mod offline;
+mod restore_store;
 mod signal;
 mod simulate;
 mod start;
@@ -117,9 +118,19 @@ enum Command {
     /// Let a stopped node vote although it has lost what it stored; acknowledged writes may be gone.
     ///
     /// For ranges of which two replicas or all three lost something, as after a power cut with
-    /// `durability = "os"`: who lost something copies from both others before it votes, so then none
-    /// can, and the range stays unavailable. Refused where both others vote.
+    /// `durability = "os"`. A replica that lost data must copy from both others before it votes. If
+    /// two lost data, neither can, and the range stays unavailable.
+    ///
+    /// First run `dynamo restore-store ID` at each node that has set a damaged store aside. Then,
+    /// one node at a time: stop it, accept its loss, start it. Do so until two replicas of the range
+    /// vote, and choose the nodes with the most data. Refused where both others vote.
     AcceptLoss(accept_loss::AcceptLossArguments),
+    /// Copy the records of a damaged store that a stopped node has set aside back into its store.
+    ///
+    /// For ranges with too few replicas left to copy from. Every record that can still be read is
+    /// copied, unless the node has a newer one. The set-aside store stays unchanged. A learner stays
+    /// a learner: `dynamo accept-loss ID` then lets it vote.
+    RestoreStore(restore_store::RestoreStoreArguments),
     /// Show how every node is, as each says itself.
     Status(status::StatusArguments),
     /// Watch the ring in the terminal: load, latency, queues, suspicion of every node.
@@ -212,6 +223,7 @@ fn with_cluster(cluster: &Cluster, place: &Place, command: Command) -> Result<()
         Command::Resume(node) => signal::resume(cluster, place, node.id),
         Command::Start(node) => in_runtime(start::run(cluster, place, node.id)),
         Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, place, &arguments)),
+        Command::RestoreStore(arguments) => restore_store::run(cluster, place, &arguments),
         Command::Top => in_runtime(top::run(cluster, place)),
         Command::Status(arguments) => in_runtime(status::run(cluster, place, &arguments)),
         Command::CheckConfig => check_config::run(cluster),

@@ -102,6 +102,21 @@ impl Engine {
         }
     }
 
+    /// Opens a damaged engine with the batches that can be read. Cuts each journal off at its first
+    /// damage, so `path` must be a copy.
+    pub(super) fn open_damaged(path: &Path) -> Result<Engine, StoreError> {
+        for file in journals(path)? {
+            let read = journal::Walk::default().read(&file, true);
+            read.map_err(|e| StoreError::io(&file, "read", e))?;
+        }
+        manifest::check(path)?;
+        let mut engine = Engine::open_database(path)?;
+        // With 0 the whole log is replayed, which is harmless.
+        let held = engine.get(LAST_COMMIT).and_then(|row| engine.number_of(row));
+        *engine.held.get_mut() = held.unwrap_or(0);
+        Ok(engine)
+    }
+
     /// Restores a commit number that an older release overwrote with 0 when it flushed an empty
     /// memtable. The journals prove the true number, because their batches form an unbroken chain
     /// from that number to the 0. Without this proof the number stays 0, and the store counts as
@@ -335,13 +350,19 @@ impl Engine {
     }
 }
 
-/// Looks for commits that the engine would drop without a word.
-fn check_journals(path: &Path, logged: bool) -> Result<journal::Walk, StoreError> {
+/// The engine's journals, oldest first.
+fn journals(path: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let journals = renew::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
     // Without one the engine begins to count anew, and no longer sees what it has.
     if journals.is_empty() {
         return Err(StoreError::corrupt(path, "its journal is gone"));
     }
+    Ok(journals)
+}
+
+/// Looks for commits that the engine would drop without a word.
+fn check_journals(path: &Path, logged: bool) -> Result<journal::Walk, StoreError> {
+    let journals = journals(path)?;
     let mut walk = journal::Walk::default();
     let last = journals.last().cloned().filter(|_| logged);
     for file in journals {

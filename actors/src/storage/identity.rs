@@ -378,7 +378,7 @@ fn fresh(store: u64, expected: &Expected) -> Content {
 }
 
 /// Something that this node acknowledged is gone.
-fn lost(content: &mut Content, why: &str) {
+pub(super) fn lost(content: &mut Content, why: &str) {
     content.learner = Some(why.to_owned());
     content.begun = false;
     // What peers remember of the lives so far is no longer comparable.

@@ -16,7 +16,7 @@
 //! | `store/` | the engine's files |
 //! | `store.log/` | the commit log: what the engine does not have yet |
 //! | `store.end` | the number of the last commit that anybody was told of |
-//! | `store.damaged-N/`, `store.damaged-N.log/` | a store set aside at start N because it was corrupt; nothing reads it |
+//! | `store.damaged-N/`, `store.damaged-N.log/` | a store set aside at start N because it was corrupt; only [`Restore`] reads it |
 //!
 //! Caveat: reads may see a batch shortly before `commit` returns, never before it is durable
 //! (for [`Durability::Os`]: before the operating system has it).
@@ -37,7 +37,10 @@ mod keeper;
 mod manifest;
 mod open;
 mod renew;
+mod restore;
 mod row;
+mod salvage;
+mod set_aside;
 mod table;
 mod volatile;
 
@@ -50,9 +53,11 @@ pub use error::{START_BYTES, StoreError};
 pub use identity::{Expected, Identity, boot_id};
 pub use identity_file::{MemoryPlace, Place};
 pub use open::NodeStore;
+pub use restore::{Restore, Restored};
 pub use row::{KEY_BYTES_MAX, check_key};
 #[doc(hidden)]
 pub use row::{fuzz, fuzz_seed};
+pub use set_aside::damaged_stores;
 pub use volatile::{CommitFault, VolatileStore};
 
 use simpledynamo_protocol::{

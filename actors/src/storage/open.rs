@@ -10,7 +10,7 @@
 
 use super::{
     DataDir, Durability, EngineStore, Expected, Identity, Mark, Place, Store, StoreError,
-    SyncMethod, directory, durable::log_of, end_mark::EndMark, renew,
+    SyncMethod, end_mark::EndMark, renew, set_aside::move_aside,
 };
 use simpledynamo_protocol::effect::Write;
 use std::path::Path;
@@ -114,13 +114,7 @@ fn marked(
 
 /// Moves the damaged store away, for a person to look at; the node becomes a learner.
 fn set_aside(identity: &mut Identity, rows: &Path, what: &str) -> Result<(), StoreError> {
-    let damaged = format!("damaged-{}", identity.incarnation());
-    let (aside, log) = (rows.with_extension(&damaged), rows.with_extension(damaged + ".log"));
-    for (from, to) in [(rows, &aside), (&log_of(rows), &log)] {
-        if from.try_exists().map_err(|e| StoreError::io(from, "open", e))? {
-            directory::rename(from, to)?;
-        }
-    }
+    let aside = move_aside(rows, identity.incarnation())?;
     log::error!(
         "{what}: kept as {}, and its records are copied anew from peers; check the disk",
         aside.display()

@@ -122,7 +122,7 @@ impl RowTable {
         }
     }
 
-    fn get(&self, key: &[u8]) -> Option<&FreshRow> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&FreshRow> {
         self.parts.get(part_of(key))?.find(self.hasher.hash_one(key), |row| row.key() == key)
     }
 }

@@ -35,7 +35,7 @@ fn try_open(path: &Path) -> Result<NodeStore, StoreError> {
     NodeStore::open(path, &expected)
 }
 
-fn open(path: &Path) -> NodeStore {
+pub(crate) fn open(path: &Path) -> NodeStore {
     try_open(path).unwrap()
 }
 
@@ -129,7 +129,7 @@ impl Killed {
     }
 }
 
-fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(file).unwrap();
     change(&mut bytes);
     fs::write(file, bytes).unwrap();
@@ -332,7 +332,7 @@ fn journals_are_written_anew_after_any_end_that_was_not_orderly() {
     assert_eq!(again.ino(), after.ino(), "an orderly stop has synced them");
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut all: Vec<_> =
         entries.flat_map(|it| if it.is_dir() { files(&it) } else { vec![it] }).collect();

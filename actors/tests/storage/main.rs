@@ -6,4 +6,5 @@ mod conformance;
 mod damage;
 mod durable;
 mod identity;
+mod restore;
 mod volatile;

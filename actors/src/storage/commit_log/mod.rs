@@ -243,6 +243,34 @@ pub(super) fn read(
     Ok(last)
 }
 
+/// Reads every intact commit after `held`, and skips damage. Returns the number of gaps.
+pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64, StoreError> {
+    let mut segments = Vec::new();
+    for (_, path) in self::segments(dir)? {
+        segments.push(fs::read(&path).map_err(|e| StoreError::io(&path, "read", e))?);
+    }
+    let mut commits = Vec::new();
+    for segment in &segments {
+        let Some(head) = Head::read(segment) else { continue };
+        let mut frames = Frames::of(segment, head.seed);
+        loop {
+            commits.extend(frames.by_ref().filter(|frame| frame.number > held));
+            if frames.skip_damage().is_none() {
+                break;
+            }
+        }
+    }
+    commits.sort_by_key(|commit| commit.number);
+    let (mut last, mut gaps) = (held, 0);
+    for commit in commits {
+        // An engine with the number 0 does not say where the log must start.
+        gaps += u64::from(commit.before != last && last > 0);
+        last = commit.number;
+        commit.rows.for_each(|(key, value)| visit(key, value));
+    }
+    Ok(gaps)
+}
+
 fn read_segment(path: &Path, last: &mut u64, visit: VisitRow<'_>) -> Result<(), StoreError> {
     let segment = fs::read(path).map_err(|e| StoreError::io(path, "read", e))?;
     let corrupt = |what: String| StoreError::corrupt(path, what);

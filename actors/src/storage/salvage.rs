@@ -1,0 +1,122 @@
+//! Salvage: reads the intact rows of a damaged store, and skips the damage.
+//!
+//! The engine writes to any directory that it opens, so it gets a scratch copy and the damaged store
+//! stays unchanged. The copy shares the engine's tables, which are immutable, through hard links.
+//!
+//! Caveats: a key whose newest row is damaged is missing or has an older value. A damaged block hides
+//! some intact rows next to it. A store without an intact manifest cannot be read.
+
+use super::{
+    StoreError, chain_row, commit_log,
+    engine::Engine,
+    row::{self, ABSENT_FLOOR, CEILING, DATA_TABLE},
+    set_aside::log_of_damaged,
+    table::RowTable,
+};
+use simpledynamo_protocol::{chain::Kept, effect::Write};
+use std::{fs, io, path::Path};
+
+/// The name of the scratch copy, beside the damaged store.
+const SCRATCH: &str = "store.salvage";
+
+/// Takes each intact row, as the write that stores it.
+type Visit<'a> = &'a mut dyn FnMut(Write) -> Result<(), StoreError>;
+
+/// Visits the intact rows of the set-aside store at `path`, except its places in chains. Returns the
+/// number of damaged parts that were skipped.
+pub(super) fn read(path: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
+    let scratch = path.with_file_name(SCRATCH);
+    let remove = || match fs::remove_dir_all(&scratch) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(StoreError::io(&scratch, "remove", e)),
+        _ => Ok(()),
+    };
+    remove()?;
+    let skipped = copy(path, &scratch)
+        .map_err(|e| StoreError::io(path, "copy", e))
+        .and_then(|()| Engine::open_damaged(&scratch))
+        .and_then(|engine| read_rows(&engine, &log_of_damaged(path), visit));
+    let removed = remove();
+    skipped.and_then(|skipped| removed.map(|()| skipped))
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            copy(&source, &target)?;
+        } else if !from.ends_with("tables") || fs::hard_link(&source, &target).is_err() {
+            fs::copy(&source, &target)?;
+        }
+    }
+    Ok(())
+}
+
+fn read_rows(engine: &Engine, log: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
+    let mut logged = RowTable::default();
+    let gaps = commit_log::salvage(log, engine.held(), &mut |key, value| logged.set(key, value))?;
+    let mut bad_rows = 0;
+    let mut take = |row_key: &[u8], value: &[u8]| match decode(row_key, value) {
+        Ok(write) => write.map_or(Ok(()), &mut *visit),
+        Err(_) => {
+            bad_rows += 1;
+            Ok(())
+        }
+    };
+    let bad_blocks = scan(engine, &mut |row_key, value| match logged.get(row_key) {
+        Some(_newer) => Ok(()),
+        None => take(row_key, value),
+    })?;
+    for row in logged.sorted() {
+        row.value().map_or(Ok(()), |value| take(row.key(), value))?;
+    }
+    Ok(gaps + bad_blocks + bad_rows)
+}
+
+/// Takes the key and the value of a row.
+type VisitBytes<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError>;
+
+/// Visits the engine's rows in order. After an error the scan resumes at a later ring position, and
+/// doubles the distance until a read succeeds. Returns the number of damaged parts.
+fn scan(engine: &Engine, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
+    let snapshot = engine.snapshot();
+    let (mut from, end) = (vec![0], row::row_range(0, u64::MAX).1);
+    let (mut position, mut step, mut damaged) = (0_u64, 0_u64, 0);
+    'resume: loop {
+        for row in engine.range(&snapshot, (from, end.clone())) {
+            let Ok((row_key, value)) = row else {
+                damaged += u64::from(step == 0);
+                step = step.saturating_mul(2).max(1);
+                let Some(next) = position.checked_add(step) else { return Ok(damaged) };
+                from = row::row_range(next, u64::MAX).0;
+                position = next;
+                continue 'resume;
+            };
+            if let Some(([DATA_TABLE, prefix @ ..], _)) = row_key.split_first_chunk::<9>() {
+                position = u64::from_be_bytes(*prefix);
+            }
+            step = 0;
+            visit(&row_key, &value)?;
+        }
+        return Ok(damaged);
+    }
+}
+
+/// The write that stores a row; none for a row that is not restored.
+fn decode(row_key: &[u8], value: &[u8]) -> Result<Option<Write>, row::Damage> {
+    Ok(match row_key {
+        [DATA_TABLE, ..] => {
+            let (key, record) = row::decode(row_key, value)?;
+            Some(Write::Put(key, record))
+        }
+        CEILING => Some(Write::Ceiling(row::decode_number(row_key, value)?)),
+        ABSENT_FLOOR => Some(Write::AbsentFloor(row::decode_number(row_key, value)?)),
+        _ if row_key.starts_with(chain_row::CONFIG) => {
+            let mut kept = Kept::default();
+            chain_row::add(&mut kept, row_key, value)?;
+            kept.configs.pop_first().map(|(range, record)| Write::Config(range, record))
+        }
+        _ => None,
+    })
+}

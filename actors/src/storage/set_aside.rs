@@ -1,0 +1,48 @@
+//! Damaged stores that a start has set aside: `store.damaged-N/` and its log.
+
+use super::{StoreError, directory, durable::log_of};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// The name of a set-aside store, without the incarnation.
+const PREFIX: &str = "store.damaged-";
+
+/// The names of the set-aside stores in a node's directory, oldest first. Empty if the directory
+/// cannot be read.
+#[must_use]
+pub fn damaged_stores(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let numbered = |name: String| Some((name.strip_prefix(PREFIX)?.parse::<u64>().ok()?, name));
+    let mut stores: Vec<_> = names.filter_map(numbered).collect();
+    stores.sort();
+    stores.into_iter().map(|(_, name)| name).collect()
+}
+
+/// The commit log of a set-aside store.
+pub(super) fn log_of_damaged(store: &Path) -> PathBuf {
+    let mut log = store.as_os_str().to_owned();
+    log.push(".log");
+    log.into()
+}
+
+/// Renames the store `rows` and its log, and returns the store's new path.
+pub(super) fn move_aside(rows: &Path, incarnation: u64) -> Result<PathBuf, StoreError> {
+    let exists = |path: &Path| path.try_exists().map_err(|e| StoreError::io(path, "open", e));
+    let mut aside = rows.with_file_name(format!("{PREFIX}{incarnation}"));
+    if exists(rows)? {
+        directory::rename(rows, &aside)?;
+    } else if let Some(newest) = rows.parent().and_then(|dir| damaged_stores(dir).pop()) {
+        // A start ended after the first rename: the log belongs to that store.
+        aside.set_file_name(newest);
+    }
+    let (log, log_aside) = (log_of(rows), log_of_damaged(&aside));
+    if exists(&log)? {
+        let free = !exists(&log_aside)?;
+        let own = rows.with_file_name(format!("{PREFIX}{incarnation}.log"));
+        directory::rename(&log, if free { &log_aside } else { &own })?;
+    }
+    Ok(aside)
+}

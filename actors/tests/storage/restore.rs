@@ -1,0 +1,144 @@
+//! Restoring a set-aside store.
+
+use crate::damage::{edit, files, open};
+use simpledynamo_actors::storage::{
+    Durability, NodeStore, Restore, Restored, Store, accept_loss, damaged_stores,
+};
+use simpledynamo_protocol::{
+    ballot::{Ballot, Stamp},
+    effect::Write,
+    recent::Recent,
+    record::{Datum, Key, Record, Value},
+};
+use std::{fs, path::Path};
+
+fn put(key: u64, version: u64) -> Write {
+    let stamp = Stamp { ballot: Ballot::ZERO, version };
+    let datum = Datum::Live { value: Value::from("value"), expires_at: None };
+    let record = Record { stamp, datum, recent: Recent::default() };
+    Write::Put(Key::from(format!("key {key}").as_str()), record)
+}
+
+fn version(node: &NodeStore, key: u64) -> Option<u64> {
+    node.store.get(format!("key {key}").as_bytes()).unwrap().map(|record| record.stamp.version)
+}
+
+fn member(dir: &Path) -> NodeStore {
+    let mut node = open(dir);
+    node.identity.admit().unwrap();
+    node
+}
+
+/// Ends the node as after a failed read, and starts it again.
+fn set_aside(dir: &Path, mut node: NodeStore) -> NodeStore {
+    node.identity.mark_damaged("a test says so").unwrap();
+    drop(node);
+    open(dir)
+}
+
+fn restore(dir: &Path) -> Restored {
+    let name = damaged_stores(dir).pop().unwrap();
+    Restore::open(dir).unwrap().merge(&name).unwrap()
+}
+
+#[test]
+fn a_learner_gets_back_its_engine_and_its_log_and_keeps_newer_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = member(dir.path());
+    let first = [put(0, 2), put(1, 2), put(2, 2), put(3, 2), put(4, 2), Write::Ceiling(77)];
+    node.store.commit(&first, Durability::Sync).unwrap();
+    node.store.settle().unwrap();
+    node.store.commit(&[put(1, 3), Write::Remove(Key::from("key 2"))], Durability::Sync).unwrap();
+    let mut node = set_aside(dir.path(), node);
+    node.identity.begin_learning().unwrap();
+    node.store.commit(&[put(3, 9), put(4, 1)], Durability::Sync).unwrap();
+    assert!(Restore::open(dir.path()).is_err(), "the node runs");
+    drop(node);
+
+    let [name] = damaged_stores(dir.path()).try_into().unwrap();
+    assert!(Restore::open(dir.path()).unwrap().is_learner_since(&name));
+    assert_eq!(restore(dir.path()), Restored { copied: 3, superseded: 1, damaged: 0 });
+    assert_eq!(restore(dir.path()), Restored { copied: 0, superseded: 4, damaged: 0 });
+    let node = open(dir.path());
+    assert!(node.identity.learner().is_some() && !node.identity.has_begun_learning());
+    assert_eq!(node.store.meta().unwrap().ceiling, 77);
+    drop(node);
+    accept_loss(dir.path(), &[]).unwrap().unwrap();
+    let node = open(dir.path());
+    assert_eq!(node.identity.learner(), None);
+    let versions = [0, 1, 2, 3, 4].map(|key| version(&node, key));
+    assert_eq!(versions, [Some(2), Some(3), None, Some(9), Some(2)]);
+}
+
+#[test]
+fn a_node_that_votes_again_keeps_every_record_that_it_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = member(dir.path());
+    node.store.commit(&[put(0, 5), put(1, 5)], Durability::Sync).unwrap();
+    let mut node = set_aside(dir.path(), node);
+    node.identity.end_learning().unwrap();
+    node.store.commit(&[put(1, 1)], Durability::Sync).unwrap();
+    drop(node);
+    let name = damaged_stores(dir.path()).pop().unwrap();
+    assert!(!Restore::open(dir.path()).unwrap().is_learner_since(&name));
+    restore(dir.path());
+    let node = open(dir.path());
+    assert_eq!(node.identity.learner(), None);
+    assert_eq!([version(&node, 0), version(&node, 1)], [Some(5), Some(1)]);
+}
+
+#[test]
+fn commits_after_a_damaged_one_in_the_log_are_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = member(dir.path());
+    (0..5).for_each(|key| node.store.commit(&[put(key, 1)], Durability::Sync).unwrap());
+    drop(node);
+    // Each synced commit starts a block, after the block of the header.
+    edit(&files(&dir.path().join("store.log"))[0], |bytes| bytes[3 * 4096 + 40] ^= 1);
+    drop(open(dir.path()));
+    assert_eq!(restore(dir.path()), Restored { copied: 4, superseded: 0, damaged: 1 });
+    let node = open(dir.path());
+    let versions = [0, 1, 2, 3, 4].map(|key| version(&node, key));
+    assert_eq!(versions, [Some(1), Some(1), None, Some(1), Some(1)]);
+}
+
+#[test]
+fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged() {
+    const KEYS: u64 = 2_000;
+    let dir = tempfile::tempdir().unwrap();
+    let node = member(dir.path());
+    let batch: Vec<_> = (0..KEYS).map(|key| put(key, 1)).collect();
+    node.store.commit(&batch, Durability::Sync).unwrap();
+    node.store.settle().unwrap();
+    drop(node);
+    let store = dir.path().join("store");
+    let database = fjall::Database::builder(&store).open().unwrap();
+    let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
+    rows.rotate_memtable_and_wait().unwrap();
+    drop((rows, database));
+    // As after a rotation of the journal: only the table has the rows.
+    fs::write(store.join("0.jnl"), []).unwrap();
+    let node = open(dir.path());
+    drop(set_aside(dir.path(), node));
+    let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());
+    edit(&files(&aside.join("keyspaces/1/tables"))[0], |bytes| bytes[10_000] ^= 1);
+    let content = || files(&aside).iter().map(|file| fs::read(file).unwrap()).collect::<Vec<_>>();
+    let before = content();
+
+    let Restored { copied, damaged, .. } = restore(dir.path());
+    assert!((KEYS * 8 / 10..KEYS).contains(&copied) && damaged == 1, "{copied}, {damaged}");
+    assert!(content() == before);
+}
+
+#[test]
+fn a_start_that_ended_between_the_two_renames_keeps_the_log_with_its_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = member(dir.path());
+    node.store.commit(&[put(0, 1)], Durability::Sync).unwrap();
+    node.identity.mark_damaged("a test says so").unwrap();
+    drop(node);
+    fs::rename(dir.path().join("store"), dir.path().join("store.damaged-0")).unwrap();
+    drop(open(dir.path()));
+    assert!(Restore::open(dir.path()).unwrap().is_learner_since("store.damaged-0"));
+    assert_eq!(restore(dir.path()).copied, 1);
+}

@@ -1,0 +1,81 @@
+//! `restore-store`: copies the records of a set-aside store back into a stopped node.
+//!
+//! Without `--force` it restores only the store whose damage made the node a learner. The node has
+//! not voted since, so no tombstone of its ranges was collected, and no deleted key can come back.
+
+use super::{Failure, OneNode, Place, out};
+use crate::config::Cluster;
+use clap::Args;
+use simpledynamo_actors::{
+    settings::Replication,
+    storage::{Restore, Restored, StoreError, damaged_stores},
+};
+
+/// `restore-store`
+#[derive(Args, Debug)]
+pub(super) struct RestoreStoreArguments {
+    #[command(flatten)]
+    node: OneNode,
+    /// The set-aside store, such as store.damaged-17; default: the newest
+    #[arg(long, value_name = "NAME")]
+    from: Option<String>,
+    /// Also if the node may have voted since; keys that were deleted since can come back
+    #[arg(long)]
+    force: bool,
+}
+
+/// `restore-store ID`, of a node that does not run.
+pub(super) fn run(
+    cluster: &Cluster,
+    place: &Place,
+    RestoreStoreArguments { node, from, force }: &RestoreStoreArguments,
+) -> Result<(), Failure> {
+    let id = node.id;
+    cluster.node(id)?;
+    let dir = place.of(id);
+    let stores = damaged_stores(&dir);
+    let Some(newest) = stores.last() else {
+        return Err(Failure::new(format!("{} has no set-aside store", dir.display())));
+    };
+    let name = from.as_ref().unwrap_or(newest);
+    if !stores.contains(name) {
+        let (dir, stores) = (dir.display(), stores.join(", "));
+        return Err(Failure::new(format!("{dir} has no set-aside store {name}; it has {stores}")));
+    }
+    let restore = Restore::open(&dir).map_err(|error| Failure::new(error.to_string()))?;
+    let votes = restore.votes();
+    let ring = cluster.ring();
+    let has_peers = ring.ranges_of(id).into_iter().any(|it| ring.preference_list(it).len() > 1);
+    if votes && has_peers && cluster.replication == Replication::Chain {
+        return Err(Failure::new(format!(
+            "node {id} is a member of its chains again, and the members of a chain must hold the \
+             same records: {name} cannot be restored"
+        )));
+    }
+    if !force && !restore.is_learner_since(name) {
+        return Err(Failure::new(format!(
+            "node {id} may have voted since it set {name} aside, so keys that were deleted since \
+             could come back. If the cluster has its data, delete {name} instead. Otherwise stop \
+             all nodes and run: {}",
+            place.command(&format!("restore-store {id} --from {name} --force"))
+        )));
+    }
+    let Restored { copied, superseded, damaged } =
+        restore.merge(name).map_err(|error| not_restored(name, &error))?;
+    out::line(format!(
+        "node {id}: {copied} records restored from {name}, {superseded} already present or \
+         superseded, {damaged} damaged parts skipped"
+    ))?;
+    Ok(out::line(if votes {
+        format!("start the node with: {}", place.command(&format!("start {id}")))
+    } else {
+        format!(
+            "the node is still a learner. Restore the other replicas, start all nodes, and see `{}`",
+            place.command("accept-loss --help")
+        )
+    })?)
+}
+
+fn not_restored(name: &str, error: &StoreError) -> Failure {
+    Failure::new(format!("cannot restore {name}, which is unchanged: {}", error.finding()))
+}
