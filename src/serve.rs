@@ -178,12 +178,12 @@ impl Serving {
             Some(early) = self.fronts.join_next() => return Broken::FrontEnd(ended_early(early)),
         };
         // No orderly stop: it would note that all was kept, and the store has just said otherwise.
-        if self.stopper.may_start_again() {
+        let full = free_bytes(&self.dir).is_some_and(|free| free < START_BYTES);
+        if self.stopper.may_start_again() && !full {
             return Broken::Node(ServeError::StartAgain(why));
         }
         self.node.flow.crash("the node ended itself");
         let what = format!("node {} ended: {why}", self.id);
-        let full = free_bytes(&self.dir).is_some_and(|free| free < START_BYTES);
         Broken::Node(if full {
             ServeError::NoRoom { what, bytes: START_BYTES }
         } else {

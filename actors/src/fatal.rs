@@ -28,8 +28,12 @@ impl Fatal {
     }
 
     /// The store failed. Where its bytes are damaged, the next start knows: the node sets the store
-    /// aside and learns.
+    /// aside and learns. After a full disk the node starts again.
     pub fn store(&self, error: &StoreError) {
+        if error.room_needed().is_some() {
+            log::error!("{error}; this node stops, and starts again when the disk has space");
+            return self.end(End { why: error.to_string(), again: true });
+        }
         if error.is_corrupt() {
             let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
             if let Err(unmarked) = identity.mark_damaged(&error.finding()) {
@@ -92,5 +96,40 @@ impl Fatal {
             told.get_or_insert(end);
             first
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{Durability, Expected, MemoryPlace, Place};
+    use std::io::ErrorKind;
+
+    fn starts_again_after(error: &StoreError) -> bool {
+        let expected = Expected {
+            node: NodeId(1),
+            cluster: 1,
+            strategy: String::new(),
+            durability: Durability::Sync,
+            boot: String::new(),
+            now: 0,
+            salt: 0,
+        };
+        let identity = Identity::open(Place::Memory(MemoryPlace::new(1)), &expected).unwrap();
+        let (fatal, ended) = Fatal::new(Arc::new(Mutex::new(identity)));
+        fatal.store(error);
+        ended.borrow().as_ref().unwrap().again
+    }
+
+    #[test]
+    fn a_node_starts_again_after_a_full_disk_and_not_after_an_io_error() {
+        let io = |kind: ErrorKind| StoreError::Io {
+            path: "store".into(),
+            doing: "write",
+            source: kind.into(),
+        };
+        assert!(starts_again_after(&io(ErrorKind::StorageFull)));
+        assert!(starts_again_after(&StoreError::Background { path: "store".into() }));
+        assert!(!starts_again_after(&io(ErrorKind::Other)));
     }
 }

@@ -227,6 +227,8 @@ pub(crate) async fn wire<N: Net>(
     let standing = if voter { Standing::Voter } else { Standing::Outside };
     let identity = Arc::new(Mutex::new(identity));
     let (fatal, failed) = Fatal::new(identity.clone());
+    let of_store = fatal.clone();
+    store.inner().on_failure(Box::new(move |error| of_store.store(error)));
 
     let space = Arc::new(Space::new(store.inner().clone()));
     let flow = settings.data_dir.join(flow::files::DIRECTORY);

@@ -7,7 +7,8 @@
 //! syncs, a loss of power can leave any part of the last commits: that node is a learner anyway.
 
 use super::{
-    DataDir, Durability, ListedRow, Meta, Store, StoreError, SyncMethod, chain_row,
+    DataDir, Durability, FailureListener, ListedRow, Meta, Store, StoreError, SyncMethod,
+    chain_row,
     commit_log::{self, CommitLog, Frame},
     end_mark::EndMark,
     engine::Engine,
@@ -360,6 +361,10 @@ impl Store for EngineStore {
             figures.memory += self.keeper.shared.tables.read().bytes() as u64;
         }
         figures
+    }
+
+    fn on_failure(&self, listener: FailureListener) {
+        self.keeper.shared.on_failure(listener);
     }
 
     fn give_back(self: Arc<Self>) {

@@ -235,6 +235,12 @@ impl Engine {
         self.database.persist(PersistMode::SyncData).map_err(|e| self.error("write", e))
     }
 
+    /// Fails if a background flush or compaction has failed. The engine says so only when it is
+    /// asked to write, and this write is empty. Waits like [`Engine::weigh`].
+    pub(super) fn check(&self) -> Result<(), StoreError> {
+        self.database.persist(PersistMode::Buffer).map_err(|e| self.error("write", e))
+    }
+
     /// All rows as they are now.
     pub(super) fn snapshot(&self) -> Snapshot {
         self.database.snapshot()
@@ -343,6 +349,11 @@ impl Engine {
 
 #[cfg(test)]
 impl Engine {
+    /// Starts a background flush.
+    pub(super) fn start_flush(&self) {
+        assert!(self.rows.rotate_memtable().unwrap());
+    }
+
     /// Writes the commit number 0, as older releases did for an empty memtable.
     pub(super) fn zero_number(&self) {
         self.write(&RowTable::default(), 0).unwrap();
@@ -399,7 +410,7 @@ fn engine_error(path: &Path, doing: &'static str, error: fjall::Error) -> StoreE
         | fjall::Error::InvalidTag(_)
         | fjall::Error::Unrecoverable => StoreError::corrupt(path, reason),
         fjall::Error::Locked => StoreError::InUse { path: path.into(), by: None },
-        fjall::Error::Poisoned => StoreError::Failed { path: path.into() },
+        fjall::Error::Poisoned => StoreError::Background { path: path.into() },
         // The engine's list of errors may grow.
         _ => StoreError::Engine { path: path.into(), reason },
     }

@@ -77,6 +77,12 @@ pub enum StoreError {
         /// The store's directory.
         path: PathBuf,
     },
+    /// A background flush or compaction of the engine failed. The engine only logs the cause, which is
+    /// usually a full disk. A restart repeats the work.
+    Background {
+        /// The store's directory.
+        path: PathBuf,
+    },
     /// A key that cannot be stored.
     KeySize {
         /// Its length.
@@ -95,6 +101,18 @@ impl StoreError {
         StoreError::Corrupt { path: path.into(), what: what.into() }
     }
 
+    /// The same error, for a second receiver. None unless its kind decides how the node ends.
+    pub(super) fn duplicate(&self) -> Option<StoreError> {
+        Some(match self {
+            StoreError::Io { path, doing, source } => {
+                StoreError::io(path, doing, io::Error::new(source.kind(), source.to_string()))
+            }
+            StoreError::Corrupt { path, what } => StoreError::corrupt(path, what),
+            StoreError::Background { path } => StoreError::Background { path: path.clone() },
+            _ => return None,
+        })
+    }
+
     /// What is wrong, without the mend: for damage that is seen to.
     #[must_use]
     pub fn finding(&self) -> String {
@@ -104,11 +122,12 @@ impl StoreError {
         }
     }
 
-    /// Bytes that must be free before it is worth trying again; none where the disk was not full.
+    /// Bytes that must be free before it is worth trying again; none where a full disk is not the cause.
     #[must_use]
     pub fn room_needed(&self) -> Option<u64> {
         match self {
             StoreError::NoRoom { bytes, .. } => Some(bytes + START_BYTES),
+            StoreError::Background { .. } => Some(START_BYTES),
             StoreError::Io { source, .. } => {
                 let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
                 full.contains(&source.kind()).then_some(START_BYTES)
@@ -180,6 +199,12 @@ impl fmt::Display for StoreError {
                  healthy and not full, then start the node again",
                 path.display()
             ),
+            StoreError::Background { path } => write!(
+                f,
+                "a flush or compaction in {} failed, and the log has the cause: see that the disk is \
+                 healthy and not full",
+                path.display()
+            ),
             StoreError::KeySize { bytes } => {
                 write!(f, "a key must have 1 to {KEY_BYTES_MAX} bytes, this one has {bytes}")
             }
@@ -199,6 +224,7 @@ impl std::error::Error for StoreError {
             | StoreError::NoRoom { .. }
             | StoreError::Engine { .. }
             | StoreError::Failed { .. }
+            | StoreError::Background { .. }
             | StoreError::KeySize { .. } => None,
         }
     }

@@ -1,9 +1,12 @@
 //! The keeper of a store: the thread that hands rows over to the engine, and makes segments ready for the commit log.
 //!
 //! Commits wait for the keeper only where it has fallen far behind: then memory and log would grow without a bound.
+//!
+//! The keeper also watches the engine. After a failure of either, the store still serves reads and
+//! refuses commits. The keeper reports the failure as soon as the disk has space for a restart.
 
 use super::{
-    StoreError,
+    FailureListener, START_BYTES, StoreError,
     commit_log::{CommitLog, Full, NewSegment, SEGMENT_BYTES, Spare},
     engine::Engine,
     table::{RowTable, RowTables},
@@ -27,7 +30,7 @@ const SPARE_PART: u64 = 16;
 /// Between two parts of a segment that is filled. Without pauses, five nodes that fill segments on one disk halve each
 /// other's rate of writes.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How often the engine is weighed: its merges change its size by themselves.
+/// How often the engine is weighed and checked: its merges change its size, or fail, by themselves.
 const WEIGH_EVERY: Duration = Duration::from_secs(1);
 
 /// What commits and the keeper share.
@@ -55,8 +58,9 @@ struct Chores {
     spare: Option<Spare>,
     /// Commits wait for a segment.
     awaited: bool,
-    /// What went wrong, until somebody is told.
+    /// What went wrong.
     failure: Option<StoreError>,
+    listener: Option<FailureListener>,
     closed: bool,
 }
 
@@ -111,7 +115,7 @@ impl Shared {
         let mut weigh_at = Instant::now() + WEIGH_EVERY;
         while !work.closed {
             if self.has_failed() {
-                self.changed.wait(&mut work);
+                self.report_failure(&mut work);
                 continue;
             }
             let done = if let Some((table, full)) = work.full.take() {
@@ -129,11 +133,13 @@ impl Shared {
                 });
                 work.making = false;
                 made.map(|spare| work.spare = Some(spare))
+            } else if self.changed.wait_until(&mut work, weigh_at).timed_out() {
+                weigh_at = Instant::now() + WEIGH_EVERY;
+                MutexGuard::unlocked(&mut work, || {
+                    self.engine.weigh();
+                    self.engine.check()
+                })
             } else {
-                if self.changed.wait_until(&mut work, weigh_at).timed_out() {
-                    MutexGuard::unlocked(&mut work, || self.engine.weigh());
-                    weigh_at = Instant::now() + WEIGH_EVERY;
-                }
                 continue;
             };
             if let Err(error) = done {
@@ -142,6 +148,26 @@ impl Shared {
             }
             self.changed.notify_all();
         }
+    }
+
+    /// Calls the listener if the disk has space for a restart, then waits.
+    fn report_failure(&self, work: &mut MutexGuard<'_, Chores>) {
+        let disk = MutexGuard::unlocked(work, || self.engine.disk_figures());
+        let has_space = disk.size == 0 || disk.free >= START_BYTES;
+        if has_space
+            && let Chores { failure: Some(failure), listener, .. } = &mut **work
+            && let Some(listener) = listener.take()
+        {
+            listener(failure);
+        }
+        if !work.closed {
+            self.changed.wait_for(work, WEIGH_EVERY);
+        }
+    }
+
+    /// Sets the listener for a failure on the keeper's thread or in the engine.
+    pub(super) fn on_failure(&self, listener: FailureListener) {
+        self.work.lock().listener = Some(listener);
     }
 
     /// Leaves the disk to others for a moment. Returns whether there is time to fill more: not where the store closes, and
@@ -167,12 +193,15 @@ impl Shared {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Reports what went wrong on the keeper's thread.
+    /// Reports what went wrong on the keeper's thread. The failure stays for the listener, because
+    /// a compaction only logs its errors.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         if !self.has_failed() {
             return Ok(());
         }
-        Err(self.work.lock().failure.take().unwrap_or_else(|| self.engine.failed()))
+        let work = self.work.lock();
+        let failure = work.failure.as_ref().and_then(StoreError::duplicate);
+        Err(failure.unwrap_or_else(|| self.engine.failed()))
     }
 
     /// Has commits go on in another segment and another table once the present ones are full. `bytes` are those of the

@@ -107,6 +107,9 @@ pub struct ListedRow {
     pub due_at: Option<WallMillis>,
 }
 
+/// Receives a failure of a store's background work. It must not use the store.
+pub type FailureListener = Box<dyn FnOnce(&StoreError) + Send>;
+
 /// A replica's storage. Any thread may read; commits come from one writer thread.
 pub trait Store: Send + Sync + 'static {
     /// The record of a key.
@@ -190,6 +193,10 @@ pub trait Store: Send + Sync + 'static {
     /// Gives back what deleted rows still take of the disk, on a thread of its own, where that is a good part of it and
     /// there is room for a copy of the others. Does nothing while that is under way, or where there is no disk.
     fn give_back(self: Arc<Self>) {}
+
+    /// Sets the listener for a failure of background work, after which every commit fails. It is called
+    /// on another thread, once the disk has space for a restart. Until then reads go on.
+    fn on_failure(&self, _: FailureListener) {}
 }
 
 impl<S: Store + ?Sized> Store for Arc<S> {
@@ -249,5 +256,9 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn give_back(self: Arc<Self>) {
         S::give_back((*self).clone());
+    }
+
+    fn on_failure(&self, listener: FailureListener) {
+        (**self).on_failure(listener);
     }
 }

@@ -131,3 +131,26 @@ fn a_zeroed_number_does_not_hide_a_lost_batch() {
     let error = EngineStore::open(&path).err().unwrap();
     assert!(error.to_string().contains("commits 2 to 2 are gone"), "{error}");
 }
+
+#[test]
+fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
+    let store = EngineStore::open(&path).unwrap();
+    let (report, reported) = std::sync::mpsc::channel();
+    store.on_failure(Box::new(move |error| report.send(error.room_needed()).unwrap()));
+    add_key(&store, Durability::Sync);
+    store.hand_over().unwrap();
+    // The flush cannot create its table.
+    let (tables, away) = (path.join("keyspaces/1/tables"), dir.path().join("away"));
+    fs::rename(&tables, &away).unwrap();
+    store.engine().start_flush();
+    let needed = reported.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+    assert!(needed.is_some(), "a restart is worth trying");
+    assert_eq!(keys(&store), 1, "reads go on");
+    let refused = store.commit(&[Write::Ceiling(1)], Durability::Sync).unwrap_err();
+    assert!(matches!(refused, StoreError::Background { .. }), "{refused}");
+    drop(store);
+    fs::rename(&away, &tables).unwrap();
+    assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1);
+}
