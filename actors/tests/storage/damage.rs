@@ -237,7 +237,8 @@ fn a_write_that_was_torn_before_anybody_was_told_makes_none() {
     let begun = |dir: &Path| {
         edit(&segment(dir), |bytes| {
             // As much of another commit as fitted into one block.
-            let last = bytes.len() - 4096;
+            let last = (bytes.len() - 1) / 4096 * 4096;
+            bytes.resize(last + 4096, 0);
             bytes.extend_from_within(last..last + 50);
         });
     };

@@ -18,7 +18,10 @@
 //! | an engine without the commits that it had when a segment was begun | damage |
 //! | an end before the end mark | acknowledged commits are gone: see [`super::end_mark`] |
 
+mod disk;
 mod frame;
+#[cfg(test)]
+pub(super) mod power_cut;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -26,7 +29,8 @@ mod tests;
 pub(super) use frame::Frame;
 
 use super::{Durability, StoreError, SyncMethod, directory};
-use segment::{BLOCK_BYTES, Blocks, Frames, Head, Segment};
+use disk::remove;
+use segment::{BLOCK_BYTES, Blocks, Frames, Head, Segment, TEMPORARY};
 use std::{
     ffi::OsStr,
     fs::{self, File},
@@ -74,7 +78,7 @@ impl CommitLog {
     ) -> Result<(CommitLog, Option<Spare>), StoreError> {
         directory::create(dir)?;
         // What a process that was killed while it made a segment left behind.
-        for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new("new"))) {
+        for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new(TEMPORARY))) {
             remove(&path)?;
         }
         let (mut whole, mut next) = (Vec::new(), 0);
@@ -87,7 +91,7 @@ impl CommitLog {
             }
         }
         // A file that came back after a loss of power would be read again.
-        directory::sync(dir)?;
+        disk::sync_directory(dir)?;
         let current = match whole.pop() {
             Some(segment) => segment,
             None => Segment::create(&name(dir, next), 0, Head::new(held)?, &|| true)?,
@@ -337,8 +341,4 @@ fn is_filled(path: &Path) -> bool {
 
 fn name(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number}.{EXTENSION}"))
-}
-
-fn remove(path: &Path) -> Result<(), StoreError> {
-    fs::remove_file(path).map_err(|e| StoreError::io(path, "remove", e))
 }

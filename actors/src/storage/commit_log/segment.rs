@@ -7,21 +7,24 @@
 //! A synced commit is one write past the page cache, or a write and an `fdatasync`: see [`SyncMethod`].
 //!
 //! **A block with a synced commit is not written again** during a use. A disk that loses power may destroy the whole block
-//! that it writes, and the next start would take that for a torn last write.
+//! that it writes, and the next start would take that for a torn last write. For the same reason the first block is
+//! only written while the file has a temporary name, which a start ignores.
+//!
+//! **A direct write never extends the file.** Before Linux 6.7, ext4 does not sync the new length of such a write.
 
-use super::frame::{self, ALIGNMENT};
-use crate::storage::{Durability, StoreError, SyncMethod, directory};
-use std::{
-    fs::{self, File, OpenOptions},
-    io,
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
+use super::{
+    disk::{self, LogFile},
+    frame::{self, ALIGNMENT},
 };
+use crate::storage::{Durability, StoreError, SyncMethod};
+use std::{io, path::Path};
 
 /// A write past the page cache begins at a multiple of it, in memory and in the file.
 pub(super) const BLOCK_BYTES: usize = 4096;
 /// How the first block begins; the last byte is the format.
 const MAGIC: [u8; 8] = *b"dynlog\0\x01";
+/// The extension of a file whose first block is being written.
+pub(super) const TEMPORARY: &str = "new";
 /// What is filled with zeros at once, bytes.
 const ZEROS_BYTES: usize = 1 << 20;
 /// The longest frame that is written past the page cache, bytes: it is copied for that.
@@ -66,10 +69,9 @@ impl Head {
 
 /// A segment that is written to.
 pub(super) struct Segment {
-    path: PathBuf,
-    file: File,
+    file: LogFile,
     /// The same file, for writes past the page cache; none where the system has no such writes.
-    direct: Option<File>,
+    direct: Option<LogFile>,
     pub(super) head: Head,
     /// Where the next frame goes.
     pub(super) end: u64,
@@ -88,49 +90,50 @@ impl Segment {
         head: Head,
         goes_on: &dyn Fn() -> bool,
     ) -> Result<Segment, StoreError> {
-        let fresh = path.with_extension("new");
-        let made = File::create(&fresh).and_then(|file| {
-            file.write_all_at(&head.block(), 0)?;
+        let fresh = path.with_extension(TEMPORARY);
+        let made = LogFile::create(&fresh).and_then(|file| {
+            file.write_at(&head.block(), 0)?;
+            file.sync()?;
             let zeros = vec![0; ZEROS_BYTES];
             let mut end = BLOCK_BYTES as u64;
             while end < room && goes_on() {
                 let length = usize::try_from(room - end).unwrap_or(ZEROS_BYTES).min(ZEROS_BYTES);
-                file.write_all_at(zeros.get(..length).unwrap_or_default(), end)?;
-                file.sync_data()?;
+                file.write_at(zeros.get(..length).unwrap_or_default(), end)?;
+                file.sync()?;
                 end += length as u64;
             }
-            file.sync_all()
+            Ok(())
         });
         if let Err(error) = made {
             // A segment in part is of no use and takes room that may be short.
-            let _ = fs::remove_file(&fresh);
+            let _ = disk::remove(&fresh);
             return Err(StoreError::io(&fresh, "write", error));
         }
-        directory::rename(&fresh, path)?;
+        rename_durably(&fresh, path)?;
         Segment::open(path, head)
     }
 
-    /// Uses a segment again. What it held is forgotten once this returns.
+    /// Uses a segment again. The engine must have all its commits: a crash here may remove the file.
     pub(super) fn reuse(path: &Path, head: Head) -> Result<Segment, StoreError> {
-        let segment = Segment::open(path, head)?;
-        segment
-            .file
-            .write_all_at(&head.block(), 0)
-            .and_then(|()| segment.file.sync_data())
-            .map_err(|e| StoreError::io(path, "write", e))?;
-        Ok(segment)
+        let fresh = path.with_extension(TEMPORARY);
+        rename_durably(path, &fresh)?;
+        LogFile::open(&fresh)
+            .and_then(|file| file.write_at(&head.block(), 0).and_then(|()| file.sync()))
+            .map_err(|e| StoreError::io(&fresh, "write", e))?;
+        rename_durably(&fresh, path)?;
+        Segment::open(path, head)
     }
 
     fn open(path: &Path, head: Head) -> Result<Segment, StoreError> {
         let failed = |e| StoreError::io(path, "open", e);
-        let file = OpenOptions::new().write(true).open(path).map_err(failed)?;
-        let room = file.metadata().map_err(failed)?.len();
-        let (path, direct, end) = (path.into(), open_direct(path), BLOCK_BYTES as u64);
-        Ok(Segment { path, file, direct, head, end, room, unsynced: false })
+        let file = LogFile::open(path).map_err(failed)?;
+        let room = file.length().map_err(failed)?;
+        let (direct, end) = (LogFile::open_direct(path), BLOCK_BYTES as u64);
+        Ok(Segment { file, direct, head, end, room, unsynced: false })
     }
 
     pub(super) fn path(&self) -> &Path {
-        &self.path
+        self.file.path()
     }
 
     /// Writes a frame, and returns once it is as durable as asked.
@@ -141,27 +144,26 @@ impl Segment {
         method: SyncMethod,
         blocks: &mut Blocks,
     ) -> Result<(), StoreError> {
+        let at = self.end.next_multiple_of(BLOCK_BYTES as u64);
         if durability == Durability::Sync
             && method == SyncMethod::Direct
             && !self.unsynced
             && frame.len() <= DIRECT_BYTES_MAX
+            && at + frame.len().next_multiple_of(BLOCK_BYTES) as u64 <= self.room
             && let Some(direct) = &self.direct
         {
-            let at = self.end.next_multiple_of(BLOCK_BYTES as u64);
             let blocks = blocks.holding(frame);
-            match direct.write_all_at(blocks, at) {
+            match direct.write_at(blocks, at) {
                 Ok(()) => {
                     self.end = at + blocks.len() as u64;
                     return Ok(());
                 }
-                // The file system has no such writes and says so at the first one, which wrote nothing.
-                Err(e) if e.kind() == io::ErrorKind::InvalidInput && at == BLOCK_BYTES as u64 => {
-                    self.direct = None;
-                }
+                // The file system has no such writes. The other method writes the same place.
+                Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.direct = None,
                 Err(e) => return Err(self.failed("write", e)),
             }
         }
-        self.file.write_all_at(frame, self.end).map_err(|e| self.failed("write", e))?;
+        self.file.write_at(frame, self.end).map_err(|e| self.failed("write", e))?;
         self.end += frame.len() as u64;
         self.unsynced = true;
         if durability == Durability::Sync { self.sync() } else { Ok(()) }
@@ -170,7 +172,7 @@ impl Segment {
     /// Makes durable what was written without.
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
         if self.unsynced {
-            self.file.sync_data().map_err(|e| self.failed("sync", e))?;
+            self.file.sync().map_err(|e| self.failed("sync", e))?;
             self.unsynced = false;
             self.end = self.end.next_multiple_of(BLOCK_BYTES as u64);
         }
@@ -178,21 +180,13 @@ impl Segment {
     }
 
     fn failed(&self, doing: &'static str, error: io::Error) -> StoreError {
-        StoreError::io(&self.path, doing, error)
+        StoreError::io(self.path(), doing, error)
     }
 }
 
-#[cfg(target_os = "linux")]
-fn open_direct(path: &Path) -> Option<File> {
-    use nix::fcntl::OFlag;
-    use std::os::unix::fs::OpenOptionsExt;
-    let flags = (OFlag::O_DIRECT | OFlag::O_DSYNC).bits();
-    OpenOptions::new().write(true).custom_flags(flags).open(path).ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-fn open_direct(_: &Path) -> Option<File> {
-    None
+fn rename_durably(from: &Path, to: &Path) -> Result<(), StoreError> {
+    disk::rename(from, to)?;
+    disk::sync_directory(to.parent().unwrap_or(Path::new(".")))
 }
 
 /// Memory for a write past the page cache.

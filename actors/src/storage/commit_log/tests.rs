@@ -41,8 +41,12 @@ impl Sample {
 
     /// The last commit that is found where the engine has all up to `held`.
     fn read(&self, held: u64, broken: bool) -> Result<u64, StoreError> {
+        Sample::read_in(self.dir.path(), held, broken)
+    }
+
+    fn read_in(dir: &Path, held: u64, broken: bool) -> Result<u64, StoreError> {
         let mut rows = BTreeMap::new();
-        let last = read(self.dir.path(), held, broken, &mut |key, value| {
+        let last = read(dir, held, broken, &mut |key, value| {
             let number = u64::from_le_bytes(value.unwrap().try_into().unwrap());
             rows.insert(key.to_vec(), number);
         })?;
@@ -118,6 +122,7 @@ fn segments_that_are_used_again_show_only_their_present_commits() {
 #[test]
 fn synced_and_unsynced_commits_may_follow_each_other() {
     let mut sample = Sample::new(SyncMethod::Direct);
+    sample.turn(None);
     for durability in [Durability::Os, Durability::Sync, Durability::Sync, Durability::Os] {
         sample.commit(3, durability);
     }
@@ -134,6 +139,7 @@ fn a_torn_block_takes_no_synced_commit_along() {
         for first in [Durability::Sync, Durability::Os] {
             for torn in [Durability::Sync, Durability::Os] {
                 let mut sample = Sample::new(method);
+                sample.turn(None);
                 sample.commit(9, first);
                 sample.commit(1, Durability::Sync);
                 sample.commit(1, torn);
@@ -146,10 +152,102 @@ fn a_torn_block_takes_no_synced_commit_along() {
     }
 }
 
+/// A log under which the power is cut after every operation.
+struct Powered {
+    sample: Sample,
+    /// The last commit that the engine has.
+    held: u64,
+    /// The last commit that was reported as durable.
+    synced: u64,
+    /// Operations that have been checked.
+    checked: usize,
+    image: tempfile::TempDir,
+}
+
+impl Powered {
+    /// Runs a step, and checks the power cuts during it and right after it.
+    fn step<T>(&mut self, what: &str, step: impl FnOnce(&mut Sample) -> T) -> T {
+        // Unsynced commits may survive in any order: a node that has some starts as a learner.
+        let broken = self.sample.last > self.synced;
+        let result = step(&mut self.sample);
+        let end = power_cut::recorded();
+        for operations in self.checked..=end {
+            if operations == end && what.starts_with("sync") {
+                self.synced = self.sample.last;
+            }
+            for seed in 0..6 {
+                power_cut::cut_power(operations, seed, self.image.path());
+                let context = format!("{what}, after {operations} operations, seed {seed}");
+                let last = Sample::read_in(self.image.path(), self.held, broken)
+                    .unwrap_or_else(|error| panic!("{context}: {error}"));
+                assert!(last >= self.synced, "{context}: {last} of {} commits", self.synced);
+            }
+        }
+        self.checked = end;
+        result
+    }
+
+    fn commits(&mut self, count: u64) {
+        for _ in 0..count {
+            self.step("synced commit", |sample| sample.commit(1, Durability::Sync));
+        }
+    }
+
+    /// Continues in a new segment with so many preallocated blocks.
+    fn turn(&mut self, blocks: u64) -> Full {
+        let (room, held) = (blocks * BLOCK_BYTES as u64, self.held);
+        self.step("new segment", |sample| {
+            let spare = sample.log.next_place().make(room, held, &|| true).unwrap();
+            sample.log.turn(spare)
+        })
+    }
+}
+
+#[test]
+fn a_power_cut_at_any_point_loses_no_synced_commit_and_leaves_no_damage() {
+    for method in [SyncMethod::Direct, SyncMethod::Fdatasync] {
+        power_cut::start_recording();
+        let (sample, image) = (Sample::new(method), tempfile::tempdir().unwrap());
+        let mut log = Powered { sample, held: 0, synced: 0, checked: 0, image };
+        log.step("start", |_| ());
+        // Commits that extend a segment, and commits into preallocated blocks and beyond them.
+        log.commits(2);
+        let first = log.turn(3);
+        log.commits(3);
+        log.held = 2;
+        log.step("removal", |_| first.release(2).unwrap());
+        let second = log.turn(0);
+        log.commits(1);
+        // A segment is reused.
+        log.held = 5;
+        let head = Head::new(5).unwrap();
+        let spare = log.step("reuse", |_| Segment::reuse(second.0.path(), head).unwrap());
+        log.sample.log.turn(Spare(spare));
+        log.commits(2);
+        // Unsynced commits become durable with a sync, or with the next synced commit.
+        log.step("unsynced commit", |sample| sample.commit(1, Durability::Os));
+        log.step("sync", |sample| sample.log.sync().unwrap());
+        log.step("unsynced commit", |sample| sample.commit(1, Durability::Os));
+        log.commits(1);
+        // An orderly stop, and a start.
+        log.held = 11;
+        log.step("stop", |sample| sample.log.clear(11).unwrap());
+        log.commits(1);
+        log.held = 12;
+        log.step("start", |sample| {
+            sample.log = CommitLog::begin(sample.dir.path(), 12, method).unwrap().0;
+        });
+        log.commits(1);
+    }
+}
+
 #[test]
 fn commits_of_any_length_come_back() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = CommitLog::begin(dir.path(), 0, SyncMethod::Direct).unwrap();
+    // Preallocated, so that the writes are direct.
+    let spare = log.next_place().make(2 << 20, 0, &|| true).unwrap();
+    log.turn(spare);
     let lengths = [1, 7, 4_090, 4_096, 100_000, (1 << 20) + 1, 3];
     for (before, length) in lengths.into_iter().enumerate() {
         let mut frame = Frame::default();

@@ -154,3 +154,23 @@ fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
     fs::rename(&away, &tables).unwrap();
     assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1);
 }
+
+/// The engine's files stay as they are: it has none of these commits.
+#[test]
+fn a_power_cut_loses_no_commit_that_the_store_called_durable() {
+    use commit_log::power_cut;
+    for sync_later in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("store");
+        power_cut::start_recording();
+        let store = EngineStore::open(&path).unwrap();
+        add_key(&store, if sync_later { Durability::Os } else { Durability::Sync });
+        if sync_later {
+            store.commit(&[], Durability::Sync).unwrap();
+        }
+        add_key(&store, Durability::Os);
+        drop(store);
+        power_cut::cut_power(power_cut::recorded(), 0, &log_of(&path));
+        assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1, "{sync_later}");
+    }
+}

@@ -1,0 +1,119 @@
+//! The file operations by which the commit log changes the disk.
+//!
+//! Each is one system call. Tests record them and replay them on a simulated disk that loses power
+//! (`power_cut`), so the log must not write, sync, rename or remove in any other way.
+
+#[cfg(test)]
+use super::power_cut::{Operation, record};
+use crate::storage::{StoreError, directory};
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+/// A file that is open for writing.
+pub(super) struct LogFile {
+    file: File,
+    path: PathBuf,
+    /// Writes bypass the page cache, and are durable when they return.
+    #[cfg(test)]
+    direct: bool,
+}
+
+impl LogFile {
+    /// Creates an empty file.
+    pub(super) fn create(path: &Path) -> io::Result<LogFile> {
+        let file = File::create(path)?;
+        #[cfg(test)]
+        record(Operation::Create(path.into()));
+        Ok(LogFile::new(file, path))
+    }
+
+    pub(super) fn open(path: &Path) -> io::Result<LogFile> {
+        Ok(LogFile::new(OpenOptions::new().write(true).open(path)?, path))
+    }
+
+    /// Opens a file for direct, synced writes; none where the system has no such writes.
+    #[cfg(target_os = "linux")]
+    pub(super) fn open_direct(path: &Path) -> Option<LogFile> {
+        use nix::fcntl::OFlag;
+        use std::os::unix::fs::OpenOptionsExt;
+        let flags = OFlag::O_DIRECT | OFlag::O_DSYNC;
+        let file = OpenOptions::new().write(true).custom_flags(flags.bits()).open(path).ok()?;
+        Some(LogFile {
+            file,
+            path: path.into(),
+            #[cfg(test)]
+            direct: flags.contains(OFlag::O_DSYNC),
+        })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn open_direct(_: &Path) -> Option<LogFile> {
+        None
+    }
+
+    fn new(file: File, path: &Path) -> LogFile {
+        LogFile {
+            file,
+            path: path.into(),
+            #[cfg(test)]
+            direct: false,
+        }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The file's length, bytes.
+    pub(super) fn length(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    pub(super) fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, at)?;
+        #[cfg(test)]
+        {
+            record(Operation::Write(self.path.clone(), at, bytes.to_vec()));
+            if self.direct {
+                record(Operation::SyncLastWrite(self.path.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the file's content and length durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()?;
+        #[cfg(test)]
+        record(Operation::Sync(self.path.clone()));
+        Ok(())
+    }
+}
+
+/// Renames a file. The new name is durable after [`sync_directory`].
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
+    fs::rename(from, to).map_err(|e| StoreError::io(to, "write", e))?;
+    #[cfg(test)]
+    record(Operation::Rename(from.into(), to.into()));
+    Ok(())
+}
+
+/// Removes a file. It can come back until [`sync_directory`].
+pub(super) fn remove(path: &Path) -> Result<(), StoreError> {
+    fs::remove_file(path).map_err(|e| StoreError::io(path, "remove", e))?;
+    #[cfg(test)]
+    record(Operation::Remove(path.into()));
+    Ok(())
+}
+
+/// Makes the names in a directory durable.
+pub(super) fn sync_directory(dir: &Path) -> Result<(), StoreError> {
+    directory::sync(dir)?;
+    #[cfg(test)]
+    record(Operation::SyncDirectory);
+    Ok(())
+}
