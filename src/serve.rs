@@ -142,6 +142,7 @@ pub async fn start(
     let (nodes, known) = watch::channel(cluster.nodes.clone());
     let pages_settings = http::HttpSettings {
         me: id,
+        dir: dir.clone(),
         ring: settings.ring.clone(),
         nodes: known,
         users: users.clone(),

@@ -89,7 +89,9 @@ fn in_words(reason: Reason) -> &'static str {
     match reason {
         Reason::NoQuorum => "too few of the key's replicas answered in time",
         Reason::Overloaded => "too many requests wait here, try again",
-        Reason::Learning => "the node asked has lost its data and is copying it back",
+        Reason::Learning => {
+            "a node that is needed is starting, or has lost data and does not vote yet"
+        }
         Reason::Stale => "it was given up before a node came to it",
         Reason::Unsupported => {
             "no node that was asked knows the type of the entity, or the message for it"

@@ -129,6 +129,15 @@ groups:
           summary: "the disks of {{ $value }} nodes are nearly full"
           description: "New values of keys that two of them hold are refused with -OOM. Free room on the disks, or delete keys."
 
+      - alert: DynamoStoreDamaged
+        expr: dynamo_damaged_stores > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has set a damaged store aside"
+          description: "Check the disk. Delete store.damaged-N once the cluster is in sync, or see dynamo restore-store."
+
       - alert: DynamoQueueLong
         expr: dynamo_writer_queue_operations > 8192
         for: 30s

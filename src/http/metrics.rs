@@ -27,6 +27,8 @@ pub(super) struct Figures<'a> {
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
     /// When the node's certificate expires, if it encrypts.
     pub(super) certificate_end: Option<SystemTime>,
+    /// Set-aside stores in the node's directory.
+    pub(super) damaged_stores: usize,
     pub(super) metrics: &'a Metrics,
     pub(super) flow: Counts,
     /// Unix seconds.
@@ -152,6 +154,8 @@ fn store(out: &mut Exposition, figures: &Figures<'_>) {
     out.gauge("dynamo_rows", "Rows stored here, marks of deletions included.", status.rows);
     let help = "Bytes of the disk that the store takes; looked at once a second, after a commit.";
     out.gauge("dynamo_store_disk_bytes", help, traffic.disk_bytes);
+    let help = "Damaged stores that were set aside and are still in the node's directory.";
+    out.gauge("dynamo_damaged_stores", help, figures.damaged_stores);
     let disk = traffic.disk;
     out.gauge(
         "dynamo_disk_size_bytes",
@@ -310,6 +314,7 @@ mod tests {
         };
         let link = LinkFigures { peer, connected: true, waiting: 5, sent: [1; Family::ALL.len()] };
         render(&Figures {
+            damaged_stores: 1,
             status: &Status::default(),
             table: &Table { me: NodeId(5), nodes: vec![member] },
             traffic: &Traffic { links: vec![link], ..Traffic::default() },

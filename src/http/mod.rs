@@ -40,14 +40,16 @@ use axum::{
 };
 use guard::Shows;
 use simpledynamo_actors::{
-    conditions::PeerConditions,
+    conditions::{ASK_EVERY, PeerConditions},
     flow::Reader,
     messages::{AskStatus, AskTable, AskTraffic, LocalGet, NodeHandle, Status, Table, Traffic},
     metrics::Metrics,
+    storage::damaged_stores,
 };
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
+    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -57,6 +59,8 @@ use tokio::{net::TcpListener, sync::watch, time::timeout};
 const CONNECTIONS_MAX: usize = 64;
 /// How long the node may take to say how it is: its threads are busy longer only when it is ill.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// A peer's status counts for this long: the peer has been asked several times since.
+const CONDITION_AGE_MAX: Duration = ASK_EVERY.saturating_mul(5);
 
 /// Whom the pages ask; a part of [`NodeHandle`].
 #[derive(Clone)]
@@ -96,6 +100,8 @@ impl From<&NodeHandle> for Asked {
 pub struct HttpSettings {
     /// The node they belong to.
     pub me: NodeId,
+    /// The node's data directory.
+    pub dir: PathBuf,
     /// Where keys live.
     pub ring: Ring,
     /// Every node, with the http address at which this one reaches it, as the configuration says at the moment.
@@ -211,7 +217,18 @@ impl Site {
         let told = self.told().await?;
         let page = StatusPage::new(&told, self.node.peers.differences(), self.load.get());
         let certificate = self.settings.tls.as_ref().and_then(|tls| tls.expiry().1);
-        Some(StatusPage { certificate, ..page })
+        let learner_blocked = ready::learner_blocked(&told.status, &self.peers_without_vote());
+        let store_damaged = ready::store_damaged(&damaged_stores(&self.settings.dir), &told.status);
+        Some(StatusPage { certificate, learner_blocked, store_damaged, ..page })
+    }
+
+    /// The peers that have said lately that they do not vote.
+    fn peers_without_vote(&self) -> Vec<NodeId> {
+        let says_so = |peer: &NodeId| {
+            let known = self.node.peers.of(*peer);
+            known.is_some_and(|it| !it.condition.ready && it.heard.elapsed() < CONDITION_AGE_MAX)
+        };
+        self.settings.ring.nodes().filter(says_so).collect()
     }
 }
 
@@ -229,6 +246,7 @@ async fn metrics_text(State(site): State<Site>) -> Response {
         traffic: &traffic,
         clocks: site.node.peers.clocks(),
         certificate_end: site.settings.tls.as_ref().map(|tls| tls.expiry().0),
+        damaged_stores: damaged_stores(&site.settings.dir).len(),
         metrics: &site.node.metrics,
         flow: site.node.flow.counts(),
         started: site.started,

@@ -76,6 +76,12 @@ pub struct StatusPage {
     /// What is to be said of the node's certificate, in words; none where it lasts, and from older versions.
     #[serde(default)]
     pub certificate: Option<String>,
+    /// A warning if the node is a learner that waits for other learners; none from older versions.
+    #[serde(default)]
+    pub learner_blocked: Option<String>,
+    /// A warning while the node's directory holds a set-aside store; none from older versions.
+    #[serde(default)]
+    pub store_damaged: Option<String>,
     /// The last five seconds.
     #[serde(default)]
     pub load: Load,
@@ -126,7 +132,13 @@ impl StatusPage {
 
     /// What an operator should know, in words.
     pub fn warnings(&self) -> impl Iterator<Item = &String> {
-        let one = [&self.not_ready, &self.disk_short, &self.certificate];
+        let one = [
+            &self.not_ready,
+            &self.learner_blocked,
+            &self.store_damaged,
+            &self.disk_short,
+            &self.certificate,
+        ];
         one.into_iter().flatten().chain(&self.differences)
     }
 
@@ -172,6 +184,8 @@ impl StatusPage {
             disk_short: ready::disk_short(&traffic.disk),
             differences,
             certificate: None,
+            learner_blocked: None,
+            store_damaged: None,
             load,
             links: traffic.links.iter().map(link).collect(),
         }

@@ -26,6 +26,34 @@ pub(super) fn why_not(status: &Status, table: &Table) -> Option<String> {
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
+/// The warning of a learner that cannot copy a range, because another replica answers and does not
+/// vote either. `without_vote` are the peers that say so of themselves.
+pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Option<String> {
+    let missing = status.unserved.iter().flat_map(|range| &range.without);
+    let blocking: BTreeSet<_> = missing.filter(|node| without_vote.contains(node)).collect();
+    if status.phase != Phase::Learning || blocking.is_empty() {
+        return None;
+    }
+    let blocking: Vec<_> = blocking.into_iter().map(ToString::to_string).collect();
+    Some(format!(
+        "waiting for replicas that do not vote either: {}. Replicas that have lost data cannot copy \
+         from each other; if this lasts, see `dynamo accept-loss --help`",
+        blocking.join(", ")
+    ))
+}
+
+/// The warning of a node whose directory holds these set-aside stores.
+pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String> {
+    let advice = if status.phase == Phase::Serving {
+        "delete the copy once the cluster has its data; otherwise see `dynamo restore-store --help`"
+    } else {
+        "see `dynamo restore-store --help` if this node cannot copy from its peers"
+    };
+    let stores = stores.join(", ");
+    (!stores.is_empty())
+        .then(|| format!("a damaged store was set aside as {stores}: check the disk, and {advice}"))
+}
+
 /// What a person should know of the room on the disk; none where there is enough.
 pub(super) fn disk_short(disk: &DiskSight) -> Option<String> {
     let (free, reserve) = (disk.figures.free >> 20, disk.figures.reserve() >> 20);
@@ -45,7 +73,7 @@ pub(super) fn disk_short(disk: &DiskSight) -> Option<String> {
 /// Why a node's vote does not count here.
 fn absence(node: NodeId, me: NodeId) -> String {
     if node == me {
-        return "this node copies back what it lost and does not vote yet".to_owned();
+        return "this node has lost data and does not vote yet".to_owned();
     }
     format!("node {node} does not answer, or does not vote yet")
 }
@@ -75,12 +103,24 @@ mod tests {
         status.unserved = vec![unserved(1, [2, 3]), unserved(4, [1, 2])];
         assert_eq!(
             why_not(&status, &table).unwrap(),
-            "no quorum for 50.0 % of the ring: this node copies back what it lost and does not vote yet; \
+            "no quorum for 50.0 % of the ring: this node has lost data and does not vote yet; \
              node 2 does not answer, or does not vote yet; node 3 does not answer, or does not vote yet"
         );
         status.phase = Phase::Starting;
         assert!(why_not(&status, &table).unwrap().starts_with("starting: "));
     }
+
+    #[test]
+    fn only_a_learner_that_waits_for_a_live_replica_names_accept_loss() {
+        let unserved = vec![Unserved { owner: NodeId(1), without: vec![NodeId(1), NodeId(2)] }];
+        let mut status = Status { phase: Phase::Learning, unserved, ..Status::default() };
+        let warning = learner_blocked(&status, &[NodeId(2), NodeId(4)]).unwrap();
+        assert!(warning.contains("either: 2.") && warning.contains("accept-loss"), "{warning}");
+        assert_eq!(learner_blocked(&status, &[NodeId(4)]), None, "node 2 is down: start it");
+        status.phase = Phase::Serving;
+        assert_eq!(learner_blocked(&status, &[NodeId(2)]), None, "this node has lost nothing");
+    }
+
     #[test]
     fn a_person_reads_how_much_room_is_missing() {
         let figures = DiskFigures { size: 1 << 30, free: 90 << 20, files: 100 << 20, memory: 0 };

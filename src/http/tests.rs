@@ -90,6 +90,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     let nodes = vec![node(5, me), node(6, gone), node(7, me)];
     HttpSettings {
         me: NodeId(5),
+        dir: std::path::PathBuf::new(),
         ring: Ring::new([5, 6, 7].map(NodeId), 3),
         nodes: watch::channel(nodes).1,
         users: Users::new(password.map(Hidden::from).into_iter().collect()),

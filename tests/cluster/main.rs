@@ -15,6 +15,7 @@ mod flow;
 mod full_disk;
 mod open_files;
 mod phases;
+mod recovery;
 mod simulate;
 mod stalls;
 mod torture;

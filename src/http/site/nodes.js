@@ -23,6 +23,7 @@ const COLUMNS = [
 function lag(node) {
   if (!node.status) return "–";
   const answer = `answers in ${micros(node.took)}`;
+  if (node.status.learner_blocked) return `waiting, ${answer}`;
   return node.status.level ? `level, ${answer}` : `copying, ${number(node.status.copied)} so far, ${answer}`;
 }
 
@@ -32,8 +33,8 @@ function disk({ disk_bytes, disk_free }) {
 }
 
 /** What an operator should know of a node that answers. */
-function warnings({ not_ready, disk_short, certificate, differences }) {
-  return [not_ready, disk_short, certificate, ...(differences ?? [])].filter(Boolean);
+function warnings({ not_ready, learner_blocked, store_damaged, disk_short, certificate, differences }) {
+  return [not_ready, learner_blocked, store_damaged, disk_short, certificate, ...(differences ?? [])].filter(Boolean);
 }
 
 export class Nodes {
