@@ -13,7 +13,7 @@
 //! is written anew is on the disk. While no process has it, a disk may lose its last commits; its end mark
 //! stays.
 //!
-//! A disk may be nearly full for a while: then its figures say so, and commits go on.
+//! A disk may be nearly full for a while, also across restarts: then its figures say so, and commits go on.
 //!
 //! Caveat: here a batch may be cut anywhere between two writes, which is harsher than the engine,
 //! whose journal makes it atomic. A write itself is whole: damage within one is the engine's matter.
@@ -137,6 +137,11 @@ impl SimDisk {
         };
         let (size, files) = (1_000 << 20, 100 << 20);
         *self.figures() = DiskFigures { size, free: free << 20, files, memory: 0 };
+    }
+
+    /// Whether it is too full for new values.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        Headroom::Ample.after(&self.figures()).is_short()
     }
 
     fn figures(&self) -> MutexGuard<'_, DiskFigures> {

@@ -127,7 +127,7 @@ const SEEDS: u64 = 16;
 /// Seeds that are new with each commit.
 const FRESH_SEEDS: u64 = 8;
 
-fn swarm_of(seeds: impl Iterator<Item = u64>) {
+fn swarm_of(seeds: impl Iterator<Item = u64>) -> Figures {
     let mut figures = Figures::default();
     for seed in seeds {
         let outcome = swarm(seed);
@@ -135,11 +135,13 @@ fn swarm_of(seeds: impl Iterator<Item = u64>) {
         figures.add(&outcome);
     }
     println!("{figures}");
+    figures
 }
 
 #[test]
 fn swarm_of_fixed_seeds_finds_nothing() {
-    swarm_of(0..SEEDS);
+    let figures = swarm_of(0..SEEDS);
+    assert!(figures.faults.contains_key("start on a nearly full disk"), "{figures}");
 }
 
 #[test]
@@ -466,6 +468,29 @@ fn with_two_disks_nearly_full_keys_are_read_and_deleted_and_writes_come_back() -
         assert_eq!(t.client("5560").get("older")?, value("b"));
         t.advance(ms(60_000))?;
         assert_eq!(t.client("5554").set("new", "c")?, ok());
+        t.heal_and_settle()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failure> {
+    const NODES: [&str; 3] = ["5554", "5558", "5560"];
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let mut t =
+            Config { replication, nodes: vec![5554, 5558, 5560], ..Config::new(62) }.start();
+        assert_eq!(t.client("5554").set("old", "a")?, ok());
+        NODES.into_iter().for_each(|node| t.disk(node).low(ms(20_000)));
+        for _ in 0..2 {
+            NODES.into_iter().for_each(|node| t.restart(node).keep_disk());
+            // Until the peers have reported their disks.
+            t.advance(ms(2_500))?;
+            assert!(t.all_vote(), "{}", replication.name());
+            assert!(is_refused_at_once(&mut t, "new")?, "{}", replication.name());
+            assert_eq!(t.client("5560").get("old")?, value("a"));
+        }
+        t.advance(ms(20_000))?;
+        assert_eq!(t.client("5554").set("new", "b")?, ok());
         t.heal_and_settle()?;
     }
     Ok(())

@@ -171,6 +171,10 @@ impl Injector {
     }
 
     fn bring_back(&self, node: NodeId, disk: Found, world: &mut World) {
+        // Not drawn: it happens where a crash falls into the time of a nearly full disk.
+        if world.nodes.get(&node).is_some_and(|node| node.disk.is_nearly_full()) {
+            *self.met.borrow_mut().faults.entry("start on a nearly full disk").or_default() += 1;
+        }
         if matches!(disk, Found::Wiped | Found::Cut(_)) {
             self.met.borrow_mut().learning.insert(node);
         }
