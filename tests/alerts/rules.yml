@@ -60,6 +60,7 @@ tests:
       - { series: 'dynamo_disk_full{instance="a"}', values: '0x200' }
       - { series: 'dynamo_disk_full{instance="b"}', values: '1x200' }
       - { series: 'dynamo_disk_full{instance="c"}', values: '1x200' }
+      - { series: 'dynamo_damaged_stores{instance="c"}', values: '1x200' }
       - { series: 'dynamo_writer_queue_operations{instance="a"}', values: '9000x200' }
       - { series: 'dynamo_bridge_dropped_messages_total{reason="full", instance="a"}', values: '0+1x200' }
       - { series: 'dynamo_client_rejections_total{instance="a"}', values: '0+1x200' }
@@ -80,6 +81,7 @@ tests:
           - { labels: '{alertname="DynamoDiskSoonFull"}', value: 1 }
           - { labels: '{alertname="DynamoDiskFull"}', value: 1 }
           - { labels: '{alertname="DynamoTwoDisksFull"}', value: 1 }
+          - { labels: '{alertname="DynamoStoreDamaged"}', value: 1 }
           - { labels: '{alertname="DynamoQueueLong"}', value: 1 }
           - { labels: '{alertname="DynamoMessagesDropped"}', value: 1 }
           - { labels: '{alertname="DynamoClocksDiffer"}', value: 1 }
