@@ -237,9 +237,15 @@ pub(crate) async fn wire<N: Net>(
         Recorder::start(me, incarnation, &settings.flow, flow.as_deref(), clock.clone(), &space)?;
     let time_from = recorder.is_on().then(|| clock.origin());
 
-    let meta = store.meta()?;
+    // Damage that these first reads find must be marked, or every start would fail on it.
+    let mark_damage = |error: &StoreError| {
+        if error.is_corrupt() {
+            fatal.store(error);
+        }
+    };
+    let meta = store.meta().inspect_err(mark_damage)?;
     let durable = Durable { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
-    let kept = store.chains()?;
+    let kept = store.chains().inspect_err(mark_damage)?;
     let voice = voice(&settings, incarnation, durable, &kept, standing, &clock);
     let ring = settings.ring.clone();
     let metrics = Arc::new(Metrics::of(settings.entities));
@@ -256,7 +262,8 @@ pub(crate) async fn wire<N: Net>(
     };
     let (durability, its_store) = (settings.durability, store.clone());
     let (writer, queue, shared) =
-        Writer::new(voice, its_store, durability, ring, clock.clone(), fatal.clone(), watch)?;
+        Writer::new(voice, its_store, durability, ring, clock.clone(), fatal.clone(), watch)
+            .inspect_err(mark_damage)?;
 
     let actors = Contexts::default();
     let apart = WaitingShards::prepare(settings.workers, place).await?;

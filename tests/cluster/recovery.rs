@@ -74,7 +74,7 @@ impl ThreeNodes {
         let mut log = fs::read_dir(self.dir.path().join(format!("data/{id}/store.log"))).unwrap();
         let segment = log.next().unwrap().unwrap().path();
         let mut bytes = fs::read(&segment).unwrap();
-        bytes[10] ^= 1;
+        bytes[3] ^= 1;
         fs::write(segment, bytes).unwrap();
     }
 }
@@ -90,10 +90,6 @@ fn set_aside_stores_are_reported_and_restored(replication: &str) {
     IDS.into_iter().for_each(|id| nodes.start(id));
     nodes.run("status --wait 120s").unwrap();
     nodes.run("set greeting hello").unwrap();
-    IDS.iter().for_each(|id| nodes.kill(id));
-    // A start moves the commits from the log to the engine.
-    IDS.into_iter().for_each(|id| nodes.start(id));
-    nodes.run("status --wait 120s").unwrap();
     assert!(nodes.run("restore-store 1").unwrap_err().contains("no set-aside store"));
     IDS.iter().for_each(|id| nodes.kill(id));
 

@@ -38,7 +38,9 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     }
     // Every file system has this method.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.holding(dir);
-    let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS);
+    // A lost store may have jumped before. The incarnation follows the clock in microseconds, and so
+    // grows faster than rounds do.
+    let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(content.incarnation);
     let seats = chains.iter().map(|range| Write::Seat(*range, Seat::loss_accepted()));
     let writes: Vec<_> = seats.chain([Write::Ceiling(ceiling)]).collect();
     if let Mark::At(number) = Mark::read(path)? {

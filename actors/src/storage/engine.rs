@@ -29,7 +29,7 @@ use std::{
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// The one keyspace.
@@ -48,6 +48,8 @@ const REST_LOOK_EVERY: Duration = Duration::from_millis(20);
 const REST_LOOKS: u32 = 10;
 /// Looks after which it is left alone: there is much to write, and that gives disk back, too.
 const REST_LOOKS_MAX: u32 = 1_500;
+/// A start repeats failed background work at once, so a permanent failure shows within this time.
+const PROBATION: Duration = Duration::from_secs(60);
 /// Row key of the mark that a new store is complete; its value is a number, the layout's version.
 const LAYOUT: &[u8] = b"\x00layout";
 /// Which tables and row keys there are.
@@ -64,6 +66,7 @@ pub(super) struct Engine {
     taking: Mutex<()>,
     /// What [`Engine::weigh`] found last.
     weight: AtomicU64,
+    opened: Instant,
 }
 
 impl Engine {
@@ -103,18 +106,23 @@ impl Engine {
     }
 
     /// Opens a damaged engine with the batches that can be read. Cuts each journal off at its first
-    /// damage, so `path` must be a copy.
-    pub(super) fn open_damaged(path: &Path) -> Result<Engine, StoreError> {
+    /// damage, so `path` must be a copy. Also returns the number of places where batches are missing.
+    pub(super) fn open_damaged(path: &Path) -> Result<(Engine, u64), StoreError> {
+        let (mut walk, mut gaps) = (journal::Walk::default(), 0);
         for file in journals(path)? {
-            let read = journal::Walk::default().read(&file, true);
-            read.map_err(|e| StoreError::io(&file, "read", e))?;
+            let failed = |e| StoreError::io(&file, "read", e);
+            if walk.read(&file, false).map_err(failed)?.is_some() {
+                gaps += 1;
+                journal::Walk::default().read(&file, true).map_err(failed)?;
+            }
         }
         manifest::check(path)?;
         let mut engine = Engine::open_database(path)?;
         // With 0 the whole log is replayed, which is harmless.
         let held = engine.get(LAST_COMMIT).and_then(|row| engine.number_of(row));
         *engine.held.get_mut() = held.unwrap_or(0);
-        Ok(engine)
+        gaps += u64::from(engine.check_segments(walk.first()).is_err());
+        Ok((engine, gaps))
     }
 
     /// Restores a commit number that an older release overwrote with 0 when it flushed an empty
@@ -160,10 +168,23 @@ impl Engine {
         let rows =
             database.keyspace(KEYSPACE, options).map_err(|e| engine_error(path, "open", e))?;
         let (held, taking, weight) = Default::default();
-        Ok(Engine { rows, database, path: path.into(), held, taking, weight })
+        Ok(Engine {
+            rows,
+            database,
+            path: path.into(),
+            held,
+            taking,
+            weight,
+            opened: Instant::now(),
+        })
     }
 
     fn error(&self, doing: &'static str, error: fjall::Error) -> StoreError {
+        if matches!(error, fjall::Error::Poisoned)
+            && is_worth_a_restart(self.opened.elapsed(), &self.disk_figures())
+        {
+            return StoreError::Background { path: self.path.clone() };
+        }
         engine_error(&self.path, doing, error)
     }
 
@@ -361,6 +382,12 @@ impl Engine {
     }
 }
 
+/// Whether a full disk may have caused a background failure, of which the engine gives no cause. The
+/// disk may have been full for a moment only, so an engine that has worked for a while gets a restart.
+pub(super) fn is_worth_a_restart(age: Duration, disk: &DiskFigures) -> bool {
+    age >= PROBATION || Headroom::Ample.after(disk).is_short()
+}
+
 /// The engine's journals, oldest first.
 fn journals(path: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let journals = renew::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
@@ -410,7 +437,7 @@ fn engine_error(path: &Path, doing: &'static str, error: fjall::Error) -> StoreE
         | fjall::Error::InvalidTag(_)
         | fjall::Error::Unrecoverable => StoreError::corrupt(path, reason),
         fjall::Error::Locked => StoreError::InUse { path: path.into(), by: None },
-        fjall::Error::Poisoned => StoreError::Background { path: path.into() },
+        fjall::Error::Poisoned => StoreError::Failed { path: path.into() },
         // The engine's list of errors may grow.
         _ => StoreError::Engine { path: path.into(), reason },
     }

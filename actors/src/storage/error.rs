@@ -77,8 +77,8 @@ pub enum StoreError {
         /// The store's directory.
         path: PathBuf,
     },
-    /// A background flush or compaction of the engine failed. The engine only logs the cause, which is
-    /// usually a full disk. A restart repeats the work.
+    /// A background flush or compaction of the engine failed, possibly on a full disk; the engine
+    /// only logs the cause. A restart repeats the work.
     Background {
         /// The store's directory.
         path: PathBuf,

@@ -25,8 +25,11 @@ const WRITE_BYTES: usize = 128;
 
 /// The locked directory of a stopped node, ready for a restore.
 pub struct Restore {
+    // Dropped before the directory's lock.
+    store: EngineStore,
     dir: DataDir,
     content: Content,
+    votes: bool,
 }
 
 /// The result of a restore.
@@ -54,38 +57,42 @@ impl Restore {
             let what = format!("{what}; the next start sets it aside");
             return Err(StoreError::corrupt(&path.join(STORE), what));
         }
-        Ok(Restore { dir, content })
+        let rows = path.join(STORE);
+        if !content.clean && rows.is_dir() {
+            renew::renew(&rows)?;
+        }
+        let broken = content.learner.is_some() && !content.begun;
+        // Every file system has this method.
+        let store = EngineStore::open_log(&rows, broken, SyncMethod::Fdatasync)?;
+        // With chains a learner serves each range as soon as it has copied it.
+        let joined = !broken && store.chains()?.seats.values().any(|seat| seat.level > 0);
+        let votes = joined || content.member && content.learner.is_none();
+        Ok(Restore { store, dir, content, votes })
     }
 
     /// Whether the node votes with its current store.
     #[must_use]
     pub fn votes(&self) -> bool {
-        self.content.member && self.content.learner.is_none()
+        self.votes
     }
 
     /// Whether the node is a learner because it set the store `name` aside. It has then not voted since.
     #[must_use]
     pub fn is_learner_since(&self, name: &str) -> bool {
-        self.content.learner.as_ref().is_some_and(|why| why.ends_with(name))
+        !self.votes && self.content.learner.as_ref().is_some_and(|why| why.ends_with(name))
     }
 
     /// Merges the set-aside store `name` into the current store.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] if either store cannot be opened, or the operating system's.
+    /// [`StoreError::Corrupt`] if the set-aside store cannot be opened, or the operating system's.
     pub fn merge(mut self, name: &str) -> Result<Restored, StoreError> {
-        let (path, votes) = (self.dir.path().to_owned(), self.votes());
-        let rows = path.join(STORE);
-        if !self.content.clean && rows.is_dir() {
-            renew::renew(&rows)?;
-        }
-        // Every file system has this method.
-        let store = EngineStore::open_log(&rows, !votes, SyncMethod::Fdatasync)?;
+        let (path, store, votes) = (self.dir.path().to_owned(), &self.store, self.votes);
         let mark = Mark::read(&path)?;
         // The commits of the merge would hide a lost end of the log from the next start.
         let whole = matches!(mark, Mark::At(number) if number <= store.last_commit());
         if !votes || !whole {
-            // With chains this also gives up the places that the learner has joined since.
+            // The next start treats the store as it does after any other loss.
             let why = self.content.learner.take();
             lost(&mut self.content, why.as_deref().unwrap_or("the end of its log is gone"));
             Place::Disk(self.dir.clone()).save(&self.content)?;
@@ -93,7 +100,7 @@ impl Restore {
         if let Mark::At(number) = mark {
             store.number_above(number);
         }
-        let restored = merge_into(&store, &path.join(name), votes)?;
+        let restored = merge_into(store, &path.join(name), votes)?;
         store.settle()?;
         Ok(restored)
     }

@@ -34,7 +34,7 @@ pub(super) fn read(path: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
     let skipped = copy(path, &scratch)
         .map_err(|e| StoreError::io(path, "copy", e))
         .and_then(|()| Engine::open_damaged(&scratch))
-        .and_then(|engine| read_rows(&engine, &log_of_damaged(path), visit));
+        .and_then(|(engine, gaps)| Ok(gaps + read_rows(&engine, &log_of_damaged(path), visit)?));
     let removed = remove();
     skipped.and_then(|skipped| removed.map(|()| skipped))
 }

@@ -31,18 +31,20 @@ pub(super) fn log_of_damaged(store: &Path) -> PathBuf {
 /// Renames the store `rows` and its log, and returns the store's new path.
 pub(super) fn move_aside(rows: &Path, incarnation: u64) -> Result<PathBuf, StoreError> {
     let exists = |path: &Path| path.try_exists().map_err(|e| StoreError::io(path, "open", e));
-    let mut aside = rows.with_file_name(format!("{PREFIX}{incarnation}"));
+    let aside = rows.with_file_name(format!("{PREFIX}{incarnation}"));
+    let mut log_aside = log_of_damaged(&aside);
     if exists(rows)? {
         directory::rename(rows, &aside)?;
     } else if let Some(newest) = rows.parent().and_then(|dir| damaged_stores(dir).pop()) {
-        // A start ended after the first rename: the log belongs to that store.
-        aside.set_file_name(newest);
+        // A start probably ended after the first rename. That store could also be a much older one,
+        // so its name is not returned, and restoring it needs `--force`.
+        let its_log = log_of_damaged(&rows.with_file_name(newest));
+        if !exists(&its_log)? {
+            log_aside = its_log;
+        }
     }
-    let (log, log_aside) = (log_of(rows), log_of_damaged(&aside));
-    if exists(&log)? {
-        let free = !exists(&log_aside)?;
-        let own = rows.with_file_name(format!("{PREFIX}{incarnation}.log"));
-        directory::rename(&log, if free { &log_aside } else { &own })?;
+    if exists(&log_of(rows))? {
+        directory::rename(&log_of(rows), &log_aside)?;
     }
     Ok(aside)
 }

@@ -6,9 +6,11 @@ use simpledynamo_actors::storage::{
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
+    chain::config::Seat,
     effect::Write,
     recent::Recent,
     record::{Datum, Key, Record, Value},
+    ring::{NodeId, RangeId},
 };
 use std::{fs, path::Path};
 
@@ -139,6 +141,65 @@ fn a_start_that_ended_between_the_two_renames_keeps_the_log_with_its_store() {
     drop(node);
     fs::rename(dir.path().join("store"), dir.path().join("store.damaged-0")).unwrap();
     drop(open(dir.path()));
-    assert!(Restore::open(dir.path()).unwrap().is_learner_since("store.damaged-0"));
+    assert!(!Restore::open(dir.path()).unwrap().is_learner_since("store.damaged-0"), "unproven");
     assert_eq!(restore(dir.path()).copied, 1);
+}
+
+#[test]
+fn a_damaged_header_or_journal_is_counted() {
+    for (file, byte, copied) in [("store.log", 3, 3), ("store.log", 10, 2), ("store", 120, 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = member(dir.path());
+        for key in 0..2 {
+            node.store.commit(&[put(key, 1)], Durability::Sync).unwrap();
+            node.store.settle().unwrap();
+        }
+        node.store.commit(&[put(2, 1)], Durability::Sync).unwrap();
+        drop(node);
+        let log = files(&dir.path().join("store.log")).remove(0);
+        // The journal is damaged after the move: a start would cut it off.
+        if file == "store" {
+            drop(set_aside_unopened(dir.path()));
+            let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());
+            edit(&aside.join("0.jnl"), |bytes| bytes[byte] ^= 1);
+        } else {
+            edit(&log, |bytes| bytes[byte] ^= 1);
+            drop(open(dir.path()));
+        }
+        let restored = restore(dir.path());
+        assert!(restored.copied == copied && restored.damaged > 0, "{file}, {byte}: {restored:?}");
+    }
+}
+
+/// Sets the store aside with its log as it is.
+fn set_aside_unopened(dir: &Path) -> NodeStore {
+    fs::rename(dir.join("store"), dir.join("store.damaged-0")).unwrap();
+    fs::rename(dir.join("store.log"), dir.join("store.damaged-0.log")).unwrap();
+    open(dir)
+}
+
+#[test]
+fn a_learner_that_has_joined_a_chain_counts_as_voting() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = set_aside(dir.path(), member(dir.path()));
+    node.identity.begin_learning().unwrap();
+    let seat = Write::Seat(RangeId(0), Seat::first(&[NodeId(5554)]));
+    node.store.commit(&[seat], Durability::Sync).unwrap();
+    drop(node);
+    let restore = Restore::open(dir.path()).unwrap();
+    assert!(restore.votes() && !restore.is_learner_since(&damaged_stores(dir.path())[0]));
+}
+
+#[test]
+fn rounds_after_an_accepted_loss_exceed_those_after_an_earlier_one_in_a_lost_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut ceilings = Vec::new();
+    for now in [1 << 50, (1 << 50) + 60_000_000] {
+        let mut node = member(dir.path());
+        node.identity.count_above(now).unwrap();
+        drop(set_aside(dir.path(), node));
+        accept_loss(dir.path(), &[]).unwrap().unwrap();
+        ceilings.push(open(dir.path()).store.meta().unwrap().ceiling);
+    }
+    assert!(ceilings[1] > ceilings[0] + 1_000_000, "{ceilings:?}");
 }

@@ -4,7 +4,7 @@
 //! (`power_cut`), so the log must not write, sync, rename or remove in any other way.
 
 #[cfg(test)]
-use super::power_cut::{Operation, record};
+use super::power_cut::{FileOperation, record};
 use crate::storage::{StoreError, directory};
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,7 +14,7 @@ use std::{
 };
 
 /// A file that is open for writing.
-pub(super) struct LogFile {
+pub(super) struct SegmentFile {
     file: File,
     path: PathBuf,
     /// Writes bypass the page cache, and are durable when they return.
@@ -22,27 +22,27 @@ pub(super) struct LogFile {
     direct: bool,
 }
 
-impl LogFile {
+impl SegmentFile {
     /// Creates an empty file.
-    pub(super) fn create(path: &Path) -> io::Result<LogFile> {
+    pub(super) fn create(path: &Path) -> io::Result<SegmentFile> {
         let file = File::create(path)?;
         #[cfg(test)]
-        record(Operation::Create(path.into()));
-        Ok(LogFile::new(file, path))
+        record(FileOperation::Create(path.into()));
+        Ok(SegmentFile::new(file, path))
     }
 
-    pub(super) fn open(path: &Path) -> io::Result<LogFile> {
-        Ok(LogFile::new(OpenOptions::new().write(true).open(path)?, path))
+    pub(super) fn open(path: &Path) -> io::Result<SegmentFile> {
+        Ok(SegmentFile::new(OpenOptions::new().write(true).open(path)?, path))
     }
 
     /// Opens a file for direct, synced writes; none where the system has no such writes.
     #[cfg(target_os = "linux")]
-    pub(super) fn open_direct(path: &Path) -> Option<LogFile> {
+    pub(super) fn open_direct(path: &Path) -> Option<SegmentFile> {
         use nix::fcntl::OFlag;
         use std::os::unix::fs::OpenOptionsExt;
         let flags = OFlag::O_DIRECT | OFlag::O_DSYNC;
         let file = OpenOptions::new().write(true).custom_flags(flags.bits()).open(path).ok()?;
-        Some(LogFile {
+        Some(SegmentFile {
             file,
             path: path.into(),
             #[cfg(test)]
@@ -51,12 +51,12 @@ impl LogFile {
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) fn open_direct(_: &Path) -> Option<LogFile> {
+    pub(super) fn open_direct(_: &Path) -> Option<SegmentFile> {
         None
     }
 
-    fn new(file: File, path: &Path) -> LogFile {
-        LogFile {
+    fn new(file: File, path: &Path) -> SegmentFile {
+        SegmentFile {
             file,
             path: path.into(),
             #[cfg(test)]
@@ -77,9 +77,9 @@ impl LogFile {
         self.file.write_all_at(bytes, at)?;
         #[cfg(test)]
         {
-            record(Operation::Write(self.path.clone(), at, bytes.to_vec()));
+            record(FileOperation::Write(self.path.clone(), at, bytes.to_vec()));
             if self.direct {
-                record(Operation::SyncLastWrite(self.path.clone()));
+                record(FileOperation::SyncLastWrite(self.path.clone()));
             }
         }
         Ok(())
@@ -89,7 +89,7 @@ impl LogFile {
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
         #[cfg(test)]
-        record(Operation::Sync(self.path.clone()));
+        record(FileOperation::Sync(self.path.clone()));
         Ok(())
     }
 }
@@ -98,7 +98,7 @@ impl LogFile {
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
     fs::rename(from, to).map_err(|e| StoreError::io(to, "write", e))?;
     #[cfg(test)]
-    record(Operation::Rename(from.into(), to.into()));
+    record(FileOperation::Rename(from.into(), to.into()));
     Ok(())
 }
 
@@ -106,7 +106,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
 pub(super) fn remove(path: &Path) -> Result<(), StoreError> {
     fs::remove_file(path).map_err(|e| StoreError::io(path, "remove", e))?;
     #[cfg(test)]
-    record(Operation::Remove(path.into()));
+    record(FileOperation::Remove(path.into()));
     Ok(())
 }
 
@@ -114,6 +114,6 @@ pub(super) fn remove(path: &Path) -> Result<(), StoreError> {
 pub(super) fn sync_directory(dir: &Path) -> Result<(), StoreError> {
     directory::sync(dir)?;
     #[cfg(test)]
-    record(Operation::SyncDirectory);
+    record(FileOperation::SyncDirectory);
     Ok(())
 }

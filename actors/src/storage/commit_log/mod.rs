@@ -247,16 +247,18 @@ pub(super) fn read(
     Ok(last)
 }
 
-/// Reads every intact commit after `held`, and skips damage. Returns the number of gaps.
+/// Reads every intact commit after `held`, and skips damage. Returns the number of damaged parts.
 pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64, StoreError> {
     let mut segments = Vec::new();
     for (_, path) in self::segments(dir)? {
         segments.push(fs::read(&path).map_err(|e| StoreError::io(&path, "read", e))?);
     }
-    let mut commits = Vec::new();
+    let (mut commits, mut gaps) = (Vec::new(), 0);
     for segment in &segments {
-        let Some(head) = Head::read(segment) else { continue };
-        let mut frames = Frames::of(segment, head.seed);
+        // An intact header may show that the engine has lost commits.
+        gaps += u64::from(Head::read(segment).is_none_or(|head| head.held > held && held > 0));
+        let Some(seed) = Head::unchecked_seed(segment) else { continue };
+        let mut frames = Frames::of(segment, seed);
         loop {
             commits.extend(frames.by_ref().filter(|frame| frame.number > held));
             if frames.skip_damage().is_none() {
@@ -265,7 +267,7 @@ pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64,
         }
     }
     commits.sort_by_key(|commit| commit.number);
-    let (mut last, mut gaps) = (held, 0);
+    let mut last = held;
     for commit in commits {
         // An engine with the number 0 does not say where the log must start.
         gaps += u64::from(commit.before != last && last > 0);

@@ -17,7 +17,7 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A change to the log's directory or to a file in it.
-pub(super) enum Operation {
+pub(super) enum FileOperation {
     Create(PathBuf),
     Write(PathBuf, u64, Vec<u8>),
     /// The end of a write with `O_DSYNC`.
@@ -29,10 +29,10 @@ pub(super) enum Operation {
 }
 
 thread_local! {
-    static RECORDED: RefCell<Option<Vec<Operation>>> = const { RefCell::new(None) };
+    static RECORDED: RefCell<Option<Vec<FileOperation>>> = const { RefCell::new(None) };
 }
 
-pub(super) fn record(operation: Operation) {
+pub(super) fn record(operation: FileOperation) {
     RECORDED.with_borrow_mut(|all| all.as_mut().map(|all| all.push(operation)));
 }
 
@@ -78,24 +78,24 @@ struct SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    fn apply(&mut self, operation: &Operation) {
+    fn apply(&mut self, operation: &FileOperation) {
         let mut names = self.names.last().unwrap().clone();
         match operation {
-            Operation::Write(path, at, bytes) => {
+            FileOperation::Write(path, at, bytes) => {
                 return self.files[names[path]].write(*at as usize, bytes);
             }
-            Operation::SyncLastWrite(path) => return self.files[names[path]].sync_last_write(),
-            Operation::Sync(path) => return self.files[names[path]].sync(),
-            Operation::Create(path) => {
+            FileOperation::SyncLastWrite(path) => return self.files[names[path]].sync_last_write(),
+            FileOperation::Sync(path) => return self.files[names[path]].sync(),
+            FileOperation::Create(path) => {
                 names.insert(path.clone(), self.files.len());
                 self.files.push(SimulatedFile::default());
             }
-            Operation::Rename(from, to) => {
+            FileOperation::Rename(from, to) => {
                 let file = names.remove(from).unwrap();
                 names.insert(to.clone(), file);
             }
-            Operation::Remove(path) => drop(names.remove(path)),
-            Operation::SyncDirectory => self.names.clear(),
+            FileOperation::Remove(path) => drop(names.remove(path)),
+            FileOperation::SyncDirectory => self.names.clear(),
         }
         self.names.push(names);
     }

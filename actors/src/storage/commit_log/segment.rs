@@ -13,7 +13,7 @@
 //! **A direct write never extends the file.** Before Linux 6.7, ext4 does not sync the new length of such a write.
 
 use super::{
-    disk::{self, LogFile},
+    disk::{self, SegmentFile},
     frame::{self, ALIGNMENT},
 };
 use crate::storage::{Durability, StoreError, SyncMethod};
@@ -57,6 +57,11 @@ impl Head {
         block
     }
 
+    /// The seed in a first block that may be damaged. With a wrong seed no frame passes its checksums.
+    pub(super) fn unchecked_seed(segment: &[u8]) -> Option<u64> {
+        Some(u64::from_le_bytes(*segment.get(MAGIC.len()..)?.first_chunk()?))
+    }
+
     /// The head of a segment; none where the first block is damaged.
     pub(super) fn read(segment: &[u8]) -> Option<Head> {
         let (magic, rest) = segment.split_first_chunk::<{ MAGIC.len() }>()?;
@@ -69,9 +74,9 @@ impl Head {
 
 /// A segment that is written to.
 pub(super) struct Segment {
-    file: LogFile,
+    file: SegmentFile,
     /// The same file, for writes past the page cache; none where the system has no such writes.
-    direct: Option<LogFile>,
+    direct: Option<SegmentFile>,
     pub(super) head: Head,
     /// Where the next frame goes.
     pub(super) end: u64,
@@ -91,7 +96,7 @@ impl Segment {
         goes_on: &dyn Fn() -> bool,
     ) -> Result<Segment, StoreError> {
         let fresh = path.with_extension(TEMPORARY);
-        let made = LogFile::create(&fresh).and_then(|file| {
+        let made = SegmentFile::create(&fresh).and_then(|file| {
             file.write_at(&head.block(), 0)?;
             file.sync()?;
             let zeros = vec![0; ZEROS_BYTES];
@@ -117,7 +122,7 @@ impl Segment {
     pub(super) fn reuse(path: &Path, head: Head) -> Result<Segment, StoreError> {
         let fresh = path.with_extension(TEMPORARY);
         rename_durably(path, &fresh)?;
-        LogFile::open(&fresh)
+        SegmentFile::open(&fresh)
             .and_then(|file| file.write_at(&head.block(), 0).and_then(|()| file.sync()))
             .map_err(|e| StoreError::io(&fresh, "write", e))?;
         rename_durably(&fresh, path)?;
@@ -126,9 +131,9 @@ impl Segment {
 
     fn open(path: &Path, head: Head) -> Result<Segment, StoreError> {
         let failed = |e| StoreError::io(path, "open", e);
-        let file = LogFile::open(path).map_err(failed)?;
+        let file = SegmentFile::open(path).map_err(failed)?;
         let room = file.length().map_err(failed)?;
-        let (direct, end) = (LogFile::open_direct(path), BLOCK_BYTES as u64);
+        let (direct, end) = (SegmentFile::open_direct(path), BLOCK_BYTES as u64);
         Ok(Segment { file, direct, head, end, room, unsynced: false })
     }
 

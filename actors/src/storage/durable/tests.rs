@@ -138,18 +138,17 @@ fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
     let path = dir.path().join("store");
     let store = EngineStore::open(&path).unwrap();
     let (report, reported) = std::sync::mpsc::channel();
-    store.on_failure(Box::new(move |error| report.send(error.room_needed()).unwrap()));
+    store.on_failure(Box::new(move |error| report.send(error.to_string()).unwrap()));
     add_key(&store, Durability::Sync);
     store.hand_over().unwrap();
     // The flush cannot create its table.
     let (tables, away) = (path.join("keyspaces/1/tables"), dir.path().join("away"));
     fs::rename(&tables, &away).unwrap();
     store.engine().start_flush();
-    let needed = reported.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
-    assert!(needed.is_some(), "a restart is worth trying");
+    let reported = reported.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
     assert_eq!(keys(&store), 1, "reads go on");
     let refused = store.commit(&[Write::Ceiling(1)], Durability::Sync).unwrap_err();
-    assert!(matches!(refused, StoreError::Background { .. }), "{refused}");
+    assert_eq!(refused.to_string(), reported);
     drop(store);
     fs::rename(&away, &tables).unwrap();
     assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1);
@@ -173,4 +172,13 @@ fn a_power_cut_loses_no_commit_that_the_store_called_durable() {
         power_cut::cut_power(power_cut::recorded(), 0, &log_of(&path));
         assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1, "{sync_later}");
     }
+}
+
+#[test]
+fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
+    let worth = |seconds, free| {
+        let disk = DiskFigures { size: 1 << 40, free, files: 0, memory: 0 };
+        crate::storage::engine::is_worth_a_restart(std::time::Duration::from_secs(seconds), &disk)
+    };
+    assert_eq!([worth(1, 1 << 30), worth(1, 0), worth(3_600, 1 << 30)], [false, true, true]);
 }
