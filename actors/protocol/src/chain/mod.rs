@@ -354,10 +354,10 @@ impl Chain {
                 }
             }
             Message::Collect(collect) => self.core.collect(&collect, step),
-            Message::AskDigests(message::AskDigests { range, .. })
-            | Message::AskList(message::AskList { range, .. }) => {
+            Message::AskDigests(message::AskDigests { range, ask })
+            | Message::AskList(message::AskList { range, ask, .. }) => {
                 if let Some(range) = self.ranges.get_mut(&range) {
-                    range.listing(&self.core, from, message, step);
+                    range.listing(&mut self.core, from, (ask, message), step);
                 }
             }
             message => self.of_range(from, message, step),

@@ -16,6 +16,7 @@
 //! without an accept chooses nothing.
 //!
 //! Listings of the range's rows are asked of all its nodes, and let out by the tail by the same rule.
+//! A repeated question tells the other nodes that the tail has not answered, and they survey the chain.
 //!
 //! A tail that is the only member lets answers to writes out by the same rule.
 
@@ -58,6 +59,8 @@ pub(super) struct Reads {
     failed: usize,
     /// No question before.
     not_before: Time,
+    /// The latest questions about rows that this node has left to the tail.
+    left_to_tail: VecDeque<(NodeId, Ask)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -110,6 +113,18 @@ impl Reads {
         self.waiting.push_back(Waiting::Listing { from, question, deadline });
     }
 
+    /// Notes a question about rows that is left to the tail. Returns whether it was asked before.
+    fn is_repeated(&mut self, from: NodeId, ask: Ask) -> bool {
+        if self.left_to_tail.contains(&(from, ask)) {
+            return true;
+        }
+        if self.left_to_tail.len() >= LISTINGS_MAX {
+            self.left_to_tail.pop_front();
+        }
+        self.left_to_tail.push_back((from, ask));
+        false
+    }
+
     /// Whether none of the others has answered lately.
     pub(super) fn is_failing(&self, replicas: usize) -> bool {
         self.failed + 1 >= replicas.max(2)
@@ -141,14 +156,16 @@ impl Range {
     /// Somebody wants to know the range's rows. Only the tail's are all of them and no more.
     pub(super) fn listing(
         &mut self,
-        core: &Core,
+        core: &mut Core,
         from: NodeId,
-        question: Message,
-        step: &Step<'_>,
+        (ask, question): (Ask, Message),
+        step: &mut Step<'_>,
     ) {
         if self.serves(core) && self.seat.config.tail() == Some(core.me) {
             let deadline = step.now.mono + core.settings.request_timeout * LISTING_WAITS;
             self.reads.push_listing(from, question, deadline);
+        } else if self.reads.is_repeated(from, ask) {
+            self.start_survey(core, step);
         }
     }
 
