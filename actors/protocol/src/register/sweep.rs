@@ -16,6 +16,10 @@
 //! monotonic clock, for as long as such a request may still come. It forgets what it has seen of
 //! tombstones when its process ends.
 //!
+//! That wait begins when all replicas are seen to hold the tombstone. A replica that had missed the
+//! deletion may have promised a ballot with the old value just before. The round of that ballot
+//! must end before another replica can answer its prepare with "nothing".
+//!
 //! Caveat: a tombstone that is stamped with a time in the future counts as old. Its age is unknown,
 //! and it must not stay until the clocks have caught up.
 
@@ -81,7 +85,7 @@ pub struct Sweep {
     range: RangeId,
     grace: Duration,
     watch: Duration,
-    /// Old tombstones by the position of their keys, and since when this node knows them.
+    /// Old tombstones by the position of their keys, and since when all replicas hold them.
     watched: BTreeMap<u64, (Stamp, Time)>,
     ask: Ask,
     /// Intervals of the range still to go through in this round.
@@ -164,7 +168,7 @@ impl Sweep {
         out.extend(steps);
         let Some((from, to)) = self.intervals.last().copied() else { return };
         let to = got.next.map_or(to, |next| next.saturating_sub(1));
-        let old = self.outlasted(now, (from, to), &got.rows);
+        let old = self.due(now, (from, to), &got.rows);
         if old.is_empty() {
             return self.page_done(now, got.next);
         }
@@ -175,34 +179,30 @@ impl Sweep {
         }
     }
 
-    /// The tombstones among all rows of an interval that have outlasted every request. Notes the
-    /// other old ones.
-    fn outlasted(
-        &mut self,
-        now: Now,
-        (from, to): (u64, u64),
-        rows: &[Row],
-    ) -> BTreeMap<Key, Stamp> {
+    /// The old tombstones among all rows of an interval for which the replicas must be asked: to
+    /// begin the watch, or because it is over. Ends the watch of tombstones that are gone.
+    fn due(&mut self, now: Now, (from, to): (u64, u64), rows: &[Row]) -> BTreeMap<Key, Stamp> {
         let grace = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         let is_old = |at: u64| at > now.wall || at.saturating_add(grace) < now.wall;
+        let has_room = self.watched.len() < WATCHED_MAX;
         let known: Vec<u64> = self.watched.range(from..=to).map(|(place, _)| *place).collect();
         let known: BTreeMap<_, _> =
             known.into_iter().filter_map(|place| self.watched.remove_entry(&place)).collect();
-        let mut outlasted = BTreeMap::new();
+        let mut due = BTreeMap::new();
         for row in rows.iter().filter(|row| row.deleted_at.is_some_and(is_old)) {
             let place = row.key.prefix();
-            let since = match known.get(&place) {
-                Some((stamp, since)) if *stamp == row.stamp => *since,
-                _ => now.mono,
+            let is_due = match known.get(&place) {
+                Some(&(stamp, since)) if stamp == row.stamp => {
+                    self.watched.insert(place, (stamp, since));
+                    now.mono.since(since) >= self.watch
+                }
+                _ => has_room,
             };
-            if self.watched.len() < WATCHED_MAX {
-                self.watched.insert(place, (row.stamp, since));
-            }
-            if now.mono.since(since) >= self.watch {
-                outlasted.insert(row.key.clone(), row.stamp);
+            if is_due {
+                due.insert(row.key.clone(), row.stamp);
             }
         }
-        outlasted
+        due
     }
 
     fn collect(&mut self, now: Now, out: &mut Vec<Step>) {
@@ -211,15 +211,29 @@ impl Sweep {
         else {
             return;
         };
-        let gone = |listed: &Listed, key: &Key, stamp: Stamp| {
-            let seen = listed.next.is_none_or(|next| key.prefix() < next);
-            match listed.rows.iter().find(|row| row.key == *key) {
-                Some(row) => listed.votes && row.stamp == stamp && row.deleted_at.is_some(),
-                None => listed.votes && seen && stamp.ballot.round <= listed.absent_floor,
-            }
+        let gone = |listed: &Listed, key: &Key, stamp: Stamp| match listed
+            .rows
+            .iter()
+            .find(|row| row.key == *key)
+        {
+            Some(row) => listed.votes && row.stamp == stamp && row.deleted_at.is_some(),
+            None => listed.votes && stamp.ballot.round <= listed.absent_floor,
         };
         for (key, stamp) in old {
+            let place = key.prefix();
+            // A replica with more rows ends its page earlier.
+            if answers.values().any(|listed| listed.next.is_some_and(|next| next <= place)) {
+                continue;
+            }
             if !answers.values().all(|listed| gone(listed, &key, stamp)) {
+                self.watched.remove(&place);
+                continue;
+            }
+            if self.watched.len() < WATCHED_MAX {
+                self.watched.entry(place).or_insert((stamp, now.mono));
+            }
+            let watched = self.watched.get(&place).filter(|(watched, _)| *watched == stamp);
+            if watched.is_none_or(|(_, since)| now.mono.since(*since) < self.watch) {
                 continue;
             }
             // This node's own row goes last, in a later round. It reminds this node to tell the

@@ -14,6 +14,7 @@ mod histories;
 mod stores;
 
 mod a_chain_waits_until_its_node_votes;
+mod a_late_prepare_revives_nothing;
 mod a_read_needs_no_coordinator;
 mod a_replica_copies_only_what_is_chosen;
 mod a_round_waits_for_those_it_needs;

@@ -127,6 +127,22 @@ fn a_tombstone_that_takes_the_place_of_another_is_watched_anew() {
 }
 
 #[test]
+fn the_watch_begins_again_when_a_replica_is_seen_without_the_tombstone() {
+    for (rounds, held) in [(6, 3), (9, 0)] {
+        let mut stores = stores();
+        hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
+        let last = ring().replicas_of(&key())[2];
+        let falls_behind = |round, stores: &mut Stores| match round {
+            1 => hold(stores, &[last], &key(), &live(3, 1)),
+            4 => hold(stores, &[last], &key(), &tombstone(4, 2, OLD)),
+            _ => {}
+        };
+        sweep_while(rounds, ROUND_EVERY, &mut stores, |_, _, _| true, falls_behind);
+        assert_eq!(holders(&stores).len(), held, "after {rounds} rounds");
+    }
+}
+
+#[test]
 fn one_that_a_replica_does_not_hold_or_that_does_not_answer_stays() {
     for other in [None, Some(live(3, 1)), Some(tombstone(3, 2, OLD)), Some(live(5, 3))] {
         let mut stores = stores();
