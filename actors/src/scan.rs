@@ -17,13 +17,14 @@ use crate::{
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
     shards::Shards,
+    transactions::{Maker, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
-use simpledynamo_data::held::ASK_PRESENT;
+use simpledynamo_data::{frame::Frame, held::ASK_PRESENT};
 use simpledynamo_protocol::{
     ballot::Stamp,
-    command::{Command, Reply},
+    command::{self, Command, Reply},
     message::{self, Ask, AskDigests, AskList, Digests, Listed, Reason, Row},
     record::Key,
     register::counts::{self, KeyCounts},
@@ -31,7 +32,7 @@ use simpledynamo_protocol::{
     time::{Time, WallMillis},
 };
 use std::{collections::BTreeMap, time::Duration};
-use tokio::{sync::oneshot, time::sleep};
+use tokio::sync::oneshot;
 
 mod chosen;
 
@@ -41,8 +42,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// Silence after which replicas are asked again: a frame may be lost, and a chain may have changed.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Times that a key is asked for again where a transaction is at it: a quarter of a second.
-const WAITS: u32 = 8;
+/// The same for the first time. The repetition tells a chain that its tail may be dead.
+const ASK_AGAIN_FIRST: Duration = Duration::from_millis(200);
 
 /// Keys on which replicas disagree that are read at once.
 const DOUBTFUL_AT_ONCE: usize = 64;
@@ -91,13 +92,16 @@ pub struct Scan {
     config: Config,
     ask: Ask,
     questions: BTreeMap<Ask, Question>,
+    transactions: Transactions,
 }
 
 impl Scan {
     /// `ask` names the questions.
     #[must_use]
     pub fn new(ways: ScanWays, config: Config, ask: Ask) -> Scan {
-        Scan { ways, config, ask, questions: BTreeMap::new() }
+        let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
+        let transactions = Transactions::new(ways.me, routers, clock, Maker::Recovery);
+        Scan { ways, config, ask, questions: BTreeMap::new(), transactions }
     }
 
     /// Asks all replicas of a range; so many answers as are needed come back, or nothing.
@@ -111,7 +115,7 @@ impl Scan {
         let ask = self.ask;
         let (back, answers) = oneshot::channel();
         let (now, message) = (self.ways.clock.mono(), message(ask));
-        let (ends, again) = (now + self.config.deadline, now + ASK_AGAIN);
+        let (ends, again) = (now + self.config.deadline, now + ASK_AGAIN_FIRST);
         let answers_of = BTreeMap::new();
         let question = Question { needed, ends, again, range, message, answers: answers_of, back };
         self.send(&question);
@@ -211,11 +215,12 @@ impl Handler<ScanPage> for Scan {
         };
         let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
         let (routers, wall) = (self.ways.routers.clone(), self.ways.clock.now().wall);
+        let transactions = self.transactions.clone();
         Box::pin(async move {
             let merged = Merged::of(listings.await?, wall);
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
             let mut doubtful = stream::iter(merged.doubtful)
-                .map(|key| exists(&routers, key))
+                .map(|key| exists(&routers, &transactions, key))
                 .buffer_unordered(DOUBTFUL_AT_ONCE);
             while let Some(key) = doubtful.try_next().await? {
                 keys.extend(key);
@@ -256,25 +261,29 @@ impl Handler<CountKeys> for Scan {
 }
 
 /// The key, if it lives, by its coordinator.
-async fn exists(routers: &Shards<Recipient<Execute>>, key: Key) -> Result<Option<Key>, Reason> {
-    for pause in (0..WAITS).map(|tries| Duration::from_millis(1 << tries)) {
-        let (reply, end) = oneshot::channel();
-        let execute = Execute { key: key.clone(), command: Command::Exists, keep: false, reply };
-        routers.do_send(execute);
-        match end.await {
-            // A transaction is at the key, and ends soon.
-            Ok(Completed { verdict: Verdict::Reply(Reply::Word(_)), .. }) => sleep(pause).await,
-            Ok(Completed { verdict: Verdict::Reply(reply), .. }) => {
-                return Ok((reply == Reply::Int(1)).then_some(key));
-            }
-            Ok(Completed { verdict: Verdict::NotApplied(reason), .. }) => return Err(reason),
-            Ok(Completed { verdict: Verdict::Unknown | Verdict::NoRoom(_), .. }) | Err(_) => {
-                return Err(Reason::NoQuorum);
-            }
+async fn exists(
+    routers: &Shards<Recipient<Execute>>,
+    transactions: &Transactions,
+    key: Key,
+) -> Result<Option<Key>, Reason> {
+    let (reply, end) = oneshot::channel();
+    routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
+    let exists = match end.await {
+        // An intent is in the way. Its transaction is waited for, and recovered if it stays.
+        Ok(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
+            // Only a script or another typed command would use the context.
+            let unused = (command::Context::new(0, 0), false);
+            let end = transactions.go_on(&key, &Command::Exists, *word, unused, |_| {}).await;
+            // If the outcome stays unknown, a key too many is better than one too few.
+            end.map_or(true, |end| end.reply == Frame::Int(1))
         }
-    }
-    // A dead node has left it so. Whoever uses the key finds out; a key too many is better than one too few.
-    Ok(Some(key))
+        Ok(Completed { verdict: Verdict::Reply(reply), .. }) => reply == Reply::Int(1),
+        Ok(Completed { verdict: Verdict::NotApplied(reason), .. }) => return Err(reason),
+        Ok(Completed { verdict: Verdict::Unknown | Verdict::NoRoom(_), .. }) | Err(_) => {
+            return Err(Reason::NoQuorum);
+        }
+    };
+    Ok(exists.then_some(key))
 }
 
 /// Several replicas' listings of one interval, as one.

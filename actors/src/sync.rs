@@ -16,18 +16,20 @@ use crate::{
     flow::{Actor as Part, Cause, Event, Recorder},
     gate::Gate,
     messages::{
-        Completed, Execute, Forget, FromNode, Install, Progress, StartPass, Verdict, WasAway,
+        Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
+        WasAway,
     },
     metrics::Metrics,
     replica::Replica,
     shards::Shards,
     space::Space,
+    transactions::{Maker, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{
     command::Command,
     message::{self, askers},
-    record::Key,
+    record::{Datum, Key},
     register::{
         catchup::{self, CatchUp},
         sweep::{self, Sweep},
@@ -35,7 +37,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
     time::Time,
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
 /// A pass is made so often even when nothing seems to be missing.
@@ -46,6 +48,8 @@ const TICK: Duration = Duration::from_millis(50);
 const STOPPED_FOR: Duration = Duration::from_secs(1);
 /// How often the progress of a long pass is told.
 const TELL_EVERY: Duration = Duration::from_secs(2);
+/// A transaction that stays at a key for this long is recovered. Its own router needs milliseconds.
+const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 
 /// A repair has ended.
 #[derive(Message, Debug)]
@@ -91,6 +95,7 @@ pub struct Sync {
     ways: SyncWays,
     catch_up: CatchUp,
     sweep: Option<Sweep>,
+    transactions: Transactions,
     /// Keys are kept by chains, which copy by themselves.
     chains: bool,
     /// Whether membership has let the node in.
@@ -117,7 +122,9 @@ impl Sync {
     #[must_use]
     pub fn new(ways: SyncWays, catch_up: CatchUp, sweep: Option<Sweep>, chains: bool) -> Sync {
         let now = ways.clock.mono();
+        let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
         Sync {
+            transactions: Transactions::new(ways.me, routers, clock, Maker::Recovery),
             ways,
             catch_up,
             sweep,
@@ -289,9 +296,31 @@ impl Sync {
                 sweep::Step::Send { to, message } => self.send(to, message),
                 // A read that finds the value expired writes the tombstone.
                 sweep::Step::Expire { key } => self.execute(key, Command::Exists, None),
+                sweep::Step::Recover { key } => {
+                    actix::spawn(recover(
+                        self.ways.replica.clone(),
+                        self.transactions.clone(),
+                        key,
+                    ));
+                }
             }
         }
     }
+}
+
+/// Recovers the transactions that this node's row of a key shows now and after [`ABANDONED_AFTER`].
+async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -> Option<()> {
+    let held = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
+        Datum::Held(held) => Some(held),
+        Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
+    };
+    let before: BTreeSet<_> = held().await?.runs().collect();
+    tokio::time::sleep(ABANDONED_AFTER).await;
+    let held = held().await?;
+    for run in held.runs().filter(|run| before.contains(run)) {
+        transactions.recover(&key, &held, run).await;
+    }
+    Some(())
 }
 
 impl Actor for Sync {

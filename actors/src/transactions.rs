@@ -18,15 +18,16 @@ use simpledynamo_data::{
     database::Database,
     datum::Key,
     frame::Frame,
-    held::{RunName, RunWord},
+    held::{HeldKey, RunName, RunWord},
     run::STEPS_BETWEEN,
     splitmix,
 };
 use simpledynamo_protocol::{
     ring::NodeId,
-    routing::{DEADLINE_MAX, STANDSTILL_MAX},
-    time::WallMillis,
-    transaction::{self, Done, KeyAnswer, Obstacle, Patience, Registers, RunWork, Whole},
+    time::{Now, WallMillis},
+    transaction::{
+        self, Done, KeyAnswer, KeyReads, Obstacle, Patience, REMEMBERED, Registers, RunWork, Whole,
+    },
 };
 use std::{
     cell::{Cell, RefCell},
@@ -49,12 +50,10 @@ const NO_TURN: Failure = Failure::Borrowed(
 );
 /// The longest pause between two tries, milliseconds.
 const PAUSE_MAX: u64 = 32;
-/// For so long at least what a run has left is found at its keys. Its own router asks for it within two operations.
-const REMEMBERED: Duration = DEADLINE_MAX.saturating_add(STANDSTILL_MAX).saturating_mul(3);
 /// For so long marks are gathered, to be removed from a key by one write.
 const MARKS_GATHERED: Duration = Duration::from_millis(100);
-/// Runs that wait to be forgotten. What more of them have left stays.
-const TO_FORGET_MAX: usize = 10_000;
+/// Commit markers and refusals that wait for their removal. The sweep finds further ones later.
+const TO_FORGET_MAX: usize = 65_536;
 /// Steps of a script on a thread of its own: about a second.
 const STEPS_ALONE: u64 = 200_000_000;
 
@@ -88,6 +87,8 @@ pub enum Maker {
     Letters,
     /// The program that the node is a part of.
     Program,
+    /// The sweep and scans, which only recover the runs of others.
+    Recovery,
 }
 
 /// The transactions of one maker at a node. On one thread only; cheap to clone.
@@ -105,8 +106,8 @@ struct Making {
     last: Cell<u64>,
     dice: Cell<u64>,
     turns: Turns,
-    /// Runs of which something may be left that nobody has forgotten yet.
-    to_forget: RefCell<BTreeSet<RunName>>,
+    /// Commit markers and refusals whose removal is scheduled.
+    to_forget: RefCell<BTreeSet<(Key, RunName)>>,
     /// Marks of runs that every key has finished, to be removed together.
     marks: RefCell<Vec<(Key, RunName)>>,
 }
@@ -131,14 +132,12 @@ struct KeyWay {
     shared: Rc<Making>,
     keep: bool,
     until: Instant,
-    /// When the last run got its name, by the clock that goes on while the machine sleeps.
-    named: Cell<WallMillis>,
 }
 
 impl Making {
     fn way(self: &Rc<Self>, keep: bool, patience: Duration) -> KeyWay {
         let until = Instant::now() + patience;
-        KeyWay { shared: self.clone(), keep, until, named: Cell::default() }
+        KeyWay { shared: self.clone(), keep, until }
     }
 
     /// The next name. Its second number is the time, and always more than the last one was; with the node, the maker and
@@ -194,7 +193,6 @@ impl Registers for KeyWay {
     }
 
     fn name(&self) -> RunName {
-        self.named.set(self.shared.clock.now().steady);
         self.shared.next_name()
     }
 
@@ -204,22 +202,26 @@ impl Registers for KeyWay {
         Instant::now() < self.until
     }
 
-    fn is_remembered(&self) -> bool {
-        let since = self.shared.clock.now().steady.saturating_sub(self.named.get());
-        Duration::from_millis(since) < REMEMBERED
+    fn now(&self) -> Now {
+        self.shared.clock.now()
     }
 
     fn forget_later(&self, run: RunName, keys: Vec<Key>) {
-        let is_full = self.shared.to_forget.borrow().len() >= TO_FORGET_MAX;
-        if keys.is_empty() || is_full || !self.shared.to_forget.borrow_mut().insert(run) {
+        let mut scheduled = self.shared.to_forget.borrow_mut();
+        let mut marks: Vec<_> = keys.into_iter().map(|key| (key, run)).collect();
+        marks.retain(|mark| scheduled.len() < TO_FORGET_MAX && scheduled.insert(mark.clone()));
+        if marks.is_empty() {
             return;
         }
         let shared = self.shared.clone();
         tokio::task::spawn_local(async move {
             // Twice the time, since a helper may come late.
             tokio::time::sleep(2 * REMEMBERED).await;
-            shared.clone().forget(keys.into_iter().map(|key| (key, run)).collect()).await;
-            shared.to_forget.borrow_mut().remove(&run);
+            shared.clone().forget(marks.clone()).await;
+            let mut scheduled = shared.to_forget.borrow_mut();
+            for mark in &marks {
+                scheduled.remove(mark);
+            }
         });
     }
 
@@ -313,7 +315,7 @@ impl Transactions {
                 (turns, PATIENCE.saturating_sub(began.elapsed()))
             }
             // Nobody tries again for an entity. Its turn comes.
-            Maker::Letters | Maker::Program => (turns.await, PATIENCE),
+            Maker::Letters | Maker::Program | Maker::Recovery => (turns.await, PATIENCE),
         };
         let way = self.0.way(keep, patience);
         let done = transaction::execute(
@@ -342,6 +344,22 @@ impl Transactions {
         }
         self.0.turns.tidy();
         whole
+    }
+
+    /// Reads each key by itself: its content and version.
+    ///
+    /// # Errors
+    /// An error for the client.
+    pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
+        transaction::look(&self.0.way(keep, PATIENCE), keys).await
+    }
+
+    /// Recovers a run that `held`, a state of `key`, shows, unless only a scheduled removal is left.
+    pub(crate) async fn recover(&self, key: &Key, held: &HeldKey, run: RunName) {
+        let is_open = held.intentions.iter().any(|intent| intent.run == run && !intent.finished);
+        if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), run)) {
+            transaction::recover(&self.0.way(false, PATIENCE), key, held, run).await;
+        }
     }
 
     /// Executes a command on one key, whatever transactions are there.

@@ -42,6 +42,33 @@ impl RunName {
 /// As the version that a run has seen, in a vote that writes nothing: any will do. Such a vote makes a reservation.
 pub const ANY_VERSION: u64 = u64::MAX;
 
+/// This bit marks the [`fingerprint`] of a tombstone. No version is that large.
+const DELETED: u64 = 1 << 62;
+/// Bits of a tombstone's version in its fingerprint. The other 43 hold the time of the deletion.
+const VERSION_BITS: u32 = 19;
+
+/// Identifies a state of a key for `WATCH` and for votes: its version, or for a tombstone its
+/// version and time of deletion.
+///
+/// The version alone does not identify a tombstone. An old tombstone can be collected at any
+/// moment. The key's versions then restart at 0, and a few writes reach the same version again.
+#[must_use]
+pub fn fingerprint(datum: Option<&Datum>, version: u64) -> u64 {
+    match datum {
+        Some(Datum::Tombstone { at }) if version > 0 => {
+            let state = at << VERSION_BITS | version & ((1 << VERSION_BITS) - 1);
+            DELETED | state & (DELETED - 1)
+        }
+        _ => version,
+    }
+}
+
+/// Whether a [`fingerprint`] is that of a tombstone.
+#[must_use]
+pub fn is_of_tombstone(fingerprint: u64) -> bool {
+    fingerprint & DELETED != 0
+}
+
 impl fmt::Display for RunName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.0, self.1)
@@ -86,7 +113,7 @@ pub enum RunStep {
     Vote {
         /// What a yes leaves here.
         intention: Intention,
-        /// The version that the run has seen.
+        /// The version that the run has seen, or its [`fingerprint`].
         seen: u64,
     },
     /// What was the vote on this run? If there was none it is no, from now on.
@@ -171,7 +198,8 @@ const KEPT_MAX: usize = 4_096;
 /// The expiry that a listing shows of a key that transactions have left something in, and that holds nothing now.
 /// Whether the key is there has to be asked.
 pub const ASK_ABSENT: WallMillis = 0;
-/// The same where the key holds something now, which an open run may remove.
+/// The same for a key that holds a value and has an open intent. Also for one that has commit
+/// markers or refusals and no expiry, so that the sweep finds them.
 pub const ASK_PRESENT: WallMillis = 1;
 
 impl HeldKey {
@@ -246,8 +274,13 @@ impl HeldKey {
         match (self.datum.value(), self.obstacle(true)) {
             (None, _) => Some(ASK_ABSENT).filter(|_| !self.is_free()),
             (Some(_), Some(_)) => Some(ASK_PRESENT),
-            (Some(_), None) => self.datum.expires_at(),
+            (Some(_), None) => self.datum.expires_at().or((!self.is_free()).then_some(ASK_PRESENT)),
         }
+    }
+
+    /// The runs that have an intent, a commit marker or a refusal here.
+    pub fn runs(&self) -> impl Iterator<Item = RunName> {
+        self.intentions.iter().map(|intention| intention.run).chain(self.refused.iter().copied())
     }
 
     /// Whether an open run is to put this value in force.
@@ -307,7 +340,9 @@ pub(crate) fn apply(step: &RunStep, current: Option<&Datum>, context: Context) -
                 });
             }
             let reserves = *seen == ANY_VERSION && intention.write.is_none();
-            if held.written != *seen && !reserves || held.refused.contains(&run) {
+            let is_same =
+                *seen == held.written || *seen == fingerprint(Some(&held.datum), held.written);
+            if !is_same && !reserves || held.refused.contains(&run) {
                 return unchanged(RunWord::No);
             }
             // No as well; whoever asked can help the run that is in the way, as its own node may be dead.
@@ -445,6 +480,18 @@ mod tests {
         assert_eq!(word(&refused), RunWord::Busy { run: RunName(0, 0), first: "k".into() });
         let eldest = apply(&RunStep::Settle(RunName(0, 0)), Some(&datum), now());
         assert!(matches!(word(&eldest), RunWord::Yes { finished: true, .. }));
+    }
+
+    #[test]
+    fn listing_shows_commit_markers_unless_the_key_has_an_expiry() {
+        for (expires_at, listed) in [(None, ASK_PRESENT), (Some(5_000), 5_000)] {
+            let open = apply(&vote(1, None), Some(&live("a", expires_at)), now()).next;
+            let finish = RunStep::Finish { run: RunName(0, 1), committed: true };
+            let marked = apply(&finish, open.as_ref(), now()).next.unwrap();
+            assert_eq!(marked.listed(), (Some(listed), None));
+            let free = apply(&RunStep::Forget(RunName(0, 1)), Some(&marked), now()).next.unwrap();
+            assert_eq!(free.listed(), (expires_at, None));
+        }
     }
 
     #[test]

@@ -13,6 +13,14 @@
 //!
 //! Nothing here knows a network or a clock. [`Registers`] is what a node, or a test, provides.
 
+mod recovery;
+
+pub use recovery::{Obstacle, Patience, recover};
+
+use crate::{
+    routing::{DEADLINE_MAX, STANDSTILL_MAX},
+    time::{Now, WallMillis},
+};
 use bytes::Bytes;
 use simpledynamo_data::{
     args::Failure,
@@ -20,12 +28,13 @@ use simpledynamo_data::{
     database::Database,
     datum::{Datum, Key},
     frame::Frame,
-    held::{ANY_VERSION, Intention, RunName, RunStep, RunWord},
+    held::{ANY_VERSION, Intention, RunName, RunStep, RunWord, fingerprint},
     run::{Run, Stop},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
+    time::Duration,
 };
 
 /// Keys that one transaction may have.
@@ -33,8 +42,12 @@ pub const KEYS_MAX: usize = 1_024;
 /// The error for one that needs more. Nothing of it has taken effect.
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
 const _: () = assert!(KEYS_MAX == 1_024, "the error names the bound");
-/// Times that somebody finds the same run in the way before he helps it.
-const PATIENCE: u32 = 6;
+/// Commit markers and refusals stay at their keys for at least this long after a run's votes were
+/// sent, unless its own router removes them. That router needs them for two operations.
+pub const REMEMBERED: Duration = DEADLINE_MAX.saturating_add(STANDSTILL_MAX).saturating_mul(3);
+/// A run does not use a read that is older. By then the key may have been deleted, its tombstone
+/// collected, and its version reached again.
+pub const READS_VALID: Duration = STANDSTILL_MAX;
 /// Times that a transaction is tried before it reserves its keys.
 const UNRESERVED: u32 = 2;
 
@@ -65,8 +78,8 @@ pub trait Registers {
     /// Waits a moment that grows with `tries`. False once the time for the whole is up.
     fn pause(&self, tries: u32) -> impl Future<Output = bool>;
 
-    /// Whether nobody can have [forgotten](forget) the run named last.
-    fn is_remembered(&self) -> bool;
+    /// The node's clocks.
+    fn now(&self) -> Now;
 
     /// [Forgets](forget) a run at these keys, once no message of it can come any more and its own router has ended it.
     fn forget_later(&self, run: RunName, keys: Vec<Key>);
@@ -77,7 +90,7 @@ pub trait Registers {
 }
 
 /// The keys of a run as they were found, with the versions of their writes.
-type Seen = BTreeMap<Key, (Option<Datum>, u64)>;
+pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
 
 /// What a run is to compute.
 #[derive(Clone, Debug)]
@@ -86,11 +99,11 @@ pub struct RunWork {
     pub args: Vec<Bytes>,
     /// The database whose keys it names.
     pub database: Database,
-    /// Time and bounds, the same for all runs of one transaction.
+    /// Limits, and the time after the run's last read.
     pub context: Context,
     /// Chance, the same for all runs of one transaction.
     pub seed: u64,
-    seen: Seen,
+    seen: KeyReads,
 }
 
 /// What a run has computed.
@@ -135,7 +148,7 @@ impl RunWork {
         let run = Run::new(self.context, self.seed).in_database(self.database);
         let mut run = run.with_steps(steps).publishing();
         for (key, (datum, version)) in &self.seen {
-            run.found(key.clone(), datum.clone(), *version);
+            run.found(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
         }
         let reply = run.execute(&self.args);
         // After an error of the command itself nothing of it takes place.
@@ -163,6 +176,10 @@ const TIME_IS_UP: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
 
+const PAUSED: Failure = Failure::Borrowed(
+    "UNKNOWN - the outcome is not known: this node was paused while the keys voted",
+);
+
 /// Executes a command on several keys as a whole: all of it takes effect, once, or nothing. The command names keys of
 /// `database`; `keys` are stored ones.
 ///
@@ -176,7 +193,7 @@ pub async fn execute(
     context: Context,
     seed: u64,
 ) -> Result<Whole, Failure> {
-    let work = RunWork { args: args.to_vec(), database, context, seed, seen: Seen::new() };
+    let work = RunWork { args: args.to_vec(), database, context, seed, seen: KeyReads::new() };
     let mut wanted: BTreeSet<Key> = keys.into_iter().collect();
     let mut patience = Patience::default();
     for tries in 1.. {
@@ -207,14 +224,19 @@ async fn attempt(
     wanted: &mut BTreeSet<Key>,
     reserved: Option<RunName>,
 ) -> Result<Result<Whole, Vec<Obstacle>>, Failure> {
-    let mut seen = Seen::new();
+    let began = registers.now().steady;
+    // A reservation has just rewritten these keys, so their tombstones are not about to be collected.
+    let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
+    let mut seen = KeyReads::new();
     let done = loop {
         if wanted.len() > KEYS_MAX {
             return Err(TOO_MANY_KEYS);
         }
         let missing = wanted.iter().filter(|key| !seen.contains_key(*key)).cloned().collect();
         seen.extend(look(registers, missing).await?);
-        let done = registers.compute(RunWork { seen: seen.clone(), ..work.clone() }).await;
+        // Taken after the reads: a script must not see an earlier time than the writes that it reads.
+        let context = Context { wall: registers.now().wall, ..work.context };
+        let done = registers.compute(RunWork { seen: seen.clone(), context, ..work.clone() }).await;
         match done.reply {
             Err(Stop::Look(keys)) => wanted.extend(keys),
             _ => break done,
@@ -225,20 +247,38 @@ async fn attempt(
     };
     let published = done.published;
     if done.changes.is_empty() {
-        let versions = |seen: &Seen| seen.values().map(|(_, version)| *version).collect::<Vec<_>>();
+        let states = |seen: &KeyReads| {
+            let states =
+                seen.values().map(|(datum, version)| fingerprint(datum.as_ref(), *version));
+            states.collect::<Vec<_>>()
+        };
         let stands = seen.len() < 2 || {
             let again = look(registers, seen.keys().cloned().collect()).await?;
-            versions(&again) == versions(&seen)
+            states(&again) == states(&seen) && since(registers, began) < READS_VALID
         };
         let whole = Whole { reply, committed: None, published };
         return Ok(if stands { Ok(whole) } else { Err(Vec::new()) });
     }
+    if since(registers, began) >= READS_VALID {
+        return Ok(Err(Vec::new()));
+    }
     let run = reserved.unwrap_or_else(|| registers.name());
-    let voted = vote(registers, run, &seen, done.changes).await?;
+    // Nodes of earlier releases refuse a tombstone's fingerprint. They take the plain version that
+    // a run sends for the keys that it has reserved.
+    let expected = seen.into_iter().map(|(key, (datum, version))| {
+        let is_pinned = pinned.contains(&key);
+        (key, if is_pinned { version } else { fingerprint(datum.as_ref(), version) })
+    });
+    let voted = vote(registers, run, &expected.collect(), done.changes).await?;
     Ok(voted.map(|keys| {
         let committed = CommittedRun { run, keys, is_reserved: reserved.is_some() };
         Whole { reply, committed: Some(committed), published }
     }))
+}
+
+/// The time since `then` by the steady clock, which counts pauses of the process and the machine.
+fn since(registers: &impl Registers, then: WallMillis) -> Duration {
+    Duration::from_millis(registers.now().steady.saturating_sub(then))
 }
 
 /// What a client is told of a run; none where it did not come to an end.
@@ -293,58 +333,12 @@ async fn release(registers: &impl Registers, reservation: RunName, keys: &[Key])
     at_each(registers, keys, |_| RunStep::Finish { run: reservation, committed: false }).await
 }
 
-/// Another run that was met at a key.
-#[derive(Clone, Debug)]
-pub struct Obstacle {
-    /// Where it was met.
-    pub key: Key,
-    /// Its name.
-    pub run: RunName,
-    /// The key that names all the others.
-    pub first: Key,
-}
-
-/// How often the same runs were in the way of somebody. Others come and go, and need no help.
-#[derive(Debug, Default)]
-pub struct Patience(BTreeMap<RunName, u32>);
-
-impl Patience {
-    /// Waits a moment that grows with `tries`. Before that it helps those in the way that were there too often: their nodes
-    /// may be dead. False once the time for the whole is up.
-    pub async fn wait(
-        &mut self,
-        registers: &impl Registers,
-        tries: u32,
-        in_the_way: Vec<Obstacle>,
-    ) -> bool {
-        let mut runs: BTreeMap<RunName, (Key, Vec<Key>)> = BTreeMap::new();
-        for Obstacle { key, run, first } in in_the_way {
-            runs.entry(run).or_insert((first, Vec::new())).1.push(key);
-        }
-        let mut others = Vec::new();
-        for (run, (first, met)) in runs {
-            let times = self.0.entry(run).or_default();
-            *times += 1;
-            if times.is_multiple_of(PATIENCE) {
-                help(registers, run, &first, &met).await;
-            } else {
-                others.push((run, first, met));
-            }
-        }
-        let goes_on = registers.pause(tries).await;
-        if !goes_on {
-            // For the next one: where everything is slow there are few tries.
-            for (run, first, met) in others {
-                help(registers, run, &first, &met).await;
-            }
-        }
-        goes_on
-    }
-}
-
-/// Looks at keys, until no other run is at them.
-async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<Seen, Failure> {
-    let (mut seen, mut left, mut patience) = (Seen::new(), keys, Patience::default());
+/// Reads each key by itself, once no intent to write it is in the way.
+///
+/// # Errors
+/// An error for the client.
+pub async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
+    let (mut seen, mut left, mut patience) = (KeyReads::new(), keys, Patience::default());
     for tries in 1.. {
         let asks = left.iter().map(|key| (key.clone(), RunStep::Look.into())).collect();
         let answers = registers.ask(asks).await;
@@ -407,19 +401,20 @@ impl From<&KeyAnswer> for Vote {
 async fn vote(
     registers: &impl Registers,
     run: RunName,
-    seen: &Seen,
+    seen: &BTreeMap<Key, u64>,
     changes: Vec<(Key, Datum)>,
 ) -> Result<Result<Vec<Key>, Vec<Obstacle>>, Failure> {
     let keys: Vec<Key> = seen.keys().cloned().collect();
     let Some(first) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
     let mut writes: BTreeMap<Key, Datum> = changes.into_iter().collect();
-    let ask = |(key, (_, version)): (&Key, &(Option<Datum>, u64))| {
+    let ask = |(key, version): (&Key, &u64)| {
         let keys = if *key == first { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
         let intention = Intention { run, first: first.clone(), keys, write, finished: false };
         (key.clone(), RunStep::Vote { intention, seen: *version }.into())
     };
     let asks = seen.iter().map(ask).collect();
+    let sent = registers.now().steady;
     let answers = registers.ask(asks).await;
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
@@ -431,17 +426,19 @@ async fn vote(
         KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
         KeyAnswer::Word(_) | KeyAnswer::Reply(_) => None,
     });
+    let is_remembered = since(registers, sent) < REMEMBERED;
     let unknown = votes.iter_mut().filter(|vote| **vote == Vote::Unknown);
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
             KeyAnswer::Word(RunWord::Yes { .. }) => Vote::Yes,
             // A helper may have finished the run so long ago that its mark is gone.
-            KeyAnswer::Word(RunWord::No) if registers.is_remembered() => Vote::No,
+            KeyAnswer::Word(RunWord::No) if is_remembered => Vote::No,
             _ => Vote::Unknown,
         };
     }
     if votes.iter().all(|vote| *vote == Vote::Yes) {
-        return Ok(Ok(keys));
+        // A helper may have aborted the run and removed its refusal before the last vote arrived.
+        return if is_remembered { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
     if votes.contains(&Vote::No) {
         let in_the_way = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
@@ -502,42 +499,4 @@ fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
         .filter(|(_, answer)| !is_word(answer))
         .map(|(one, _)| one)
         .collect()
-}
-
-/// Finds out what became of a run that was met at these keys for too long, and finishes it.
-async fn help(registers: &impl Registers, run: RunName, first: &Key, met: &[Key]) {
-    let at_least: Vec<Key> =
-        BTreeSet::from_iter(met.iter().chain([first])).into_iter().cloned().collect();
-    if run.is_reservation() {
-        // There is nothing to find out. Its first key names the others as it lets it go.
-        for answer in release(registers, run, &at_least).await {
-            if let KeyAnswer::Word(RunWord::Yes { keys, .. }) = answer {
-                release(registers, run, &keys).await;
-            }
-        }
-        return;
-    }
-    let mut answers =
-        at_each(registers, std::slice::from_ref(first), |_| RunStep::Settle(run)).await;
-    let (keys, committed) = match answers.pop() {
-        Some(KeyAnswer::Word(RunWord::Yes { keys, finished: true })) => (keys, true),
-        Some(KeyAnswer::Word(RunWord::Yes { keys, .. })) => {
-            let answers = at_each(registers, &keys, |_| RunStep::Settle(run)).await;
-            let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(RunWord::No));
-            if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
-                (keys, true)
-            } else if answers.iter().any(is_no) {
-                (keys, false)
-            } else {
-                return;
-            }
-        }
-        Some(KeyAnswer::Word(RunWord::No)) => (at_least, false),
-        _ => return,
-    };
-    let answers = at_each(registers, &keys, |_| RunStep::Finish { run, committed }).await;
-    // A committed run must be found until every key has put it in force. One that was dropped is a no ever after.
-    if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Word(_))) {
-        registers.forget_later(run, keys);
-    }
 }

@@ -10,6 +10,7 @@ mod backup;
 mod chain;
 mod entities;
 mod harness;
+mod transactions;
 
 /// The allocator of the nodes. Simulations allocate so much that it saves a good part of their time.
 #[global_allocator]

@@ -26,6 +26,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         "6.0.0",
         "Replies with an error.",
     ),
+    // Only nodes of earlier releases send it.
     CommandSpec::read("watch|look", 2, How::Run(watch)).about(
         GROUP,
         "2.2.0",
@@ -48,7 +49,7 @@ pub struct WatchedKey {
     pub database: Option<Database>,
     /// The client's name of it.
     pub key: Bytes,
-    /// The version that was seen.
+    /// The [fingerprint](crate::held::fingerprint) of the state that was seen.
     pub version: u64,
 }
 

@@ -3,6 +3,7 @@
 //! The first node of a range's preference list goes through the range's rows, a page at a time.
 //!
 //! - An expired value is read through its coordinator, which writes the tombstone.
+//! - A key with intents, commit markers or refusals is handed to transaction recovery.
 //! - A tombstone that is older than the grace period goes once **all** replicas are seen to hold
 //!   that very one, or to have removed it. Then no replica can bring the value back, and the absent
 //!   floor of each refuses accepts that are older than the tombstone.
@@ -57,6 +58,11 @@ pub enum Step {
     /// Read this expired key through its coordinator.
     Expire {
         /// Which.
+        key: Key,
+    },
+    /// Recover the transactions that stay at this key.
+    Recover {
+        /// The key.
         key: Key,
     },
 }
@@ -161,11 +167,10 @@ impl Sweep {
     }
 
     fn own(&mut self, now: Now, got: &Listed, out: &mut Vec<Step>) {
-        let has_expired = |at| at > ASK_PRESENT && at <= now.wall;
-        let expired = |row: &&Row| row.expires_at.is_some_and(has_expired);
-        let steps =
-            got.rows.iter().filter(expired).map(|row| Step::Expire { key: row.key.clone() });
-        out.extend(steps);
+        out.extend(got.rows.iter().filter_map(|row| match row.expires_at? {
+            ..=ASK_PRESENT => Some(Step::Recover { key: row.key.clone() }),
+            at => (at <= now.wall).then(|| Step::Expire { key: row.key.clone() }),
+        }));
         let Some((from, to)) = self.intervals.last().copied() else { return };
         let to = got.next.map_or(to, |next| next.saturating_sub(1));
         let old = self.due(now, (from, to), &got.rows);

@@ -30,6 +30,7 @@ mod router_tells_no_lies;
 mod strings_change_as_in_redis;
 mod the_router_asks_whom_it_trusts;
 mod transactions_are_whole;
+mod transactions_use_current_reads;
 mod who_votes_copies_from_whom_it_can;
 mod writes_on_their_way_are_not_listed;
 

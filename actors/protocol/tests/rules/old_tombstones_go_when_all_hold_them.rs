@@ -68,7 +68,7 @@ fn sweep_while(
                         sweep.message(now, to, listed, &mut out);
                     }
                 }
-                Step::Send { .. } => {}
+                Step::Send { .. } | Step::Recover { .. } => {}
                 Step::Expire { key } => expired.push(key),
             }
             steps.extend(std::mem::take(&mut out));

@@ -16,7 +16,11 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
     record::{Datum, Key},
-    transaction::{CommittedRun, Done, KeyAnswer, Registers, RunWork, Whole, execute, finish},
+    time::{Now, Time},
+    transaction::{
+        CommittedRun, Done, KeyAnswer, REMEMBERED, Registers, RunWork, Whole, execute, finish,
+        recover,
+    },
 };
 use std::{
     cell::{Cell, RefCell},
@@ -51,6 +55,10 @@ enum Broken {
     ForgottenAtOnce,
     /// No key can be reserved.
     NoReservations,
+    /// A router does not notice that it was paused for longer than runs are remembered.
+    PauseUnnoticed,
+    /// Only requests recover runs.
+    NoSweep,
 }
 
 /// splitmix64.
@@ -77,6 +85,8 @@ struct World {
     late: RefCell<Vec<(Key, Command)>>,
     /// Whether messages are lost.
     faults: Cell<bool>,
+    /// Whether routers are paused between votes, and a sweep recovers runs.
+    has_pauses: Cell<bool>,
     broken: Broken,
     names: Cell<u64>,
     /// Runs whose routers may still ask for them.
@@ -181,13 +191,22 @@ impl World {
 /// By so much the names of half the nodes are ahead: clocks differ.
 const AHEAD: u64 = 1 << 40;
 
-/// A node, with what it was shown at its last look, its run, and what its clock is ahead.
-struct Node(Rc<World>, RefCell<BTreeMap<Key, Reply>>, Cell<Option<RunName>>, u64);
+/// A node, with what it was shown at its last look, its run, what its clock is ahead, and its steady clock.
+struct Node(Rc<World>, RefCell<BTreeMap<Key, Reply>>, Cell<Option<RunName>>, u64, Cell<u64>);
 
 impl Node {
     fn new(world: &Rc<World>) -> Node {
         let ahead = if world.dice.one_in(2) { AHEAD } else { 0 };
-        Node(Rc::clone(world), RefCell::default(), Cell::default(), ahead)
+        Node(Rc::clone(world), RefCell::default(), Cell::default(), ahead, Cell::new(0))
+    }
+
+    /// Stalls for so long that other nodes may forget its run.
+    async fn stall(&self) {
+        self.begin(None);
+        Later(400).await;
+        if self.0.broken != Broken::PauseUnnoticed {
+            self.4.set(self.4.get() + u64::try_from(2 * REMEMBERED.as_millis()).unwrap());
+        }
     }
 
     fn begin(&self, run: Option<RunName>) {
@@ -223,6 +242,11 @@ impl Registers for Node {
         for at in order {
             Later(1 + world.dice.roll() % 4).await;
             let (key, command) = asks[at].clone();
+            let is_vote =
+                matches!(&command, Command::Step(step) if matches!(**step, RunStep::Vote { .. }));
+            if world.has_pauses.get() && world.faults.get() && is_vote && world.dice.one_in(10) {
+                self.stall().await;
+            }
             if world.broken == Broken::OneLook && command == RunStep::Look.into() {
                 // The second look repeats what the first one showed.
                 let known = self.1.borrow_mut().remove(&key);
@@ -261,8 +285,8 @@ impl Registers for Node {
         run
     }
 
-    fn is_remembered(&self) -> bool {
-        true
+    fn now(&self) -> Now {
+        Now { mono: Time(0), wall: World::context(0).wall, steady: self.4.get() }
     }
 
     fn forget_later(&self, run: RunName, keys: Vec<Key>) {
@@ -365,13 +389,55 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Saw>>>) {
     }
 }
 
+/// Recovers the runs at each key, so many times, from a state that is out of date by then.
+async fn sweep(world: Rc<World>, rounds: u64) {
+    let node = Node::new(&world);
+    for number in (0..rounds * KEYS).filter(|_| world.broken != Broken::NoSweep) {
+        let key = Key::from(&key(number % KEYS)[..]);
+        let datum = world.rows.borrow().get(&key).and_then(|(datum, _)| datum.clone());
+        Later(world.dice.roll() % 40).await;
+        let Some(Datum::Held(held)) = datum else { continue };
+        for run in held.runs().collect::<Vec<_>>() {
+            recover(&node, &key, &held, run).await;
+        }
+    }
+}
+
+/// Without clients, the sweep must remove every intent, commit marker and refusal.
+fn sweep_all(world: &Rc<World>, poller: &mut Poller<'_>) -> Result<(), String> {
+    let mut sweep = Box::pin(sweep(Rc::clone(world), 1));
+    while sweep.as_mut().poll(poller).is_pending() {}
+    while !world.to_forget.borrow().is_empty() {
+        world.forget_one();
+    }
+    for (key, (datum, _)) in world.rows.borrow().iter() {
+        if matches!(datum, Some(Datum::Held(held)) if held.runs().next().is_some()) {
+            return Err(format!("{key} keeps {datum:?}"));
+        }
+    }
+    Ok(())
+}
+
 /// One schedule. The error says what is wrong with it.
 fn play(seed: u64, broken: Broken) -> Result<(), String> {
+    play_in(World::new(seed, broken))
+}
+
+/// One schedule with paused routers and a sweep.
+fn play_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
     let world = World::new(seed, broken);
+    world.has_pauses.set(true);
+    play_in(world)
+}
+
+fn play_in(world: Rc<World>) -> Result<(), String> {
     let seen = Rc::new(RefCell::new(Vec::new()));
     let mut tasks: Vec<Option<Pin<Box<dyn Future<Output = ()>>>>> = (0..CLIENTS)
         .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _))
         .collect();
+    if world.has_pauses.get() {
+        tasks.push(Some(Box::pin(sweep(Rc::clone(&world), 8))));
+    }
     let mut poller = Poller::from_waker(Waker::noop());
     let mut polls = 0_u64;
     while tasks.iter().any(Option::is_some) {
@@ -382,7 +448,7 @@ fn play(seed: u64, broken: Broken) -> Result<(), String> {
         if polls == 20_000 {
             world.faults.set(false);
         }
-        let at = usize::try_from(world.dice.roll()).unwrap_or(0) % CLIENTS;
+        let at = usize::try_from(world.dice.roll()).unwrap_or(0) % tasks.len();
         let Some(task) = &mut tasks[at] else { continue };
         if task.as_mut().poll(&mut poller).is_ready() {
             tasks[at] = None;
@@ -405,6 +471,9 @@ fn play(seed: u64, broken: Broken) -> Result<(), String> {
     }
     // The faults are over: whoever comes by finishes what was left.
     world.faults.set(false);
+    if world.has_pauses.get() {
+        sweep_all(&world, &mut poller)?;
+    }
     write_all(&world, &mut poller, &seen)?;
     let mut end = BTreeMap::new();
     for number in 0..KEYS {
@@ -533,6 +602,7 @@ impl World {
             rows: RefCell::default(),
             late: RefCell::default(),
             faults: Cell::new(true),
+            has_pauses: Cell::new(false),
             broken,
             names: Cell::new(0),
             open: RefCell::default(),
@@ -662,6 +732,27 @@ fn every_transaction_is_whole_and_in_one_order() {
             panic!("seed {seed}: {wrong}");
         }
     }
+}
+
+#[test]
+fn paused_routers_and_the_sweep_keep_transactions_whole_and_leave_nothing() {
+    for seed in 0..500 {
+        if let Err(wrong) = play_with_pauses(seed, Broken::Nothing) {
+            panic!("seed {seed}: {wrong}");
+        }
+    }
+}
+
+#[test]
+fn control_a_paused_router_trusts_its_votes() {
+    let wrong = (0..500).find_map(|seed| play_with_pauses(seed, Broken::PauseUnnoticed).err());
+    assert!(wrong.as_ref().is_some_and(|wrong| !wrong.contains(" keeps ")), "{wrong:?}");
+}
+
+#[test]
+fn control_no_sweep() {
+    let wrong = (0..500).find_map(|seed| play_with_pauses(seed, Broken::NoSweep).err());
+    assert!(wrong.as_ref().is_some_and(|wrong| wrong.contains(" keeps ")), "{wrong:?}");
 }
 
 #[track_caller]

@@ -1,0 +1,171 @@
+//! Scripted schedules for the time between a transaction's reads and its votes: a tombstone is
+//! collected, the router is paused, the clock advances.
+
+use bytes::Bytes;
+use simpledynamo_data::{
+    database::Database,
+    exec_arguments,
+    frame::Frame,
+    held::{RunName, RunStep, RunWord, is_of_tombstone},
+};
+use simpledynamo_protocol::{
+    command::{Command, Context, Reply, apply},
+    record::{Datum, Key},
+    time::{Now, Time},
+    transaction::{Done, KeyAnswer, READS_VALID, Registers, RunWork, execute, finish},
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    pin::pin,
+    task::{Context as Poller, Poll, Waker},
+};
+
+/// What the key's coordinator does with the fingerprint of a tombstone.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Fingerprints {
+    #[default]
+    Compared,
+    /// The control: only the version counts.
+    Ignored,
+    /// A node of an earlier release.
+    Refused,
+}
+
+/// Registers that answer at once.
+#[derive(Default)]
+struct Scene {
+    rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
+    clock: Cell<u64>,
+    names: Cell<u64>,
+    fingerprints: Fingerprints,
+    /// Happens once, after the transaction's first reads.
+    after_reads: Cell<Option<fn(&Scene)>>,
+}
+
+impl Scene {
+    /// The counter `n` has been incremented and then changed by `second`: its version is 2.
+    fn with_counter(fingerprints: Fingerprints, second: Command) -> Scene {
+        let scene = Scene { fingerprints, ..Scene::default() };
+        scene.apply("n".into(), &Command::IncrBy(1));
+        scene.apply("n".into(), &second);
+        scene
+    }
+
+    fn apply(&self, key: Key, command: &Command) -> Reply {
+        let mut rows = self.rows.borrow_mut();
+        let (datum, version) = rows.entry(key).or_default();
+        let context = Context { version: *version, ..Context::new(self.clock.get(), 1 << 20) };
+        let applied = apply(command, datum.as_ref(), context);
+        if let Some(next) = applied.next {
+            (*datum, *version) = (Some(next), *version + 1);
+        }
+        applied.reply
+    }
+
+    /// The row of `n` is collected, and two writes bring the key back to version 2, with 100.
+    fn collect_and_rewrite(&self) {
+        self.rows.borrow_mut().remove(&Key::from("n"));
+        for _ in 0..2 {
+            self.apply("n".into(), &Command::IncrBy(50));
+        }
+    }
+
+    /// Runs `command` and an increment of another key as one transaction. Returns the first reply.
+    fn transact(&self, command: &[&'static str]) -> Frame {
+        let command: Vec<Bytes> = command.iter().map(|word| Bytes::from(*word)).collect();
+        let args = exec_arguments(&[], &[command, vec!["INCR".into(), "other".into()]]);
+        let keys = [Key::from("n"), Key::from("other")];
+        let run = pin!(async {
+            let context = Context::new(self.clock.get(), 1 << 20);
+            let whole = execute(self, &args, Database::ZERO, keys, context, 0).await.unwrap();
+            finish(self, &whole.committed.unwrap()).await;
+            whole.reply.into_parts().unwrap().remove(0)
+        });
+        let Poll::Ready(reply) = run.poll(&mut Poller::from_waker(Waker::noop())) else { panic!() };
+        reply
+    }
+
+    fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
+        if let Command::Step(step) = &mut command
+            && let RunStep::Vote { seen, intention } = &mut **step
+            && is_of_tombstone(*seen)
+            && !intention.run.is_reservation()
+        {
+            match self.fingerprints {
+                Fingerprints::Compared => {}
+                Fingerprints::Ignored => *seen = 2,
+                Fingerprints::Refused => return KeyAnswer::Word(RunWord::No),
+            }
+        }
+        let Reply::Word(word) = self.apply(key, &command) else { panic!("{command}") };
+        KeyAnswer::Word(*word)
+    }
+}
+
+impl Registers for Scene {
+    async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+        let answers = asks.into_iter().map(|(key, command)| self.answer(key, command)).collect();
+        if let Some(event) = self.after_reads.take() {
+            event(self);
+        }
+        answers
+    }
+
+    async fn compute(&self, work: RunWork) -> Done {
+        work.carry_out(1_000)
+    }
+
+    fn name(&self) -> RunName {
+        self.names.set(self.names.get() + 1);
+        RunName(0, self.names.get())
+    }
+
+    async fn pause(&self, tries: u32) -> bool {
+        tries < 10
+    }
+
+    fn now(&self) -> Now {
+        Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
+    }
+
+    fn forget_later(&self, _: RunName, _: Vec<Key>) {}
+
+    fn forget_soon(&self, _: RunName, _: &[Key]) {}
+}
+
+#[test]
+fn a_vote_tells_a_tombstone_from_a_later_state_with_its_version() {
+    for (fingerprints, count) in [(Fingerprints::Compared, 101), (Fingerprints::Ignored, 1)] {
+        let scene = Scene::with_counter(fingerprints, Command::Del);
+        scene.after_reads.set(Some(Scene::collect_and_rewrite));
+        assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(count));
+    }
+}
+
+#[test]
+fn a_transaction_commits_at_a_node_that_knows_no_fingerprints() {
+    let scene = Scene::with_counter(Fingerprints::Refused, Command::Del);
+    assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(1));
+}
+
+#[test]
+fn a_router_that_was_paused_reads_again() {
+    let noticed: fn(&Scene) = |scene| {
+        scene.collect_and_rewrite();
+        scene.clock.set(u64::try_from(READS_VALID.as_millis()).unwrap());
+    };
+    // In the control the router's clock does not show the pause, and two increments are lost.
+    for (pause, count) in [(noticed, 101), (Scene::collect_and_rewrite, 3)] {
+        let scene = Scene::with_counter(Fingerprints::Compared, Command::IncrBy(1));
+        scene.after_reads.set(Some(pause));
+        assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(count));
+    }
+}
+
+#[test]
+fn the_time_of_a_transaction_is_taken_after_its_reads() {
+    let scene = Scene::default();
+    scene.after_reads.set(Some(|scene| scene.clock.set(7_000)));
+    assert_eq!(scene.transact(&["TIME"]), Frame::Array(vec![Frame::text("7"), Frame::text("0")]));
+}

@@ -1,0 +1,114 @@
+//! Whole nodes after a router has died in a transaction, and scans that meet a dead node.
+
+use simpledynamo_actors::{
+    harness::{Config, Failure, Faults, Sim},
+    messages::ScanPage,
+    settings::Replication,
+};
+use simpledynamo_data::held::{Intention, RunName, RunStep, RunWord};
+use simpledynamo_protocol::{
+    command::Reply,
+    history::Outcome,
+    record::{Datum, Key},
+    ring::NodeId,
+    transaction::REMEMBERED,
+};
+use std::time::Duration;
+
+const NODE: u32 = 5554;
+
+fn three_nodes(replication: Replication) -> Sim {
+    Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start()
+}
+
+fn step(t: &mut Sim, key: &str, step: RunStep) -> Result<RunWord, Failure> {
+    match t.client(NODE).ask(key, step.into())? {
+        Outcome::Reply(Reply::Word(word)) => Ok(*word),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Plays the router of `RENAME oldN newN`, which dies after so many of its four writes.
+fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
+    let (old, new) = (format!("old{writes}"), format!("new{writes}"));
+    t.client(NODE).set(&old, "v")?;
+    let run = RunName(1, writes as u64);
+    let vote = |keys: Vec<Key>, write, seen| {
+        let (first, write) = (old.as_str().into(), Some(write));
+        RunStep::Vote { intention: Intention { run, first, keys, write, finished: false }, seen }
+    };
+    let keys = vec![old.as_str().into(), new.as_str().into()];
+    let steps = [
+        (&new, vote(Vec::new(), Datum::Live { value: "v".into(), expires_at: None }, 0)),
+        (&old, vote(keys, Datum::Tombstone { at: 1 }, 1)),
+        (&new, RunStep::Finish { run, committed: true }),
+        (&old, RunStep::Finish { run, committed: true }),
+    ];
+    for (key, write) in steps.into_iter().take(writes) {
+        assert!(matches!(step(t, key, write)?, RunWord::Yes { .. }));
+    }
+    Ok(())
+}
+
+/// The keys that exist after all four renames: only the first lacks a vote.
+const RENAMED: [&str; 4] = ["new2", "new3", "new4", "old1"];
+
+fn scan(t: &mut Sim, node: NodeId) -> Result<Vec<String>, Failure> {
+    t.inside(node, |node| async move {
+        let (mut keys, mut from) = (Vec::new(), Some(0));
+        while let Some(at) = from {
+            let page = node.scan.send(ScanPage { from: at, rows: 100 }).await.unwrap().unwrap();
+            keys.extend(page.keys.iter().map(ToString::to_string));
+            from = page.next;
+        }
+        keys.sort();
+        Some(keys)
+    })
+}
+
+#[test]
+fn a_scan_recovers_the_transactions_that_it_meets() -> Result<(), Failure> {
+    for replication in [Replication::Quorum, Replication::Chain] {
+        let mut t = three_nodes(replication);
+        (1..=4).try_for_each(|writes| abandon_rename(&mut t, writes))?;
+        assert_eq!(scan(&mut t, NodeId(NODE))?, RENAMED, "{replication:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_sweep_removes_what_a_dead_router_left() -> Result<(), Failure> {
+    let mut t = three_nodes(Replication::Quorum);
+    (1..=4).try_for_each(|writes| abandon_rename(&mut t, writes))?;
+    assert_eq!(step(&mut t, "refusing", RunStep::Settle(RunName(1, 9)))?, RunWord::No);
+    let mut keys: Vec<_> = (1..=4).flat_map(|n| [format!("new{n}"), format!("old{n}")]).collect();
+    keys.push("refusing".into());
+    keys.sort();
+    let having = |t: &Sim, has: fn(&Datum) -> bool| {
+        let has = |key: &&String| t.stored(NODE, key).is_some_and(|record| has(&record.datum));
+        keys.iter().filter(has).cloned().collect::<Vec<_>>()
+    };
+    let is_marked = |datum: &Datum| matches!(datum, Datum::Held(held) if held.runs().count() > 0);
+
+    t.advance(Duration::from_secs(30))?;
+    assert_eq!(having(&t, |datum| datum.value().is_some()), RENAMED);
+    assert_eq!(having(&t, is_marked).len(), 8, "a slow router may still ask for them");
+    t.advance(2 * REMEMBERED)?;
+    assert_eq!(having(&t, is_marked), [""; 0]);
+    assert_eq!(having(&t, |datum| datum.value().is_some()), RENAMED);
+    Ok(())
+}
+
+/// No read or write tells the chain that its tail is dead.
+#[test]
+fn a_scan_alone_makes_a_chain_replace_its_dead_tail() -> Result<(), Failure> {
+    let mut t = three_nodes(Replication::Chain);
+    let keys: Vec<_> = (10..30).map(|number| format!("k{number}")).collect();
+    for key in &keys {
+        t.client(NODE).set(key, "v")?;
+    }
+    t.advance(Duration::from_secs(1))?;
+    t.crash(5558);
+    assert_eq!(scan(&mut t, NodeId(NODE))?, keys);
+    Ok(())
+}
