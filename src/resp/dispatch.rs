@@ -249,14 +249,13 @@ pub(super) fn dispatch(
             spec
         }
         Err(failure) => {
-            if session.in_transaction() {
-                session.transaction.fail();
-            }
+            session.refuse_command();
             return (Action::Reply(Frame::Error(failure)), None);
         }
     };
     if let Err(failure) = admit(shared, session, spec, args) {
         shared.account.rejected(spec);
+        let failure = transactions::refused(session, spec, args, failure);
         return (Action::Reply(Frame::Error(failure)), None);
     }
     let mut call = Call { shared, session, spec, args };
@@ -269,7 +268,7 @@ pub(super) fn dispatch(
                 reply
             }
             Err(failure) => {
-                call.session.transaction.fail();
+                call.session.refuse_command();
                 Frame::Error(failure)
             }
         };
@@ -290,9 +289,6 @@ fn admit(
     args: &[Bytes],
 ) -> Result<(), Failure> {
     if !spec.takes(args.len()) {
-        if session.in_transaction() {
-            session.transaction.fail();
-        }
         return Err(args::wrong_arguments(spec.name));
     }
     session.activity.command.set(spec.name);

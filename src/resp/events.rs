@@ -8,9 +8,7 @@
 
 use super::{Shared, args, data::Hands, frame::Frame};
 use bytes::Bytes;
-use simpledynamo_data::{
-    WatchedKey, command::Command, database::Database, datum::Key, exec_arguments, table,
-};
+use simpledynamo_data::{WatchedKey, command::Command, database::Database, datum::Key, table};
 use simpledynamo_protocol::message::Topic;
 use std::{
     borrow::Cow,
@@ -173,7 +171,7 @@ impl Hands {
     /// Executes commands as a whole if no watched key has changed, and tells what they did to keys if anybody wants to know.
     pub(super) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         if !self.shared.watches_commands() {
-            return self.execute_untold(&exec_arguments(watched, commands)).await;
+            return self.exec(watched, commands).await;
         }
         let mut all = Vec::new();
         for command in commands {
@@ -183,12 +181,14 @@ impl Hands {
             all.push(command.clone());
             all.extend(looks);
         }
-        let reply = self.execute_untold(&exec_arguments(watched, &all)).await;
+        let reply = self.exec(watched, &all).await;
         if !matches!(reply, Frame::Array(_) | Frame::Packed(_)) {
             return reply;
         }
         let Some(parts) = reply.into_parts() else {
-            return Frame::error("ERR the node that replied sent a reply that cannot be read");
+            return Frame::error(
+                "UNKNOWN - the outcome is not known: a node sent an unreadable reply",
+            );
         };
         let mut parts = parts.into_iter();
         let mut replies = Vec::new();

@@ -4,9 +4,12 @@ use super::{args::Failure, data::Hands, frame::Frame};
 use bytes::Bytes;
 use simpledynamo_actors::transactions::WholeCommand;
 use simpledynamo_data::{
+    WatchedKey,
     command::{Command, Reply},
-    datum::Key,
-    held::RunWord,
+    datum::{Datum, Key},
+    exec_arguments,
+    held::{self, RunWord},
+    table::{self, Shape},
 };
 use simpledynamo_protocol::{message::Topic, transaction::Whole};
 
@@ -22,6 +25,43 @@ impl Hands {
         let command = WholeCommand { args: args.to_vec(), database, keys, context, keep };
         let whole = self.shared.transactions.execute(command, self.told()).await;
         whole.map(|whole| self.publish(whole))
+    }
+
+    /// The present states of keys, as EXEC compares them.
+    pub(super) async fn read_for_watch(&self, names: &[Bytes]) -> Result<Vec<WatchedKey>, Failure> {
+        let (transactions, keep) = (&self.shared.transactions, self.asking.mark.keep.get());
+        let keys: Vec<Key> = names.iter().map(|name| self.database.key(name)).collect();
+        let mut read = transactions.read(keys.clone(), keep).await?;
+        // An expired value is deleted first, or its deletion would count as a change.
+        let wall = self.context().wall;
+        let is_expired = |datum: &Option<Datum>| datum.as_ref().is_some_and(|it| it.expired(wall));
+        let expired = read.iter().filter(|(_, (datum, _))| is_expired(datum));
+        let expired: Vec<Key> = expired.map(|(key, _)| key.clone()).collect();
+        for key in &expired {
+            if let Frame::Error(text) = self.ask(key.clone(), Command::Exists, Shape::Plain).await {
+                return Err(text);
+            }
+        }
+        read.extend(transactions.read(expired, keep).await?);
+        let watched = |(name, key): (&Bytes, Key)| {
+            let (datum, version) = read.remove(&key).unwrap_or_default();
+            let version = held::fingerprint(datum.as_ref(), version);
+            WatchedKey { database: Some(self.database), key: name.clone(), version }
+        };
+        Ok(names.iter().zip(keys).map(watched).collect())
+    }
+
+    /// Executes commands atomically if no watched key has changed.
+    pub(super) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
+        let args = exec_arguments(watched, commands);
+        // A key's coordinator compares plain versions, which do not identify a tombstone.
+        let has_tombstone = watched.iter().any(|watched| held::is_of_tombstone(watched.version));
+        let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))
+        else {
+            return self.execute_untold(&args).await;
+        };
+        let keys = spec.stored_keys(&args, self.database).into_iter().collect();
+        self.as_a_whole(&args, keys).await.unwrap_or_else(Frame::Error)
     }
 
     /// Goes on with a command on one key whose coordinator had a word for this node.

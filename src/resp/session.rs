@@ -168,6 +168,13 @@ impl Session {
         self.activity.queued.get().is_some()
     }
 
+    /// Notes that a command was refused. Inside MULTI, EXEC then refuses the whole transaction.
+    pub(super) fn refuse_command(&self) {
+        if self.in_transaction() {
+            self.transaction.fail();
+        }
+    }
+
     /// The line of `CLIENT LIST`: the fields of Redis 7.2 in its order. Those that count what a node does
     /// not have (tracking) say none.
     pub(super) fn describe(&self) -> String {

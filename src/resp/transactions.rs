@@ -2,17 +2,21 @@
 //!
 //! The commands of a transaction are kept with the connection. EXEC makes one command of them, which is executed
 //! as a whole, exactly once, or not at all: where a watched key has changed its reply is nil.
+//!
+//! WATCH cannot fail in Redis, so programs ignore its reply. After a failed WATCH, EXEC executes nothing.
 
 use super::{
     args::Failure,
-    data::{Hands, owned},
+    data::{Hands, OLD_NODES, owned},
     dispatch::{Action, Call, Spec},
+    execute::KEYS_IN_FLIGHT,
     frame::Frame,
     permission, scripts,
+    session::Session,
 };
 use bytes::Bytes;
 use simpledynamo_data::{WatchedKey, args, database::Database, table};
-use simpledynamo_protocol::time::WallMillis;
+use simpledynamo_protocol::{condition::COLLECTIONS, time::WallMillis};
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
@@ -22,6 +26,9 @@ use std::{
 /// What EXEC answers where a command could not be taken.
 const DISCARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because of previous errors.");
+/// The reply to EXEC after a WATCH that a retry would not cure.
+const UNGUARDED: Failure =
+    Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
 /// Keys that one connection may watch.
 const WATCHED_MAX: usize = 1_024;
 
@@ -71,10 +78,21 @@ pub(super) struct Transaction {
     bytes: Cell<usize>,
     /// Whether a command could not be taken.
     failed: Cell<bool>,
-    /// With their databases.
-    watched: RefCell<Vec<WatchedKey>>,
-    /// When the first of them was, by the node's steady clock.
-    watching_since: Cell<WallMillis>,
+    /// Replaced when the command that ends it is parsed. A WATCH or an EXEC that is still in the
+    /// pipeline keeps the set that it was parsed with.
+    watched: RefCell<Rc<WatchSet>>,
+}
+
+/// The keys that guard one transaction.
+#[derive(Debug, Default)]
+struct WatchSet {
+    keys: RefCell<Vec<WatchedKey>>,
+    /// When the first key was read, by the node's steady clock.
+    since: Cell<WallMillis>,
+    /// A WATCH was refused: for its keys, their number, or the user's permissions.
+    refused: Cell<bool>,
+    /// A WATCH could not read its keys. They count as changed.
+    unread: Cell<bool>,
 }
 
 impl Transaction {
@@ -106,6 +124,25 @@ impl Transaction {
 /// Whether a command of a transaction acts at once: those that end it, and a second MULTI.
 pub(super) fn acts_at_once(name: &str) -> bool {
     matches!(name, "multi" | "exec" | "discard" | "reset" | "quit" | "watch")
+}
+
+/// Notes that a command was not admitted, and returns the error for the client.
+pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: Failure) -> Failure {
+    session.refuse_command();
+    match (spec.name, session.in_transaction()) {
+        // As in Redis, a refused EXEC ends the transaction.
+        ("exec", true) => {
+            session.activity.queued.set(None);
+            session.transaction.clear();
+            let why = failure.strip_prefix("ERR ").unwrap_or(&failure);
+            return format!("EXECABORT Transaction discarded because of: {why}").into();
+        }
+        ("watch", false) if args.len() > 1 => {
+            session.transaction.watched.borrow().refused.set(true)
+        }
+        _ => {}
+    }
+    failure
 }
 
 /// Takes a command into the transaction.
@@ -146,15 +183,15 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let transaction = Rc::clone(&call.session.transaction);
     let commands = permission::at_exec(call, transaction.commands.take());
-    let failed = transaction.failed.replace(false);
-    transaction.bytes.set(0);
+    let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
+    transaction.clear();
     let hands = Hands::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
     // A task: what WATCH saw may still be on its way when this is read from a pipeline.
     Ok(Action::Task(Box::pin(async move {
-        let reply = execute(&hands, &transaction, &commands, failed).await;
+        let reply = execute(&hands, &watched, &commands, failed).await;
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
             activity.database.set(selected);
         }
@@ -171,22 +208,22 @@ fn selects(command: &[Bytes]) -> Option<Database> {
     }
 }
 
-async fn execute(
-    hands: &Hands,
-    transaction: &Transaction,
-    commands: &[Vec<Bytes>],
-    failed: bool,
-) -> Frame {
-    let mut watched = transaction.watched.take();
+async fn execute(hands: &Hands, set: &WatchSet, commands: &[Vec<Bytes>], failed: bool) -> Frame {
+    let mut watched = set.keys.take();
     if failed {
         return Frame::Error(DISCARDED);
+    }
+    if set.refused.get() {
+        return Frame::Error(UNGUARDED);
+    }
+    if set.unread.get() {
+        return Frame::NilArray;
     }
     if commands.is_empty() && watched.is_empty() {
         return Frame::Array(Vec::new());
     }
     // A key that was deleted longer ago may count its versions from the start.
-    let since = transaction.watching_since.get();
-    let age = hands.shared.clock.now().steady.saturating_sub(since);
+    let age = hands.shared.clock.now().steady.saturating_sub(set.since.get());
     if !watched.is_empty() && Duration::from_millis(age) > hands.shared.node.tombstone_grace / 2 {
         return Frame::NilArray;
     }
@@ -208,43 +245,49 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     if call.session.in_transaction() {
         return Err("ERR WATCH inside MULTI is not allowed".into());
     }
-    let keys = owned(call.args.get(1..).unwrap_or_default());
-    for key in &keys {
-        call.key(key)?;
-    }
-    let (hands, transaction) = (Hands::of(call), Rc::clone(&call.session.transaction));
+    let set = Rc::clone(&call.session.transaction.watched.borrow());
+    let names = owned(call.args.get(1..).unwrap_or_default());
+    let checked = names.iter().try_for_each(|name| call.key(name).map(drop));
+    checked.inspect_err(|_| set.refused.set(true))?;
+    let hands = Hands::of(call);
     Ok(Action::Task(Box::pin(async move {
-        if transaction.watched.borrow().is_empty() {
-            transaction.watching_since.set(hands.shared.clock.now().steady);
-        }
-        for key in keys {
-            let database = Some(hands.database);
-            let same = |other: &WatchedKey| other.database == database && other.key == key;
-            if transaction.watched.borrow().iter().any(same) {
-                continue;
-            }
-            if transaction.watched.borrow().len() >= WATCHED_MAX {
-                return Frame::error(format!(
-                    "ERR a connection watches {WATCHED_MAX} keys at most"
-                ));
-            }
-            match hands.execute(&["watch|look".into(), key.clone()]).await {
-                Frame::Int(version) => {
-                    let version = u64::try_from(version).unwrap_or(0);
-                    transaction.watched.borrow_mut().push(WatchedKey { database, key, version });
-                }
-                other => return other,
-            }
-        }
-        Frame::Ok
+        set.add(&hands, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
     })))
 }
 
+impl WatchSet {
+    /// Reads the keys that are not watched yet.
+    async fn add(&self, hands: &Hands, mut names: Vec<Bytes>) -> Result<(), Failure> {
+        let database = Some(hands.database);
+        names.sort_unstable();
+        names.dedup();
+        for known in self.keys.borrow().iter().filter(|known| known.database == database) {
+            if let Ok(at) = names.binary_search(&known.key) {
+                names.remove(at);
+            }
+        }
+        let count = self.keys.borrow().len();
+        if count + names.len() > WATCHED_MAX {
+            self.refused.set(true);
+            return Err(format!("ERR a connection watches {WATCHED_MAX} keys at most").into());
+        }
+        if !hands.shared.node.peers.all_read(COLLECTIONS) {
+            self.refused.set(true);
+            return Err(OLD_NODES);
+        }
+        if count == 0 {
+            self.since.set(hands.shared.clock.now().steady);
+        }
+        for names in names.chunks(KEYS_IN_FLIGHT) {
+            let read = hands.read_for_watch(names).await;
+            let read = read.inspect_err(|_| self.unread.set(true))?;
+            self.keys.borrow_mut().extend(read);
+        }
+        Ok(())
+    }
+}
+
 fn unwatch(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let transaction = Rc::clone(&call.session.transaction);
-    // After a WATCH that is still under way.
-    Ok(Action::Task(Box::pin(async move {
-        transaction.watched.take();
-        Frame::Ok
-    })))
+    call.session.transaction.watched.take();
+    Ok(Action::Reply(Frame::Ok))
 }
