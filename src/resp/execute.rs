@@ -87,29 +87,34 @@ pub(super) async fn write_each(
 ) -> Result<i64, Failure> {
     let keys = commands.len();
     let mut ends = std::pin::pin!(each(&hands, commands));
-    let (mut sum, mut applied, mut failed) = (0, 0_usize, None);
+    let (mut sum, mut applied, mut failed) = (0, false, None);
     while let Some(end) = ends.next().await {
         match end {
             Frame::Error(text) => {
-                applied += usize::from(text.starts_with("UNKNOWN"));
+                applied |= text.starts_with("UNKNOWN");
                 failed.get_or_insert(text);
             }
             Frame::Int(number) => {
                 sum += number;
-                applied += 1;
+                applied = true;
             }
-            _ => applied += 1,
+            _ => applied = true,
         }
     }
     match failed {
         None => Ok(sum),
-        Some(text) if applied == 0 || text.starts_with("UNKNOWN") => Err(text),
-        Some(text) => {
-            let op = text.split(' ').nth(1).unwrap_or("-");
-            Err(format!(
-                "UNKNOWN {op} the outcome is not known for all of the {keys} keys, some were written: {text}"
-            )
-            .into())
-        }
+        Some(text) if applied => Err(partly_applied(text, &format!("the {keys} keys"))),
+        Some(text) => Err(text),
     }
+}
+
+/// The error for a command whose step has failed with `text` after steps at some of `keys` may have taken effect.
+pub(super) fn partly_applied(text: Failure, keys: &str) -> Failure {
+    let op = match text.split(' ').take(2).collect::<Vec<_>>()[..] {
+        ["UNKNOWN", ..] => return text,
+        ["NOQUORUM" | "BUSY", op] => op,
+        _ => "-",
+    };
+    format!("UNKNOWN {op} the outcome is not known for all of {keys}, some were written: {text}")
+        .into()
 }

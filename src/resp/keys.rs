@@ -10,6 +10,7 @@ use super::{
     glob,
 };
 use bytes::Bytes;
+use futures::StreamExt;
 use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage};
 use simpledynamo_data::{command::Command, database::Database, datum::Key};
 
@@ -179,7 +180,7 @@ async fn scan_page(
 fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, cursor, options @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let from = Cursor::read(cursor).ok_or("ERR invalid cursor")?;
-    let (mut wanted, mut rows, mut strings) = (None, SCAN_ROWS, true);
+    let (mut wanted, mut rows, mut kind) = (None, SCAN_ROWS, None);
     let (pairs, odd) = options.as_chunks::<2>();
     for [option, given] in pairs {
         if args::is(option, "COUNT") {
@@ -191,7 +192,7 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
         } else if args::is(option, "MATCH") {
             wanted = Some(pattern(given)?);
         } else if args::is(option, "TYPE") {
-            strings = args::is(given, "string");
+            kind = Some(Bytes::copy_from_slice(given));
         } else {
             return Err(args::SYNTAX);
         }
@@ -199,20 +200,35 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(args::SYNTAX);
     }
-    let (node, database) = (call.shared.node.clone(), call.database());
-    Ok(Action::Task(Box::pin(async move {
-        let (next, keys) = match scan_page(&node, database, from, rows).await {
-            Ok(page) => page,
-            Err(text) => return Frame::Error(text),
-        };
-        let fits = |name: &&[u8]| {
-            strings && wanted.as_ref().is_none_or(|wanted| glob::matches(wanted, name, false))
-        };
-        let names = keys.iter().filter_map(|key| name_in(database, key));
-        let found = names.filter(fits).map(Frame::bulk).collect();
-        let cursor = Frame::text(next.0.to_string());
-        Frame::Array(vec![cursor, Frame::Array(found)])
-    })))
+    let hands = Hands::of(call);
+    let step = async move {
+        let database = hands.database;
+        let (next, mut keys) = scan_page(&hands.shared.node, database, from, rows).await?;
+        if let Some(wanted) = wanted {
+            keys.retain(|key| glob::matches(&wanted, Database::of(key).1, false));
+        }
+        if let Some(kind) = kind {
+            keys = of_type(&hands, keys, &kind).await?;
+        }
+        let found = keys.iter().filter_map(|key| name_in(database, key)).map(Frame::bulk).collect();
+        Ok(Frame::Array(vec![Frame::text(next.0.to_string()), Frame::Array(found)]))
+    };
+    Ok(Action::Task(Box::pin(async move { step.await.unwrap_or_else(Frame::Error) })))
+}
+
+/// The keys that hold a value of this type. A listing has no types, so each key is read.
+async fn of_type(hands: &Hands, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
+    let commands = keys.iter().map(|key| (key.clone(), Command::Type)).collect();
+    let mut types = std::pin::pin!(execute::each(hands, commands));
+    let mut found = Vec::new();
+    for key in keys {
+        match types.next().await {
+            Some(Frame::Error(text)) => return Err(text),
+            Some(Frame::Status(name)) if name != "none" && args::is(kind, &name) => found.push(key),
+            _ => {}
+        }
+    }
+    Ok(found)
 }
 
 fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -261,22 +277,30 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
     }
     let hands = Hands::of(call);
     Ok(Action::Task(Box::pin(async move {
-        let mut from = Some(0);
-        while let Some(at) = from {
-            let page = match page(&hands.shared.node, at, PAGE_ROWS).await {
-                Ok(page) => page,
-                Err(text) => return Frame::Error(text),
-            };
-            let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
-            let keys = page.keys.into_iter().filter(wanted);
-            let deletions = keys.map(|key| (key, Command::Del)).collect();
-            if let Err(text) = execute::write_each(hands.clone(), deletions).await {
-                return Frame::Error(text);
-            }
-            from = page.next;
+        let mut has_deleted = false;
+        match delete_all(&hands, only, &mut has_deleted).await {
+            Ok(()) => Frame::Ok,
+            Err(text) if has_deleted => Frame::Error(execute::partly_applied(text, "the keys")),
+            Err(text) => Frame::Error(text),
         }
-        Frame::Ok
     })))
+}
+
+/// Deletes keys page by page. An error concerns the last page only.
+async fn delete_all(
+    hands: &Hands,
+    only: Option<Database>,
+    has_deleted: &mut bool,
+) -> Result<(), Failure> {
+    let mut from = Some(0);
+    while let Some(at) = from {
+        let Page { keys, next } = page(&hands.shared.node, at, PAGE_ROWS).await?;
+        let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
+        let deletions = keys.into_iter().filter(wanted).map(|key| (key, Command::Del)).collect();
+        *has_deleted |= execute::write_each(hands.clone(), deletions).await? > 0;
+        from = next;
+    }
+    Ok(())
 }
 
 /// To swap two databases, every key of both would have to be moved, and clients at other nodes would see half of it.
