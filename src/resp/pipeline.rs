@@ -1,13 +1,19 @@
 //! Many commands of one connection in flight, replies in order.
 //!
 //! A command starts at once unless that could change what the client sees: not while an earlier one
-//! on its key is in flight (unless both read), and work of its own (multi-key commands, SCAN, …) not
+//! on its key is in flight, and work of its own (multi-key commands, SCAN, …) not
 //! before everything earlier has ended, nor anything after it before it has. A command that must not
 //! start yet is held, and with it all that follows: so there is one at most.
 //!
+//! Reads of one key are the exception: concurrent reads could overtake each other, so a read also
+//! waits for the earlier one, but it holds nothing back. All reads that have waited then share one
+//! operation ([`reads`]).
+//!
 //! No task is spawned for a command: its end is a oneshot channel, polled by the connection. Only the
 //! front of the queue is polled, as nothing behind it can be told to the client before, unless a
-//! command is held and waits for one further back.
+//! command waits for one further back.
+
+mod reads;
 
 use super::{
     WINDOW,
@@ -24,7 +30,7 @@ use simpledynamo_data::{
     datum::Key,
 };
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     pin::Pin,
     task::{Context, Poll},
     time::Duration,
@@ -51,7 +57,12 @@ enum State {
         command: Command,
         of: OfKey,
     },
-    /// One key's command that has to wait for a transaction, or became one.
+    /// A read that waits for an earlier read of its key.
+    Queued {
+        command: Command,
+        of: OfKey,
+    },
+    /// One key's command that has to wait for a transaction, became one, or was queued.
     Later {
         work: LocalBoxFuture<'static, Frame>,
         of: OfKey,
@@ -69,13 +80,18 @@ struct OfKey {
     key: Key,
     shape: Shape,
     read: bool,
+    was_queued: bool,
     size: usize,
 }
 
-/// What is in flight on a key: so many reads, or one write.
+/// What is in flight on a key: reads, or one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
-    Reads(usize),
+    /// The running reads share one operation; the queued ones wait for its end.
+    Reads {
+        running: usize,
+        queued: usize,
+    },
     Write,
 }
 
@@ -94,6 +110,8 @@ pub(super) struct Pipeline {
     keys: BTreeMap<Key, Use>,
     /// Bytes of values on their way to the node.
     bytes: usize,
+    /// Reads that were queued and have not ended.
+    queued: usize,
     /// Whether work of its own runs; it is then the last slot.
     alone: bool,
     held: Option<Held>,
@@ -107,6 +125,7 @@ impl Pipeline {
             slots: VecDeque::new(),
             keys: BTreeMap::new(),
             bytes: 0,
+            queued: 0,
             alone: false,
             held: None,
         }
@@ -157,7 +176,7 @@ impl Pipeline {
                 self.alone
                     || match self.keys.get(key) {
                         None => false,
-                        Some(Use::Reads(_)) => !command.is_read(),
+                        Some(Use::Reads { .. }) => !command.is_read(),
                         Some(Use::Write) => true,
                     }
             }
@@ -170,18 +189,7 @@ impl Pipeline {
         let state = match action {
             Action::Reply(frame) | Action::Close(frame) => State::Done(frame),
             Action::Hang => return,
-            Action::Single { key, command, shape } => {
-                let read = command.is_read();
-                let used = self.keys.entry(key.clone()).or_insert(Use::Reads(0));
-                *used = match used {
-                    Use::Reads(reads) if read => Use::Reads(*reads + 1),
-                    _ => Use::Write,
-                };
-                let size = command.size();
-                self.bytes += size;
-                let end = self.hands.asking.start(key.clone(), command.clone());
-                State::Single { end, command, of: OfKey { key, shape, read, size } }
-            }
+            Action::Single { key, command, shape } => self.start_single(key, command, shape),
             Action::Task(work) => {
                 self.alone = true;
                 State::Task(work, Instant::now())
@@ -193,6 +201,44 @@ impl Pipeline {
             }
         };
         self.slots.push_back(Slot { state, protocol, silent, ticket });
+    }
+
+    fn start_single(&mut self, key: Key, command: Command, shape: Shape) -> State {
+        let (read, size) = (command.is_read(), command.size());
+        self.bytes += size;
+        let of = OfKey { key, shape, read, was_queued: false, size };
+        match self.keys.entry(of.key.clone()) {
+            Entry::Vacant(free) => {
+                free.insert(if read { Use::Reads { running: 1, queued: 0 } } else { Use::Write });
+                let end = self.hands.asking.start(of.key.clone(), command.clone());
+                State::Single { end, command, of }
+            }
+            // Only a read behind reads is not held.
+            Entry::Occupied(mut used) => {
+                if let Use::Reads { queued, .. } = used.get_mut() {
+                    *queued += 1;
+                }
+                self.queued += 1;
+                State::Queued { command, of: OfKey { was_queued: true, ..of } }
+            }
+        }
+    }
+
+    /// Starts the queued reads of a key.
+    fn start_queued(&mut self, key: &Key) {
+        let (mut slots, mut commands) = (Vec::new(), Vec::new());
+        for slot in &mut self.slots {
+            if let State::Queued { command, of } = &slot.state
+                && of.key == *key
+            {
+                commands.push((command.clone(), of.shape));
+                slots.push((of.clone(), slot));
+            }
+        }
+        let since = (Instant::now(), Duration::ZERO);
+        for ((of, slot), work) in slots.into_iter().zip(reads::batch(&self.hands, key, commands)) {
+            slot.state = State::Later { work, of, since };
+        }
     }
 
     /// Gives the next replies to `reply`, in order, while it says that there is room. Ready once
@@ -213,7 +259,7 @@ impl Pipeline {
                 room = reply(frame, protocol);
             }
         }
-        if self.held.is_some() {
+        if self.held.is_some() || self.queued > 0 {
             for at in 0..self.slots.len() {
                 if let Some(frame) = self.poll_slot(at, cx)
                     && let Some(slot) = self.slots.get_mut(at)
@@ -238,6 +284,7 @@ impl Pipeline {
         let slot = self.slots.get_mut(at)?;
         let (frame, took) = match &mut slot.state {
             State::Done(frame) => return Some(std::mem::replace(frame, Frame::Nil)),
+            State::Queued { .. } => return None,
             State::Task(work, since) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
                 self.alone = false;
@@ -281,13 +328,18 @@ impl Pipeline {
 
     /// A command on this key has ended.
     fn free(&mut self, of: &OfKey) {
-        let OfKey { key, read, size, .. } = of;
+        let OfKey { key, read, was_queued, size, .. } = of;
         self.bytes -= *size;
+        self.queued -= usize::from(*was_queued);
         if !*read {
             self.hands.shared.written(key);
         }
         match self.keys.get_mut(key) {
-            Some(Use::Reads(reads)) if *reads > 1 => *reads -= 1,
+            Some(Use::Reads { running, .. }) if *running > 1 => *running -= 1,
+            Some(Use::Reads { running, queued }) if *queued > 0 => {
+                *running = std::mem::take(queued);
+                self.start_queued(key);
+            }
             _ => {
                 self.keys.remove(key);
             }

@@ -1,0 +1,90 @@
+//! Read batching: pipelined reads of one key share one operation.
+//!
+//! All reads of a batch were received before the operation begins, so its state is a linearizable
+//! answer to each of them. Equal commands share the reply. Different commands are evaluated here,
+//! on one copy of the key's content.
+
+use crate::resp::{
+    data::Hands,
+    execute::{STOPPING, Shape},
+    frame::Frame,
+};
+use futures::{FutureExt, future::LocalBoxFuture};
+use simpledynamo_data::{
+    command::{Applied, Command, Context, Reply, apply},
+    datum::Key,
+};
+use simpledynamo_protocol::condition::COLLECTIONS;
+use tokio::sync::oneshot;
+
+/// One future for the reply of each read. The first future does the work of all.
+pub(super) fn batch(
+    hands: &Hands,
+    key: &Key,
+    reads: Vec<(Command, Shape)>,
+) -> impl Iterator<Item = LocalBoxFuture<'static, Frame>> + use<> {
+    let (senders, receivers): (Vec<_>, Vec<_>) = reads.iter().map(|_| oneshot::channel()).unzip();
+    let (hands, key) = (hands.clone(), key.clone());
+    let mut work = Some(Box::pin(async move {
+        for (sender, reply) in senders.into_iter().zip(replies(&hands, &key, &reads).await) {
+            // Err: the connection is gone.
+            let _ = sender.send(reply);
+        }
+    }));
+    receivers.into_iter().map(move |reply| {
+        let work = work.take();
+        let reply = async move {
+            if let Some(work) = work {
+                work.await;
+            }
+            reply.await.unwrap_or(Frame::Error(STOPPING))
+        };
+        reply.boxed_local()
+    })
+}
+
+async fn replies(hands: &Hands, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+    let all_equal = reads.windows(2).all(|pair| pair.first() == pair.last());
+    let mut replies = Vec::with_capacity(reads.len());
+    if !all_equal && hands.shared.node.peers.all_read(COLLECTIONS) {
+        replies = from_one_copy(hands, key, reads).await;
+    }
+    // The rest goes to the key's nodes, in order.
+    for equal in reads.get(replies.len()..).unwrap_or_default().chunk_by(PartialEq::eq) {
+        let [(command, shape), copies @ ..] = equal else { continue };
+        let reply = hands.ask(key.clone(), command.clone(), *shape).await;
+        for _ in copies {
+            hands.shared.account.looked_up(command, &reply);
+            replies.push(reply.clone());
+        }
+        replies.push(reply);
+    }
+    replies
+}
+
+/// The replies to the first reads, up to one that only the key's nodes can answer: a script, a
+/// message to an entity, or a read that finds the value expired.
+async fn from_one_copy(hands: &Hands, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+    let keep = hands.asking.mark.keep.get();
+    let (datum, version) = match hands.shared.transactions.read(vec![key.clone()], keep).await {
+        Ok(mut read) => read.remove(key).unwrap_or_default(),
+        Err(text) => return vec![Frame::Error(text); reads.len()],
+    };
+    let context = Context { version, ..hands.context() };
+    let reply = |(command, shape): &(Command, Shape)| {
+        if let Command::Call(call) = command
+            && matches!(call.spec()?.group, "scripting" | "entity")
+        {
+            return None;
+        }
+        match apply(command, datum.as_ref(), context) {
+            Applied { next: Some(_), .. } | Applied { reply: Reply::Word(_), .. } => None,
+            Applied { next: None, reply } => {
+                let reply = shape.of(reply.into());
+                hands.shared.account.looked_up(command, &reply);
+                Some(reply)
+            }
+        }
+    };
+    reads.iter().map_while(reply).collect()
+}
