@@ -263,7 +263,7 @@ async fn attempt(
         return Ok(Err(Vec::new()));
     }
     let run = reserved.unwrap_or_else(|| registers.name());
-    // Nodes of earlier releases refuse a tombstone's fingerprint. They take the plain version that
+    // Older nodes refuse a tombstone's fingerprint. They take the plain version that
     // a run sends for the keys that it has reserved.
     let expected = seen.into_iter().map(|(key, (datum, version))| {
         let is_pinned = pinned.contains(&key);

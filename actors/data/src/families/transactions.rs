@@ -26,7 +26,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         "6.0.0",
         "Replies with an error.",
     ),
-    // Only nodes of earlier releases send it.
+    // Only older nodes send it.
     CommandSpec::read("watch|look", 2, How::Run(watch)).about(
         GROUP,
         "2.2.0",

@@ -28,7 +28,7 @@ enum Fingerprints {
     Compared,
     /// The control: only the version counts.
     Ignored,
-    /// A node of an earlier release.
+    /// An older node.
     Refused,
 }
 
