@@ -2,13 +2,12 @@
 
 use simpledynamo_actors::{
     harness::{Config, Failure, Faults, Sim},
-    messages::ScanPage,
+    messages::{Execute, ScanPage, Verdict},
     settings::Replication,
 };
 use simpledynamo_data::held::{Intention, RunName, RunStep, RunWord};
 use simpledynamo_protocol::{
     command::Reply,
-    history::Outcome,
     record::{Datum, Key},
     ring::NodeId,
     transaction::REMEMBERED,
@@ -21,11 +20,17 @@ fn three_nodes(replication: Replication) -> Sim {
     Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start()
 }
 
+/// Not through a client of the harness, which repeats a command until its reply is an ordinary one.
 fn step(t: &mut Sim, key: &str, step: RunStep) -> Result<RunWord, Failure> {
-    match t.client(NODE).ask(key, step.into())? {
-        Outcome::Reply(Reply::Word(word)) => Ok(*word),
-        other => panic!("{other:?}"),
-    }
+    let (key, command) = (Key::from(key), step.into());
+    t.inside(NodeId(NODE), |node| async move {
+        let (reply, end) = tokio::sync::oneshot::channel();
+        node.execute.do_send(Execute { key, command, keep: false, reply });
+        match end.await.unwrap().verdict {
+            Verdict::Reply(Reply::Word(word)) => Some(*word),
+            other => panic!("{other:?}"),
+        }
+    })
 }
 
 /// Plays the router of `RENAME oldN newN`, which dies after so many of its four writes.
