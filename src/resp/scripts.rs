@@ -1,7 +1,7 @@
 //! EVALSHA and SCRIPT: scripts by the name that their text gives them.
 //!
-//! Each node keeps the scripts that it was given, up to [`BYTES_MAX`]. A node that does not know one says so in
-//! Redis's words, and client libraries send the text then.
+//! Each node caches the scripts that it was given. Scripts from `SCRIPT LOAD` have a cache of their own, so that a flood of
+//! `EVAL`s does not evict them. A node answers `NOSCRIPT` for an unknown name, and client libraries then send the text.
 
 use super::{
     args::{self, Failure},
@@ -11,14 +11,21 @@ use super::{
     permission,
 };
 use bytes::Bytes;
-use simpledynamo_data::script;
+use simpledynamo_data::{
+    run::{Run, STEPS_ALONE, Stop},
+    script,
+};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, VecDeque},
+    sync::Arc,
 };
+use tokio::{sync::Mutex, task::spawn_blocking};
 
-/// Bytes of scripts that a node keeps.
+/// Memory of one cache of scripts, bytes.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory of a cached script beside its text, bytes.
+const ENTRY_BYTES: usize = 256;
 const GROUP: &str = "scripting";
 const FLAGS: &[&str] = &["noscript", "stale", "skip_monitor", "no_mandatory_keys", "movablekeys"];
 
@@ -60,37 +67,77 @@ const SUBCOMMANDS: &[Spec] = &[
 
 /// The scripts that a node keeps, by name.
 #[derive(Default)]
-pub(super) struct Scripts(RefCell<ScriptTexts>);
+pub(super) struct Scripts {
+    loaded: RefCell<ScriptCache>,
+    evaluated: RefCell<ScriptCache>,
+    /// Held while a large script is compiled, which can take a core and 64 MiB.
+    compiling: Arc<Mutex<()>>,
+}
 
+/// A cache with second-chance eviction: a script that was used since its last turn stays.
 #[derive(Default)]
-struct ScriptTexts {
-    texts: BTreeMap<String, Bytes>,
-    /// The eldest first.
-    names: VecDeque<String>,
+struct ScriptCache {
+    scripts: BTreeMap<String, CachedScript>,
+    /// The next candidate for eviction first.
+    queue: VecDeque<String>,
     bytes: usize,
 }
 
-impl Scripts {
-    fn keep(&self, text: &Bytes) -> String {
-        let name = script::name_of(text);
-        let mut kept = self.0.borrow_mut();
-        if !kept.texts.contains_key(&name) {
-            kept.bytes += text.len();
-            kept.names.push_back(name.clone());
-            kept.texts.insert(name.clone(), Bytes::copy_from_slice(text));
+struct CachedScript {
+    text: Bytes,
+    used: bool,
+}
+
+impl ScriptCache {
+    fn get(&mut self, name: &str) -> Option<Bytes> {
+        let script = self.scripts.get_mut(name)?;
+        script.used = true;
+        Some(script.text.clone())
+    }
+
+    fn insert(&mut self, name: &str, text: &[u8]) {
+        if self.get(name).is_some() {
+            return;
         }
-        while kept.bytes > BYTES_MAX
-            && let Some(eldest) = kept.names.pop_front()
+        self.bytes += text.len() + ENTRY_BYTES;
+        while self.bytes > BYTES_MAX
+            && let Some(oldest) = self.queue.pop_front()
         {
-            let text = kept.texts.remove(&eldest);
-            kept.bytes -= text.map_or(0, |text| text.len());
+            if self.scripts.get_mut(&oldest).is_some_and(|script| std::mem::take(&mut script.used))
+            {
+                self.queue.push_back(oldest);
+            } else if let Some(script) = self.scripts.remove(&oldest) {
+                self.bytes -= script.text.len() + ENTRY_BYTES;
+            }
         }
+        self.queue.push_back(name.to_owned());
+        self.scripts.insert(
+            name.to_owned(),
+            CachedScript { text: Bytes::copy_from_slice(text), used: false },
+        );
+    }
+}
+
+impl Scripts {
+    /// Caches a script of `SCRIPT LOAD`. Returns its name.
+    fn load(&self, text: &[u8]) -> String {
+        let name = script::name_of(text);
+        self.loaded.borrow_mut().insert(&name, text);
         name
+    }
+
+    /// Caches a script of `EVAL`.
+    fn keep(&self, text: &[u8]) {
+        let name = script::name_of(text);
+        if self.loaded.borrow_mut().get(&name).is_none() {
+            self.evaluated.borrow_mut().insert(&name, text);
+        }
     }
 
     fn text(&self, name: &[u8]) -> Option<Bytes> {
         let name = args::text(name).to_lowercase();
-        self.0.borrow().texts.get(&name).cloned()
+        let loaded = self.loaded.borrow_mut().get(&name);
+        loaded.or_else(|| self.evaluated.borrow_mut().get(&name))
     }
 }
 
@@ -130,8 +177,30 @@ fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, text] = call.args else { return Err(call.wrong_arguments()) };
-    script::check(text)?;
-    Ok(Action::Reply(Frame::text(call.shared.scripts.keep(text))))
+    match script::check(&mut Run::new(call.context(), 0), text) {
+        Ok(()) => Ok(Action::Reply(Frame::text(call.shared.scripts.load(text)))),
+        Err(Stop::Error(text)) => Err(text),
+        Err(_) => {
+            let loaded = load_large(Hands::of(call), Bytes::copy_from_slice(text));
+            Ok(Action::Task(Box::pin(async { loaded.await.unwrap_or_else(Frame::Error) })))
+        }
+    }
+}
+
+/// Compiles a script on another thread, because it takes too long between other requests.
+async fn load_large(hands: Hands, text: Bytes) -> Result<Frame, Failure> {
+    let scripts = &hands.shared.scripts;
+    let turn = Arc::clone(&scripts.compiling).lock_owned().await;
+    let (context, copy) = (hands.context(), text.clone());
+    let checked = spawn_blocking(move || {
+        let _turn = turn;
+        script::check(&mut Run::new(context, 0).with_steps(STEPS_ALONE), &copy)
+    });
+    match checked.await {
+        Ok(Ok(())) => Ok(Frame::text(scripts.load(&text))),
+        Ok(Err(Stop::Error(text))) => Err(text),
+        _ => Err("ERR the script takes too long to compile".into()),
+    }
 }
 
 fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -146,7 +215,8 @@ fn flush(call: &mut Call<'_>) -> Result<Action, Failure> {
         [_, _, how] if args::is(how, "SYNC") || args::is(how, "ASYNC") => {}
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
-    call.shared.scripts.0.take();
+    call.shared.scripts.loaded.take();
+    call.shared.scripts.evaluated.take();
     Ok(Action::Reply(Frame::Ok))
 }
 
@@ -157,4 +227,25 @@ fn kill(_: &mut Call<'_>) -> Result<Action, Failure> {
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     let lines = ["EXISTS <sha1> [<sha1> ...]", "FLUSH [ASYNC|SYNC]", "KILL", "LOAD <script>"];
     dispatch::help("SCRIPT", &lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_in_use_is_not_evicted() {
+        let scripts = Scripts::default();
+        let loaded = scripts.load(b"return 'loaded'");
+        scripts.keep(b"return 'in use'");
+        scripts.keep(b"return 'idle'");
+        let [in_use, idle] = [&b"return 'in use'"[..], b"return 'idle'"].map(script::name_of);
+        for number in 0..40 {
+            scripts.keep(&vec![number; BYTES_MAX / 16]);
+            assert!(scripts.text(in_use.as_bytes()).is_some(), "after {number}");
+        }
+        assert!(scripts.text(loaded.as_bytes()).is_some());
+        assert!(scripts.text(idle.as_bytes()).is_none());
+        assert!(scripts.evaluated.borrow().bytes <= BYTES_MAX);
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Everything here is a function of its arguments: contents, a command and a time go in, new contents and
 //! a reply come out. Chance and the clock are arguments, too. So a command has the same result at every
-//! node that carries it out.
+//! node that carries it out. One clock is read here: processor time ends a script that takes too long.
 //!
 //! | module | what it holds |
 //! |---|---|

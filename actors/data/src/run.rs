@@ -68,8 +68,14 @@ pub struct Run {
     dice: u64,
     /// Steps that scripts may still take.
     steps: u64,
-    /// Bytes that scripts may still give to commands.
+    /// Whether the run has a thread of its own.
+    alone: bool,
+    /// Bytes that scripts may still write, publish or return.
     bytes: usize,
+    /// Estimated memory of all keys, bytes.
+    key_memory: usize,
+    /// Why none of the run may take effect.
+    aborted: Option<Failure>,
     /// Channels and messages; none where nobody would send them.
     published: Option<Vec<(Bytes, Bytes)>>,
     /// Who calls commands from scripts; none: somebody who may do everything.
@@ -78,10 +84,16 @@ pub struct Run {
 
 /// Steps of a script that is executed between other requests: some ten milliseconds.
 pub const STEPS_BETWEEN: u64 = 2_000_000;
+/// Steps of a script on a thread of its own: about a second.
+pub const STEPS_ALONE: u64 = 200_000_000;
 /// Keys that a run asks for at once, and the bytes of their names.
 const LOOKS_MAX: (usize, usize) = (1_024, 256 * 1024);
-/// Bytes that the commands of a run may be given by scripts.
-const BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Bytes that the scripts of a run may write, publish and return together.
+pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Memory that the keys of a script may take, bytes.
+pub(crate) const KEY_MEMORY_MAX: usize = 128 * 1024 * 1024;
+/// Estimated memory of one element of an unpacked collection, without its text, bytes.
+const ELEMENT_BYTES: usize = 48;
 
 #[derive(Debug)]
 struct KeySlot {
@@ -89,6 +101,26 @@ struct KeySlot {
     before: Option<Datum>,
     now: Option<LiveKey>,
     written: bool,
+    /// Whether a command has asked for the key.
+    used: bool,
+    /// The share of `now` in [`Run::key_memory`].
+    memory: usize,
+}
+
+impl KeySlot {
+    /// Estimates the memory of the content again. Returns the change, bytes.
+    fn reweigh(&mut self) -> isize {
+        let memory = self.now.as_ref().map_or(0, |live| match &live.content {
+            KeyContent::Text(value) | KeyContent::Packed(_, value) => value.len(),
+            KeyContent::List(list) => list.len() * ELEMENT_BYTES,
+            KeyContent::Set(set) => set.len() * ELEMENT_BYTES,
+            KeyContent::SortedSet(set) => set.len() * 2 * ELEMENT_BYTES,
+            KeyContent::Hash(hash) => hash.len() * 2 * ELEMENT_BYTES,
+            KeyContent::Stream(stream) => stream.len() * 3 * ELEMENT_BYTES,
+            KeyContent::Entity(_) => 0,
+        });
+        memory.cast_signed() - std::mem::replace(&mut self.memory, memory).cast_signed()
+    }
 }
 
 /// What a key holds that is there.
@@ -127,7 +159,10 @@ impl Run {
             context,
             dice: seed,
             steps: STEPS_BETWEEN,
-            bytes: BYTES_MAX,
+            alone: false,
+            bytes: OUTPUT_BYTES_MAX,
+            key_memory: 0,
+            aborted: None,
             published: None,
             user: None,
         }
@@ -206,7 +241,7 @@ impl Run {
     /// With so many steps for scripts.
     #[must_use]
     pub fn with_steps(self, steps: u64) -> Run {
-        Run { steps, ..self }
+        Run { steps, alone: steps > STEPS_BETWEEN, ..self }
     }
 
     /// Steps that scripts may still take.
@@ -218,7 +253,7 @@ impl Run {
     /// Whether the run has a thread of its own, so that it holds nobody up.
     #[must_use]
     pub fn is_alone(&self) -> bool {
-        self.steps > STEPS_BETWEEN
+        self.alone
     }
 
     /// Takes steps away.
@@ -226,21 +261,45 @@ impl Run {
         self.steps = self.steps.saturating_sub(steps);
     }
 
-    /// A script gives a command so many bytes.
-    ///
-    /// # Errors
-    /// Where all commands together were given too many.
-    pub fn take_in(&mut self, bytes: usize) -> Result<(), Stop> {
-        let left = self.bytes.checked_sub(bytes);
-        self.bytes = left.ok_or("ERR the script gives its commands more than 64 MiB")?;
-        Ok(())
+    /// Counts bytes that a script writes, publishes or returns. False once they exceed [`OUTPUT_BYTES_MAX`].
+    pub(crate) fn count_output(&mut self, bytes: usize) -> bool {
+        self.bytes = self.bytes.saturating_sub(bytes);
+        self.bytes > 0
+    }
+
+    /// Estimated memory of all keys, bytes.
+    pub(crate) fn key_memory(&self) -> usize {
+        self.key_memory
+    }
+
+    /// How many keys the run has.
+    pub(crate) fn key_count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// How many of its keys no command has asked for.
+    pub(crate) fn unused_key_count(&self) -> usize {
+        self.keys.values().filter(|slot| !slot.used).count()
+    }
+
+    /// Makes [`Run::changes`] fail with this error, so that a transaction around the failed command has no effect
+    /// either.
+    pub(crate) fn abort(&mut self, why: Failure) -> Stop {
+        Stop::Error(self.aborted.get_or_insert(why).clone())
+    }
+
+    /// Fails once the run is aborted.
+    pub(crate) fn check_aborted(&self) -> Result<(), Stop> {
+        self.aborted.clone().map_or(Ok(()), |why| Err(why.into()))
     }
 
     /// Adds a key as it was found, in this version.
     pub fn found(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let now = live.and_then(LiveKey::of);
-        self.keys.insert(key, KeySlot { version, before, now, written: false });
+        self.key_memory += before.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
+        self.keys
+            .insert(key, KeySlot { version, before, now, written: false, used: false, memory: 0 });
     }
 
     /// The time of the run.
@@ -300,7 +359,9 @@ impl Run {
 
     fn slot(&mut self, name: &[u8]) -> Result<&mut KeySlot, Stop> {
         let key = self.stored(name);
-        self.keys.get_mut(&*key).ok_or_else(|| Stop::Look(vec![Key::from(&*key)]))
+        let slot = self.keys.get_mut(&*key).ok_or_else(|| Stop::Look(vec![Key::from(&*key)]))?;
+        slot.used = true;
+        Ok(slot)
     }
 
     /// Has these keys looked up together. A command that came to them one by one would be started again for each.
@@ -359,7 +420,10 @@ impl Run {
         let slot = self.slot(key)?;
         slot.written = true;
         let next = next.filter(|live| !live.content.is_gone());
-        Ok(std::mem::replace(&mut slot.now, next))
+        let before = std::mem::replace(&mut slot.now, next);
+        let change = slot.reweigh();
+        self.key_memory = self.key_memory.saturating_add_signed(change);
+        Ok(before)
     }
 
     /// The string of a key; none where the key is not there.
@@ -392,13 +456,12 @@ impl Run {
     /// # Errors
     /// Where the key holds another type.
     pub fn read<T: Collection>(&mut self, key: &[u8]) -> Result<Option<Rc<T>>, Stop> {
-        match self.get(key)? {
-            None => Ok(None),
-            Some(live) => match live.content.collection::<T>() {
-                Some(collection) => Ok(Some(Rc::clone(collection))),
-                None => Err(WRONG_TYPE.into()),
-            },
-        }
+        let slot = self.slot(key)?;
+        let Some(live) = &mut slot.now else { return Ok(None) };
+        let collection = Rc::clone(live.content.collection::<T>().ok_or(WRONG_TYPE)?);
+        let change = slot.reweigh();
+        self.key_memory = self.key_memory.saturating_add_signed(change);
+        Ok(Some(collection))
     }
 
     /// As [`Run::read`]; an empty one where the key is not there.
@@ -431,6 +494,8 @@ impl Run {
         if live.content.is_gone() {
             slot.now = None;
         }
+        let change = slot.reweigh();
+        self.key_memory = self.key_memory.saturating_add_signed(change);
         Ok(result)
     }
 
@@ -475,10 +540,12 @@ impl Run {
     /// only read it: so no other clock can find its value alive again.
     ///
     /// # Errors
-    /// Where a new content is too large. Nothing of the run may take place then.
+    /// Where the run was aborted or a new content is too large. Nothing of the run may take place then.
     pub fn changes(&self) -> Result<Vec<(Key, Datum)>, Stop> {
         let most = self.context.value_bytes_max;
-        let mut changes = Vec::new();
+        self.check_aborted()?;
+        let has_script = self.bytes < OUTPUT_BYTES_MAX;
+        let (mut changes, mut total) = (Vec::new(), 0);
         for (key, slot) in &self.keys {
             let had = slot.before.as_ref().filter(|datum| datum.value().is_some());
             let next = match &slot.now {
@@ -494,6 +561,15 @@ impl Run {
                 let kind = next.kind_name();
                 return Err(format!(
                     "ERR the {kind} would have {bytes} bytes: the largest value has {most} (limits.value_bytes)"
+                )
+                .into());
+            }
+            // Copies of a collection share their elements until they are stored.
+            total += bytes;
+            if has_script && total > KEY_MEMORY_MAX {
+                return Err(format!(
+                    "ERR the script would store more than {} MiB; nothing of it has taken effect",
+                    KEY_MEMORY_MAX >> 20
                 )
                 .into());
             }

@@ -1,6 +1,8 @@
 //! The library `bit`: operations on integers of 32 bits.
 
-use mlua::{Lua, Table, Variadic};
+use super::budget::{Budget, VALUE_STEPS};
+use mlua::{Lua, MultiValue, Table};
+use std::rc::Rc;
 
 type OfBits = fn(u32, u32) -> u32;
 
@@ -19,7 +21,7 @@ fn signed(bits: u32) -> f64 {
     f64::from(bits.cast_signed())
 }
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let bit = lua.create_table()?;
     bit.set("tobit", lua.create_function(|_, x: f64| Ok(signed(low(x))))?)?;
     bit.set("bnot", lua.create_function(|_, x: f64| Ok(signed(!low(x))))?)?;
@@ -27,8 +29,15 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let folds: [(&str, OfBits); 3] =
         [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
     for (name, fold) in folds {
-        let function = move |_: &Lua, (first, rest): (f64, Variadic<f64>)| {
-            Ok(signed(rest.iter().fold(low(first), |all, one| fold(all, low(*one)))))
+        let budget = Rc::clone(budget);
+        let function = move |lua: &Lua, (first, rest): (f64, MultiValue)| {
+            let mut all = low(first);
+            for value in rest {
+                // The value can be a long string.
+                budget.spend(VALUE_STEPS)?;
+                all = fold(all, low(lua.unpack(value)?));
+            }
+            Ok(signed(all))
         };
         bit.set(name, lua.create_function(function)?)?;
     }

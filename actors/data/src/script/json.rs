@@ -2,25 +2,32 @@
 //!
 //! Strings are bytes in Lua, and JSON's need not be valid UTF-8 here. So it reads and writes them itself.
 
-use super::values::general;
+use super::{
+    budget::{Budget, VALUE_STEPS},
+    values::general,
+};
 use mlua::{Error, Lua, Table, Value};
+use std::rc::Rc;
 
 /// Tables within tables.
 const DEPTH_MAX: usize = 1_000;
 /// An array may have holes up to here, and beyond that while half of it is filled.
 const SPARSE_SAFE: i64 = 10;
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let cjson = lua.create_table()?;
-    let encode = |lua: &Lua, value: Value| {
+    let own = Rc::clone(budget);
+    let encode = move |lua: &Lua, value: Value| {
         let mut out = Vec::new();
-        write(&value, &mut out, 0)?;
+        write(&value, &mut out, 0, &own)?;
         lua.create_string(out)
     };
     cjson.set("encode", lua.create_function(encode)?)?;
-    let decode = |lua: &Lua, text: mlua::LuaString| {
+    let own = Rc::clone(budget);
+    let decode = move |lua: &Lua, text: mlua::LuaString| {
         let text = text.as_bytes();
-        let mut reader = JsonReader { text: &text, at: 0 };
+        own.spend_bytes(text.len())?;
+        let mut reader = JsonReader { text: &text, at: 0, budget: &own };
         let value = reader.value(lua, 0)?;
         reader.space();
         if reader.at < text.len() { Err(reader.wrong("the end")) } else { Ok(value) }
@@ -44,7 +51,9 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(cjson)
 }
 
-fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
+fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlua::Result<()> {
+    budget.spend(VALUE_STEPS)?;
+    budget.fit(out.len())?;
     if depth > DEPTH_MAX {
         return Err(Error::runtime(format!("Cannot serialise, excessive depth ({depth})")));
     }
@@ -57,8 +66,8 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
         Value::Number(_) => {
             return Err(Error::runtime("Cannot serialise number: must not be NaN or Inf"));
         }
-        Value::String(text) => write_text(&text.as_bytes(), out),
-        Value::Table(table) => write_table(table, out, depth)?,
+        Value::String(text) => write_text(&text.as_bytes(), out, budget)?,
+        Value::Table(table) => write_table(table, out, depth, budget)?,
         other => {
             let kind = other.type_name();
             return Err(Error::runtime(format!("Cannot serialise {kind}: type not supported")));
@@ -67,8 +76,20 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     Ok(())
 }
 
-fn write_text(text: &[u8], out: &mut Vec<u8>) {
+fn write_text(text: &[u8], out: &mut Vec<u8>, budget: &Budget) -> mlua::Result<()> {
+    /// Bytes between two checks of the budget.
+    const CHUNK: usize = 4 * 1024;
     out.push(b'"');
+    for chunk in text.chunks(CHUNK) {
+        budget.spend_bytes(chunk.len())?;
+        budget.fit(out.len() + chunk.len())?;
+        escape(chunk, out);
+    }
+    out.push(b'"');
+    Ok(())
+}
+
+fn escape(text: &[u8], out: &mut Vec<u8>) {
     for byte in text {
         match byte {
             b'"' | b'\\' | b'/' => out.extend([b'\\', *byte]),
@@ -81,11 +102,10 @@ fn write_text(text: &[u8], out: &mut Vec<u8>) {
             _ => out.push(*byte),
         }
     }
-    out.push(b'"');
 }
 
 /// The length of an array; none where the table is no array.
-fn array_length(table: &Table) -> mlua::Result<Option<i64>> {
+fn array_length(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
     let (mut largest, mut count, mut is_array) = (0, 0, true);
     table.for_each(|key: Value, _: Value| {
         match key {
@@ -93,7 +113,7 @@ fn array_length(table: &Table) -> mlua::Result<Option<i64>> {
             _ => is_array = false,
         }
         count += 1;
-        Ok(())
+        budget.spend(VALUE_STEPS)
     })?;
     if !is_array || largest == 0 {
         return Ok(None);
@@ -104,14 +124,19 @@ fn array_length(table: &Table) -> mlua::Result<Option<i64>> {
     Ok(Some(largest))
 }
 
-fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
-    if let Some(length) = array_length(table)? {
+fn write_table(
+    table: &Table,
+    out: &mut Vec<u8>,
+    depth: usize,
+    budget: &Budget,
+) -> mlua::Result<()> {
+    if let Some(length) = array_length(table, budget)? {
         out.push(b'[');
         for at in 1..=length {
             if at > 1 {
                 out.push(b',');
             }
-            write(&table.raw_get(at)?, out, depth + 1)?;
+            write(&table.raw_get(at)?, out, depth + 1, budget)?;
         }
         out.push(b']');
         return Ok(());
@@ -123,9 +148,9 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
             out.push(b',');
         }
         match key {
-            Value::String(text) => write_text(&text.as_bytes(), out),
-            Value::Integer(number) => write_text(number.to_string().as_bytes(), out),
-            Value::Number(number) => write_text(general(number, 14).as_bytes(), out),
+            Value::String(text) => write_text(&text.as_bytes(), out, budget)?,
+            Value::Integer(number) => write_text(number.to_string().as_bytes(), out, budget)?,
+            Value::Number(number) => write_text(general(number, 14).as_bytes(), out, budget)?,
             _ => {
                 return Err(Error::runtime(
                     "Cannot serialise table: table key must be a number or string",
@@ -133,7 +158,7 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
             }
         }
         out.push(b':');
-        write(&value, out, depth + 1)
+        write(&value, out, depth + 1, budget)
     })?;
     out.push(b'}');
     Ok(())
@@ -142,6 +167,7 @@ fn write_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> mlua::Result<(
 struct JsonReader<'a> {
     text: &'a [u8],
     at: usize,
+    budget: &'a Budget,
 }
 
 impl JsonReader<'_> {
@@ -179,6 +205,7 @@ impl JsonReader<'_> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime(format!("Found too many nested data structures ({depth})")));
         }
+        self.budget.spend(VALUE_STEPS)?;
         self.space();
         match self.peek() {
             Some(b'{') => self.object(lua, depth).map(Value::Table),

@@ -2,16 +2,19 @@
 //!
 //! Source: the MessagePack specification; which of several forms is chosen is as in `lua_cmsgpack.c`.
 
+use super::budget::{Budget, RESULTS_MAX, VALUE_STEPS};
 use mlua::{Error, Lua, MultiValue, Table, Value, Variadic};
+use std::rc::Rc;
 
 /// Tables within tables that are written; deeper ones become nil.
 const DEPTH_MAX: usize = 16;
 /// Tables within tables that are read.
 const READ_DEPTH_MAX: usize = 200;
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let cmsgpack = lua.create_table()?;
-    let pack = |lua: &Lua, values: Variadic<Value>| {
+    let own = Rc::clone(budget);
+    let pack = move |lua: &Lua, values: Variadic<Value>| {
         if values.is_empty() {
             return Err(Error::runtime(
                 "bad argument #0 to 'pack' (MessagePack pack needs input.)",
@@ -19,26 +22,29 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
         }
         let mut out = Vec::new();
         for value in values.iter() {
-            write(value, &mut out, 1)?;
+            write(value, &mut out, 1, &own)?;
         }
         lua.create_string(out)
     };
     cmsgpack.set("pack", lua.create_function(pack)?)?;
-    let unpack = |lua: &Lua, text: mlua::LuaString| {
+    let own = Rc::clone(budget);
+    let unpack = move |lua: &Lua, text: mlua::LuaString| {
         let text = text.as_bytes();
-        read_all(lua, &text, 0, usize::MAX).map(|(values, _)| MultiValue::from_iter(values))
+        read_all(lua, &text, 0, usize::MAX, &own).map(|(values, _)| MultiValue::from_iter(values))
     };
     cmsgpack.set("unpack", lua.create_function(unpack)?)?;
     // Both return where they stopped, -1 at the end, and then the values.
-    let some = |lua: &Lua, text: &mlua::LuaString, count: usize, from: usize| {
+    let own = Rc::clone(budget);
+    let some = move |lua: &Lua, text: &mlua::LuaString, count: usize, from: usize| {
         let text = text.as_bytes();
-        let (mut values, end) = read_all(lua, &text, from, count)?;
+        let (mut values, end) = read_all(lua, &text, from, count, &own)?;
         let end = if end >= text.len() { -1 } else { i64::try_from(end).unwrap_or(-1) };
         values.insert(0, Value::Integer(end));
         Ok(MultiValue::from_iter(values))
     };
+    let first = some.clone();
     let one = move |lua: &Lua, (text, from): (mlua::LuaString, Option<usize>)| {
-        some(lua, &text, 1, from.unwrap_or(0))
+        first(lua, &text, 1, from.unwrap_or(0))
     };
     cmsgpack.set("unpack_one", lua.create_function(one)?)?;
     let limit = move |lua: &Lua, (text, count, from): (mlua::LuaString, usize, Option<usize>)| {
@@ -108,7 +114,9 @@ fn whole(number: i64, out: &mut Vec<u8>) {
     }
 }
 
-fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
+fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlua::Result<()> {
+    budget.spend(VALUE_STEPS)?;
+    budget.fit(out.len())?;
     match value {
         Value::Boolean(yes) => out.push(if *yes { 0xc3 } else { 0xc2 }),
         Value::Integer(number) => whole(*number, out),
@@ -122,7 +130,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
         }
         Value::String(text) => {
             head(out, text.as_bytes().len(), (0xa0, 32), Some(0xd9), 0xda);
-            out.extend_from_slice(&text.as_bytes());
+            budget.append(out, &text.as_bytes())?;
         }
         Value::Table(table) if depth <= DEPTH_MAX => {
             let (mut largest, mut count, mut is_array) = (0, 0_usize, true);
@@ -132,18 +140,18 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
                     _ => is_array = false,
                 }
                 count += 1;
-                Ok(())
+                budget.spend(VALUE_STEPS)
             })?;
             if is_array && usize::try_from(largest) == Ok(count) {
                 head(out, count, (0x90, 16), None, 0xdc);
                 for at in 1..=largest {
-                    write(&table.raw_get(at)?, out, depth + 1)?;
+                    write(&table.raw_get(at)?, out, depth + 1, budget)?;
                 }
             } else {
                 head(out, count, (0x80, 16), None, 0xde);
                 table.for_each(|key: Value, value: Value| {
-                    write(&key, out, depth + 1)?;
-                    write(&value, out, depth + 1)
+                    write(&key, out, depth + 1, budget)?;
+                    write(&value, out, depth + 1, budget)
                 })?;
             }
         }
@@ -152,14 +160,26 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize) -> mlua::Result<()> {
     Ok(())
 }
 
-fn read_all(lua: &Lua, text: &[u8], from: usize, most: usize) -> mlua::Result<(Vec<Value>, usize)> {
+fn read_all(
+    lua: &Lua,
+    text: &[u8],
+    from: usize,
+    most: usize,
+    budget: &Budget,
+) -> mlua::Result<(Vec<Value>, usize)> {
     let mut reader = MsgpackReader {
         rest: text
             .get(from..)
             .ok_or_else(|| Error::runtime("Start offset is beyond the input."))?,
+        budget,
     };
     let mut values = Vec::new();
     while !reader.rest.is_empty() && values.len() < most {
+        if values.len() == RESULTS_MAX {
+            return Err(Error::runtime(
+                "too many return values at once; use unpack_one or unpack_limit instead.",
+            ));
+        }
         values.push(reader.value(lua, 0)?);
     }
     Ok((values, text.len() - reader.rest.len()))
@@ -167,6 +187,7 @@ fn read_all(lua: &Lua, text: &[u8], from: usize, most: usize) -> mlua::Result<(V
 
 struct MsgpackReader<'a> {
     rest: &'a [u8],
+    budget: &'a Budget,
 }
 
 impl<'a> MsgpackReader<'a> {
@@ -195,6 +216,7 @@ impl<'a> MsgpackReader<'a> {
         if depth > READ_DEPTH_MAX {
             return Err(Error::runtime("Too many nested tables in input."));
         }
+        self.budget.spend(VALUE_STEPS)?;
         let number = |number: f64| Ok(Value::Number(number));
         let first = self.unsigned(1)?;
         let low = |bits: u32| usize::try_from(first & ((1 << bits) - 1)).unwrap_or(0);
@@ -241,7 +263,9 @@ impl<'a> MsgpackReader<'a> {
     }
 
     fn text(&mut self, lua: &Lua, length: usize) -> mlua::Result<Value> {
-        lua.create_string(self.take(length)?).map(Value::String)
+        let text = self.take(length)?;
+        self.budget.spend_bytes(length)?;
+        lua.create_string(text).map(Value::String)
     }
 
     fn array(&mut self, lua: &Lua, length: usize, depth: usize) -> mlua::Result<Value> {

@@ -3,22 +3,27 @@
 //! Source: the library's manual (Ierusalimschy, 2012). Formats: `> < = !n` set order and alignment; `b B h H l
 //! L T i I` are integers, `f d` doubles, `s` ends with a zero byte, `cn` has a length, `x` is a byte of nothing.
 
+use super::budget::{Budget, RESULTS_MAX, VALUE_STEPS};
 use mlua::{Error, Lua, LuaString, MultiValue, Table, Value, Variadic};
+use std::rc::Rc;
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let library = lua.create_table()?;
-    let pack = |lua: &Lua, (format, values): (LuaString, Variadic<Value>)| {
+    let own = Rc::clone(budget);
+    let pack = move |lua: &Lua, (format, values): (LuaString, Variadic<Value>)| {
         let format = format.as_bytes();
-        lua.create_string(write(&format, &values)?)
+        lua.create_string(write(&format, &values, &own)?)
     };
     library.set("pack", lua.create_function(pack)?)?;
-    let unpack = |lua: &Lua, (format, text, from): (LuaString, LuaString, Option<usize>)| {
-        read(lua, &format.as_bytes(), &text.as_bytes(), from.unwrap_or(1).max(1) - 1)
+    let own = Rc::clone(budget);
+    let unpack = move |lua: &Lua, (format, text, from): (LuaString, LuaString, Option<usize>)| {
+        read(lua, &format.as_bytes(), &text.as_bytes(), from.unwrap_or(1).max(1) - 1, &own)
     };
     library.set("unpack", lua.create_function(unpack)?)?;
-    let size = |_: &Lua, format: LuaString| {
+    let own = Rc::clone(budget);
+    let size = move |_: &Lua, format: LuaString| {
         let format = format.as_bytes();
-        let (mut items, mut size) = (Items::new(&format), 0);
+        let (mut items, mut size) = (Items::new(&format, &own), 0);
         while let Some((item, padding)) = items.next(size)? {
             size += padding
                 + match item {
@@ -52,11 +57,12 @@ struct Items<'a> {
     rest: &'a [u8],
     little: bool,
     align: usize,
+    budget: &'a Budget,
 }
 
-impl Items<'_> {
-    fn new(format: &[u8]) -> Items<'_> {
-        Items { rest: format, little: true, align: 1 }
+impl<'a> Items<'a> {
+    fn new(format: &'a [u8], budget: &'a Budget) -> Items<'a> {
+        Items { rest: format, little: true, align: 1, budget }
     }
 
     fn number(&mut self) -> Option<usize> {
@@ -71,6 +77,7 @@ impl Items<'_> {
         /// The largest integer, bytes.
         const INTEGER_MAX: usize = 32;
         while let Some((option, rest)) = self.rest.split_first() {
+            self.budget.spend(VALUE_STEPS)?;
             self.rest = rest;
             let integer = |bytes, signed| Item::Integer { bytes, signed };
             let item = match option {
@@ -106,7 +113,13 @@ impl Items<'_> {
                 b'f' => Item::Float(4),
                 b'd' => Item::Float(8),
                 b's' => Item::Text,
-                b'c' => Item::Bytes(self.number().unwrap_or(1)),
+                b'c' => {
+                    let length = self.number().unwrap_or(1);
+                    if i32::try_from(length).is_err() {
+                        return Err(Error::runtime("integral size overflow"));
+                    }
+                    Item::Bytes(length)
+                }
                 b'x' => Item::Nothing,
                 other => {
                     let other = char::from(*other);
@@ -124,15 +137,19 @@ impl Items<'_> {
     }
 }
 
-fn write(format: &[u8], values: &[Value]) -> mlua::Result<Vec<u8>> {
-    let (mut items, mut values, mut out) = (Items::new(format), values.iter(), Vec::new());
+fn write(format: &[u8], values: &[Value], budget: &Budget) -> mlua::Result<Vec<u8>> {
+    let (mut items, mut values, mut out) = (Items::new(format, budget), values.iter(), Vec::new());
     let missing = || Error::runtime("bad argument to 'pack' (value expected)");
     while let Some((item, padding)) = items.next(out.len())? {
+        budget.fit(out.len())?;
         out.resize(out.len() + padding, 0);
         let mut number = || match values.next() {
             Some(Value::Integer(number)) => Ok(*number as f64),
             Some(Value::Number(number)) => Ok(*number),
-            Some(Value::String(text)) => text.to_string_lossy().parse().map_err(|_| missing()),
+            Some(Value::String(text)) => {
+                budget.spend_bytes(text.as_bytes().len())?;
+                text.to_string_lossy().parse().map_err(|_| missing())
+            }
             _ => Err(missing()),
         };
         match item {
@@ -167,9 +184,9 @@ fn write(format: &[u8], values: &[Value]) -> mlua::Result<Vec<u8>> {
                 match item {
                     Item::Bytes(length @ 1..) => {
                         let short = || Error::runtime("string too short");
-                        out.extend_from_slice(text.get(..length).ok_or_else(short)?);
+                        budget.append(&mut out, text.get(..length).ok_or_else(short)?)?;
                     }
-                    _ => out.extend_from_slice(&text),
+                    _ => budget.append(&mut out, &text)?,
                 }
                 if matches!(item, Item::Text) {
                     out.push(0);
@@ -181,10 +198,22 @@ fn write(format: &[u8], values: &[Value]) -> mlua::Result<Vec<u8>> {
     Ok(out)
 }
 
-fn read(lua: &Lua, format: &[u8], text: &[u8], from: usize) -> mlua::Result<MultiValue> {
-    let (mut items, mut at, mut values) = (Items::new(format), from, Vec::new());
+fn read(
+    lua: &Lua,
+    format: &[u8],
+    text: &[u8],
+    from: usize,
+    budget: &Budget,
+) -> mlua::Result<MultiValue> {
+    let (mut items, mut at, mut values) = (Items::new(format, budget), from, Vec::new());
     let short = || Error::runtime("data string too short");
+    if from > text.len() {
+        return Err(short());
+    }
     while let Some((item, padding)) = items.next(at)? {
+        if values.len() == RESULTS_MAX {
+            return Err(Error::runtime("too many results"));
+        }
         at += padding;
         let rest = text.get(at..).ok_or_else(short)?;
         let taken = |count: usize| rest.get(..count).ok_or_else(short);

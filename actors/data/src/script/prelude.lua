@@ -1,35 +1,302 @@
--- What a script finds: Lua 5.1 as Redis has it. Nothing that a script does stays for the next one.
+-- The sandbox of scripts: Lua 5.1 as Redis has it. A script leaves no state for the next one.
 --
--- `host` is the program: its functions, and the libraries that it provides. Returns the globals of scripts, the
--- function that executes one, the table in which KEYS and ARGV are set, and that of `redis.call` and `redis.pcall`.
+-- A C function cannot be interrupted. Each one whose work can exceed a pass over the script's memory is replaced or
+-- guarded here. Each function that catches errors passes them through `caught`, which rethrows when the script must end.
+--
+-- `host` holds the program's functions and libraries. The chunk returns the function that executes a script, the table
+-- in which KEYS and ARGV are set, and the table of `redis.call` and `redis.pcall`.
 local host = ...
-local error, getmetatable, pcall, select, setfenv, setmetatable, tostring, type, xpcall =
-  error, getmetatable, pcall, select, setfenv, setmetatable, tostring, type, xpcall
-local real_loadstring, real_load, real_rawset, real_setmetatable = loadstring, load, rawset, setmetatable
-local protected = setmetatable({}, { __mode = "k" })
+local collectgarbage, error, getmetatable, next, pairs, pcall, rawget, rawset, select, setmetatable =
+  collectgarbage, error, getmetatable, next, pairs, pcall, rawget, rawset, select, setmetatable
+local tonumber, tostring, type, unpack, xpcall = tonumber, tostring, type, unpack, xpcall
+local caught, spend = host.caught, host.spend
+local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
+local sub = string.sub
+
+local INT_MAX = 2 ^ 31 - 1
+-- Values that a C function can return.
+local RESULTS_MAX = 8000
+-- Elements or arguments that a C function handles without a charge.
+local FREE = 8
+
+local function bad_argument(number, name, expected, value)
+  error("bad argument #" .. number .. " to '" .. name .. "' (" .. expected .. " expected, got " .. type(value) .. ")")
+end
+
+local function check_type(value, expected, number, name)
+  if type(value) ~= expected then bad_argument(number, name, expected, value) end
+end
+
+local function check_string(value, number, name)
+  if type(value) == "number" then return tostring(value) end
+  check_type(value, "string", number, name)
+  return value
+end
+
+-- Cuts the fraction, as a cast in C does.
+local function check_integer(value, number, name)
+  local integer = tonumber(value or false)
+  if not integer then bad_argument(number, name, "number", value) end
+  return integer - math.fmod(integer, 1)
+end
+
+-- Read-only tables. Scripts get an empty proxy, and never the table behind it.
 
 local READONLY = "Attempt to modify a readonly table"
+local behind = {}
 
--- The same table to readers; a writer gets an error.
-local function readonly(table, missing)
-  local guard = setmetatable({}, {
-    __index = missing or table,
+local function readonly(contents, proxy, index)
+  proxy = setmetatable(proxy or {}, {
+    __index = index or contents,
     __newindex = function() error(READONLY, 2) end,
     __metatable = false,
   })
-  protected[guard] = true
-  return guard
+  behind[proxy] = contents
+  return proxy
 end
 
-local function changed(table)
-  if protected[table] then error(READONLY, 3) end
+local globals = {
+  _VERSION = _VERSION,
+  assert = assert, error = error, gcinfo = gcinfo, ipairs = ipairs, rawequal = rawequal, select = select,
+  tonumber = tonumber, tostring = tostring, type = type,
+}
+
+function globals.getmetatable(value)
+  if type(value) ~= "table" or behind[value] then return nil end
+  return getmetatable(value)
 end
 
--- An error of the program is userdata; a script gets the text, or for a failed command a table.
-local function tidy(ok, why, ...)
-  if not ok and type(why) == "userdata" then why = host.explain(why) end
-  return ok, why, ...
+function globals.setmetatable(list, metatable)
+  if behind[list] then error(READONLY) end
+  return setmetatable(list, metatable)
 end
+
+function globals.rawset(list, key, value)
+  if behind[list] then error(READONLY) end
+  return rawset(list, key, value)
+end
+
+function globals.rawget(list, key) return rawget(behind[list] or list, key) end
+
+function globals.next(list, key) return next(behind[list] or list, key) end
+
+function globals.pairs(list)
+  if behind[list] then return globals.next, list, nil end
+  return pairs(list)
+end
+
+-- The collector's settings would outlast the script.
+function globals.collectgarbage(option, size)
+  if option == "stop" or option == "restart" then return 0 end
+  if option == "setpause" or option == "setstepmul" then return 200 end
+  if option ~= "count" then spend(gcinfo() * 16) end
+  return collectgarbage(option, size)
+end
+
+-- Errors and coroutines.
+
+local function finish(ok, ...)
+  if ok then return true, ... end
+  return false, caught((...))
+end
+
+function globals.pcall(called, ...) return finish(pcall(called, ...)) end
+
+local function handle(handler, ok, ...)
+  if ok then return true, ... end
+  local handled, result = finish(pcall(handler, caught((...))))
+  if handled then return false, result end
+  return false, "error in error handling"
+end
+
+-- The handler runs after the stack is unwound. As a real handler it could run inside the hook, where steps are not
+-- counted. Without the library `debug` a script cannot tell the difference.
+function globals.xpcall(called, handler) return handle(handler, pcall(called)) end
+
+local create, resume = coroutine.create, coroutine.resume
+
+-- Each coroutine has its own instruction counter, and a short one ends before its hook is called.
+function coroutine.resume(thread, ...)
+  spend(64)
+  return finish(resume(thread, ...))
+end
+
+local function rethrow(ok, ...)
+  if ok then return ... end
+  error((...), 0)
+end
+
+function coroutine.wrap(body)
+  local thread = create(body)
+  return function(...) return rethrow(coroutine.resume(thread, ...)) end
+end
+
+-- `resume` creates these strings outside any protected call, where a refused allocation ends the process. They need no
+-- allocation while they are referenced here.
+host.resume_errors = { "C stack overflow", "cannot resume non-suspended coroutine", "error in error handling" }
+
+-- Compiling.
+
+function globals.loadstring(text, name)
+  if type(text) ~= "string" then return nil, "text expected" end
+  local chunk, why = host.compile(text, name or text)
+  if chunk then return chunk end
+  return nil, why
+end
+
+function globals.load(reader, name)
+  if type(reader) == "string" then return globals.loadstring(reader, name) end
+  local pieces = {}
+  while true do
+    local piece = reader()
+    if piece == nil or piece == "" then break end
+    pieces[#pieces + 1] = piece
+  end
+  return globals.loadstring(concat(pieces), name or "=(load)")
+end
+
+-- Tables.
+
+-- The C function computes the number of results in an `int`, which can overflow (CVE-2025-46817). It only gets indexes
+-- for which that is impossible.
+function globals.unpack(list, first, last)
+  if first == nil and last == nil then return unpack(list) end
+  check_type(list, "table", 1, "unpack")
+  first = first == nil and 1 or check_integer(first, 2, "unpack")
+  last = last == nil and #list or check_integer(last, 3, "unpack")
+  if first > last then return end
+  if not (last - first < RESULTS_MAX) then error("too many results to unpack") end
+  if first >= 0 and last < INT_MAX then return unpack(list, first, last) end
+  local copy = {}
+  for offset = 0, last - first do copy[offset + 1] = rawget(list, first + offset) end
+  return unpack(copy, 1, last - first + 1)
+end
+
+-- Charges for the elements that move when one is inserted or removed at a position. Returns the position.
+local function shift(list, position, name)
+  check_type(list, "table", 1, name)
+  position = check_integer(position, 2, name)
+  if not (-INT_MAX < position and position < INT_MAX) then
+    error("bad argument #2 to '" .. name .. "' (position out of bounds)")
+  end
+  if #list - position > FREE and (position > 0 or name == "insert") then spend(#list - position) end
+  return position
+end
+
+function table.insert(list, ...)
+  if behind[list] then error(READONLY) end
+  if select("#", ...) ~= 2 then return insert(list, ...) end
+  local position, value = ...
+  return insert(list, shift(list, position, "insert"), value)
+end
+
+function table.remove(list, position)
+  if position == nil then return remove(list) end
+  return remove(list, shift(list, position, "remove"))
+end
+
+local function ascending(a, b) return a < b end
+
+-- A comparison in Lua is counted. The script's own comparison could be a C function.
+function table.sort(list, less)
+  if less == nil then return sort(list, ascending) end
+  check_type(less, "function", 2, "sort")
+  return sort(list, function(a, b) return less(a, b) end)
+end
+
+function table.foreach(list, visit)
+  for key, value in globals.pairs(list) do
+    local result = visit(key, value)
+    if result ~= nil then return result end
+  end
+end
+
+function table.foreachi(list, visit)
+  check_type(list, "table", 1, "foreachi")
+  for index = 1, #list do
+    local result = visit(index, rawget(list, index))
+    if result ~= nil then return result end
+  end
+end
+
+-- Strings. The library is changed in place, because it also holds the methods of strings.
+
+local next_match, substitute = host.string.next_match, host.string.gsub
+string.find, string.match, string.rep = host.string.find, host.string.match, host.string.rep
+
+function string.gmatch(subject, pattern)
+  subject, pattern = check_string(subject, 1, "gmatch"), check_string(pattern, 2, "gmatch")
+  local from = 1
+  local function advance(first, last, ...)
+    if not first then return end
+    from = last < first and first + 1 or last + 1
+    return ...
+  end
+  return function() return advance(next_match(subject, pattern, from)) end
+end
+string.gfind = string.gmatch
+
+function string.gsub(subject, pattern, replacement, most)
+  local kind = type(replacement)
+  if kind == "string" or kind == "number" then return substitute(subject, pattern, replacement, most) end
+  subject, pattern = check_string(subject, 1, "gsub"), check_string(pattern, 2, "gsub")
+  if kind ~= "function" and kind ~= "table" then error("bad argument #3 to 'gsub' (string/function/table expected)") end
+  most = most == nil and INT_MAX or check_integer(most, 4, "gsub")
+  if sub(pattern, 1, 1) == "^" and most > 1 then most = 1 end
+  local pieces, copied, from, count = {}, 0, 1, 0
+  local function replace(first, last, ...)
+    if not first then return false end
+    local value
+    if kind == "table" then value = replacement[(...)] else value = replacement(...) end
+    if value then
+      local got = type(value)
+      if got ~= "string" and got ~= "number" then error("invalid replacement value (a " .. got .. ")") end
+      pieces[#pieces + 1] = sub(subject, copied + 1, first - 1)
+      pieces[#pieces + 1] = value
+      copied = last
+    end
+    from = last < first and first + 1 or last + 1
+    return true
+  end
+  while count < most and replace(next_match(subject, pattern, from, true)) do count = count + 1 end
+  pieces[#pieces + 1] = sub(subject, copied + 1)
+  return concat(pieces), count
+end
+
+-- Some functions convert each argument to a number, and all arguments can be the same long string.
+
+local function charge_arguments(...)
+  local count, arguments, bytes = select("#", ...), { ... }, 0
+  for index = 1, count do
+    if type(arguments[index]) == "string" then bytes = bytes + #arguments[index] end
+  end
+  spend(count * 16 + bytes / 2)
+end
+
+local char, format, max, min = string.char, string.format, math.max, math.min
+
+-- These four are written out because a C function takes its name in errors from the variable that holds it.
+function string.char(...)
+  if select("#", ...) > FREE then charge_arguments(...) end
+  return char(...)
+end
+
+function string.format(...)
+  if select("#", ...) > FREE then charge_arguments(...) end
+  return format(...)
+end
+
+function math.max(...)
+  if select("#", ...) > FREE then charge_arguments(...) end
+  return max(...)
+end
+
+function math.min(...)
+  if select("#", ...) > FREE then charge_arguments(...) end
+  return min(...)
+end
+
+math.random, math.randomseed = host.random, host.randomseed
 
 local redis = {
   error_reply = function(text)
@@ -54,77 +321,31 @@ local redis = {
   REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
 }
 
-local maths = {}
-for name, value in pairs(math) do maths[name] = value end
-maths.random, maths.randomseed = host.random, host.randomseed
+for name, library in pairs({
+  coroutine = coroutine, math = math, string = string, table = table, redis = redis, server = redis,
+  bit = host.bit, cjson = host.cjson, cmsgpack = host.cmsgpack, struct = host.struct,
+}) do
+  globals[name] = readonly(library)
+end
 
-local globals = {
-  _VERSION = _VERSION,
-  assert = assert, collectgarbage = collectgarbage, coroutine = readonly(coroutine), error = error,
-  gcinfo = gcinfo, ipairs = ipairs, next = next, pairs = pairs, rawequal = rawequal,
-  rawget = rawget, select = select, tonumber = tonumber, tostring = tostring, type = type, unpack = unpack,
-  pcall = function(called, ...) return tidy(pcall(called, ...)) end,
-  xpcall = function(called, handler)
-    return xpcall(called, function(why) return handler(select(2, tidy(false, why))) end)
-  end,
-  math = readonly(maths), string = readonly(string), table = readonly(table),
-  redis = readonly(redis), server = readonly(redis),
-  bit = readonly(host.bit), cjson = readonly(host.cjson), cmsgpack = readonly(host.cmsgpack), struct = readonly(host.struct),
-}
-
-local world = readonly(globals, function(_, name)
-  local value = globals[name]
-  if value == nil then
+globals._G = readonly(globals, host.world, setmetatable(globals, {
+  __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-  end
-  return value
-end)
-globals._G = world
+  end,
+}))
 
-globals.getmetatable = function(value)
-  if type(value) ~= "table" or protected[value] then return nil end
-  return getmetatable(value)
-end
-globals.setmetatable = function(table, metatable)
-  changed(table)
-  return real_setmetatable(table, metatable)
-end
-globals.rawset = function(table, name, value)
-  changed(table)
-  return real_rawset(table, name, value)
-end
-globals.rawget = function(table, name)
-  if protected[table] then return table[name] end
-  return rawget(table, name)
-end
+local line
 
--- Only text is compiled: the interpreter trusts compiled code.
-local function compiled(text, name)
-  if type(text) ~= "string" then return nil, "text expected" end
-  if text:byte(1) == 27 then return nil, "attempt to load chunk with wrong mode" end
-  local chunk, why = real_loadstring(text, name)
-  if chunk then setfenv(chunk, world) end
-  return chunk, why
-end
-globals.loadstring = compiled
-globals.load = function(part, name)
-  if type(part) == "string" then return compiled(part, name) end
-  local parts = {}
-  while true do
-    local more = part()
-    if more == nil or more == "" then break end
-    parts[#parts + 1] = more
-  end
-  return compiled(table.concat(parts), name)
-end
-
-local function explain(why)
-  local _
-  _, why = tidy(false, why)
-  if type(why) ~= "table" then why = { err = "ERR " .. tostring(why) } end
-  local line = host.line()
-  if why.err and line and not why.line then why = { err = why.err, line = line } end
+-- This handler can run inside the hook, so it must not call any code of the script.
+local function note_line(why)
+  line = host.line()
   return why
 end
 
-return world, function(script) return xpcall(script, explain) end, globals, redis
+local function execute(script)
+  line = nil
+  local ok, result = xpcall(script, note_line)
+  return ok, result, line
+end
+
+return execute, globals, redis

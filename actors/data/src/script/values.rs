@@ -1,18 +1,20 @@
 //! Replies as Lua sees them, and what a script returns as a reply.
 
-use crate::{datum, frame::Frame};
-use mlua::{Error, Lua, Table, Value};
-use std::borrow::Cow;
+use super::budget::{Budget, VALUE_STEPS};
+use crate::{datum, frame::Frame, number};
+use mlua::{Error, Lua, LuaString, Table, Value};
 
 /// Arrays within arrays that a script may return.
 const DEPTH_MAX: usize = 100;
 
 /// A number as Redis gives it to a command.
 pub(super) fn printed(number: f64) -> String {
-    if number.fract() == 0.0 && number.abs() < 1e17 {
-        return format!("{number:.0}");
+    /// Whole numbers up to here have all their digits, 2^62.
+    const WHOLE_MAX: f64 = 4_611_686_018_427_387_904.0;
+    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
+        return (number as i64).to_string();
     }
-    general(number, 17)
+    number::double(number)
 }
 
 /// `%.{digits}g` of C.
@@ -41,17 +43,26 @@ pub(super) fn general(number: f64, digits: usize) -> String {
 }
 
 /// A reply of a command, as a script gets it. `three`: after `redis.setresp(3)`.
-pub(super) fn to_lua(lua: &Lua, reply: &Frame, three: bool) -> mlua::Result<Value> {
+pub(super) fn to_lua(
+    lua: &Lua,
+    reply: &Frame,
+    three: bool,
+    budget: &Budget,
+) -> mlua::Result<Value> {
+    budget.spend(VALUE_STEPS)?;
     let table = |name: &str, value: Value| -> mlua::Result<Value> {
         let table = lua.create_table()?;
         table.raw_set(name, value)?;
         Ok(Value::Table(table))
     };
-    let text = |text: &[u8]| lua.create_string(text).map(Value::String);
+    let text = |text: &[u8]| {
+        budget.spend_bytes(text.len())?;
+        lua.create_string(text).map(Value::String)
+    };
     let list = |frames: &mut dyn Iterator<Item = &Frame>| -> mlua::Result<Table> {
         let table = lua.create_table()?;
         for (at, frame) in frames.enumerate() {
-            table.raw_seti(at + 1, to_lua(lua, frame, three)?)?;
+            table.raw_seti(at + 1, to_lua(lua, frame, three, budget)?)?;
         }
         Ok(table)
     };
@@ -64,7 +75,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Frame, three: bool) -> mlua::Result<Valu
         Frame::Nil | Frame::NilArray => Value::Boolean(false),
         Frame::Int(number) => Value::Number(*number as f64),
         Frame::Double(number) if three => table("double", Value::Number(*number))?,
-        Frame::Double(number) => text(crate::number::double(*number).as_bytes())?,
+        Frame::Double(number) => text(number::double(*number).as_bytes())?,
         Frame::Bool(yes) if three => Value::Boolean(*yes),
         Frame::Bool(yes) => Value::Integer(i64::from(*yes)),
         Frame::BigNumber(digits) if three => table("big_number", text(digits.as_bytes())?)?,
@@ -78,7 +89,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Frame, three: bool) -> mlua::Result<Valu
         Frame::Set(frames) if three => {
             let set = lua.create_table()?;
             for frame in frames {
-                set.raw_set(to_lua(lua, frame, three)?, true)?;
+                set.raw_set(to_lua(lua, frame, three, budget)?, true)?;
             }
             table("set", Value::Table(set))?
         }
@@ -86,7 +97,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Frame, three: bool) -> mlua::Result<Valu
         Frame::Map(pairs) | Frame::Keyed(pairs) if three => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
-                map.raw_set(to_lua(lua, key, three)?, to_lua(lua, value, three)?)?;
+                map.raw_set(to_lua(lua, key, three, budget)?, to_lua(lua, value, three, budget)?)?;
             }
             table("map", Value::Table(map))?
         }
@@ -104,67 +115,106 @@ pub(super) fn to_lua(lua: &Lua, reply: &Frame, three: bool) -> mlua::Result<Valu
     })
 }
 
-/// What a script returned, as a reply.
-pub(super) fn to_frame(value: &Value, depth: usize) -> mlua::Result<Frame> {
-    if depth > DEPTH_MAX {
-        return Ok(Frame::Error("ERR reached lua stack limit".into()));
-    }
-    Ok(match value {
-        Value::String(text) => Frame::Bulk(datum::Value::from(&*text.as_bytes())),
-        Value::Integer(number) => Frame::Int(*number),
-        // A fraction is cut, as in Redis.
-        Value::Number(number) => Frame::Int(*number as i64),
-        Value::Boolean(true) => Frame::Int(1),
-        Value::Table(table) => return of_table(table, depth),
-        _ => Frame::Nil,
-    })
+/// Converts the result of a script to a reply, within the script's budget. A table can refer to one string or table
+/// many times, so a reply can be far larger than the script's memory.
+pub(super) struct ReplyBuilder<'a> {
+    budget: &'a Budget,
+    /// Memory of the reply so far.
+    pub(super) bytes: usize,
 }
 
-fn of_table(table: &Table, depth: usize) -> mlua::Result<Frame> {
-    let field = |name: &str| table.raw_get::<Value>(name);
-    let line =
-        |text: &mlua::LuaString| Cow::from(text.to_string_lossy().replace(['\r', '\n'], " "));
-    if let Value::String(text) = field("err")? {
-        return Ok(Frame::Error(line(&text)));
+impl<'a> ReplyBuilder<'a> {
+    pub(super) fn new(budget: &'a Budget) -> ReplyBuilder<'a> {
+        ReplyBuilder { budget, bytes: 0 }
     }
-    if let Value::String(text) = field("ok")? {
-        return Ok(Frame::Status(line(&text)));
+
+    fn reserve(&mut self, bytes: usize) -> mlua::Result<()> {
+        self.bytes += bytes;
+        self.budget.fit(self.bytes)?;
+        self.budget.spend_bytes(bytes)
     }
-    match field("double")? {
-        Value::Number(number) => return Ok(Frame::Double(number)),
-        Value::Integer(number) => return Ok(Frame::Double(number as f64)),
-        _ => {}
+
+    /// A string as text of one line.
+    pub(super) fn line(&mut self, text: &LuaString) -> mlua::Result<String> {
+        Ok(self.text(text)?.replace(['\r', '\n'], " "))
     }
-    if let Value::String(text) = field("big_number")? {
-        return Ok(Frame::BigNumber(line(&text).into_owned()));
+
+    fn text(&mut self, text: &LuaString) -> mlua::Result<String> {
+        // An invalid byte becomes a replacement character of three bytes.
+        let factor = if text.to_str().is_ok() { 1 } else { 3 };
+        self.reserve(text.as_bytes().len() * factor)?;
+        Ok(text.to_string_lossy())
     }
-    if let Value::Table(verbatim) = field("verbatim_string")?
-        && let Value::String(text) = verbatim.raw_get::<Value>("string")?
-    {
-        return Ok(Frame::Verbatim(text.to_string_lossy()));
+
+    pub(super) fn frame(&mut self, value: &Value, depth: usize) -> mlua::Result<Frame> {
+        self.budget.spend(VALUE_STEPS)?;
+        self.reserve(size_of::<Frame>())?;
+        if depth > DEPTH_MAX {
+            const TOO_DEEP: &str = "ERR reached lua stack limit";
+            self.reserve(TOO_DEEP.len())?;
+            return Ok(Frame::error(TOO_DEEP));
+        }
+        Ok(match value {
+            Value::String(text) => {
+                let text = text.as_bytes();
+                self.reserve(text.len())?;
+                Frame::Bulk(datum::Value::from(&*text))
+            }
+            Value::Integer(number) => Frame::Int(*number),
+            // A fraction is cut, as in Redis.
+            Value::Number(number) => Frame::Int(*number as i64),
+            Value::Boolean(true) => Frame::Int(1),
+            Value::Table(table) => return self.table(table, depth),
+            _ => Frame::Nil,
+        })
     }
-    if let Value::Table(map) = field("map")? {
-        let mut pairs = Vec::new();
-        map.for_each(|key: Value, value: Value| {
-            pairs.push((to_frame(&key, depth + 1)?, to_frame(&value, depth + 1)?));
-            Ok(())
-        })?;
-        return Ok(Frame::Map(pairs));
-    }
-    if let Value::Table(set) = field("set")? {
-        let mut members = Vec::new();
-        set.for_each(|member: Value, _: Value| {
-            members.push(to_frame(&member, depth + 1)?);
-            Ok(())
-        })?;
-        return Ok(Frame::Set(members));
-    }
-    let mut elements = Vec::new();
-    loop {
-        match table.raw_get::<Value>(elements.len() + 1)? {
-            // An array ends at its first nil.
-            Value::Nil => return Ok(Frame::Array(elements)),
-            value => elements.push(to_frame(&value, depth + 1)?),
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Frame> {
+        // One look-up for each kind of reply.
+        self.budget.spend(7 * VALUE_STEPS)?;
+        let field = |name: &str| table.raw_get::<Value>(name);
+        if let Value::String(text) = field("err")? {
+            return Ok(Frame::Error(self.line(&text)?.into()));
+        }
+        if let Value::String(text) = field("ok")? {
+            return Ok(Frame::Status(self.line(&text)?.into()));
+        }
+        match field("double")? {
+            Value::Number(number) => return Ok(Frame::Double(number)),
+            Value::Integer(number) => return Ok(Frame::Double(number as f64)),
+            _ => {}
+        }
+        if let Value::String(text) = field("big_number")? {
+            return Ok(Frame::BigNumber(self.line(&text)?));
+        }
+        if let Value::Table(verbatim) = field("verbatim_string")?
+            && let Value::String(text) = verbatim.raw_get::<Value>("string")?
+        {
+            return Ok(Frame::Verbatim(self.text(&text)?));
+        }
+        if let Value::Table(map) = field("map")? {
+            let mut pairs = Vec::new();
+            map.for_each(|key: Value, value: Value| {
+                pairs.push((self.frame(&key, depth + 1)?, self.frame(&value, depth + 1)?));
+                Ok(())
+            })?;
+            return Ok(Frame::Map(pairs));
+        }
+        if let Value::Table(set) = field("set")? {
+            let mut members = Vec::new();
+            set.for_each(|member: Value, _: Value| {
+                members.push(self.frame(&member, depth + 1)?);
+                Ok(())
+            })?;
+            return Ok(Frame::Set(members));
+        }
+        let mut elements = Vec::new();
+        loop {
+            match table.raw_get::<Value>(elements.len() + 1)? {
+                // An array ends at its first nil.
+                Value::Nil => return Ok(Frame::Array(elements)),
+                value => elements.push(self.frame(&value, depth + 1)?),
+            }
         }
     }
 }

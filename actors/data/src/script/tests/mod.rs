@@ -1,13 +1,18 @@
 //! What scripts see and may do, as Redis has it.
 
+mod discovery;
+mod limits;
+mod patterns;
+
 use crate::{
     command::Context,
     datum::Key,
     frame::{Frame, Protocol},
-    run::{Run, Stop},
+    run::{Run, STEPS_ALONE, Stop},
 };
 use bytes::Bytes;
 
+/// A run between other requests. All such runs of a test share one interpreter.
 fn run() -> Run {
     let mut run = Run::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {
@@ -26,9 +31,17 @@ fn eval_in(run: &mut Run, script: &str, rest: &[&str]) -> Result<String, Stop> {
     Ok(String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned())
 }
 
+/// Executes a script again with the full budget if it exceeds the small one.
+fn eval_as_a_node(script: &str, rest: &[&str]) -> Result<String, Stop> {
+    match eval_in(&mut run(), script, rest) {
+        Err(Stop::Alone) => eval_in(&mut run().with_steps(STEPS_ALONE), script, rest),
+        done => done,
+    }
+}
+
 #[track_caller]
 fn gives(script: &str, rest: &[&str], reply: &str) {
-    assert_eq!(eval_in(&mut run(), script, rest).as_deref(), Ok(reply), "{script}");
+    assert_eq!(eval_as_a_node(script, rest).as_deref(), Ok(reply), "{script}");
 }
 
 #[test]
@@ -60,7 +73,7 @@ fn values_go_both_ways() {
 
 #[test]
 fn errors_are_told_with_their_line() {
-    let sha = super::name_of(b"\nreturn redis.call('incr', 'k', 1)");
+    let sha = crate::script::name_of(b"\nreturn redis.call('incr', 'k', 1)");
     gives(
         "\nreturn redis.call('incr', 'k', 1)",
         &["k"],
@@ -112,6 +125,10 @@ fn a_script_leaves_nothing_for_the_next() {
         "rawset(math, 'random', nil)",
         "getmetatable('').__index = {}",
         "loadstring('x = 1')()",
+        "table.insert(redis, 'left')",
+        "table.insert(_G, 1, 'left')",
+        "select(2, pairs(redis)).x = 1",
+        "table.foreach(_G, function(_, value) if type(value) == 'table' and value.call then value.x = 1 end end)",
     ] {
         let reply = eval_in(&mut run(), change, &[]).unwrap();
         assert!(reply.starts_with("-ERR "), "{change}: {reply}");
@@ -127,31 +144,131 @@ fn a_script_leaves_nothing_for_the_next() {
 }
 
 #[test]
-fn a_script_that_needs_another_key_is_stopped_for_good() {
-    let script = "while true do pcall(redis.call, 'get', 'other') end";
-    assert_eq!(eval_in(&mut run(), script, &["k"]), Err(Stop::Look(vec![Key::from("other")])));
+fn the_collector_keeps_its_settings() {
+    gives(
+        "collectgarbage('stop') collectgarbage('setpause', 1e6) collectgarbage('setstepmul', 1)",
+        &[],
+        "$-1",
+    );
+    let script = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end return gcinfo() - before < 1000";
+    gives(script, &[], ":1");
 }
 
 #[test]
-fn a_script_without_end_ends() {
-    for script in [
-        "while true do end",
-        "while true do pcall(function() while true do end end) end",
-        "coroutine.wrap(function() while true do end end)()",
+fn compiled_scripts_leave_room_for_arguments() {
+    for number in 0..995 {
+        gives(&format!("return {number}"), &[], &format!(":{number}"));
+    }
+    gives("return redis.call('rpush', 'l', (('x'):rep(7900)):byte(1, -1))", &[], ":7900");
+}
+
+#[test]
+fn numbers_reach_commands_as_in_redis() {
+    for (number, text) in [
+        ("0.1", "0.1"),
+        ("1/3", "0.3333333333333333"),
+        ("-2.5", "-2.5"),
+        ("1e-7", "1e-7"),
+        ("1e15", "1000000000000000"),
+        ("2^53", "9007199254740992"),
+        ("1e18", "1000000000000000000"),
+        ("1e30", "1e+30"),
+        ("-1/0", "-inf"),
     ] {
-        assert_eq!(eval_in(&mut run(), script, &[]), Err(Stop::Alone), "{script}");
+        gives(
+            &format!("return redis.call('echo', {number})"),
+            &[],
+            &format!("${} {text}", text.len()),
+        );
     }
 }
 
 #[test]
-fn memory_is_bounded() {
-    let script = "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(1e6) .. i end";
-    let reply = eval_in(&mut run(), script, &[]);
-    assert!(
-        !matches!(reply, Ok(text) if !text.starts_with("-ERR ")),
-        "it has all the memory it wants"
+fn read_only_tables_are_read_like_others() {
+    gives(
+        "return {rawget(_G, 'nosuch') == nil, rawget(_G, 'redis') == redis, rawget(math, 'pi')}",
+        &[],
+        "*3 :1 :1 :3",
     );
-    gives("return 1", &[], ":1");
+    let count = "local n = 0 for name, value in pairs(struct) do n = n + (struct[name] == value and 1 or 0) end return n";
+    gives(count, &[], ":3");
+    gives(
+        "for name in pairs(_G) do if name == 'KEYS' then return next(bit) ~= nil end end",
+        &[],
+        ":1",
+    );
+}
+
+#[test]
+fn guarded_functions_keep_their_results() {
+    for (script, reply) in [
+        ("return {unpack({1, 2, 3}, 2)}", "*2 :2 :3"),
+        ("return {unpack({[-1] = 7, [0] = 8, 9}, -1, '1')}", "*3 :7 :8 :9"),
+        ("return {unpack({[2^31 - 1] = 5}, 2^31 - 1, 2^31 - 1)}", "*1 :5"),
+        ("return select('#', unpack({}, 2, 1))", ":0"),
+        ("local t = {1, 3} table.insert(t, 2, 2) table.insert(t, 4) return t", "*4 :1 :2 :3 :4"),
+        ("local t = {1, 2, 3} return {table.remove(t, 1), table.remove(t), #t}", "*3 :1 :3 :1"),
+        ("local t = {2, 3, 1} table.sort(t) return t", "*3 :1 :2 :3"),
+        (
+            "local t = {2, 3, 1} table.sort(t, function(a, b) return a > b end) return t",
+            "*3 :3 :2 :1",
+        ),
+        ("return table.foreachi({4, 5}, function(i, v) if i == 2 then return v end end)", ":5"),
+        ("return {xpcall(function() return 1, 2 end, error)}", "*3 :1 :1 :2"),
+        (
+            "return {xpcall(function() error({3}) end, function(why) return why[1] end)}",
+            "*2 $-1 :3",
+        ),
+        (
+            "local f = coroutine.wrap(function(a) return coroutine.yield(a + 1) * 2 end) return {f(1), f(4)}",
+            "*2 :2 :8",
+        ),
+        (
+            "return {coroutine.resume(coroutine.create(function() error('no', 0) end))}",
+            "*2 $-1 $2 no",
+        ),
+        ("return math.max(1, 2, 3, 4, 5, 6, 7, 8, '10', 9)", ":10"),
+        (
+            "return load(coroutine.wrap(function() coroutine.yield('return ') coroutine.yield('6') end))()",
+            ":6",
+        ),
+        ("return select(2, loadstring('x x', '=name'))", "$29 name:1: '=' expected near 'x'"),
+    ] {
+        gives(script, &[], reply);
+    }
+    for (script, error) in [
+        ("string.format('%d', {})", "bad argument #2 to 'format' (number expected, got table)"),
+        ("table.insert(nil, 1)", "bad argument #1 to 'insert' (table expected, got nil)"),
+        ("string.find(nil, 'a')", "bad argument #1 to 'find' (string expected, got nil)"),
+        ("unpack({}, 0, 2^31 - 1)", "too many results to unpack"),
+        ("unpack({}, -2^31, 2^31 - 1)", "too many results to unpack"),
+        ("unpack({}, -2, 2^32 - 2)", "too many results to unpack"),
+        ("unpack({}, 0 / 0, 1)", "too many results to unpack"),
+    ] {
+        let reply = eval_in(&mut run(), script, &[]).unwrap();
+        assert!(
+            reply.starts_with(&format!("-ERR user_script:1: {error} script: ")),
+            "{script}: {reply}"
+        );
+    }
+}
+
+/// The parser must not read a chunk name that the collector has freed.
+#[test]
+fn a_chunk_keeps_its_name_while_garbage_is_collected() {
+    let script = "for i = 1, 100 do
+        local name = '=' .. ('n'):rep(40) .. i
+        local _, why = loadstring(('local a = {\"x' .. i .. '\"} a = nil do end '):rep(20) .. 'x x', name .. '\\0' .. i)
+        if why:sub(1, #name) ~= name:sub(2) .. ':' then return why end
+        collectgarbage('step')
+    end";
+    gives(script, &[], "$-1");
+}
+
+#[test]
+fn a_script_that_needs_another_key_is_stopped_for_good() {
+    let script = "while true do pcall(redis.call, 'get', 'other') end";
+    assert_eq!(eval_in(&mut run(), script, &["k"]), Err(Stop::Look(vec![Key::from("other")])));
 }
 
 #[test]

@@ -1,0 +1,178 @@
+//! The limits of a running script: steps, processor time and memory.
+//!
+//! A step is one instruction of the interpreter, about 5 ns. Commands and library functions are charged in steps too,
+//! so most scripts reach the limit at the same point on every host. Some instructions have a cost that no counter sees:
+//! comparing or concatenating long strings, colliding table keys, garbage collection. The thread's processor time limits
+//! those. That clock can only discard an execution, and never changes a result.
+//!
+//! Caveat: the interpreter cannot be interrupted within [`HOOK_STEPS`] instructions. The memory limit bounds their cost.
+
+use mlua::Error;
+use nix::time::{ClockId, clock_gettime};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+/// Instructions between two calls of the interpreter's hook.
+pub(super) const HOOK_STEPS: u32 = 32;
+/// Steps for passing one value between Lua and Rust.
+pub(super) const VALUE_STEPS: u64 = 16;
+/// Values that a function can return: the size of Lua's C stack.
+pub(super) const RESULTS_MAX: usize = 8_000;
+/// Bytes that one step copies.
+const BYTES_PER_STEP: usize = 16;
+/// Processor time allowed for each step, nanoseconds: three times the usual cost.
+const STEP_NANOS: u64 = 15;
+/// Steps of library code between two readings of the clock.
+const POLL_STEPS: u64 = 256;
+/// Below this duration wall time stands in for processor time, which takes a system call to read.
+const SHORT: Duration = Duration::from_micros(200);
+
+/// Why a script must end. `pcall` does not catch it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Halt {
+    /// It has used up its steps or its processor time.
+    Work,
+    /// Its values, a buffer or its reply need too much memory.
+    Memory,
+    /// Its keys need too much memory.
+    KeyMemory,
+    /// It writes, publishes and returns too many bytes.
+    Output,
+    /// A command cannot be executed in this run.
+    Command,
+}
+
+/// What the running script may still use.
+pub(super) struct Budget {
+    granted: Cell<u64>,
+    steps: Cell<u64>,
+    /// Steps since the clock was read.
+    unpolled: Cell<u64>,
+    /// Bytes that the script may allocate.
+    memory: Cell<usize>,
+    /// The limit of the whole interpreter, bytes.
+    ceiling: Cell<usize>,
+    /// Wall time and processor time at the start.
+    started: Cell<(Instant, Duration)>,
+    /// The earliest moment at which the processor time can be used up.
+    deadline: Cell<Instant>,
+    halt: Cell<Option<Halt>>,
+}
+
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+}
+
+fn time_for(steps: u64) -> Duration {
+    Duration::from_nanos(steps.saturating_mul(STEP_NANOS))
+}
+
+impl Budget {
+    /// An empty budget.
+    pub(super) fn new() -> Budget {
+        let now = Instant::now();
+        Budget {
+            granted: 0.into(),
+            steps: 0.into(),
+            unpolled: 0.into(),
+            memory: 0.into(),
+            ceiling: 0.into(),
+            started: (now, Duration::ZERO).into(),
+            deadline: now.into(),
+            halt: None.into(),
+        }
+    }
+
+    /// Starts over for the next script.
+    pub(super) fn reset(&self, steps: u64, memory: usize, ceiling: usize) {
+        let now = Instant::now();
+        self.granted.set(steps);
+        self.steps.set(steps);
+        self.memory.set(memory);
+        self.ceiling.set(ceiling);
+        self.started.set((now, processor_time()));
+        self.deadline.set(now + time_for(steps));
+        self.halt.set(None);
+    }
+
+    /// Ends the script. Returns the error that unwinds it. The first reason counts.
+    pub(super) fn halt(&self, why: Halt) -> Error {
+        self.halt.set(self.halt.get().or(Some(why)));
+        Error::runtime("the script has to end")
+    }
+
+    pub(super) fn halted(&self) -> Option<Halt> {
+        self.halt.get()
+    }
+
+    /// Charges for work. Fails if the script must end.
+    pub(super) fn spend(&self, steps: u64) -> mlua::Result<()> {
+        let left = self.steps.get().saturating_sub(steps);
+        self.steps.set(left);
+        if left == 0 || self.halt.get().is_some() {
+            return Err(self.halt(Halt::Work));
+        }
+        self.unpolled.set(self.unpolled.get() + steps);
+        if self.unpolled.get() < POLL_STEPS { Ok(()) } else { self.poll() }
+    }
+
+    /// Charges for copying or scanning bytes.
+    pub(super) fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
+        self.spend((bytes / BYTES_PER_STEP) as u64)
+    }
+
+    /// Fails if the processor time is used up.
+    pub(super) fn poll(&self) -> mlua::Result<()> {
+        self.unpolled.set(0);
+        let now = Instant::now();
+        if now >= self.deadline.get() {
+            let used = processor_time().saturating_sub(self.started.get().1);
+            let left = time_for(self.granted.get()).checked_sub(used);
+            self.deadline.set(now + left.ok_or_else(|| self.halt(Halt::Work))?);
+        }
+        Ok(())
+    }
+
+    /// Fails if a buffer outside the interpreter would exceed the memory limit.
+    pub(super) fn fit(&self, bytes: usize) -> mlua::Result<()> {
+        if bytes > self.memory.get() { Err(self.halt(Halt::Memory)) } else { Ok(()) }
+    }
+
+    /// Whether the memory limit can have kept a stack from doubling, if the interpreter has this many bytes.
+    pub(super) fn is_tight(&self, used: usize) -> bool {
+        self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
+    }
+
+    /// Appends to a buffer, within both limits.
+    pub(super) fn append(&self, buffer: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+        self.fit(buffer.len() + bytes.len())?;
+        self.spend_bytes(bytes.len())?;
+        buffer.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Steps charged so far.
+    pub(super) fn spent(&self) -> u64 {
+        self.granted.get() - self.steps.get()
+    }
+
+    /// Lowers the total to this many steps, and the time with it.
+    pub(super) fn shrink_to(&self, steps: u64) {
+        let (spent, steps) = (self.spent(), steps.min(self.granted.get()));
+        self.granted.set(steps);
+        self.steps.set(steps.saturating_sub(spent));
+        self.deadline.set(self.started.get().0);
+    }
+
+    /// The cost of the script in steps: those charged, or its processor time if that is more.
+    pub(super) fn cost(&self) -> u64 {
+        let (wall, processor) = self.started.get();
+        let time = match wall.elapsed() {
+            time if time < SHORT => time,
+            _ => processor_time().saturating_sub(processor),
+        };
+        self.spent().max(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX) / STEP_NANOS)
+    }
+}

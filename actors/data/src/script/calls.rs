@@ -1,0 +1,170 @@
+//! `redis.call`: the commands of a script, with their checks and their cost.
+
+use super::{
+    budget::{Budget, Halt, VALUE_STEPS},
+    discovery::Discovery,
+    values,
+};
+use crate::{
+    args::{self, Failure},
+    frame::Frame,
+    rights::{ScriptUser, Touched},
+    run::{KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
+    table::{self, CommandSpec, How},
+};
+use bytes::Bytes;
+use mlua::{Error, MultiValue, Value};
+
+/// Steps for a command, without its arguments and its reply.
+const COMMAND_STEPS: u64 = 100;
+/// Bytes counted for each argument of a write, beside its text.
+const ARGUMENT_BYTES: usize = 16;
+/// A speculative execution may take this multiple of the steps before the first missing key.
+const SPECULATION_FACTOR: u64 = 4;
+
+/// Executes the commands of one script.
+pub(super) struct Commands<'a> {
+    run: &'a mut Run,
+    budget: &'a Budget,
+    read_only: bool,
+    /// Why a command could not be executed.
+    stop: Option<Stop>,
+    discovery: Option<Discovery>,
+}
+
+impl<'a> Commands<'a> {
+    pub(super) fn new(run: &'a mut Run, budget: &'a Budget, read_only: bool) -> Commands<'a> {
+        Commands { run, budget, read_only, stop: None, discovery: None }
+    }
+
+    /// The reply to a command, which may be an error. Fails if the script must end.
+    pub(super) fn call(&mut self, typed: MultiValue) -> mlua::Result<Frame> {
+        self.budget.spend(COMMAND_STEPS)?;
+        let checked =
+            arguments(typed, self.budget)?.and_then(|args| Ok((self.check(&args)?, args)));
+        let (writes, args) = match checked {
+            Ok(checked) => checked,
+            Err(text) => return Ok(Frame::Error(text)),
+        };
+        if writes && !self.run.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
+        {
+            return Err(self.budget.halt(Halt::Output));
+        }
+        loop {
+            let done = self.run.execute(&args);
+            // The work of a command shows only in the clock.
+            let in_time = self.budget.poll();
+            match done {
+                Ok(reply) => return self.within_limits(in_time, reply),
+                Err(Stop::Error(text)) => return self.within_limits(in_time, Frame::Error(text)),
+                Err(stop) => self.stopped(stop)?,
+            }
+            in_time?;
+        }
+    }
+
+    fn within_limits(&self, in_time: mlua::Result<()>, reply: Frame) -> mlua::Result<Frame> {
+        if self.run.key_memory() > KEY_MEMORY_MAX {
+            return Err(self.budget.halt(Halt::KeyMemory));
+        }
+        in_time.map(|()| reply)
+    }
+
+    /// Handles a command that the run cannot execute. Succeeds if the script continues speculatively.
+    fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
+        match (stop, &mut self.discovery) {
+            (Stop::Look(keys), Some(discovery)) => {
+                if discovery.guess(self.run, keys) {
+                    return Ok(());
+                }
+            }
+            (Stop::Look(keys), None) => match Discovery::start(self.run, keys) {
+                Ok(discovery) => {
+                    self.discovery = Some(discovery);
+                    self.budget
+                        .shrink_to(STEPS_BETWEEN.max(SPECULATION_FACTOR * self.budget.cost()));
+                    return Ok(());
+                }
+                Err(keys) => self.stop = Some(Stop::Look(keys)),
+            },
+            (stop, _) => self.stop = Some(stop),
+        }
+        Err(self.budget.halt(Halt::Command))
+    }
+
+    /// Why the result of the script does not count, if a command is the reason.
+    pub(super) fn finish(self) -> Option<Stop> {
+        self.discovery.map(|discovery| Stop::Look(discovery.finish(self.run))).or(self.stop)
+    }
+
+    /// Whether the command writes. Fails if the script may not execute it.
+    fn check(&self, args: &[Bytes]) -> Result<bool, Failure> {
+        let name = args.first();
+        let name =
+            name.ok_or("ERR Please specify at least one argument for this redis lib call")?;
+        let spec = find(name).ok_or("ERR Unknown Redis command called from script")?;
+        if spec.has("noscript") {
+            return Err("ERR This Redis command is not allowed from script".into());
+        }
+        let mut options = args.iter().take_while(|arg| !args::is(arg, "STREAMS"));
+        if spec.name.starts_with("xread") && options.any(|arg| args::is(arg, "BLOCK")) {
+            let name = spec.name;
+            return Err(format!(
+                "ERR {name} command is not allowed with BLOCK option from scripts"
+            )
+            .into());
+        }
+        if !spec.takes(args.len()) {
+            return Err("ERR Wrong number of args calling Redis command from script".into());
+        }
+        if let Some(user) = self.run.user() {
+            user.check(&Touched::of(spec, args))?;
+        }
+        // As in Redis, a command that is replicated counts as a write.
+        let writes = spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish");
+        if self.read_only && writes {
+            return Err("ERR Write commands are not allowed from read-only scripts.".into());
+        }
+        Ok(writes)
+    }
+}
+
+/// The command of this name. Internal commands have a bar in their names. Scripts may not call them, because they skip
+/// the ACL checks.
+fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
+    table::find(name).filter(|spec| !spec.name.contains('|'))
+}
+
+/// Lua values as the arguments of a command.
+fn arguments(typed: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
+    const INVALID: &str = "ERR Lua redis lib command arguments must be strings or integers";
+    let (mut args, mut bytes) = (Vec::with_capacity(typed.len()), 0);
+    for value in typed {
+        budget.spend(VALUE_STEPS)?;
+        args.push(match value {
+            Value::String(text) => {
+                let text = text.as_bytes();
+                bytes += text.len();
+                budget.fit(bytes)?;
+                budget.spend_bytes(text.len())?;
+                Bytes::copy_from_slice(&text)
+            }
+            Value::Integer(number) => values::printed(number as f64).into(),
+            Value::Number(number) => values::printed(number).into(),
+            _ => return Ok(Err(INVALID.into())),
+        });
+    }
+    Ok(Ok(args))
+}
+
+/// `redis.acl_check_cmd`: whether the script's user may call this command.
+pub(super) fn may_call(
+    user: Option<&ScriptUser>,
+    typed: MultiValue,
+    budget: &Budget,
+) -> mlua::Result<bool> {
+    const INVALID: &str = "Invalid command passed to redis.acl_check_cmd()";
+    let args = arguments(typed, budget)?.map_err(Error::runtime)?;
+    let spec = args.first().and_then(|name| find(name)).ok_or_else(|| Error::runtime(INVALID))?;
+    Ok(user.is_none_or(|user| user.check(&Touched::of(spec, &args)).is_ok()))
+}

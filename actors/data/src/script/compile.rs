@@ -1,0 +1,60 @@
+//! The only path to Lua's parser, for scripts and for `loadstring`.
+//!
+//! - Only text is accepted, because the interpreter trusts bytecode.
+//! - The parser of Lua 5.1.5 does not protect the chunk's name from the garbage collector (CVE-2025-49844). Here the
+//!   name stays on the stack, and the collector is stopped while the parser runs.
+//! - The parser takes quadratic time for some input. It gets the text in pieces, and each piece is charged.
+
+use super::{budget::Budget, errors};
+use mlua::{Function, Lua, LuaString, Table, Value};
+
+/// Bytes that the parser gets at once.
+const PIECE_BYTES: usize = 256;
+/// Bytes of a chunk's name that are kept. Error messages show fewer.
+const NAME_BYTES_MAX: usize = 128;
+/// The first byte of bytecode.
+const BYTECODE: u8 = 0x1b;
+
+/// Lua's `load`, and the globals of the functions that it compiles.
+#[derive(Clone)]
+pub(super) struct Compiler {
+    pub(super) load: Function,
+    pub(super) globals: Table,
+}
+
+impl Compiler {
+    /// The function for a text, or the syntax error.
+    pub(super) fn compile(
+        &self,
+        lua: &Lua,
+        budget: &Budget,
+        text: &[u8],
+        name: &[u8],
+    ) -> mlua::Result<Result<Function, LuaString>> {
+        if text.first() == Some(&BYTECODE) {
+            return lua.create_string("attempt to load chunk with wrong mode").map(Err);
+        }
+        // The parser reads the name as a C string. Without a zero byte that is the string on the stack.
+        let name: Vec<u8> =
+            name.iter().copied().take_while(|byte| *byte != 0).take(NAME_BYTES_MAX).collect();
+        let name = lua.create_string(name)?;
+        let mut pieces = text.chunks(PIECE_BYTES);
+        lua.gc_stop();
+        let loaded = lua.scope(|scope| {
+            let reader = scope.create_function_mut(|lua, ()| {
+                let Some(piece) = pieces.next() else { return Ok(None) };
+                budget.spend(piece.len() as u64)?;
+                lua.create_string(piece).map(Some)
+            })?;
+            self.load.call::<(Option<Function>, Value)>((reader, name))
+        });
+        lua.gc_restart();
+        match loaded? {
+            (Some(function), _) => {
+                function.set_environment(self.globals.clone())?;
+                Ok(Ok(function))
+            }
+            (None, why) => lua.unpack(errors::caught(lua, budget, why, None)?).map(Err),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Prefetching for scripts that use keys they did not declare.
+//!
+//! A script restarts after each look-up, so finding n keys one at a time costs n² commands. Once a script has many keys,
+//! it continues speculatively at a missing key, as if the key did not exist, and the keys that it asks for next are
+//! looked up together. The result of a speculative execution is always discarded.
+//!
+//! A wrong guess adds a key to the transaction that the script does not need. Guessing stops when such keys accumulate.
+//!
+//! Caveat: a chain of keys, each named by the value of the one before, still takes one restart for each key.
+
+use crate::{datum::Key, run::Run};
+
+/// Keys that a run has before guessing starts. Small scripts never lock a key that they do not need.
+const KEYS_MIN: usize = 24;
+/// Keys that a transaction may have.
+const KEYS_MAX: usize = 1_024;
+/// Unused keys above which guesses are dropped.
+const UNUSED_MAX: usize = 32;
+/// The longest key that is guessed, bytes. A wrong guess must be a valid key.
+const KEY_BYTES_MAX: usize = 1_024;
+
+/// The keys that an execution lacks.
+pub(super) struct Discovery {
+    /// The script needs these.
+    missing: Vec<Key>,
+    /// The script asked for these while it was speculating.
+    guessed: Vec<Key>,
+    /// The number of guesses that are looked up.
+    batch: usize,
+}
+
+impl Discovery {
+    /// Starts speculating at the first missing keys. Returns them if the script should end at once.
+    pub(super) fn start(run: &mut Run, missing: Vec<Key>) -> Result<Discovery, Vec<Key>> {
+        let known = run.key_count();
+        if known < KEYS_MIN || run.database().is_err() {
+            return Err(missing);
+        }
+        // At most double the keys, and leave room for the right ones if all guesses are wrong.
+        let batch = known.min(KEYS_MAX.saturating_sub(known + missing.len()) / 2);
+        assume_absent(run, &missing);
+        Ok(Discovery { missing, guessed: Vec::new(), batch })
+    }
+
+    /// Records more missing keys. False if the script should end.
+    pub(super) fn guess(&mut self, run: &mut Run, keys: Vec<Key>) -> bool {
+        let is_valid = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
+        if run.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {
+            return false;
+        }
+        assume_absent(run, &keys);
+        self.guessed.extend(keys);
+        true
+    }
+
+    /// The keys to look up.
+    pub(super) fn finish(mut self, run: &Run) -> Vec<Key> {
+        if run.unused_key_count() <= UNUSED_MAX {
+            self.missing.extend(self.guessed.into_iter().take(self.batch));
+        }
+        self.missing
+    }
+}
+
+fn assume_absent(run: &mut Run, keys: &[Key]) {
+    for key in keys {
+        run.found(key.clone(), None, 0);
+    }
+}

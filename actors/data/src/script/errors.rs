@@ -1,0 +1,168 @@
+//! Errors of scripts: as a script catches them, and as its client receives them.
+
+use super::{
+    budget::{Budget, Halt},
+    values::ReplyBuilder,
+};
+use crate::{args::Failure, frame::Frame};
+use mlua::{Error, Function, Lua, LuaString, Value};
+use std::{cell::Cell, rc::Rc};
+
+/// The chunk name of scripts.
+pub(super) const SCRIPT_CHUNK: &str = "@user_script";
+/// Lua's error for a refused allocation.
+const OUT_OF_MEMORY: &[u8] = b"not enough memory";
+/// Parts of Lua's errors for a stack that cannot grow. They do not say whether it reached its own limit or that of memory.
+const STACK_FULL: [&str; 3] = ["too many results", "too many arguments", "stack overflow ("];
+/// Steps for raising and catching an error.
+const CATCH_STEPS: u64 = 200;
+/// Bytes of caught errors after which garbage is collected. They are outside the interpreter's memory, so its collector
+/// does not count them.
+const CAUGHT_BYTES_MAX: usize = 1024 * 1024;
+
+/// A command that `redis.call` was given failed.
+#[derive(Debug)]
+pub(super) struct CommandFailed(pub(super) Failure);
+
+impl std::fmt::Display for CommandFailed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for CommandFailed {}
+
+/// An error of a library function, with the script's line in front as in Lua's own library.
+pub(super) fn located(lua: &Lua, text: &str) -> Error {
+    match line(lua) {
+        Some(line) => Error::runtime(format!("user_script:{line}: {text}")),
+        None => Error::runtime(text),
+    }
+}
+
+/// The current line of the script.
+pub(super) fn line(lua: &Lua) -> Option<usize> {
+    /// Calls between a script and this function, at most.
+    const LEVELS: usize = 16;
+    (0..LEVELS).find_map(|level| {
+        lua.inspect_stack(level, |frame| {
+            let source = frame.source().source;
+            frame.current_line().filter(|_| source.as_deref() == Some(SCRIPT_CHUNK))
+        })?
+    })
+}
+
+/// The innermost cause of an error, and the bytes of the tracebacks around it.
+fn cause(mut error: &Error) -> (&Error, usize) {
+    let mut bytes = 0;
+    loop {
+        match error {
+            Error::CallbackError { cause, traceback } => {
+                bytes += traceback.len();
+                error = cause;
+            }
+            Error::BadArgument { cause, .. } if matches!(**cause, Error::MemoryError(_)) => {
+                error = cause;
+            }
+            _ => return (error, bytes),
+        }
+    }
+}
+
+/// Whether an allocation was refused.
+pub(super) fn is_out_of_memory(lua: &Lua, budget: &Budget, error: &Error) -> bool {
+    match cause(error).0 {
+        Error::MemoryError(_) => true,
+        Error::StackError => budget.is_tight(lua.used_memory()),
+        _ => false,
+    }
+}
+
+/// The same for an error of Lua itself.
+fn says_out_of_memory(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
+    let is_of_stack = |words: &&str| memchr::memmem::find(text, words.as_bytes()).is_some();
+    text == OUT_OF_MEMORY
+        || (budget.is_tight(lua.used_memory()) && STACK_FULL.iter().any(is_of_stack))
+}
+
+/// The text of an error without its position, if that position is in the prelude.
+fn without_prelude(text: &[u8]) -> Option<&[u8]> {
+    let rest = text.strip_prefix(b"prelude:")?;
+    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    rest.get(digits..)?.strip_prefix(b": ")
+}
+
+/// An error as a script sees it: a table for a failed command, as in Redis, and text for other errors of this program.
+/// Fails if the script may not catch the error. `line`: where the script was, if that is known.
+pub(super) fn caught(
+    lua: &Lua,
+    budget: &Budget,
+    why: Value,
+    line: Option<usize>,
+) -> mlua::Result<Value> {
+    budget.spend(CATCH_STEPS)?;
+    let text = match &why {
+        Value::String(text) => {
+            let text = text.as_bytes();
+            if says_out_of_memory(lua, budget, &text) {
+                return Err(budget.halt(Halt::Memory));
+            }
+            let Some(rest) = without_prelude(&text) else { return Ok(why.clone()) };
+            let position = line.map(|line| format!("user_script:{line}: ")).unwrap_or_default();
+            [position.as_bytes(), rest].concat()
+        }
+        Value::Error(error) if is_out_of_memory(lua, budget, error) => {
+            return Err(budget.halt(Halt::Memory));
+        }
+        Value::Error(error) => match (error.downcast_ref(), cause(error).0) {
+            (Some(CommandFailed(text)), _) => {
+                return lua.create_table_from([("err", &**text)]).map(Value::Table);
+            }
+            (None, Error::RuntimeError(text)) => text.clone().into_bytes(),
+            (None, other) => other.to_string().into_bytes(),
+        },
+        _ => return Ok(why),
+    };
+    lua.create_string(text).map(Value::String)
+}
+
+/// [`caught`] as a function for the prelude.
+pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> {
+    let (budget, garbage) = (Rc::clone(budget), Cell::new(0));
+    lua.create_function(move |lua, why: Value| {
+        if let Value::Error(error) = &why {
+            let (cause, tracebacks) = cause(error);
+            garbage.set(garbage.get() + tracebacks + cause.to_string().len());
+            if garbage.get() > CAUGHT_BYTES_MAX {
+                garbage.set(0);
+                lua.gc_collect()?;
+            }
+        }
+        caught(lua, &budget, why, None)
+    })
+}
+
+/// The reply for an error that a script did not catch.
+pub(super) fn reply(
+    why: &Value,
+    line: Option<usize>,
+    script: &[u8],
+    builder: &mut ReplyBuilder<'_>,
+) -> mlua::Result<Frame> {
+    let (text, line) = match why {
+        Value::Table(table) => {
+            let Ok(Some(text)) = table.raw_get::<Option<LuaString>>("err") else {
+                return Ok(Frame::error("ERR execution failure"));
+            };
+            (builder.line(&text)?, table.raw_get::<Option<usize>>("line").ok().flatten().or(line))
+        }
+        Value::String(text) => (format!("ERR {}", builder.line(text)?), line),
+        other => (format!("ERR {}", other.to_string()?), line),
+    };
+    Ok(Frame::error(match line {
+        Some(line) => {
+            format!("{text} script: {}, on {SCRIPT_CHUNK}:{line}.", super::name_of(script))
+        }
+        None => text,
+    }))
+}

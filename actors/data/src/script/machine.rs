@@ -1,0 +1,364 @@
+//! The interpreter: a Lua state with the prelude, the libraries and a cache of compiled scripts.
+
+use super::{
+    bits,
+    budget::{Budget, HOOK_STEPS, Halt, VALUE_STEPS},
+    calls::{self, Commands},
+    compile::Compiler,
+    errors::{self, CommandFailed},
+    head::ScriptHead,
+    json, msgpack, name_of, pack,
+    random::Random,
+    strings,
+    values::{self, ReplyBuilder},
+};
+use crate::{
+    frame::Frame,
+    rights::ScriptUser,
+    run::{Done, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Run, Stop},
+};
+use bytes::Bytes;
+use mlua::{
+    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, RegistryKey, StdLib,
+    Table, Value, VmState,
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::HashMap,
+    rc::Rc,
+};
+
+/// The version of Redis that scripts are told.
+const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
+/// Memory of a script on a thread of its own, bytes.
+const MEMORY_BYTES: usize = 64 * 1024 * 1024;
+/// Memory of a script between other requests, bytes. It limits the length of strings, and with it the time of one
+/// instruction.
+const MEMORY_BETWEEN_BYTES: usize = 4 * 1024 * 1024;
+/// Scripts that are kept compiled, and the memory of their texts and code in bytes.
+const COMPILED: (usize, usize) = (1_000, 16 * 1024 * 1024);
+
+thread_local! {
+    static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
+}
+
+/// Calls `work` with this thread's interpreter. A run that is `alone` gets a new interpreter: its memory limit is then
+/// independent of earlier scripts, and idle threads keep no memory.
+pub(super) fn with<T>(
+    alone: bool,
+    work: impl FnOnce(&mut Machine) -> Result<T, Stop>,
+) -> Result<T, Stop> {
+    let kept = if alone { None } else { MACHINE.take() };
+    let machine = kept.map_or_else(Machine::new, Ok);
+    let mut machine = machine
+        .map_err(|error| format!("ERR the interpreter of scripts cannot be started: {error}"))?;
+    let before = machine.lua.used_memory();
+    let result = work(&mut machine);
+    // Garbage would add to the memory of the next script.
+    let is_small = machine.lua.used_memory() < before + MEMORY_BETWEEN_BYTES / 4;
+    if !alone && (is_small || machine.collect().is_ok()) {
+        MACHINE.set(Some(machine));
+    }
+    result
+}
+
+/// State of the running script that library functions use.
+#[derive(Default)]
+struct ScriptState {
+    /// After `redis.setresp(3)`.
+    resp3: Cell<bool>,
+    random: RefCell<Random>,
+    /// None for a user with all permissions.
+    user: RefCell<Option<Rc<ScriptUser>>>,
+}
+
+pub(super) struct Machine {
+    lua: Lua,
+    compiler: Compiler,
+    execute: Function,
+    /// The table in which KEYS and ARGV are set.
+    globals: Table,
+    /// The table in which `redis.call` and `redis.pcall` are set.
+    redis: Table,
+    /// In the registry, because a `Function` takes one of the 8,000 slots that also hold the arguments of a command.
+    compiled: HashMap<Bytes, RegistryKey>,
+    compiled_bytes: usize,
+    budget: Rc<Budget>,
+    state: Rc<ScriptState>,
+}
+
+impl Machine {
+    fn new() -> mlua::Result<Machine> {
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        let (budget, state) = (Rc::new(Budget::new()), Rc::default());
+        let compiler = Compiler { load: lua.globals().get("load")?, globals: lua.create_table()? };
+        let host = lua.create_table()?;
+        host.set("world", &compiler.globals)?;
+        host.set("bit", bits::library(&lua, &budget)?)?;
+        host.set("cjson", json::library(&lua, &budget)?)?;
+        host.set("cmsgpack", msgpack::library(&lua, &budget)?)?;
+        host.set("struct", pack::library(&lua, &budget)?)?;
+        host.set("string", strings::library(&lua, &budget)?)?;
+        add_guards(&lua, &host, &budget, &compiler)?;
+        add_redis(&lua, &host, &budget, &state)?;
+        add_random(&lua, &host, &state)?;
+        let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
+        let (execute, globals, redis) = prelude.call(&host)?;
+        let own = Rc::clone(&budget);
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), move |_, _| {
+            own.spend(HOOK_STEPS.into())?;
+            own.poll().map(|()| VmState::Continue)
+        })?;
+        let (compiled, compiled_bytes) = (HashMap::new(), 0);
+        Ok(Machine {
+            lua,
+            compiler,
+            execute,
+            globals,
+            redis,
+            compiled,
+            compiled_bytes,
+            budget,
+            state,
+        })
+    }
+
+    /// Frees all that the last script allocated.
+    fn collect(&self) -> mlua::Result<()> {
+        self.globals.raw_set("KEYS", false)?;
+        self.globals.raw_set("ARGV", false)?;
+        self.lua.gc_collect()
+    }
+
+    /// Only compiles a script.
+    pub(super) fn check(&mut self, run: &mut Run, script: &Bytes) -> Result<(), Stop> {
+        self.limited(run, |machine, _| Ok(machine.compile(script)?.map(drop)))
+    }
+
+    pub(super) fn run(
+        &mut self,
+        run: &mut Run,
+        script: &Bytes,
+        arguments: (&[Bytes], &[Bytes]),
+        read_only: bool,
+    ) -> Done {
+        let mut stop = None;
+        let done = self.limited(run, |machine, run| {
+            let function = match machine.compile(script)? {
+                Ok(function) => function,
+                Err(stop) => return Ok(Err(stop)),
+            };
+            machine.state.resp3.set(false);
+            machine.state.random.replace(Random::new(run.roll() as u32));
+            machine.state.user.replace(run.user().cloned());
+            let commands = RefCell::new(Commands::new(run, &machine.budget, read_only));
+            let ended = machine.execute(&function, arguments, &commands);
+            stop = commands.into_inner().finish();
+            if stop.is_some() {
+                return Err(machine.budget.halt(Halt::Command));
+            }
+            machine.reply(run, script, ended?).map(Ok)
+        });
+        stop.map_or(done, Err)
+    }
+
+    /// Does some work within the budget of a run, and charges the run for it.
+    fn limited<T>(
+        &mut self,
+        run: &mut Run,
+        work: impl FnOnce(&mut Machine, &mut Run) -> mlua::Result<Result<T, Stop>>,
+    ) -> Result<T, Stop> {
+        let memory = if run.is_alone() { MEMORY_BYTES } else { MEMORY_BETWEEN_BYTES };
+        let ceiling = self.lua.used_memory() + memory;
+        self.budget.reset(run.steps(), memory, ceiling);
+        let limit = self.lua.set_memory_limit(ceiling);
+        let result = limit.and_then(|_| work(self, run));
+        let result = self.lua.set_memory_limit(0).and(result);
+        run.spend(self.budget.cost());
+        let halt = match (self.budget.halted(), result) {
+            (Some(halt), _) => halt,
+            (None, Ok(result)) => return result,
+            (None, Err(error)) if errors::is_out_of_memory(&self.lua, &self.budget, &error) => {
+                Halt::Memory
+            }
+            (None, Err(error)) => return Err(run.abort(format!("ERR {error}").into())),
+        };
+        let (what, bytes) = match halt {
+            Halt::Work | Halt::Command => return Err(Stop::Alone),
+            _ if !run.is_alone() => return Err(Stop::Alone),
+            Halt::Memory => ("memory", MEMORY_BYTES),
+            Halt::KeyMemory => ("memory for its keys", KEY_MEMORY_MAX),
+            Halt::Output => ("memory for its writes and its reply", OUTPUT_BYTES_MAX),
+        };
+        let most = bytes >> 20;
+        let text = format!(
+            "ERR the script needs more than {most} MiB of {what}; nothing of it has taken effect"
+        );
+        Err(run.abort(text.into()))
+    }
+
+    fn compile(&mut self, script: &Bytes) -> mlua::Result<Result<Function, Stop>> {
+        let Machine { lua, budget, .. } = self;
+        budget.spend_bytes(script.len())?;
+        if let Some(function) = self.compiled.get(script) {
+            return lua.registry_value(function).map(Ok);
+        }
+        let text = match ScriptHead::of(script) {
+            Ok(head) => script.get(head.length..).unwrap_or_default(),
+            Err(text) => return Ok(Err(text.into())),
+        };
+        let before = lua.used_memory();
+        let function =
+            match self.compiler.compile(lua, budget, text, errors::SCRIPT_CHUNK.as_bytes())? {
+                Ok(function) => function,
+                Err(why) => {
+                    let why = why.to_string_lossy();
+                    return Ok(Err(
+                        format!("ERR Error compiling script (new function): {why}").into()
+                    ));
+                }
+            };
+        let bytes = script.len() + lua.used_memory().saturating_sub(before);
+        if self.compiled.len() >= COMPILED.0 || self.compiled_bytes + bytes > COMPILED.1 {
+            self.compiled.clear();
+            self.compiled_bytes = 0;
+            lua.expire_registry_values();
+        }
+        self.compiled_bytes += bytes;
+        // A copy: the argument is a part of all that the client sent.
+        self.compiled.insert(Bytes::copy_from_slice(script), lua.create_registry_value(&function)?);
+        Ok(Ok(function))
+    }
+
+    /// Calls a script. Returns whether it succeeded, its result or error, and the line of the error.
+    fn execute(
+        &self,
+        script: &Function,
+        (keys, values): (&[Bytes], &[Bytes]),
+        commands: &RefCell<Commands<'_>>,
+    ) -> mlua::Result<(bool, Value, Option<usize>)> {
+        let to_lua = |lua: &Lua, reply: &Frame| {
+            values::to_lua(lua, reply, self.state.resp3.get(), &self.budget)
+        };
+        self.lua.scope(|scope| {
+            let call =
+                scope.create_function(|lua, typed| match commands.borrow_mut().call(typed)? {
+                    Frame::Error(text) => Err(Error::external(CommandFailed(text))),
+                    reply => to_lua(lua, &reply),
+                })?;
+            let pcall = scope
+                .create_function(|lua, typed| to_lua(lua, &commands.borrow_mut().call(typed)?))?;
+            self.redis.raw_set("call", call)?;
+            self.redis.raw_set("pcall", pcall)?;
+            self.globals.raw_set("KEYS", self.strings(keys)?)?;
+            self.globals.raw_set("ARGV", self.strings(values)?)?;
+            self.execute.call(script)
+        })
+    }
+
+    fn reply(
+        &self,
+        run: &mut Run,
+        script: &[u8],
+        (ok, value, line): (bool, Value, Option<usize>),
+    ) -> mlua::Result<Frame> {
+        let mut builder = ReplyBuilder::new(&self.budget);
+        let reply = if ok {
+            builder.frame(&value, 0)?
+        } else {
+            let why = errors::caught(&self.lua, &self.budget, value, line)?;
+            errors::reply(&why, line, script, &mut builder)?
+        };
+        if run.count_output(builder.bytes) {
+            Ok(reply)
+        } else {
+            Err(self.budget.halt(Halt::Output))
+        }
+    }
+
+    fn strings(&self, all: &[Bytes]) -> mlua::Result<Table> {
+        let table = self.lua.create_table_with_capacity(all.len(), 0)?;
+        for text in all {
+            self.budget.spend(VALUE_STEPS)?;
+            self.budget.spend_bytes(text.len())?;
+            table.raw_push(self.lua.create_string(text)?)?;
+        }
+        Ok(table)
+    }
+}
+
+/// The functions with which the prelude enforces the budget.
+fn add_guards(
+    lua: &Lua,
+    host: &Table,
+    budget: &Rc<Budget>,
+    compiler: &Compiler,
+) -> mlua::Result<()> {
+    host.set("caught", errors::catcher(lua, budget)?)?;
+    host.set("line", lua.create_function(|lua, ()| Ok(errors::line(lua)))?)?;
+    let own = Rc::clone(budget);
+    let spend = move |_: &Lua, steps: f64| own.spend(steps as u64).and_then(|()| own.poll());
+    host.set("spend", lua.create_function(spend)?)?;
+    let (own, compiler) = (Rc::clone(budget), compiler.clone());
+    let compile = move |lua: &Lua, (text, name): (LuaString, LuaString)| {
+        Ok(match compiler.compile(lua, &own, &text.as_bytes(), &name.as_bytes())? {
+            Ok(function) => (Some(function), None),
+            Err(why) => (None, Some(why)),
+        })
+    };
+    host.set("compile", lua.create_function(compile)?)
+}
+
+/// The parts of the library `redis` that execute no command.
+fn add_redis(
+    lua: &Lua,
+    host: &Table,
+    budget: &Rc<Budget>,
+    state: &Rc<ScriptState>,
+) -> mlua::Result<()> {
+    host.set("version", VERSION.0)?;
+    host.set("version_number", VERSION.1)?;
+    let own = Rc::clone(budget);
+    let sha1hex = move |lua: &Lua, args: MultiValue| {
+        let [text] = <[Value; 1]>::try_from(args.into_vec())
+            .map_err(|_| Error::runtime("wrong number of arguments"))?;
+        let text = lua.unpack::<LuaString>(text)?.as_bytes();
+        own.spend_bytes(4 * text.len())?;
+        lua.create_string(name_of(&text))
+    };
+    host.set("sha1hex", lua.create_function(sha1hex)?)?;
+    // Levels are checked, and nothing is written: a script may run more than once.
+    let log = |_: &Lua, level: i64| {
+        if (0..=3).contains(&level) { Ok(()) } else { Err(Error::runtime("Invalid log level.")) }
+    };
+    host.set("log", lua.create_function(log)?)?;
+    let own = Rc::clone(state);
+    let setresp = move |_: &Lua, version: i64| {
+        if !(2..=3).contains(&version) {
+            return Err(Error::runtime("RESP version must be 2 or 3."));
+        }
+        own.resp3.set(version == 3);
+        Ok(())
+    };
+    host.set("setresp", lua.create_function(setresp)?)?;
+    let (own, budget) = (Rc::clone(state), Rc::clone(budget));
+    let may = move |_: &Lua, typed| calls::may_call(own.user.borrow().as_deref(), typed, &budget);
+    host.set("may", lua.create_function(may)?)
+}
+
+fn add_random(lua: &Lua, host: &Table, state: &Rc<ScriptState>) -> mlua::Result<()> {
+    let own = Rc::clone(state);
+    let roll = move |_: &Lua, (low, high, extra): (Option<f64>, Option<f64>, Option<f64>)| {
+        let bounds: Vec<f64> = [low, high, extra].into_iter().flatten().collect();
+        own.random.borrow_mut().roll(&bounds)
+    };
+    host.set("random", lua.create_function(roll)?)?;
+    let own = Rc::clone(state);
+    let seed = move |_: &Lua, seed: f64| {
+        // As in C, only the low bits count.
+        own.random.replace(Random::new(seed as i64 as u32));
+        Ok(())
+    };
+    host.set("randomseed", lua.create_function(seed)?)
+}

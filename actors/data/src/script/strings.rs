@@ -1,0 +1,234 @@
+//! The functions of the library `string` whose work can far exceed the size of their arguments, within the script's budget.
+//!
+//! The prelude builds `gmatch`, and `gsub` with a function or a table, from `next_match`. So no Rust frame lies below a
+//! callback of a script.
+
+use super::{
+    budget::{Budget, VALUE_STEPS},
+    errors,
+    pattern::{self, Capture, MatchError, Matcher},
+};
+use mlua::{BorrowedBytes, Lua, MultiValue, Table, Value};
+use std::{ops::Range, rc::Rc};
+
+/// A pattern without these bytes is plain text.
+const SPECIAL: &[u8] = b"^$*+?.([%-";
+
+type Arguments = (Value, Value, Value, Value);
+type Outcome = Result<MultiValue, MatchError>;
+type StringFunction = fn(&StringCall<'_>, Arguments) -> Outcome;
+
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
+    let functions: [(&str, StringFunction); 5] = [
+        ("find", find),
+        ("match", first_match),
+        ("next_match", next_match),
+        ("gsub", gsub),
+        ("rep", rep),
+    ];
+    let library = lua.create_table()?;
+    for (name, function) in functions {
+        let budget = Rc::clone(budget);
+        let function = lua.create_function(move |lua, arguments| {
+            budget.spend(2 * VALUE_STEPS)?;
+            function(&StringCall { lua, budget: &budget, name }, arguments).map_err(|error| {
+                match error {
+                    MatchError::Malformed(text) => errors::located(lua, text),
+                    MatchError::Halted(error) => error,
+                }
+            })
+        })?;
+        library.set(name, function)?;
+    }
+    Ok(library)
+}
+
+/// One call of a function.
+struct StringCall<'a> {
+    lua: &'a Lua,
+    budget: &'a Budget,
+    name: &'static str,
+}
+
+impl StringCall<'_> {
+    fn bad_argument(&self, number: usize, expected: &str, got: &'static str) -> mlua::Error {
+        let name = self.name;
+        errors::located(
+            self.lua,
+            &format!("bad argument #{number} to '{name}' ({expected} expected, got {got})"),
+        )
+    }
+
+    fn text(&self, number: usize, value: Value) -> mlua::Result<BorrowedBytes> {
+        let kind = value.type_name();
+        let text = self.lua.coerce_string(value)?;
+        text.map(|text| text.as_bytes()).ok_or_else(|| self.bad_argument(number, "string", kind))
+    }
+
+    fn integer(&self, number: usize, value: Value, default: Option<i64>) -> mlua::Result<i64> {
+        let kind = value.type_name();
+        let integer = match value {
+            Value::Nil => default,
+            value => self.lua.coerce_number(value)?.map(|number| number as i64),
+        };
+        integer.ok_or_else(|| self.bad_argument(number, "number", kind))
+    }
+
+    /// The index at which a search starts. The argument counts from 1, or from the end if it is negative.
+    fn start(&self, value: Value, length: usize) -> mlua::Result<usize> {
+        let start = self.integer(3, value, Some(1))?;
+        let distance = usize::try_from(start.unsigned_abs()).unwrap_or(usize::MAX);
+        Ok(if start < 0 {
+            length.saturating_sub(distance)
+        } else {
+            distance.saturating_sub(1).min(length)
+        })
+    }
+
+    fn string(&self, text: &[u8]) -> mlua::Result<Value> {
+        self.budget.spend(VALUE_STEPS)?;
+        self.budget.spend_bytes(text.len())?;
+        self.lua.create_string(text).map(Value::String)
+    }
+
+    /// Appends the captures of a match. A pattern without captures gives `whole` instead.
+    fn captures(
+        &self,
+        mut results: MultiValue,
+        matcher: &Matcher<'_>,
+        whole: Option<Range<usize>>,
+    ) -> Outcome {
+        for index in 0..matcher.capture_count() {
+            results.push_back(match matcher.capture(index)? {
+                Capture::Text(text) => self.string(text)?,
+                Capture::Position(position) => number(position),
+            });
+        }
+        if let (0, Some(whole)) = (matcher.capture_count(), whole) {
+            results.push_back(self.string(matcher.text(whole))?);
+        }
+        Ok(results)
+    }
+}
+
+fn number(number: usize) -> Value {
+    Value::Number(number as f64)
+}
+
+fn no_match() -> MultiValue {
+    MultiValue::from_iter([Value::Nil])
+}
+
+/// The first and the last position of a match, counted from 1.
+fn positions(span: &Range<usize>) -> MultiValue {
+    MultiValue::from_iter([number(span.start + 1), number(span.end)])
+}
+
+/// Whether a pattern begins with `^`, and the rest of it.
+fn anchor(pattern: &[u8]) -> (bool, &[u8]) {
+    pattern.strip_prefix(b"^").map_or((false, pattern), |rest| (true, rest))
+}
+
+fn find(call: &StringCall<'_>, (subject, pattern, start, plain): Arguments) -> Outcome {
+    let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
+    let start = call.start(start, subject.len())?;
+    call.budget.spend_bytes(pattern.len())?;
+    if !matches!(plain, Value::Nil | Value::Boolean(false))
+        || !pattern::until_zero(&pattern).iter().any(|byte| SPECIAL.contains(byte))
+    {
+        let rest = subject.get(start..).unwrap_or_default();
+        let found = memchr::memmem::find(rest, &pattern);
+        call.budget.spend_bytes(found.unwrap_or(rest.len()))?;
+        return Ok(
+            found.map_or_else(no_match, |at| positions(&(start + at..start + at + pattern.len())))
+        );
+    }
+    let (anchored, pattern) = anchor(&pattern);
+    let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
+    let Some(span) = matcher.find(start, anchored)? else { return Ok(no_match()) };
+    call.captures(positions(&span), &matcher, None)
+}
+
+fn first_match(call: &StringCall<'_>, (subject, pattern, start, _): Arguments) -> Outcome {
+    let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
+    let (anchored, pattern) = anchor(&pattern);
+    let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
+    let Some(span) = matcher.find(call.start(start, subject.len())?, anchored)? else {
+        return Ok(no_match());
+    };
+    call.captures(MultiValue::new(), &matcher, Some(span))
+}
+
+/// For the prelude: the positions of the next match, and its captures or its text. A start after the end finds nothing.
+/// `^` is an anchor only if the last argument is true.
+fn next_match(call: &StringCall<'_>, (subject, pattern, start, may_anchor): Arguments) -> Outcome {
+    let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
+    let start = call.start(start, subject.len() + 1)?;
+    let (anchored, pattern) =
+        if may_anchor.as_boolean() == Some(true) { anchor(&pattern) } else { (false, &*pattern) };
+    let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
+    let Some(span) = matcher.find(start, anchored)? else { return Ok(no_match()) };
+    call.captures(positions(&span), &matcher, Some(span))
+}
+
+/// `gsub` with a string as the replacement.
+fn gsub(call: &StringCall<'_>, (subject, pattern, template, most): Arguments) -> Outcome {
+    let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
+    let template = call.text(3, template)?;
+    let most = usize::try_from(call.integer(4, most, Some(i64::MAX))?).unwrap_or(0);
+    let (anchored, pattern) = anchor(&pattern);
+    let most = if anchored { most.min(1) } else { most };
+    let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
+    let (mut out, mut copied, mut from, mut count) = (Vec::new(), 0, 0, 0);
+    while count < most
+        && let Some(span) = matcher.find(from, anchored)?
+    {
+        call.budget.append(&mut out, matcher.text(copied..span.start))?;
+        (copied, from, count) = (span.end, span.end.max(span.start + 1), count + 1);
+        expand(&template, &matcher, span, &mut out, call.budget)?;
+    }
+    call.budget.append(&mut out, matcher.text(copied..subject.len()))?;
+    Ok(MultiValue::from_iter([call.string(&out)?, number(count)]))
+}
+
+/// Appends the replacement for one match.
+fn expand(
+    mut template: &[u8],
+    matcher: &Matcher<'_>,
+    whole: Range<usize>,
+    out: &mut Vec<u8>,
+    budget: &Budget,
+) -> Result<(), MatchError> {
+    loop {
+        budget.spend(2)?;
+        let (plain, escape) =
+            template.split_at(memchr::memchr(b'%', template).unwrap_or(template.len()));
+        budget.append(out, plain)?;
+        if escape.is_empty() {
+            return Ok(());
+        }
+        // Lua 5.1 reads the string's terminator after a `%` at the end.
+        match escape.get(1).copied().unwrap_or(0) {
+            b'0' => budget.append(out, matcher.text(whole.clone()))?,
+            b'1' if matcher.capture_count() == 0 => {
+                budget.append(out, matcher.text(whole.clone()))?
+            }
+            digit @ b'1'..=b'9' => match matcher.capture(usize::from(digit - b'1'))? {
+                Capture::Text(text) => budget.append(out, text)?,
+                Capture::Position(position) => {
+                    budget.append(out, position.to_string().as_bytes())?
+                }
+            },
+            byte => out.push(byte),
+        }
+        template = escape.get(2..).unwrap_or_default();
+    }
+}
+
+fn rep(call: &StringCall<'_>, (text, count, ..): Arguments) -> Outcome {
+    let text = call.text(1, text)?;
+    let count = usize::try_from(call.integer(2, count, None)?).unwrap_or(0);
+    call.budget.fit(text.len().saturating_mul(count))?;
+    let repeated = if text.is_empty() { Vec::new() } else { text.repeat(count) };
+    Ok(MultiValue::from_iter([call.string(&repeated)?]))
+}

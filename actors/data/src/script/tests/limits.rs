@@ -1,0 +1,162 @@
+//! Scripts that would stall or abort a node end at a limit, and have no effect.
+
+use super::{eval_as_a_node, eval_in, gives, run};
+use crate::{
+    datum::Key,
+    exec_arguments,
+    run::{Run, STEPS_ALONE, Stop},
+};
+use bytes::Bytes;
+
+/// Each would take minutes or gigabytes.
+const HOSTILE: &[&str] = &[
+    "while true do end",
+    "while true do pcall(function() while true do end end) end",
+    "xpcall(function() while true do end end, function() while true do end end)",
+    "xpcall(error, function() while true do end end)",
+    "coroutine.wrap(function() while true do end end)()",
+    "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
+    "local function part() for _ = 1, 8000 do end end for _ = 1, 1e6 do coroutine.wrap(part)() end",
+    "for i = 1, 3000 do redis.call('rpush', 'l', i) end while true do redis.call('lrange', 'l', 0, -1) end",
+    "return ((' '):rep(6e5) .. 'x'):gsub('%s+$', '')",
+    "return ((' '):rep(6e5) .. 'x'):gsub('%s+$', {})",
+    "for _ in ((' '):rep(6e5) .. 'x'):gmatch('%s+$') do end",
+    "return ('a'):rep(200):find('.-.-.-.-.-.-.-b')",
+    "return ('('):rep(1e6):find('%b()')",
+    "return ('a'):rep(1e5):gsub('.', ('b'):rep(1e5))",
+    "for _ = 1, 1e6 do local x = ('x'):rep(1e6) end",
+    "while true do (''):rep(2^31 - 1) end",
+    "local s = ('x'):rep(5e5) while true do local t = s .. s end",
+    "local s = ('\\0'):rep(1e5) while s <= s do end",
+    "local s = ('0'):rep(1e6) while s + s == 0 do end",
+    "local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
+    "local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end bit.band(unpack(t))",
+    "local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end redis.call('rpush', 'l', unpack(t))",
+    "local s, t = ('\\0'):rep(1e5), {} for i = 1, 5e4 do t[i] = s end table.sort(t)",
+    "table.insert({}, -2^31 + 2, 1)",
+    "while true do collectgarbage() end",
+    "loadstring('return ' .. ('a or '):rep(2e5) .. 'a')",
+    "local t = {} t[1] = t t[2] = t return t",
+    "local t = {} t[1] = t t[2] = t t[3] = t t[4] = t cmsgpack.pack(t)",
+    "local t = {} for _ = 1, 60 do t = {t, t} end cjson.encode(t)",
+];
+
+#[test]
+fn hostile_scripts_exceed_the_budget() {
+    for script in HOSTILE {
+        assert_eq!(eval_in(&mut run(), script, &[]), Err(Stop::Alone), "{script}");
+        gives("return 1", &[], ":1");
+    }
+}
+
+#[test]
+fn an_error_runs_no_code_of_the_script() {
+    let script = "error(setmetatable({}, {__index = function() while true do end end}))";
+    gives(script, &[], "-ERR execution failure");
+}
+
+#[test]
+fn the_scripts_of_a_transaction_share_one_budget() {
+    let script = ["EVAL", "for _ = 1, 5e5 do end", "0"].map(Bytes::from).to_vec();
+    let mut run = run();
+    assert_eq!(run.execute(&exec_arguments(&[], &vec![script; 5])), Err(Stop::Alone));
+    assert_eq!(run.steps(), 0);
+}
+
+#[track_caller]
+fn needs_too_much_memory(mut run: Run, script: &str) {
+    let script =
+        format!("redis.call('set', 'k', 'written') local s, t = ('x'):rep(1e6), {{}} {script}");
+    let eval = ["EVAL", &script, "0"].map(|arg| Bytes::from(arg.to_owned())).to_vec();
+    let set = ["SET", "l", "written"].map(Bytes::from).to_vec();
+    let _ = run.execute(&exec_arguments(&[], &[set, eval]));
+    let changes = run.changes().map(|changes| changes.len());
+    assert!(
+        matches!(&changes, Err(Stop::Error(text)) if text.contains("MiB") && text.ends_with("nothing of it has taken effect")),
+        "{script}: {changes:?}"
+    );
+}
+
+#[test]
+fn a_script_that_needs_too_much_memory_has_no_effect() {
+    const FILL: &str = "function() for i = 1, 100 do t[i] = s .. i end end";
+    const MANY: &str = "for i = 1, 400 do t[i] = s end";
+    for script in [
+        format!("local fill = {FILL} fill()"),
+        format!("pcall({FILL}) t = nil"),
+        format!("xpcall({FILL}, type) t = nil"),
+        format!("coroutine.resume(coroutine.create({FILL})) t = nil"),
+        format!("pcall(coroutine.wrap({FILL})) t = nil"),
+        format!("{MANY} return t"),
+        format!("{MANY} pcall(cmsgpack.pack, t)"),
+        format!("{MANY} pcall(struct.pack, ('s'):rep(400), unpack(t))"),
+        "pcall(string.rep, s, 1e6)".to_owned(),
+        "for _ = 1, 100 do redis.pcall('set', 'k', s) end".to_owned(),
+    ] {
+        needs_too_much_memory(run().with_steps(STEPS_ALONE), &script);
+    }
+}
+
+#[test]
+fn the_keys_of_a_script_count_as_its_memory() {
+    for script in [
+        "for i = 1, 200 do redis.call('setrange', i, 1e6, 'x') end",
+        "redis.call('rpush', 1, s) for i = 2, 200 do redis.call('copy', 1, i) end",
+    ] {
+        let mut run = run().with_steps(STEPS_ALONE);
+        (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
+        needs_too_much_memory(run, script);
+    }
+}
+
+/// The small budget must never show in a result.
+#[test]
+fn a_stack_that_cannot_grow_is_a_lack_of_memory() {
+    let script = "local t, fill = {}, {} for i = 1, 7000 do t[i] = i end
+        local s = ('x'):rep(1e4)
+        for i = 1, ARGV[1] do fill[i] = s .. i end
+        return select('#', unpack(t))";
+    for count in (380..420).step_by(4) {
+        assert_eq!(eval_as_a_node(script, &[&format!("={count}")]).as_deref(), Ok(":7000"));
+    }
+}
+
+#[test]
+fn deep_nesting_is_an_error_and_fits_the_stack_of_a_thread() {
+    let nested = || {
+        for script in [
+            "local t = {} t[1] = t return cjson.encode(t)",
+            "local t = {} t.a = t return cjson.encode(t)",
+            "return cjson.decode(('['):rep(1e5))",
+            "return cjson.decode(('{\"a\":'):rep(1e5))",
+            "return cmsgpack.unpack(('\\145'):rep(1e5))",
+            "return cmsgpack.unpack(('\\1'):rep(1e5))",
+            "return assert(loadstring(('('):rep(1e5)))",
+            "local function f() return ('a'):gsub('a', f) .. 'b' end return f()",
+            "local function f() table.sort({1, 2}, f) end return f()",
+            "local function f() coroutine.wrap(f)() end return f()",
+        ] {
+            let reply = eval_as_a_node(script, &[]);
+            assert!(
+                reply.as_ref().is_ok_and(|reply| reply.starts_with("-ERR ")),
+                "{script}: {reply:?}"
+            );
+        }
+        gives("return ('a'):rep(3e5):find(('a?'):rep(3e5))", &[], ":1");
+    };
+    std::thread::Builder::new().stack_size(2 << 20).spawn(nested).unwrap().join().unwrap();
+}
+
+#[test]
+fn an_ordinary_heavy_script_is_within_the_limits() {
+    let script = "for i = 1, 2000 do
+            local job = cjson.encode({id = i, class = 'Mailer', args = {'a@example.com', i}})
+            redis.call('zadd', 'k', i, job)
+        end
+        local jobs = redis.call('zrange', 'k', 0, -1)
+        table.sort(jobs)
+        for _, job in ipairs(jobs) do redis.call('rpush', 'l', cjson.decode(job).id .. job:match('%a+@[%w.]+')) end
+        return redis.call('llen', 'l')";
+    let mut run = run().with_steps(STEPS_ALONE);
+    assert_eq!(eval_in(&mut run, script, &[]).as_deref(), Ok(":2000"));
+}
