@@ -8,12 +8,13 @@ use super::{
     data::{self, Hands, owned},
     dispatch::{self, Action, Call, Spec},
     frame::Frame,
-    permission,
+    keys, permission,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
+    glob,
     run::{Run, STEPS_ALONE, Stop},
-    script,
+    script::{self, ListingRequest},
 };
 use std::{
     cell::RefCell,
@@ -26,6 +27,12 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Memory of a cached script beside its text, bytes.
 const ENTRY_BYTES: usize = 256;
+/// Patterns for which one script may list keys. Each listing reads all keys of the cluster.
+const LISTINGS_MAX: usize = 128;
+/// Memory of the listings of one script, bytes.
+const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Keys that a listing reads at once.
+const PAGE_ROWS: u32 = 1_000;
 const GROUP: &str = "scripting";
 const FLAGS: &[&str] = &["noscript", "stale", "skip_monitor", "no_mandatory_keys", "movablekeys"];
 
@@ -83,21 +90,24 @@ struct ScriptCache {
     bytes: usize,
 }
 
+#[derive(Clone)]
 struct CachedScript {
     text: Bytes,
+    may_list: bool,
     used: bool,
 }
 
 impl ScriptCache {
-    fn get(&mut self, name: &str) -> Option<Bytes> {
+    fn get(&mut self, name: &str) -> Option<CachedScript> {
         let script = self.scripts.get_mut(name)?;
         script.used = true;
-        Some(script.text.clone())
+        Some(script.clone())
     }
 
-    fn insert(&mut self, name: &str, text: &[u8]) {
-        if self.get(name).is_some() {
-            return;
+    /// Returns whether the script may list keys.
+    fn insert(&mut self, name: &str, text: &[u8]) -> bool {
+        if let Some(cached) = self.get(name) {
+            return cached.may_list;
         }
         self.bytes += text.len() + ENTRY_BYTES;
         while self.bytes > BYTES_MAX
@@ -111,10 +121,12 @@ impl ScriptCache {
             }
         }
         self.queue.push_back(name.to_owned());
+        let may_list = script::may_list(text);
         self.scripts.insert(
             name.to_owned(),
-            CachedScript { text: Bytes::copy_from_slice(text), used: false },
+            CachedScript { text: Bytes::copy_from_slice(text), may_list, used: false },
         );
+        may_list
     }
 }
 
@@ -126,15 +138,16 @@ impl Scripts {
         name
     }
 
-    /// Caches a script of `EVAL`.
-    fn keep(&self, text: &[u8]) {
+    /// Caches a script of `EVAL`. Returns whether it may list keys.
+    fn keep(&self, text: &[u8]) -> bool {
         let name = script::name_of(text);
-        if self.loaded.borrow_mut().get(&name).is_none() {
-            self.evaluated.borrow_mut().insert(&name, text);
+        match self.loaded.borrow_mut().get(&name) {
+            Some(loaded) => loaded.may_list,
+            None => self.evaluated.borrow_mut().insert(&name, text),
         }
     }
 
-    fn text(&self, name: &[u8]) -> Option<Bytes> {
+    fn get(&self, name: &[u8]) -> Option<CachedScript> {
         let name = args::text(name).to_lowercase();
         let loaded = self.loaded.borrow_mut().get(&name);
         loaded.or_else(|| self.evaluated.borrow_mut().get(&name))
@@ -143,36 +156,70 @@ impl Scripts {
 
 /// The same arguments with the text in the place of the name; none where the command names no script.
 pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> {
-    let eval = match call.spec.name {
-        "evalsha" => "EVAL",
-        "evalsha_ro" => "EVAL_RO",
-        _ => return Ok(None),
-    };
-    let text = call.args.get(1).and_then(|name| call.shared.scripts.text(name));
-    let text = text.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
-    let mut args = owned(call.args);
-    if let [name, script, ..] = &mut args[..] {
-        (*name, *script) = (eval.into(), text);
+    if !call.spec.name.starts_with("evalsha") {
+        return Ok(None);
     }
-    Ok(Some(args))
+    resolve(call).map(|(args, _)| Some(args))
 }
 
-fn execute(call: &mut Call<'_>, args: Vec<Bytes>) -> Result<Action, Failure> {
-    let hands = Hands::of(call);
-    Ok(Action::Task(Box::pin(async move { hands.execute(&args).await })))
+/// The `EVAL` for an `EVALSHA`, and whether the script may list keys.
+fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
+    let eval = if call.spec.name == "evalsha" { "EVAL" } else { "EVAL_RO" };
+    let cached = call.args.get(1).and_then(|name| call.shared.scripts.get(name));
+    let cached = cached.ok_or("NOSCRIPT No matching script. Please use EVAL.")?;
+    let mut args = owned(call.args);
+    if let [name, script, ..] = &mut args[..] {
+        (*name, *script) = (eval.into(), cached.text);
+    }
+    Ok((args, cached.may_list))
 }
 
 fn eval(call: &mut Call<'_>) -> Result<Action, Failure> {
-    if let Some(text) = call.args.get(1) {
-        call.shared.scripts.keep(text);
-    }
-    let args = permission::script_of(&call.session.user, owned(call.args));
-    data::on_one_key(call, &args).unwrap_or_else(|| execute(call, args))
+    let may_list = call.args.get(1).is_some_and(|text| call.shared.scripts.keep(text));
+    execute(call, owned(call.args), may_list)
 }
 
 fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let args = permission::script_of(&call.session.user, with_text(call)?.unwrap_or_default());
-    data::on_one_key(call, &args).unwrap_or_else(|| execute(call, args))
+    let (args, may_list) = resolve(call)?;
+    execute(call, args, may_list)
+}
+
+fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, Failure> {
+    let args = permission::script_of(&call.session.user, args);
+    // The reply of a pipelined command goes straight to the client, so it cannot ask for a listing.
+    if !may_list && let Some(action) = data::on_one_key(call, &args) {
+        return action;
+    }
+    let done = execute_with_listings(Hands::of(call), args);
+    Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
+}
+
+/// Executes a script, and again for each listing of keys that it asks for.
+async fn execute_with_listings(hands: Hands, mut args: Vec<Bytes>) -> Result<Frame, Failure> {
+    let (mut listings, mut bytes) = (0, 0);
+    loop {
+        let reply = hands.execute(&args).await;
+        let Some(request) = ListingRequest::of(&reply) else { return Ok(reply) };
+        listings += 1;
+        if listings > LISTINGS_MAX {
+            return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; nothing of it has taken effect").into());
+        }
+        let (mut names, mut from) = (Vec::new(), Some(0));
+        while let Some(at) = from {
+            let page = keys::page(&hands.shared.node, at, PAGE_ROWS).await?;
+            let all = page.keys.iter().filter_map(|key| keys::name_in(request.database, key));
+            for name in all.filter(|name| glob::matches(&request.pattern, name, false)) {
+                bytes += name.len() + size_of::<Bytes>();
+                names.push(Bytes::copy_from_slice(name));
+            }
+            if bytes > LISTED_BYTES_MAX {
+                let most = LISTED_BYTES_MAX >> 20;
+                return Err(format!("ERR the script lists more than {most} MiB of keys; nothing of it has taken effect. Use a narrower pattern, or SCAN outside the script").into());
+            }
+            from = page.next;
+        }
+        args = request.answer(&names, &args);
+    }
 }
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -205,7 +252,7 @@ async fn load_large(hands: Hands, text: Bytes) -> Result<Frame, Failure> {
 
 fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
     let names = call.args.iter().skip(2);
-    let known = names.map(|name| Frame::flag(call.shared.scripts.text(name).is_some()));
+    let known = names.map(|name| Frame::flag(call.shared.scripts.get(name).is_some()));
     Ok(Action::Reply(Frame::Array(known.collect())))
 }
 
@@ -242,10 +289,10 @@ mod tests {
         let [in_use, idle] = [&b"return 'in use'"[..], b"return 'idle'"].map(script::name_of);
         for number in 0..40 {
             scripts.keep(&vec![number; BYTES_MAX / 16]);
-            assert!(scripts.text(in_use.as_bytes()).is_some(), "after {number}");
+            assert!(scripts.get(in_use.as_bytes()).is_some(), "after {number}");
         }
-        assert!(scripts.text(loaded.as_bytes()).is_some());
-        assert!(scripts.text(idle.as_bytes()).is_none());
+        assert!(scripts.get(loaded.as_bytes()).is_some());
+        assert!(scripts.get(idle.as_bytes()).is_none());
         assert!(scripts.evaluated.borrow().bytes <= BYTES_MAX);
     }
 }

@@ -16,6 +16,7 @@ mod full_disk;
 mod open_files;
 mod phases;
 mod recovery;
+mod scripts;
 mod simulate;
 mod stalls;
 mod torture;

@@ -12,6 +12,7 @@ use crate::{
     datum::{Datum, Key, Value, WallMillis},
     frame::Frame,
     rights::ScriptUser,
+    script::KeyListing,
     splitmix,
     table::{self, How},
 };
@@ -74,6 +75,8 @@ pub struct Run {
     bytes: usize,
     /// Estimated memory of all keys, bytes.
     key_memory: usize,
+    /// The listings for `KEYS` and `SCAN` in scripts.
+    pub(crate) listings: Vec<Rc<KeyListing>>,
     /// Why none of the run may take effect.
     aborted: Option<Failure>,
     /// Channels and messages; none where nobody would send them.
@@ -162,6 +165,7 @@ impl Run {
             alone: false,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
+            listings: Vec::new(),
             aborted: None,
             published: None,
             user: None,
@@ -280,6 +284,12 @@ impl Run {
     /// How many of its keys no command has asked for.
     pub(crate) fn unused_key_count(&self) -> usize {
         self.keys.values().filter(|slot| !slot.used).count()
+    }
+
+    /// The stored keys that commands have written, and whether each exists now.
+    pub(crate) fn written_keys(&self) -> impl Iterator<Item = (&Key, bool)> {
+        let written = self.keys.iter().filter(|(_, slot)| slot.written);
+        written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
     /// Makes [`Run::changes`] fail with this error, so that a transaction around the failed command has no effect

@@ -28,6 +28,8 @@ const STEP_NANOS: u64 = 15;
 const POLL_STEPS: u64 = 256;
 /// Below this duration wall time stands in for processor time, which takes a system call to read.
 const SHORT: Duration = Duration::from_micros(200);
+/// Stack that a script may use, bytes: half of a thread's. The size of a frame depends on the build.
+const STACK_BYTES: usize = 1024 * 1024;
 
 /// Why a script must end. `pcall` does not catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,14 +60,22 @@ pub(super) struct Budget {
     started: Cell<(Instant, Duration)>,
     /// The earliest moment at which the processor time can be used up.
     deadline: Cell<Instant>,
+    /// The stack pointer at the start.
+    stack: Cell<usize>,
     halt: Cell<Option<Halt>>,
+}
+
+fn stack_pointer() -> usize {
+    let local = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }
 
 fn processor_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
-fn time_for(steps: u64) -> Duration {
+/// The processor time that so many steps may take.
+pub(super) fn time_for(steps: u64) -> Duration {
     Duration::from_nanos(steps.saturating_mul(STEP_NANOS))
 }
 
@@ -81,6 +91,7 @@ impl Budget {
             ceiling: 0.into(),
             started: (now, Duration::ZERO).into(),
             deadline: now.into(),
+            stack: 0.into(),
             halt: None.into(),
         }
     }
@@ -94,6 +105,7 @@ impl Budget {
         self.ceiling.set(ceiling);
         self.started.set((now, processor_time()));
         self.deadline.set(now + time_for(steps));
+        self.stack.set(stack_pointer());
         self.halt.set(None);
     }
 
@@ -143,6 +155,11 @@ impl Budget {
     /// Whether the memory limit can have kept a stack from doubling, if the interpreter has this many bytes.
     pub(super) fn is_tight(&self, used: usize) -> bool {
         self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
+    }
+
+    /// Whether a recursive function must not go deeper.
+    pub(super) fn is_stack_full(&self) -> bool {
+        self.stack.get().abs_diff(stack_pointer()) > STACK_BYTES
     }
 
     /// Appends to a buffer, within both limits.

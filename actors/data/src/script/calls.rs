@@ -3,13 +3,13 @@
 use super::{
     budget::{Budget, Halt, VALUE_STEPS},
     discovery::Discovery,
-    values,
+    listing, values,
 };
 use crate::{
     args::{self, Failure},
     frame::Frame,
     rights::{ScriptUser, Touched},
-    run::{KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
+    run::{Done, KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
     table::{self, CommandSpec, How},
 };
 use bytes::Bytes;
@@ -42,25 +42,41 @@ impl<'a> Commands<'a> {
         self.budget.spend(COMMAND_STEPS)?;
         let checked =
             arguments(typed, self.budget)?.and_then(|args| Ok((self.check(&args)?, args)));
-        let (writes, args) = match checked {
+        let (spec, args) = match checked {
             Ok(checked) => checked,
             Err(text) => return Ok(Frame::Error(text)),
         };
-        if writes && !self.run.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
+        if writes(spec)
+            && !self.run.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
         {
             return Err(self.budget.halt(Halt::Output));
         }
         loop {
-            let done = self.run.execute(&args);
+            let done = self.execute(spec, &args);
             // The work of a command shows only in the clock.
             let in_time = self.budget.poll();
             match done {
                 Ok(reply) => return self.within_limits(in_time, reply),
+                Err(stop @ Stop::Error(_)) if self.run.check_aborted().is_err() => {
+                    self.stopped(stop)?
+                }
                 Err(Stop::Error(text)) => return self.within_limits(in_time, Frame::Error(text)),
                 Err(stop) => self.stopped(stop)?,
             }
             in_time?;
         }
+    }
+
+    fn execute(&mut self, spec: &CommandSpec<How>, args: &[Bytes]) -> Done {
+        let done = match spec.run {
+            How::Run(execute) => execute(self.run, args),
+            How::Alone(..) => self.run.execute(args),
+        };
+        // A command stops at its first missing key. It needs its other keys too.
+        if let Err(Stop::Look(_)) = done {
+            self.run.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
+        }
+        done
     }
 
     fn within_limits(&self, in_time: mlua::Result<()>, reply: Frame) -> mlua::Result<Frame> {
@@ -97,8 +113,8 @@ impl<'a> Commands<'a> {
         self.discovery.map(|discovery| Stop::Look(discovery.finish(self.run))).or(self.stop)
     }
 
-    /// Whether the command writes. Fails if the script may not execute it.
-    fn check(&self, args: &[Bytes]) -> Result<bool, Failure> {
+    /// The command, if the script may execute it.
+    fn check(&self, args: &[Bytes]) -> Result<&'static CommandSpec<How>, Failure> {
         let name = args.first();
         let name =
             name.ok_or("ERR Please specify at least one argument for this redis lib call")?;
@@ -120,19 +136,24 @@ impl<'a> Commands<'a> {
         if let Some(user) = self.run.user() {
             user.check(&Touched::of(spec, args))?;
         }
-        // As in Redis, a command that is replicated counts as a write.
-        let writes = spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish");
-        if self.read_only && writes {
+        if self.read_only && writes(spec) {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
         }
-        Ok(writes)
+        Ok(spec)
     }
+}
+
+/// As in Redis, a command that is replicated counts as a write.
+fn writes(spec: &CommandSpec<How>) -> bool {
+    spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish")
 }
 
 /// The command of this name. Internal commands have a bar in their names. Scripts may not call them, because they skip
 /// the ACL checks.
 fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
-    table::find(name).filter(|spec| !spec.name.contains('|'))
+    let listing =
+        || listing::COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()));
+    table::find(name).filter(|spec| !spec.name.contains('|')).or_else(listing)
 }
 
 /// Lua values as the arguments of a command.

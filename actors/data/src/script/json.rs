@@ -54,7 +54,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
 fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlua::Result<()> {
     budget.spend(VALUE_STEPS)?;
     budget.fit(out.len())?;
-    if depth > DEPTH_MAX {
+    if depth > DEPTH_MAX || budget.is_stack_full() {
         return Err(Error::runtime(format!("Cannot serialise, excessive depth ({depth})")));
     }
     match value {
@@ -202,7 +202,7 @@ impl JsonReader<'_> {
     }
 
     fn value(&mut self, lua: &Lua, depth: usize) -> mlua::Result<Value> {
-        if depth > DEPTH_MAX {
+        if depth > DEPTH_MAX || self.budget.is_stack_full() {
             return Err(Error::runtime(format!("Found too many nested data structures ({depth})")));
         }
         self.budget.spend(VALUE_STEPS)?;

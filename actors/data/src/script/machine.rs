@@ -2,14 +2,15 @@
 
 use super::{
     bits,
-    budget::{Budget, HOOK_STEPS, Halt, VALUE_STEPS},
+    budget::{self, Budget, HOOK_STEPS, Halt, VALUE_STEPS},
     calls::{self, Commands},
     compile::Compiler,
     errors::{self, CommandFailed},
     head::ScriptHead,
-    json, msgpack, name_of, pack,
+    json, listing, msgpack, name_of, pack,
     random::Random,
     strings,
+    throttle::{ScriptThrottle, THROTTLED},
     values::{self, ReplyBuilder},
 };
 use crate::{
@@ -26,6 +27,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
     rc::Rc,
+    time::Instant,
 };
 
 /// The version of Redis that scripts are told.
@@ -85,6 +87,7 @@ pub(super) struct Machine {
     compiled_bytes: usize,
     budget: Rc<Budget>,
     state: Rc<ScriptState>,
+    throttle: ScriptThrottle,
 }
 
 impl Machine {
@@ -121,6 +124,7 @@ impl Machine {
             compiled_bytes,
             budget,
             state,
+            throttle: ScriptThrottle::default(),
         })
     }
 
@@ -169,13 +173,20 @@ impl Machine {
         run: &mut Run,
         work: impl FnOnce(&mut Machine, &mut Run) -> mlua::Result<Result<T, Stop>>,
     ) -> Result<T, Stop> {
-        let memory = if run.is_alone() { MEMORY_BYTES } else { MEMORY_BETWEEN_BYTES };
+        let (steps, memory) = if run.is_alone() {
+            (run.steps(), MEMORY_BYTES)
+        } else if self.throttle.is_active(Instant::now()) {
+            (run.steps().min(THROTTLED.0), THROTTLED.1)
+        } else {
+            (run.steps(), MEMORY_BETWEEN_BYTES)
+        };
         let ceiling = self.lua.used_memory() + memory;
-        self.budget.reset(run.steps(), memory, ceiling);
+        self.budget.reset(steps, memory, ceiling);
         let limit = self.lua.set_memory_limit(ceiling);
         let result = limit.and_then(|_| work(self, run));
         let result = self.lua.set_memory_limit(0).and(result);
-        run.spend(self.budget.cost());
+        let cost = self.budget.cost();
+        run.spend(cost);
         let halt = match (self.budget.halted(), result) {
             (Some(halt), _) => halt,
             (None, Ok(result)) => return result,
@@ -184,6 +195,9 @@ impl Machine {
             }
             (None, Err(error)) => return Err(run.abort(format!("ERR {error}").into())),
         };
+        if halt != Halt::Command {
+            self.throttle.waste(budget::time_for(cost), Instant::now());
+        }
         let (what, bytes) = match halt {
             Halt::Work | Halt::Command => return Err(Stop::Alone),
             _ if !run.is_alone() => return Err(Stop::Alone),
@@ -269,6 +283,13 @@ impl Machine {
         } else {
             let why = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&why, line, script, &mut builder)?
+        };
+        // The script has had its effect, so its own error must not pass for a request to execute it again.
+        let reply = match reply {
+            Frame::Error(text) if text.starts_with(listing::WANTED) => {
+                Frame::error(format!("ERR {text}"))
+            }
+            reply => reply,
         };
         if run.count_output(builder.bytes) {
             Ok(reply)

@@ -18,13 +18,18 @@ mod discovery;
 mod errors;
 mod head;
 mod json;
+mod listing;
 mod machine;
 mod msgpack;
 mod pack;
 mod pattern;
 mod random;
 mod strings;
+mod throttle;
 mod values;
+
+pub(crate) use listing::KeyListing;
+pub use listing::{ListingRequest, may_list};
 
 use crate::{
     args,
@@ -61,6 +66,10 @@ pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
         .counted(4)
         .flags(&["readonly", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads for a user."),
+    CommandSpec::write(listing::EVAL_LISTED, -7, How::Run(listing::eval_listed))
+        .keys(0, 0, 0)
+        .flags(&["write", "noscript", "no_mandatory_keys"])
+        .about(GROUP, "2.6.0", "Executes a script with listings of keys."),
 ];
 
 const EVAL_AS: &str = "eval|as";

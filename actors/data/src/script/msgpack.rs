@@ -213,7 +213,7 @@ impl<'a> MsgpackReader<'a> {
     }
 
     fn value(&mut self, lua: &Lua, depth: usize) -> mlua::Result<Value> {
-        if depth > READ_DEPTH_MAX {
+        if depth > READ_DEPTH_MAX || self.budget.is_stack_full() {
             return Err(Error::runtime("Too many nested tables in input."));
         }
         self.budget.spend(VALUE_STEPS)?;

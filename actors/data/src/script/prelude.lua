@@ -251,14 +251,14 @@ function string.gsub(subject, pattern, replacement, most)
     if value then
       local got = type(value)
       if got ~= "string" and got ~= "number" then error("invalid replacement value (a " .. got .. ")") end
-      pieces[#pieces + 1] = sub(subject, copied + 1, first - 1)
+      if first - 1 > copied then pieces[#pieces + 1] = sub(subject, copied + 1, first - 1) end
       pieces[#pieces + 1] = value
       copied = last
     end
     from = last < first and first + 1 or last + 1
     return true
   end
-  while count < most and replace(next_match(subject, pattern, from, true)) do count = count + 1 end
+  while count < most and replace(next_match(subject, pattern, from, replacement)) do count = count + 1 end
   pieces[#pieces + 1] = sub(subject, copied + 1)
   return concat(pieces), count
 end

@@ -91,6 +91,13 @@ impl StringCall<'_> {
         self.lua.create_string(text).map(Value::String)
     }
 
+    fn capture(&self, matcher: &Matcher<'_>, index: usize) -> Result<Value, MatchError> {
+        Ok(match matcher.capture(index)? {
+            Capture::Text(text) => self.string(text)?,
+            Capture::Position(position) => number(position),
+        })
+    }
+
     /// Appends the captures of a match. A pattern without captures gives `whole` instead.
     fn captures(
         &self,
@@ -99,10 +106,7 @@ impl StringCall<'_> {
         whole: Option<Range<usize>>,
     ) -> Outcome {
         for index in 0..matcher.capture_count() {
-            results.push_back(match matcher.capture(index)? {
-                Capture::Text(text) => self.string(text)?,
-                Capture::Position(position) => number(position),
-            });
+            results.push_back(self.capture(matcher, index)?);
         }
         if let (0, Some(whole)) = (matcher.capture_count(), whole) {
             results.push_back(self.string(matcher.text(whole))?);
@@ -160,15 +164,21 @@ fn first_match(call: &StringCall<'_>, (subject, pattern, start, _): Arguments) -
 }
 
 /// For the prelude: the positions of the next match, and its captures or its text. A start after the end finds nothing.
-/// `^` is an anchor only if the last argument is true.
-fn next_match(call: &StringCall<'_>, (subject, pattern, start, may_anchor): Arguments) -> Outcome {
+/// The last argument is the replacement of `gsub`. It is nil for `gmatch`, where `^` is no anchor.
+fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arguments) -> Outcome {
     let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
     let start = call.start(start, subject.len() + 1)?;
     let (anchored, pattern) =
-        if may_anchor.as_boolean() == Some(true) { anchor(&pattern) } else { (false, &*pattern) };
+        if replacement.is_nil() { (false, &*pattern) } else { anchor(&pattern) };
     let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
     let Some(span) = matcher.find(start, anchored)? else { return Ok(no_match()) };
-    call.captures(positions(&span), &matcher, Some(span))
+    let mut results = positions(&span);
+    // A table is indexed by the first capture, and the others may be unfinished.
+    if replacement.is_table() && matcher.capture_count() > 1 {
+        results.push_back(call.capture(&matcher, 0)?);
+        return Ok(results);
+    }
+    call.captures(results, &matcher, Some(span))
 }
 
 /// `gsub` with a string as the replacement.

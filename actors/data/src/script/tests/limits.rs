@@ -44,8 +44,12 @@ const HOSTILE: &[&str] = &[
 #[test]
 fn hostile_scripts_exceed_the_budget() {
     for script in HOSTILE {
-        assert_eq!(eval_in(&mut run(), script, &[]), Err(Stop::Alone), "{script}");
-        gives("return 1", &[], ":1");
+        // A new thread is not throttled, so the script gets far enough.
+        let execute = move || {
+            assert_eq!(eval_in(&mut run(), script, &[]), Err(Stop::Alone), "{script}");
+            gives("return 1", &[], ":1");
+        };
+        std::thread::spawn(execute).join().unwrap();
     }
 }
 

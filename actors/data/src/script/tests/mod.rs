@@ -2,6 +2,7 @@
 
 mod discovery;
 mod limits;
+mod listing;
 mod patterns;
 
 use crate::{

@@ -1,0 +1,212 @@
+//! `KEYS` and `SCAN` in scripts.
+//!
+//! A run has only the keys that it names. A script that needs a listing ends without effect, and its error says which
+//! listing. The client's node lists the keys and executes the script again, with the listing as an argument.
+//!
+//! Caveat: a listing is no snapshot, and it is not checked when the script commits. It does reflect the script's own writes.
+
+use crate::{
+    args::{self, Failure},
+    content::packed,
+    database::Database,
+    frame::Frame,
+    glob,
+    run::{Done, Run, Stop},
+    table::{CommandSpec, How},
+};
+use bytes::Bytes;
+use sha1::{Digest, Sha1};
+use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
+
+/// The internal command that executes a script with listings.
+pub(super) const EVAL_LISTED: &str = "eval|listed";
+/// The start of the error that asks for a listing. A client sees it only where no node can provide one.
+pub(super) const WANTED: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
+/// Longest pattern, bytes.
+const PATTERN_BYTES_MAX: usize = 4 * 1024;
+/// Keys of one `SCAN` at least, whatever its `COUNT` is: each execution of the script lists all keys again.
+const PAGE_KEYS_MIN: usize = 100;
+/// Steps for unpacking and sorting one byte of a listing.
+const STEPS_PER_BYTE: u64 = 4;
+/// Bits of a position on the ring that a cursor leaves out, as in `SCAN` outside scripts.
+const CURSOR_SHIFT: u32 = 11;
+
+/// They are not in the command table, because they exist in this form only for scripts.
+pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
+    CommandSpec::read("keys", 2, How::Run(keys))
+        .keys(0, 0, 0)
+        .flags(&["readonly"])
+        .about("generic", "1.0.0", ""),
+    CommandSpec::read("scan", -2, How::Run(scan))
+        .keys(0, 0, 0)
+        .flags(&["readonly"])
+        .about("generic", "2.8.0", ""),
+];
+
+/// The keys that a script wants listed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListingRequest {
+    /// Their database.
+    pub database: Database,
+    /// The glob pattern of their names.
+    pub pattern: Bytes,
+}
+
+impl ListingRequest {
+    /// The request in the reply of a script that has had no effect. None for any other reply.
+    #[must_use]
+    pub fn of(reply: &Frame) -> Option<ListingRequest> {
+        let Frame::Error(text) = reply else { return None };
+        let (database, hex) = text.strip_prefix(WANTED)?.split_once(' ')?;
+        let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+        let pattern = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+        Some(ListingRequest { database: Database::parse(database.as_bytes()).ok()?, pattern })
+    }
+
+    fn error(&self) -> Failure {
+        let hex: String = self.pattern.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{WANTED}{} {hex}", self.database.number()).into()
+    }
+
+    /// Adds a listing to a script's command, which may have listings already. `names` are the client's names.
+    #[must_use]
+    pub fn answer(&self, names: &[Bytes], command: &[Bytes]) -> Vec<Bytes> {
+        let names = Bytes::from_owner(packed::pack(names));
+        let head = [
+            EVAL_LISTED.into(),
+            self.database.number().to_string().into(),
+            self.pattern.clone(),
+            names,
+        ];
+        head.into_iter().chain(command.iter().cloned()).collect()
+    }
+}
+
+/// Whether a script names `KEYS` or `SCAN` in a string, so that it may ask for a listing.
+#[must_use]
+pub fn may_list(script: &[u8]) -> bool {
+    script.windows(6).any(|window| match window {
+        [b'\'' | b'"' | b'[', name @ .., b'\'' | b'"' | b']'] => {
+            name.eq_ignore_ascii_case(b"KEYS") || name.eq_ignore_ascii_case(b"SCAN")
+        }
+        _ => false,
+    })
+}
+
+/// A listing that a run was given.
+#[derive(Debug)]
+pub(crate) struct KeyListing {
+    request: ListingRequest,
+    packed: Bytes,
+    /// Cursors and names, in the order of the ring.
+    sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
+}
+
+/// `eval|listed DATABASE PATTERN NAMES`, any number of times, and then the script's command.
+pub(super) fn eval_listed(run: &mut Run, mut args: &[Bytes]) -> Done {
+    while let [name, database, pattern, names, rest @ ..] = args
+        && name == EVAL_LISTED
+    {
+        // A large listing moves the script to its own thread.
+        run.spend(names.len() as u64 * STEPS_PER_BYTE);
+        let request =
+            ListingRequest { database: Database::parse(database)?, pattern: pattern.clone() };
+        run.listings.push(Rc::new(KeyListing {
+            request,
+            packed: names.clone(),
+            sorted: OnceCell::new(),
+        }));
+        args = rest;
+    }
+    if let Some(spec) = args.first().and_then(|name| crate::table::find(name)) {
+        run.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
+    }
+    run.execute(args)
+}
+
+fn cursor_of(stored: &[u8]) -> u64 {
+    Sha1::digest(stored).first_chunk().copied().map_or(0, u64::from_be_bytes) >> CURSOR_SHIFT
+}
+
+/// The matching names from a cursor on, about `count` of them, and the next cursor.
+fn page(
+    run: &mut Run,
+    pattern: &Bytes,
+    from: u64,
+    count: usize,
+) -> Result<(u64, Vec<Bytes>), Stop> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
+    }
+    let database = run.database()?;
+    let request = ListingRequest { database, pattern: pattern.clone() };
+    let Some(listing) = run.listings.iter().find(|listing| listing.request == request).cloned()
+    else {
+        return Err(run.abort(request.error()));
+    };
+    let listed = listing.sorted.get_or_init(|| {
+        let names = packed::unpack(&(&listing.packed[..]).into()).unwrap_or_default();
+        names.into_iter().map(|name| (cursor_of(&database.stored(&name)), name)).collect()
+    });
+    let rest = listed.range((from, Bytes::new())..);
+    // Names with the same cursor stay in one page.
+    let last = rest.clone().nth(count - 1).map_or(u64::MAX, |(cursor, _)| *cursor);
+    let next = rest.clone().map(|(cursor, _)| *cursor).find(|cursor| *cursor > last);
+    let end = next.unwrap_or(u64::MAX);
+    let mut page: BTreeSet<_> = rest.take_while(|(cursor, _)| *cursor < end).cloned().collect();
+    for (key, exists) in run.written_keys() {
+        let (of, name) = Database::of(key);
+        let entry = (cursor_of(key), Bytes::copy_from_slice(name));
+        if of != database || !(from..end).contains(&entry.0) {
+            continue;
+        }
+        if !exists {
+            page.remove(&entry);
+        } else if glob::matches(pattern, name, false) {
+            page.insert(entry);
+        }
+    }
+    Ok((next.unwrap_or(0), page.into_iter().map(|(_, name)| name).collect()))
+}
+
+fn names(all: &[Bytes]) -> Frame {
+    Frame::Array(all.iter().map(|name| Frame::bulk(name)).collect())
+}
+
+fn keys(run: &mut Run, args: &[Bytes]) -> Done {
+    let (_, found) = page(run, args.get(1).ok_or(args::SYNTAX)?, 0, usize::MAX)?;
+    Ok(names(&found))
+}
+
+fn scan(run: &mut Run, args: &[Bytes]) -> Done {
+    let [_, cursor, options @ ..] = args else { return Err(args::SYNTAX.into()) };
+    let from = args::text(cursor).parse().map_err(|_| "ERR invalid cursor")?;
+    let (mut pattern, mut count, mut kind) = (Bytes::from("*"), PAGE_KEYS_MIN, None);
+    let (pairs, []) = options.as_chunks::<2>() else { return Err(args::SYNTAX.into()) };
+    for [option, value] in pairs {
+        if args::is(option, "COUNT") {
+            let wanted =
+                usize::try_from(args::need_integer(value)?).ok().filter(|count| *count > 0);
+            count = wanted.ok_or(args::SYNTAX)?.max(PAGE_KEYS_MIN);
+        } else if args::is(option, "MATCH") {
+            pattern = value.clone();
+        } else if args::is(option, "TYPE") {
+            kind = Some(value);
+        } else {
+            return Err(args::SYNTAX.into());
+        }
+    }
+    let (next, mut found) = page(run, &pattern, from, count)?;
+    if let Some(kind) = kind {
+        run.need(found.iter().map(|name| name.to_vec()))?;
+        for name in std::mem::take(&mut found) {
+            let of_type = run
+                .get(&name)?
+                .map(|live| live.content.kind().map_or("string", |kind| kind.name()));
+            if of_type.is_some_and(|of_type| kind.eq_ignore_ascii_case(of_type.as_bytes())) {
+                found.push(name);
+            }
+        }
+    }
+    Ok(Frame::Array(vec![Frame::text(next.to_string()), names(&found)]))
+}
