@@ -27,8 +27,8 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Memory of a cached script beside its text, bytes.
 const ENTRY_BYTES: usize = 256;
-/// Patterns for which one script may list keys. Each listing reads all keys of the cluster.
-const LISTINGS_MAX: usize = 128;
+/// Patterns for which one script may list keys: one for each key that it may use.
+const LISTINGS_MAX: usize = 1_024;
 /// Memory of the listings of one script, bytes.
 const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Keys that a listing reads at once.
