@@ -353,7 +353,11 @@ impl Run {
             return Err(crate::args::wrong_arguments(spec.name).into());
         }
         match spec.run {
-            How::Run(run) => run(self, args),
+            How::Run(run) => {
+                let reply = run(self, args)?;
+                // A transaction goes on after an error of one command, but not after an abort.
+                self.check_aborted().map(|()| reply)
+            }
             How::Alone(parse, shape) => {
                 let key = args.get(1).ok_or(crate::args::SYNTAX)?;
                 let command = parse(args, self.context)?;

@@ -65,6 +65,14 @@ fn a_script_cannot_have_itself_executed_twice() {
 }
 
 #[test]
+fn a_transaction_with_a_listing_fails_as_a_whole() {
+    let script = ["EVAL", "redis.call('publish', 'c', 'm') redis.call('keys', '*')", "0"];
+    let exec = crate::exec_arguments(&[], &[script.map(Bytes::from).to_vec()]);
+    let mut run = run().in_database(Database::ZERO).with_steps(STEPS_ALONE).publishing();
+    assert!(matches!(run.execute(&exec), Err(Stop::Error(text)) if text.contains("MULTI")));
+}
+
+#[test]
 fn only_a_quoted_command_name_suggests_a_listing() {
     assert!(may_list(b"redis.call('KEYS', '*')") && may_list(b"rcall(\"scan\", 0)"));
     assert!(!may_list(b"redis.call('hscan', KEYS[1], 0)"));
