@@ -79,7 +79,8 @@ fn a_script_beyond_a_limit_has_no_effect_and_the_node_goes_on() {
     }
     let deep = "return ('a'):rep(1e5):find(('a?'):rep(1e5))";
     assert_eq!(node.ask(&["EVAL", deep, "1", "k"]), ":1");
-    let large = format!("return #'{}'", "x".repeat(3 << 20));
+    // Its functions need more memory than a script has between other requests.
+    let large = format!("local f {}", "f = function() end ".repeat(40_000));
     assert_eq!(node.ask(&["SCRIPT", "LOAD", &large]), "$40");
 }
 
