@@ -70,10 +70,7 @@ impl AwaitedKeys {
 
     fn await_key(&self, key: Key) {
         let (now, mut keys) = (Instant::now(), self.0.keys.lock());
-        if keys.len() >= KEYS_MAX {
-            keys.retain(|_, until| *until > now);
-        }
-        if keys.len() < KEYS_MAX {
+        if keys.len() < KEYS_MAX || keys.contains_key(&key) {
             keys.insert(key, now + AWAITED_FOR);
         }
         self.0.any.store(true, Relaxed);
@@ -95,7 +92,10 @@ impl Teller {
         loop {
             tokio::select! {
                 news = heard.recv() => match news {
-                    Ok(News { topic: Topic::Awaited, name, .. }) => self.awaited.await_key(Key::from(&name[..])),
+                    // An announcement with a body is about a blocking command, not an entity.
+                    Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
+                        self.awaited.await_key(Key::from(&name[..]));
+                    }
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },

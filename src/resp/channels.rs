@@ -25,14 +25,11 @@ use std::{
     future::poll_fn,
     rc::Rc,
     task::{Poll, Waker},
-    time::Duration,
 };
-use tokio::{sync::broadcast, time::Instant};
+use tokio::sync::broadcast;
 
 const GROUP: &str = "pubsub";
 const FLAGS: &[&str] = &["pubsub", "noscript", "loading", "stale"];
-/// How long another node is told of a key without having asked again.
-pub(super) const AWAITED_FOR: Duration = Duration::from_secs(60);
 
 pub(super) const COMMANDS: &[Spec] =
     &[
@@ -257,11 +254,10 @@ fn size(frame: &Frame) -> usize {
 /// Subscribers by the number of their connection.
 type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
-/// The subscribers of a node, and the keys for which clients of other nodes wait.
+/// The subscribers of a node.
 #[derive(Default)]
 pub(super) struct Channels {
     listeners: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
-    awaited: RefCell<BTreeMap<Value, Instant>>,
 }
 
 impl Channels {
@@ -317,12 +313,6 @@ impl Channels {
             }
         }
     }
-
-    /// Whether a client of another node waits for this key, which has just been written.
-    pub(super) fn takes_awaited(&self, key: &[u8]) -> bool {
-        let mut awaited = self.awaited.borrow_mut();
-        !awaited.is_empty() && awaited.remove(key).is_some_and(|until| until > Instant::now())
-    }
 }
 
 impl Shared {
@@ -334,22 +324,6 @@ impl Shared {
         told
     }
 
-    /// A key was written through this node: whoever waits for it, here or elsewhere, looks again.
-    pub(super) fn written(&self, key: &[u8]) {
-        self.waiters.wake(key);
-        if self.channels.takes_awaited(key) {
-            let body = Value::from(&b""[..]);
-            let news = News { topic: Topic::Written, name: key.into(), body };
-            self.node.tell_all.do_send(TellAll(news));
-        }
-    }
-
-    /// A client of this node waits for this key: the others are to tell when they have written it.
-    pub(super) fn wait_for(&self, key: &[u8]) {
-        let body = Value::from(&b""[..]);
-        self.node.tell_all.do_send(TellAll(News { topic: Topic::Awaited, name: key.into(), body }));
-    }
-
     /// Takes in what other nodes tell, until the node stops.
     pub(super) async fn listen(&self) {
         let mut news = self.node.news.subscribe();
@@ -359,12 +333,7 @@ impl Shared {
                     self.channels.deliver(topic, &name, &body);
                 }
                 Ok(News { topic: Topic::Written, name, .. }) => self.waiters.wake(&name),
-                Ok(News { topic: Topic::Awaited, name, .. }) => {
-                    let until = Instant::now() + AWAITED_FOR;
-                    let mut awaited = self.channels.awaited.borrow_mut();
-                    awaited.retain(|_, until| *until > Instant::now());
-                    awaited.insert(name, until);
-                }
+                Ok(News { topic: Topic::Awaited, name, body }) => self.waiters.heard(&name, &body),
                 // More came at once than is kept: the eldest are gone.
                 Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return,

@@ -6,11 +6,15 @@
 //! is not read while its pipeline is full or its replies are not read: the kernel then holds the
 //! client back.
 //!
+//! No command starts behind a blocking command. The connection is still read meanwhile, because a
+//! client that has closed it must not be given an element.
+//!
 //! Every wait can be dropped without loss, so a node that stops can interrupt any of them.
 
 use super::{
     STOP_GRACE, Shared,
     account::Ticket,
+    control::Unblocking,
     data::Hands,
     dispatch::{self, Action, Spec},
     execute::Asking,
@@ -57,6 +61,10 @@ pub(super) struct Client {
     output: Output,
     /// A command that a pause holds back, counted among those that wait.
     postponed: Option<(Request, Blocked)>,
+    /// Whether the last command of the pipeline is a blocking command.
+    blocking: bool,
+    /// Whether the end of the input has been read ahead of the parser.
+    input_closed: bool,
     /// Whether the parser needs more input.
     starved: bool,
     /// Whether no further command is taken from the client.
@@ -95,6 +103,8 @@ impl Client {
             session,
             input: BytesMut::new(),
             postponed: None,
+            blocking: false,
+            input_closed: false,
             starved: true,
             ending: false,
             hung_up: false,
@@ -118,6 +128,7 @@ impl Client {
         };
         if stopped {
             self.ending = true;
+            self.session.unblocker.interrupt(Unblocking::Closed);
             if tokio::time::timeout(STOP_GRACE, self.turns()).await.is_err() {
                 let peer = self.session.ends.peer;
                 self.shared.lines.closed.warn(|| format!("client {peer} cut off: the node stops"));
@@ -162,11 +173,16 @@ impl Client {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.ask_phase().await;
         }
+        if self.blocking && self.pipeline.is_empty() {
+            self.blocking = false;
+            self.ending |= self.session.unblocker.abandoned.get();
+            self.session.unblocker.reset();
+        }
         self.take_commands();
         self.output.flush(&mut self.socket, &self.shared.node.metrics)?;
         self.socket.flush()?;
         self.note_activity();
-        let is_done = self.pipeline.is_empty() || self.pipeline.only_waits();
+        let is_done = self.pipeline.is_empty();
         if self.ending && is_done && self.output.is_empty() && !self.socket.has_unsent() {
             return Ok(false);
         }
@@ -183,18 +199,23 @@ impl Client {
             // sent. So there is nothing to wait for.
             return Ok(true);
         }
+        let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let Client { shared, socket, pipeline, output, .. } = self;
         let socket = &*socket;
         let hears = output.has_room(0);
-        let work = !pipeline.is_empty() && output.has_room(0);
+        // A blocked command proceeds even if its output is full: other waiters queue behind it.
+        let work = !pipeline.is_empty() && (output.has_room(0) || pipeline.only_waits());
         let unsent = !output.is_empty() || socket.has_unsent();
         let crowded = output.waits_for_others(pipeline.len());
         let postponed = self.postponed.is_some();
-        // A client that leaves during a pause is noticed.
-        let reads = self.starved || (postponed && self.input.is_empty());
         tokio::select! {
             biased;
+            // First, so that a close is seen before a blocked command makes an attempt.
+            ready = socket.readable(), if reads_ahead => {
+                ready?;
+                self.read()?;
+            }
             () = poll_fn(|cx| pipeline.progress(cx, |frame, protocol| {
                 output.push(&frame, protocol);
                 output.has_room(0)
@@ -203,7 +224,7 @@ impl Client {
             () = shared.pause.changed(), if postponed => {}
             frame = inbox.next(), if hears => output.push(&frame, protocol),
             ready = socket.writable(), if unsent => ready?,
-            ready = socket.readable(), if reads && !self.ending => {
+            ready = socket.readable(), if self.starved && !self.ending => {
                 ready?;
                 self.read()?;
             }
@@ -211,10 +232,25 @@ impl Client {
         Ok(true)
     }
 
+    /// Whether input may be read while a command waits. If not, a blocking command must not block.
+    fn may_read_ahead(&mut self) -> bool {
+        if self.input_closed || self.ending {
+            self.session.unblocker.interrupt(Unblocking::Closed);
+            return false;
+        }
+        let has_room = self.input.len() < self.bounds.command_bytes && !self.is_over_shared_limit();
+        if !has_room && self.blocking {
+            self.session.unblocker.interrupt(Unblocking::Overrun);
+        }
+        has_room
+    }
+
     /// Reads once.
     fn read(&mut self) -> io::Result<()> {
         let mut buffer = self.shared.read_buffer.borrow_mut();
         match self.socket.read(&mut buffer) {
+            // The commands behind a blocking command still run if it does not have to block.
+            Ok(0) if self.blocking => self.input_closed = true,
             Ok(0) => self.ending = true,
             Ok(count) => {
                 self.starved = false;
@@ -243,10 +279,13 @@ impl Client {
                 self.session.activity.heard.set(self.now);
             }
         }
-        if let Some((request, _)) = self.postponed.take() {
+        if let Some((request, _)) = self.postponed.take()
+            && !self.ending
+        {
             self.take(request);
         }
         while !self.ending
+            && !self.blocking
             && self.postponed.is_none()
             && !self.session.activity.selecting.get()
             && self.pipeline.has_room()
@@ -255,6 +294,7 @@ impl Client {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
                     self.starved = true;
+                    self.ending = self.input_closed;
                     self.bound_unfinished();
                     return;
                 }
@@ -267,6 +307,7 @@ impl Client {
     fn take(&mut self, request: Request) {
         if self.shared.pause.is_on() && self.shared.pause.holds(&self.session, &request) {
             self.postponed = Some((request, Blocked::new(&self.shared)));
+            self.ending = self.input_closed;
             self.bound_unfinished();
             return;
         }
@@ -279,6 +320,7 @@ impl Client {
         if matches!(action, Action::Close(_) | Action::Hang) {
             self.hang_up();
         }
+        self.blocking = matches!(action, Action::Wait(_));
         let silent = self.session.replies.end();
         let ticket = begun.and_then(|spec| self.ticket(spec, request, &action));
         self.pipeline.push(action, self.session.protocol, silent, ticket);
@@ -302,15 +344,18 @@ impl Client {
 
     /// Bounds the memory of all unfinished commands together. Commands of ordinary size still pass.
     fn bound_unfinished(&mut self) {
+        if self.is_over_shared_limit() {
+            self.close("BUSY not applied: too many large commands are under way, try again".into());
+        }
+    }
+
+    fn is_over_shared_limit(&mut self) -> bool {
         let postponed = self.postponed.as_ref().map_or(0, |(request, _)| request.size());
         let held = self.input.len() + self.parser.kept() + postponed;
         let total = self.count_unfinished(held);
         let limits = &self.shared.settings.limits;
         let ordinary = limits.value_bytes.max(limits.key_bytes);
-        let command_bytes = self.bounds.command_bytes;
-        if held > ordinary && total > UNFINISHED_COMMANDS * command_bytes {
-            self.close("BUSY not applied: too many large commands are under way, try again".into());
-        }
+        held > ordinary && total > UNFINISHED_COMMANDS * self.bounds.command_bytes
     }
 
     fn count_unfinished(&mut self, held: usize) -> usize {

@@ -26,34 +26,58 @@ use tokio::{
 /// The longest pause, a hundred years: what is longer is cut to it, as the clock cannot hold it.
 const PAUSE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// How a command that waits is ended by another client.
+/// Why a blocked command ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unblocking {
     /// As if its time were up.
     Timeout,
     /// With an error.
     Error,
+    /// The client has closed the connection, or the node stops.
+    Closed,
+    /// The input behind the command is too large to buffer, so a close could go unnoticed.
+    Overrun,
 }
 
 /// How others reach a connection that waits until there is something.
 #[derive(Debug, Default)]
-pub(super) struct Unblocker(RefCell<Option<oneshot::Sender<Unblocking>>>);
+pub(super) struct Unblocker {
+    sender: RefCell<Option<oneshot::Sender<Unblocking>>>,
+    /// Why the current command must not block.
+    interruption: Cell<Option<Unblocking>>,
+    /// Whether a command has ended without a reply, so that no later command may run.
+    pub(super) abandoned: Cell<bool>,
+}
 
 impl Unblocker {
     /// The connection begins to wait. Ready once another asks it to wait no longer.
     pub(super) fn wait(&self) -> oneshot::Receiver<Unblocking> {
         let (sender, receiver) = oneshot::channel();
-        self.0.replace(Some(sender));
+        self.sender.replace(Some(sender));
+        if let Some(how) = self.interruption.get() {
+            self.unblock(how);
+        }
         receiver
+    }
+
+    /// Ends the current command if it is blocked, or as soon as it blocks.
+    pub(super) fn interrupt(&self, how: Unblocking) {
+        self.interruption.set(Some(how));
+        self.unblock(how);
+    }
+
+    /// Lets the next command block again.
+    pub(super) fn reset(&self) {
+        self.interruption.set(None);
     }
 
     /// Whether the connection waits until there is something.
     pub(super) fn is_waiting(&self) -> bool {
-        self.0.borrow().as_ref().is_some_and(|sender| !sender.is_closed())
+        self.sender.borrow().as_ref().is_some_and(|sender| !sender.is_closed())
     }
 
     fn unblock(&self, how: Unblocking) -> bool {
-        self.0.take().is_some_and(|sender| sender.send(how).is_ok())
+        self.sender.take().is_some_and(|sender| sender.send(how).is_ok())
     }
 }
 

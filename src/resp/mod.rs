@@ -21,7 +21,7 @@
 //! | `data` | commands on keys: sends each to the coordinator of its key |
 //! | `channels` | publish and subscribe, on this node and between nodes |
 //! | `registers` | commands on several keys as a whole |
-//! | `waiting` | commands that wait until a key has something for them |
+//! | `waiting` | blocking commands and their wait queues |
 //! | `account` | what commands came to, by name |
 //! | `monitor`, `slowlog`, `latency` | who watches, and what took long |
 //! | `events` | keyspace notifications |
@@ -154,6 +154,12 @@ impl ClientSettings {
     /// What a command may know beside its arguments.
     fn context(&self) -> Context {
         Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
+    }
+
+    /// The memory limit of each of these at a node: blocked commands, subscriptions, and messages
+    /// that subscribers have not read. Bytes.
+    fn registry_bytes(&self) -> usize {
+        self.limits.client_output_bytes.saturating_mul(4)
     }
 }
 
@@ -353,6 +359,7 @@ pub async fn serve(
         let shared = Rc::clone(&shared);
         async move { shared.listen().await }
     });
+    let driving = tokio::task::spawn_local(waiting::drive(Rc::clone(&shared)));
     loop {
         tokio::select! {
             biased;
@@ -372,6 +379,7 @@ pub async fn serve(
     following.abort();
     shared.clients.borrow().values().for_each(|session| session.inbox.stop());
     while connections.join_next().await.is_some() {}
+    driving.abort();
     Ok(())
 }
 

@@ -1,252 +1,198 @@
-//! Commands that wait until there is something: BLPOP and its kin, XREAD with BLOCK.
+//! Blocking commands: BLPOP and its variants, XREAD and XREADGROUP with BLOCK, and DYNAMO WATCH.
 //!
-//! Such a command is one that finds nothing, tried again. Each try is an operation of its own, so what it takes
-//! is taken once. Between two tries the connection sleeps until the key was written through this node, or a node
-//! that wrote it tells. Such a word may be lost, so the connection also looks by itself, up to a second later.
+//! A blocking command is a series of attempts. Each attempt is an ordinary atomic operation, so an
+//! element is taken once, whatever the wait queues do. The command ends only between attempts, so
+//! the reply of an attempt is never discarded.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `plan` | parses a command and makes its attempts |
+//! | `queues` | decides which waiter of this node makes the next attempt |
+//! | `leases` | tracks the waiters of other nodes |
+//! | `driver` | executes the probes of the queues and sends their messages |
+
+mod driver;
+mod fifo;
+mod leases;
+mod plan;
+mod queues;
+
+pub(super) use driver::{Waiters, drive};
 
 use super::{
     Shared,
-    args::{self, Failure, SYNTAX},
-    channels::AWAITED_FOR,
+    args::Failure,
     control::{Unblocker, Unblocking},
     data::{Hands, owned},
     dispatch::{Action, Call},
-    frame::{self, Frame},
+    frame::Frame,
     permission,
 };
 use bytes::Bytes;
-use simpledynamo_data::{
-    datum::{Key, Value},
-    entity, keys_of_streams_at, number,
-};
+use driver::Registration;
+use plan::{WaitPlan, is_nothing};
+use queues::{Demand, QueueId, Waiter};
+use simpledynamo_data::datum::Value;
 use simpledynamo_protocol::message::{News, Topic};
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
-use tokio::{sync::Notify, time::Instant};
+use std::{rc::Rc, time::Duration};
+use tokio::time::{Instant, sleep, sleep_until};
 
-/// The first and the longest pause between two looks at a key.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 /// The longest time that DYNAMO WATCH waits.
 pub(crate) const WATCHED_FOR: Duration = Duration::from_secs(1);
-/// The longest time to wait that is a time at all.
-const LONGEST: f64 = 1e15;
+/// The first interval at which DYNAMO WATCH polls. The replicas may not know of the watcher yet.
+const WATCH_POLL: Duration = Duration::from_millis(5);
+/// The pause after an attempt that was refused as busy.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a command is answered that another client has ended.
 const UNBLOCKED: Failure = Failure::Borrowed("UNBLOCKED client unblocked via CLIENT UNBLOCK");
-
-/// Who waits for which key, and is woken once it was written through this node.
-#[derive(Default)]
-pub(super) struct Waiters(RefCell<BTreeMap<Key, Rc<Notify>>>);
-
-impl Waiters {
-    /// The key may have something new.
-    pub(super) fn wake(&self, key: &[u8]) {
-        let waiters = self.0.borrow();
-        if let Some(notify) = waiters.get(key).filter(|_| !waiters.is_empty()) {
-            notify.notify_waiters();
-        }
-    }
-
-    fn of(&self, key: Key) -> Rc<Notify> {
-        Rc::clone(self.0.borrow_mut().entry(key).or_default())
-    }
-
-    /// Forgets keys that nobody waits for.
-    fn tidy(&self) {
-        self.0.borrow_mut().retain(|_, notify| Rc::strong_count(notify) > 1);
-    }
-}
-
-/// One key's part of a command.
-struct Try {
-    key: Bytes,
-    args: Vec<Bytes>,
-    /// What tells without a write whether it is worth trying; none: the command itself only reads.
-    look: Option<Vec<Bytes>>,
-}
-
-/// The command as a try for each key, and how long to go on; none: for ever.
-struct WaitPlan {
-    tries: Vec<Try>,
-    patience: Option<Duration>,
-    /// The replies of all keys are one.
-    merge: bool,
-}
-
-fn seconds(typed: &[u8]) -> Result<Option<Duration>, Failure> {
-    let seconds = number::read_double(typed).filter(|seconds| seconds.is_finite());
-    let seconds = seconds.ok_or("ERR timeout is not a float or out of range")?;
-    if seconds < 0.0 {
-        return Err("ERR timeout is negative".into());
-    }
-    if seconds > LONGEST {
-        return Err("ERR timeout is out of range".into());
-    }
-    Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
-}
-
-impl WaitPlan {
-    fn parse(args: &[Bytes]) -> Result<WaitPlan, Failure> {
-        let [name, rest @ ..] = args else { return Err(SYNTAX) };
-        let exists = |key: &Bytes| Some(vec![Bytes::from("EXISTS"), key.clone()]);
-        let each = |keys: &[Bytes], command: &dyn Fn(&Bytes) -> Vec<Bytes>| {
-            let one = |key: &Bytes| Try { key: key.clone(), args: command(key), look: exists(key) };
-            keys.iter().map(one).collect()
-        };
-        let is = |names: &[&str]| names.iter().any(|one| args::is(name, one));
-        if is(&["BLPOP", "BRPOP", "BZPOPMIN", "BZPOPMAX"]) {
-            let [keys @ .., patience] = rest else { return Err(SYNTAX) };
-            let tries = each(keys, &|key| vec![name.clone(), key.clone(), "0".into()]);
-            return Ok(WaitPlan { tries, patience: seconds(patience)?, merge: false });
-        }
-        if is(&["BLMPOP", "BZMPOP"]) {
-            let [patience, count, rest @ ..] = rest else { return Err(SYNTAX) };
-            let patience = seconds(patience)?;
-            let count = number::integer(count).and_then(|count| usize::try_from(count).ok());
-            let count = count.filter(|count| *count > 0);
-            let count = count.ok_or("ERR numkeys should be greater than 0")?;
-            let (keys, options) = rest.split_at_checked(count).ok_or(SYNTAX)?;
-            let tries = each(keys, &|key| {
-                let head = [name.clone(), "0".into(), "1".into(), key.clone()];
-                head.into_iter().chain(options.iter().cloned()).collect()
-            });
-            return Ok(WaitPlan { tries, patience, merge: false });
-        }
-        if is(&["BRPOPLPUSH", "BLMOVE"]) {
-            let (Some(key), Some(patience)) = (rest.first(), rest.last()) else {
-                return Err(SYNTAX);
-            };
-            let one = Try { key: key.clone(), args: args.into(), look: exists(key) };
-            return Ok(WaitPlan { tries: vec![one], patience: seconds(patience)?, merge: false });
-        }
-        WaitPlan::of_streams(args)
-    }
-
-    /// XREAD and XREADGROUP: a try a stream.
-    fn of_streams(args: &[Bytes]) -> Result<WaitPlan, Failure> {
-        // Where the options are wrong the command itself has the words for it.
-        let (options, streams) = args.split_at(keys_of_streams_at(args).unwrap_or(args.len()));
-        let (keys, ids) = streams.split_at(streams.len() / 2);
-        let block = options.iter().position(|arg| args::is(arg, "BLOCK"));
-        let patience = match block.and_then(|at| options.get(at + 1)) {
-            None => Some(Duration::ZERO),
-            Some(millis) => {
-                let millis = number::integer(millis);
-                let millis = millis.ok_or("ERR timeout is not an integer or out of range")?;
-                let millis = u64::try_from(millis).map_err(|_| "ERR timeout is negative")?;
-                (millis > 0).then(|| Duration::from_millis(millis))
-            }
-        };
-        if streams.is_empty() || streams.len() % 2 != 0 {
-            // The command itself has the words for it.
-            let one = Try { key: Bytes::new(), args: args.into(), look: None };
-            return Ok(WaitPlan { tries: vec![one], patience: Some(Duration::ZERO), merge: false });
-        }
-        let group = args.iter().position(|arg| args::is(arg, "GROUP"));
-        let group = group.and_then(|at| args.get(at + 1));
-        let one = |(key, id): (&Bytes, &Bytes)| Try {
-            key: key.clone(),
-            args: options.iter().chain([key, id]).cloned().collect(),
-            look: group.map(|group| vec!["xreadgroup|ready".into(), key.clone(), group.clone()]),
-        };
-        let tries = keys.iter().zip(ids).map(one).collect();
-        Ok(WaitPlan { tries, patience, merge: true })
-    }
-}
+const OVERRUN: Failure = Failure::Borrowed(
+    "ERR not applied: too many bytes of commands are queued behind this blocking command; send it on its own connection",
+);
 
 /// DYNAMO WATCH: waits until an entity has another version than the one that the client has seen.
 pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, seen @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    let awaited = News {
-        topic: Topic::Awaited,
-        name: Value::from(&call.key(key)?[..]),
-        body: Value::from(&b""[..]),
-    };
-    // The other nodes are told by whoever waits. Err: nobody listens here.
-    let _ = call.shared.node.news.send(awaited);
-    let state = [Bytes::from_static(entity::STATE.as_bytes()), key.clone()];
-    let args = owned(&[&state, seen].concat());
-    let one = Try { key: Bytes::copy_from_slice(key), args, look: None };
-    let plan = WaitPlan { tries: vec![one], patience: Some(WATCHED_FOR), merge: false };
-    let (hands, unblocker) = (Hands::of(call), Rc::clone(&call.session.unblocker));
-    let may = permission::later(call, owned(call.args));
-    Ok(Action::Wait(Box::pin(go_on(hands, plan, unblocker, may))))
+    let name = Value::from(&call.key(key)?[..]);
+    // For this node's replica; the wait queue informs the other nodes. Err: no receiver exists.
+    let _ = call.shared.node.news.send(News { topic: Topic::Awaited, name, body: "".into() });
+    let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCHED_FOR);
+    start(call, plan, owned(call.args))
 }
 
-/// What a command that may wait leads to.
+/// The action for a command that has the flag `blocking`.
 pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let args = owned(call.args);
-    let plan = WaitPlan::parse(&args)?;
-    let hands = Hands::of(call);
-    let unblocker = Rc::clone(&call.session.unblocker);
-    let may = permission::later(call, args);
-    Ok(Action::Wait(Box::pin(go_on(hands, plan, unblocker, may))))
+    let (args, hands) = (owned(call.args), Hands::of(call));
+    Ok(match WaitPlan::parse(&args)? {
+        None => Action::Task(Box::pin(async move { hands.execute(&args).await })),
+        Some(plan) if plan.timeout == Some(Duration::ZERO) => {
+            Action::Task(Box::pin(async move { plan.first_attempt(&hands).await }))
+        }
+        Some(plan) => start(call, plan, args)?,
+    })
 }
 
-/// Whether a reply says that there was nothing.
-fn is_nothing(reply: &Frame) -> bool {
-    matches!(reply, Frame::Nil | Frame::NilArray)
-}
-
-/// `may`: whether the user may still do this.
-async fn go_on(
-    hands: Hands,
-    mut plan: WaitPlan,
-    unblocker: Rc<Unblocker>,
-    may: impl Fn() -> Result<(), Failure>,
-) -> Frame {
-    let end = plan.patience.map(|patience| Instant::now() + patience);
-    if let Err(text) = fix_ids(&hands, &mut plan).await {
-        return Frame::Error(text);
-    }
-    let stored = |one: &Try| hands.database.key(&one.key);
-    let waiters: Vec<_> =
-        plan.tries.iter().map(|one| hands.shared.waiters.of(stored(one))).collect();
-    let (mut pause, mut first) = (PAUSES.0, true);
-    let mut told = None;
-    let mut blocked = None;
-    let reply = loop {
-        let woken = waiters.iter().map(|notify| Box::pin(notify.notified()));
-        let mut woken = futures::future::select_all(woken);
-        // What comes from now on wakes, even before it is waited for.
-        let _ = futures::poll!(&mut woken);
-        if !first && let Err(text) = may() {
-            break Frame::Error(text);
-        }
-        // A command that waited before the pause takes nothing while it lasts.
-        let paused = !first && hands.shared.pause.is_on();
-        let found = if paused { Frame::NilArray } else { attempt(&hands, &plan, first).await };
-        if !is_nothing(&found) {
-            break found;
-        }
-        first = false;
-        let (_, asked) =
-            blocked.get_or_insert_with(|| (Blocked::new(&hands.shared), unblocker.wait()));
-        let now = Instant::now();
-        if told.is_none_or(|told: Instant| told + AWAITED_FOR / 2 < now) {
-            told = Some(now);
-            plan.tries.iter().for_each(|one| hands.shared.wait_for(&stored(one)));
-        }
-        let slept = Instant::now();
-        let until = end.map_or(now + pause, |end| end.min(now + pause));
-        if end.is_some_and(|end| end <= now) {
-            break Frame::NilArray;
-        }
-        tokio::select! {
-            _ = &mut woken => pause = PAUSES.0,
-            // Between two tries, so that nothing is taken that the client is not given.
-            Ok(how) = asked => break match how {
-                Unblocking::Timeout => Frame::NilArray,
-                Unblocking::Error => Frame::Error(UNBLOCKED),
-            },
-            () = hands.shared.pause.changed(), if paused => {}
-            () = tokio::time::sleep_until(until) => pause = (pause * 3 / 2).min(PAUSES.1),
-        }
-        let waited = &hands.asking.mark.waited;
-        waited.set(waited.get() + slept.elapsed());
+fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Failure> {
+    let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
+    let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
+    let command = BlockingCommand {
+        hands: Hands::of(call),
+        plan,
+        connection: call.session.id,
+        argument_bytes: args.iter().map(|arg| arg.len() + 2 * size_of::<Bytes>()).sum(),
+        unblocker: Rc::clone(&call.session.unblocker),
+        check_permission: Box::new(permission::later(call, args)),
     };
-    drop((waiters, blocked));
-    hands.shared.waiters.tidy();
-    reply
+    Ok(Action::Wait(Box::pin(async { command.run(queues).await.unwrap_or_else(Frame::Error) })))
+}
+
+/// Whether an error says that nothing was applied and that a retry may succeed.
+fn is_busy(error: &str) -> bool {
+    error.starts_with("BUSY ")
+}
+
+struct BlockingCommand {
+    hands: Hands,
+    plan: WaitPlan,
+    connection: u64,
+    argument_bytes: usize,
+    unblocker: Rc<Unblocker>,
+    /// The user may lose a permission while the command waits.
+    check_permission: Box<dyn Fn() -> Result<(), Failure>>,
+}
+
+impl BlockingCommand {
+    async fn run(mut self, queues: Vec<QueueId>) -> Result<Frame, Failure> {
+        let arrived = Instant::now();
+        self.plan.resolve_ids(&self.hands).await?;
+        let (hands, plan) = (&self.hands, &self.plan);
+        let was_empty = if hands.shared.waiters.admit(&queues) {
+            match plan.first_attempt(hands).await {
+                Frame::Error(text) => Err(text),
+                reply if is_nothing(&reply) => Ok(true),
+                reply => return Ok(reply),
+            }
+        } else {
+            plan.dry_run(hands).await
+        };
+        let was_empty =
+            was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
+        let waiter = Waiter::new((arrived, self.connection), queues);
+        let after = |position| plan.after(position);
+        let registration = Registration::new(&hands.shared, waiter, after, self.argument_bytes)?;
+        let deadline = plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
+        self.block(registration, deadline, was_empty).await
+    }
+
+    /// Makes an attempt at each wake-up. `was_empty`: all keys were empty at one moment since the
+    /// command arrived. Without such a moment a nil reply would be wrong, so the timeout leads to a
+    /// last attempt.
+    async fn block(
+        &self,
+        mut registration: Registration<'_>,
+        deadline: Option<Instant>,
+        was_empty: bool,
+    ) -> Result<Frame, Failure> {
+        let (hands, plan, pause) = (&self.hands, &self.plan, &self.hands.shared.pause);
+        let (_blocked, mut unblocked) = (Blocked::new(&hands.shared), self.unblocker.wait());
+        let (mut poll, mut is_woken) = (WATCH_POLL, false);
+        loop {
+            let (slept, paused) = (Instant::now(), pause.is_on());
+            let may_time_out = deadline.is_some() && (was_empty || !paused);
+            let mut timed_out = false;
+            let mut interruption = None;
+            tokio::select! {
+                biased;
+                how = &mut unblocked => interruption = Some(how.unwrap_or(Unblocking::Closed)),
+                () = sleep_until(deadline.unwrap_or(slept)), if may_time_out => timed_out = true,
+                () = pause.changed(), if paused => {}
+                () = std::future::ready(()), if is_woken && !paused => {}
+                () = registration.woken() => is_woken = true,
+                () = sleep(poll), if plan.demand == Demand::Change => {
+                    (poll, is_woken) = (poll * 3 / 2, true);
+                }
+            }
+            let waited = &hands.asking.mark.waited;
+            waited.set(waited.get() + slept.elapsed());
+            if let Some(how) = interruption {
+                return self.interrupted(how);
+            }
+            if timed_out && was_empty {
+                return Ok(Frame::NilArray);
+            }
+            if pause.is_on() || !(timed_out || std::mem::take(&mut is_woken)) {
+                continue;
+            }
+            (self.check_permission)()?;
+            let keys = registration.begin_turns()?.filter(|_| !timed_out);
+            if keys.is_none() && !timed_out && plan.demand.consumes() {
+                // The last attempt has used the turn of this wake-up.
+                continue;
+            }
+            match plan.attempt(hands, keys.unwrap_or(plan.keys.len())).await {
+                reply if is_nothing(&reply) && timed_out => return Ok(Frame::NilArray),
+                reply if is_nothing(&reply) => {}
+                Frame::Error(text) if is_busy(&text) && !timed_out => {
+                    sleep(BUSY_PAUSE).await;
+                    // A queue of readers gives no turns, so it does not repeat the wake-up.
+                    is_woken = !plan.demand.consumes();
+                }
+                reply => return Ok(reply),
+            }
+            registration.end_futile_turns();
+        }
+    }
+
+    fn interrupted(&self, how: Unblocking) -> Result<Frame, Failure> {
+        match how {
+            Unblocking::Timeout => Ok(Frame::NilArray),
+            Unblocking::Error => Err(UNBLOCKED),
+            Unblocking::Overrun => Err(OVERRUN),
+            Unblocking::Closed => {
+                self.unblocker.abandoned.set(true);
+                Ok(Frame::Several(Vec::new()))
+            }
+        }
+    }
 }
 
 /// Counts a client that waits, until it is dropped.
@@ -263,45 +209,4 @@ impl Drop for Blocked {
     fn drop(&mut self) {
         self.0.blocked.set(self.0.blocked.get().saturating_sub(1));
     }
-}
-
-/// `$` means what is last now, not what is last at each try.
-async fn fix_ids(hands: &Hands, plan: &mut WaitPlan) -> Result<(), Failure> {
-    for one in plan.tries.iter_mut().filter(|one| one.args.last().is_some_and(|id| id == "$")) {
-        if one.look.is_some() || plan.patience == Some(Duration::ZERO) {
-            continue;
-        }
-        let last = hands.execute(&["xread|last".into(), one.key.clone()]).await;
-        match last {
-            Frame::Bulk(id) => {
-                one.args.pop();
-                one.args.push(Bytes::from_owner(id));
-            }
-            Frame::Error(text) => return Err(text),
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
-/// Tries every key once. The first time without looking before.
-async fn attempt(hands: &Hands, plan: &WaitPlan, first: bool) -> Frame {
-    let mut parts: Vec<Value> = Vec::new();
-    for one in &plan.tries {
-        if let Some(look) = one.look.as_ref().filter(|_| !first) {
-            match hands.execute(look).await {
-                Frame::Int(0) => continue,
-                error @ Frame::Error(_) => return error,
-                _ => {}
-            }
-        }
-        match hands.execute(&one.args).await {
-            reply if is_nothing(&reply) => {}
-            // Whoever waits for a list waits on while the key holds something else.
-            Frame::Error(text) if !first && text.starts_with("WRONGTYPE") => {}
-            Frame::Packed(part) if plan.merge => parts.push(part),
-            reply => return reply,
-        }
-    }
-    frame::merged(&parts).unwrap_or(Frame::NilArray)
 }

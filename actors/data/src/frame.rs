@@ -349,18 +349,26 @@ impl From<Frame> for Reply {
     }
 }
 
-/// The packed replies of several keys as one; none where there are none.
+/// Joins replies that are [`Frame::Keyed`], packed or not. No reply at all gives a nil array.
 #[must_use]
-pub fn merged(parts: &[Value]) -> Option<Frame> {
-    const ONE: &[u8] = b"@1\r\n";
-    let bodies: Vec<_> = parts.iter().filter_map(|part| part.strip_prefix(ONE)).collect();
-    if bodies.is_empty() {
-        return None;
+pub fn merged(mut parts: Vec<Frame>) -> Frame {
+    if parts.len() < 2 {
+        return parts.pop().unwrap_or(Frame::NilArray);
+    }
+    let (mut keys, mut bodies) = (0_usize, Vec::new());
+    for part in parts {
+        let mut packed = Vec::new();
+        part.write(Form::Packed, &mut packed);
+        let Some((count, body)) = packed.strip_prefix(b"@").and_then(number_line) else {
+            return Frame::error("ERR the node that replied sent a reply that cannot be read");
+        };
+        keys = keys.saturating_add(count);
+        bodies.extend_from_slice(body);
     }
     let mut whole = Vec::new();
-    head(&mut whole, b'@', bodies.len());
-    bodies.iter().for_each(|body| whole.extend_from_slice(body));
-    Some(Frame::Packed(whole.into()))
+    head(&mut whole, b'@', keys);
+    whole.append(&mut bodies);
+    Frame::Packed(whole.into())
 }
 
 fn head(out: &mut Vec<u8>, kind: u8, number: impl std::fmt::Display) {

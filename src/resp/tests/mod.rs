@@ -1,5 +1,6 @@
 //! The whole front end over real sockets, with a small stand-in for the node behind it.
 
+mod blocking;
 mod bounds;
 mod control;
 mod databases;

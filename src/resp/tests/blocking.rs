@@ -1,0 +1,236 @@
+//! Blocking commands: closed connections, order of service, cost, and atomicity.
+
+use super::{Front, Wire, bounds::until, request, settings};
+use crate::resp::ClientSettings;
+use simpledynamo_actors::settings::Limits;
+use tokio::io::AsyncWriteExt;
+
+async fn until_info(wire: &mut Wire, field: &str, count: usize) {
+    let line = format!("{field}:{count}\r\n");
+    let seen = async { while !wire.ask("INFO clients").await.contains(&line) {} };
+    tokio::time::timeout(std::time::Duration::from_secs(20), seen).await.expect(&line);
+}
+
+/// Connections that have sent these commands and blocked, one after the other.
+async fn block_all(front: &Front, admin: &mut Wire, lines: &[&str]) -> Vec<Wire> {
+    let mut wires = Vec::new();
+    for line in lines {
+        let mut wire = front.connect().await;
+        wire.send(format!("{line}\r\n")).await;
+        wires.push(wire);
+        until_info(admin, "blocked_clients", wires.len()).await;
+    }
+    wires
+}
+
+fn popped(key: &str, element: &str) -> String {
+    String::from_utf8(request(&[key.as_bytes(), element.as_bytes()])).unwrap()
+}
+
+#[actix::test]
+async fn a_closed_connection_takes_nothing_whatever_follows_its_command() {
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    let many = "PING\r\n".repeat(50_000);
+    for behind in ["", "PING\r\n", "QUIT\r\n", "SET x 1\r\n", "BLPOP q 0\r\n", "*x\r\n", &many] {
+        let mut wire = block_all(&front, &mut admin, &["BLPOP q 0"]).await.remove(0);
+        wire.send(behind).await;
+        drop(wire);
+        until_info(&mut admin, "connected_clients", 1).await;
+        admin.expect("RPUSH q job", ":1\r\n").await;
+        admin.expect("DEL q x", ":1\r\n").await;
+    }
+}
+
+#[actix::test]
+async fn a_connection_that_closes_during_a_pause_takes_nothing() {
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    admin.expect("RPUSH q job", ":1\r\n").await;
+    admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
+    drop(block_all(&front, &mut admin, &["BLPOP q 0\r\nPING"]).await);
+    until_info(&mut admin, "connected_clients", 1).await;
+    admin.expect("CLIENT UNPAUSE", "+OK\r\n").await;
+    admin.expect("LLEN q", ":1\r\n").await;
+}
+
+#[actix::test]
+async fn a_half_closed_connection_gets_the_replies_that_need_no_wait() {
+    let front = Front::start(settings()).await;
+    let mut wire = front.connect().await;
+    wire.send("RPUSH q a\r\nBLPOP q 0\r\nPING\r\nBLPOP q 0\r\nPING\r\n").await;
+    wire.stream.shutdown().await.unwrap();
+    assert_eq!(wire.rest().await, format!(":1\r\n{}+PONG\r\n", popped("q", "a")));
+}
+
+#[actix::test]
+async fn a_stopping_node_delivers_the_element_that_it_is_taking() {
+    let front = Front::start(settings()).await;
+    let (mut wire, mut idle) = (front.connect().await, front.connect().await);
+    idle.expect("RPUSH q a", ":1\r\n").await;
+    front.shelf.borrow_mut().hold = true;
+    wire.send("BLPOP q 0\r\n").await;
+    until(|| front.shelf.borrow().waiting.len() == 1).await;
+    front.stop.send(true).unwrap();
+    assert_eq!(idle.rest().await, "");
+    front.shelf.borrow_mut().release(1);
+    assert_eq!(wire.rest().await, popped("q", "a"));
+}
+
+#[actix::test]
+async fn too_much_input_behind_a_blocked_command_ends_the_wait() {
+    let limits = Limits { value_bytes: 1_000, key_bytes: 100, ..Limits::default() };
+    let front = Front::start(ClientSettings { limits, ..settings() }).await;
+    let mut wire = front.connect().await;
+    wire.send(format!("BLPOP q 0\r\n{}", "PING\r\n".repeat(4_000))).await;
+    assert!(wire.reply().await.starts_with("-ERR not applied: too many bytes of commands"));
+    assert_eq!(wire.reply().await, "+PONG\r\n");
+}
+
+#[actix::test]
+async fn waiters_are_served_in_order_of_arrival() {
+    for (wait, push) in [
+        ("BLPOP q 0", "RPUSH q job"),
+        ("BRPOP other q 0", "RPUSH q job"),
+        ("BLMOVE q done LEFT LEFT 0", "RPUSH q job"),
+        ("BZMPOP 0 2 other q MIN", "ZADD q 1 job"),
+        ("XREADGROUP GROUP BLOCK c BLOCK 0 STREAMS s >", "XADD s * f job"),
+    ] {
+        let front = Front::start(settings()).await;
+        let mut admin = front.connect().await;
+        admin.expect("XGROUP CREATE s BLOCK $ MKSTREAM", "+OK\r\n").await;
+        let mut wires = block_all(&front, &mut admin, &[wait; 5]).await;
+        for next in (0..5).cycle().take(10) {
+            admin.ask(push).await;
+            assert!(wires[next].reply().await.contains("job"), "{wait}");
+            wires[next].send(format!("{wait}\r\n")).await;
+            until_info(&mut admin, "blocked_clients", 5).await;
+        }
+    }
+}
+
+#[actix::test]
+async fn a_new_command_does_not_overtake_a_waiter() {
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    let mut first = block_all(&front, &mut admin, &["BLPOP q 0"]).await.remove(0);
+    admin.send("RPUSH q a\r\nBLPOP q 0\r\n").await;
+    assert_eq!(first.reply().await, popped("q", "a"));
+    first.expect("RPUSH q b", ":1\r\n").await;
+    assert_eq!(admin.reply().await, ":1\r\n");
+    assert_eq!(admin.reply().await, popped("q", "b"));
+}
+
+#[actix::test]
+async fn a_command_that_queues_behind_waiters_keeps_its_replies() {
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    admin.expect("XGROUP CREATE s g $ MKSTREAM", "+OK\r\n").await;
+    let lines = ["BLPOP q 0", "BZPOPMIN q 0", "XREADGROUP GROUP g first BLOCK 0 STREAMS s >"];
+    let mut wires = block_all(&front, &mut admin, &lines).await;
+    admin.expect("BLMPOP 0 1 q UP", "-ERR syntax error\r\n").await;
+    admin.expect("BLPOP q 0.001", "*-1\r\n").await;
+    admin.expect("RPUSH other a", ":1\r\n").await;
+    admin.expect("BLPOP q other 0.000001", &popped("other", "a")).await;
+    admin.expect("XREADGROUP GROUP g second BLOCK 1 STREAMS s >", "*-1\r\n").await;
+    assert!(admin.ask("XINFO CONSUMERS s g").await.contains("second"));
+    admin.expect("SET q text", "+OK\r\n").await;
+    assert!(admin.ask("BLPOP q 0").await.starts_with("-WRONGTYPE"));
+    // The older waiter for a list does not hold up the waiter for a sorted set.
+    admin.send("DEL q\r\nZADD q 1 job\r\nDEL s\r\n").await;
+    assert!(wires[1].reply().await.contains("job"));
+    assert!(wires[2].reply().await.starts_with("-NOGROUP"));
+}
+
+#[actix::test]
+async fn the_operations_of_a_job_do_not_grow_with_the_waiters() {
+    const WAITERS: usize = 100;
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    let wires = block_all(&front, &mut admin, &["BLPOP q 0"; WAITERS]).await;
+    let before = front.shelf.borrow().operations();
+    for mut wire in wires {
+        admin.expect("RPUSH q job", ":1\r\n").await;
+        assert_eq!(wire.reply().await, popped("q", "job"));
+    }
+    let operations = front.shelf.borrow().operations() - before;
+    assert!(operations <= 6 * WAITERS as u64, "{operations} operations");
+}
+
+/// Sends `line`, lets `steps` of its operations end, and runs a transaction while the others are
+/// delayed. Returns the reply to `line`.
+async fn interleaved(line: &str, steps: usize, transaction: &[&str]) -> String {
+    let front = Front::start(settings()).await;
+    // Transactions of one node take turns, so the writer needs a front end of its own.
+    let (node, shelf) = super::Fake::start(settings().ring);
+    let other = Front::of(node, shelf, settings()).await;
+    let (mut reader, mut writer) = (front.connect().await, other.connect().await);
+    writer.expect("MULTI", "+OK\r\n").await;
+    for command in transaction {
+        writer.expect(command, "+QUEUED\r\n").await;
+    }
+    writer.ask("EXEC").await;
+    writer.expect("EXISTS a b", ":2\r\n").await;
+    front.shelf.borrow_mut().hold = true;
+    reader.send(format!("{line}\r\n")).await;
+    for _ in 0..steps {
+        until(|| !front.shelf.borrow().waiting.is_empty()).await;
+        front.shelf.borrow_mut().release(1);
+    }
+    {
+        let mut shelf = front.shelf.borrow_mut();
+        (shelf.rows, shelf.hold) = (other.shelf.borrow().rows.clone(), false);
+        let delayed = shelf.waiting.len();
+        shelf.release(delayed);
+    }
+    reader.reply().await
+}
+
+#[actix::test]
+async fn a_command_on_several_keys_sees_a_whole_transaction() {
+    let streams = ["XADD a 1-1 f in-a", "XADD b 1-1 f in-b"];
+    for steps in 1..=2 {
+        let reply = interleaved("BLPOP a b 0", steps, &["RPUSH a 1", "RPUSH b 1"]).await;
+        assert_eq!(reply, popped("a", "1"));
+        let reply = interleaved("BZPOPMIN a b 0", steps, &["ZADD a 1 in-a", "ZADD b 1 x"]).await;
+        assert!(reply.contains("in-a"), "{reply}");
+        for line in ["XREAD STREAMS a b 0 0", "XREAD BLOCK 1 STREAMS a b $ $"] {
+            let reply = interleaved(line, steps, &streams).await;
+            assert_eq!(reply.contains("in-a"), reply.contains("in-b"), "{line}: {reply}");
+        }
+    }
+}
+
+#[actix::test]
+async fn a_refused_read_of_two_streams_gives_no_entry_to_the_consumer() {
+    let front = Front::start(settings()).await;
+    let mut wire = front.connect().await;
+    wire.expect("XGROUP CREATE a g 0 MKSTREAM", "+OK\r\n").await;
+    wire.ask("XADD a 1-1 f v").await;
+    assert!(wire.ask("XREADGROUP GROUP g c STREAMS a b > >").await.starts_with("-NOGROUP"));
+    assert!(wire.ask("XPENDING a g").await.starts_with("*4\r\n:0\r\n"));
+}
+
+#[actix::test]
+async fn a_command_may_have_more_keys_than_a_transaction() {
+    let front = Front::start(settings()).await;
+    let mut wire = front.connect().await;
+    let keys: String = (0..=1_024).map(|n| format!("{n} ")).collect();
+    wire.ask("XADD 0 1-1 f first").await;
+    wire.ask("XADD 1024 1-1 f last").await;
+    let reply = wire.ask(&format!("XREAD STREAMS {keys}{}", "0 ".repeat(1_025))).await;
+    assert!(reply.starts_with("*2\r\n") && reply.contains("first") && reply.contains("last"));
+}
+
+#[actix::test]
+async fn the_memory_of_blocked_commands_is_limited() {
+    let limits = Limits { client_output_bytes: 10_000, ..Limits::default() };
+    let front = Front::start(ClientSettings { limits, ..settings() }).await;
+    let mut admin = front.connect().await;
+    let line = format!("BLPOP {}", "q ".repeat(50));
+    let wires = block_all(&front, &mut admin, &[&format!("{line}0")]).await;
+    assert!(admin.ask(&format!("{line}0")).await.starts_with("-BUSY - not applied: the blocked"));
+    drop(wires);
+    until_info(&mut admin, "blocked_clients", 0).await;
+    admin.expect(&format!("{line}0.001"), "*-1\r\n").await;
+}

@@ -1,0 +1,273 @@
+//! Leases: the wait queues of other nodes, as their announcements describe them.
+//!
+//! A node announces a queue when the queue's oldest waiter changes. While this node holds a lease
+//! on a key, it notifies the other nodes of each write to the key. It also answers a new lease with
+//! a notification, which covers a write that preceded the announcement.
+//!
+//! An announcement says how long the oldest waiter has waited. This node leaves an element to each
+//! node whose oldest waiter is older than its own, so a node near the producer cannot starve the
+//! others. A node that does not take its element within [`GRACE`] loses that priority until its
+//! next announcement.
+//!
+//! Leases only decide when a node reads a key. A lost or late announcement delays a waiter, and
+//! cannot lose or duplicate an element.
+
+use super::{
+    fifo::UniqueFifo,
+    queues::{Demand, QueueId},
+};
+use bytes::Bytes;
+use simpledynamo_actors::awaited::AWAITED_FOR;
+use simpledynamo_data::datum::{Key, Value};
+use simpledynamo_protocol::ring::NodeId;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// How long an element is left to the older waiter of another node.
+pub(super) const GRACE: Duration = Duration::from_millis(100);
+/// How long a lease outlasts its queue. A worker that blocks again soon needs no new lease.
+const LINGER: Duration = Duration::from_secs(2);
+/// Memory of a lease beside its key and group, bytes.
+const LEASE_BYTES: usize = 256;
+/// Memory of all leases, bytes. A queue without a lease depends on its periodic probe.
+const BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The body of an `Awaited` notification.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) node: NodeId,
+    pub(super) demand: Demand,
+    /// How long the oldest waiter has waited. None: the queue is empty.
+    pub(super) waited: Option<Duration>,
+}
+
+impl Announcement {
+    /// A byte for the demand, the node, microseconds (all ones for none), and the group's name.
+    /// The announcement of an entity is empty.
+    pub(super) fn encode(&self) -> Value {
+        let (kind, group): (u8, &[u8]) = match &self.demand {
+            Demand::List => (b'l', b""),
+            Demand::SortedSet => (b'z', b""),
+            Demand::Group(group) => (b'g', group),
+            Demand::Entries => (b'x', b""),
+            Demand::Change => return Value::from(""),
+        };
+        let micros = self.waited.and_then(|waited| u64::try_from(waited.as_micros()).ok());
+        let (node, micros) = (u64::from(self.node.0), micros.unwrap_or(u64::MAX));
+        [&[kind][..], &node.to_le_bytes(), &micros.to_le_bytes(), group].concat().into()
+    }
+
+    /// None for the empty body of an entity's watcher or of an older version, and for other bytes.
+    pub(super) fn decode(body: &[u8]) -> Option<Announcement> {
+        let (kind, rest) = body.split_first()?;
+        let (node, rest) = rest.split_first_chunk()?;
+        let (micros, group) = rest.split_first_chunk()?;
+        let demand = match (kind, group) {
+            (b'l', []) => Demand::List,
+            (b'z', []) => Demand::SortedSet,
+            (b'g', group) => Demand::Group(Bytes::copy_from_slice(group)),
+            (b'x', []) => Demand::Entries,
+            _ => return None,
+        };
+        let node = NodeId(u64::from_le_bytes(*node).try_into().ok()?);
+        let micros = Some(u64::from_le_bytes(*micros)).filter(|micros| *micros != u64::MAX);
+        Some(Announcement { node, demand, waited: micros.map(Duration::from_micros) })
+    }
+}
+
+/// A queue and its node. A lease without a node came from an empty announcement, and ends with its
+/// first notification.
+type LeaseId = (QueueId, Option<NodeId>);
+
+struct Lease {
+    until: Instant,
+    /// When the oldest waiter arrived. None: the node has no priority.
+    since: Option<Instant>,
+    /// The end of the grace period, while an element is left to the node.
+    grace_until: Option<Instant>,
+}
+
+/// The leases that this node holds, and the notifications that it owes.
+#[derive(Default)]
+pub(super) struct Leases {
+    leases: BTreeMap<LeaseId, Lease>,
+    bytes: usize,
+    notifications: UniqueFifo<Key>,
+}
+
+fn bytes_of(((key, demand), _): &LeaseId) -> usize {
+    LEASE_BYTES + key.len() + demand.bytes()
+}
+
+impl Leases {
+    pub(super) fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    /// Records an announcement.
+    pub(super) fn heard(&mut self, key: Key, announcement: Option<Announcement>, now: Instant) {
+        let (id, waited, is_over) = match announcement {
+            Some(Announcement { node, demand, waited }) => {
+                (((key, demand), Some(node)), waited, waited.is_none())
+            }
+            None => (((key, Demand::Change), None), None, false),
+        };
+        if !self.leases.contains_key(&id) {
+            if is_over || self.bytes + bytes_of(&id) > BYTES_MAX {
+                return;
+            }
+            self.bytes += bytes_of(&id);
+            if let ((key, _), Some(_)) = &id {
+                self.notifications.push(key);
+            }
+        }
+        let until = now + if is_over { LINGER } else { AWAITED_FOR };
+        let since = waited.and_then(|waited| now.checked_sub(waited));
+        self.leases.insert(id, Lease { until, since, grace_until: None });
+    }
+
+    /// A key was written through this node.
+    pub(super) fn written(&mut self, key: &Key) {
+        let first = ((key.clone(), Demand::FIRST), None);
+        if self.leases.range(first..).next().is_none_or(|(((other, _), _), _)| other != key) {
+            return;
+        }
+        self.notifications.push(key);
+        let single_use = ((key.clone(), Demand::Change), None);
+        if self.leases.remove(&single_use).is_some() {
+            self.bytes -= bytes_of(&single_use);
+        }
+    }
+
+    pub(super) fn has_notifications(&self) -> bool {
+        !self.notifications.is_empty()
+    }
+
+    /// The next key of which the other nodes are to be notified.
+    pub(super) fn next_notification(&mut self) -> Option<Key> {
+        self.notifications.pop()
+    }
+
+    /// Whether an element of this queue is currently left to another node.
+    pub(super) fn has_priority(&self, queue: &QueueId) -> bool {
+        let leases = self.leases.range((queue.clone(), None)..);
+        let mut leases = leases.take_while(|((other, _), _)| other == queue);
+        leases.any(|(_, lease)| lease.since.is_some() && lease.grace_until.is_some())
+    }
+
+    /// Divides `elements` by age among the local waiters, whose arrivals come oldest first, and the
+    /// oldest waiter of each other node. Returns the local share and the other nodes' share.
+    pub(super) fn divide(
+        &mut self,
+        queue: &QueueId,
+        elements: usize,
+        arrivals: impl Iterator<Item = Instant>,
+        now: Instant,
+    ) -> (usize, usize) {
+        let leases = self.leases.range_mut((queue.clone(), None)..);
+        let mut rivals: Vec<(Instant, &mut Lease)> = Vec::new();
+        for (_, lease) in leases.take_while(|((other, _), _)| other == queue) {
+            if elements > 0 && lease.grace_until.is_some_and(|until| until <= now) {
+                lease.since = None;
+            }
+            rivals.extend(lease.since.map(|since| (since, lease)));
+        }
+        rivals.sort_by_key(|(since, _)| *since);
+        let (mut rivals, mut arrivals) = (rivals.into_iter().peekable(), arrivals.peekable());
+        let (mut local, mut remote) = (0, 0);
+        while local + remote < elements
+            && let Some(arrival) = arrivals.peek()
+        {
+            if let Some((_, lease)) = rivals.next_if(|(since, _)| since < arrival) {
+                lease.grace_until.get_or_insert(now + GRACE);
+                remote += 1;
+            } else {
+                arrivals.next();
+                local += 1;
+            }
+        }
+        rivals.for_each(|(_, lease)| lease.grace_until = None);
+        (local, remote)
+    }
+
+    /// Removes the leases that have ended.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        self.leases.retain(|_, lease| lease.until > now);
+        self.bytes = self.leases.keys().map(bytes_of).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn list(node: u16, waited: Option<Duration>) -> Option<Announcement> {
+        Some(Announcement { node: NodeId(node.into()), demand: Demand::List, waited })
+    }
+
+    fn notified_after_write(leases: &mut Leases, key: &str) -> bool {
+        leases.written(&key.into());
+        leases.next_notification().is_some()
+    }
+
+    #[test]
+    fn a_lease_reports_every_write_until_it_ends() {
+        let (mut leases, now) = (Leases::default(), Instant::now());
+        leases.heard("q".into(), list(1, Some(Duration::ZERO)), now);
+        assert_eq!(leases.next_notification(), Some("q".into()), "a new lease is answered");
+        leases.heard("q".into(), list(1, Some(Duration::ZERO)), now);
+        assert_eq!(leases.next_notification(), None, "a renewal is not");
+        assert!((0..3).all(|_| notified_after_write(&mut leases, "q")));
+        assert!(!notified_after_write(&mut leases, "p"));
+        leases.heard("q".into(), list(1, None), now);
+        leases.sweep(now + LINGER);
+        assert!(leases.is_empty() && leases.bytes == 0);
+    }
+
+    #[test]
+    fn an_empty_announcement_is_answered_by_one_write() {
+        let mut leases = Leases::default();
+        leases.heard("q".into(), Announcement::decode(b""), Instant::now());
+        assert!(!leases.has_notifications());
+        assert!(notified_after_write(&mut leases, "q"));
+        assert!(!notified_after_write(&mut leases, "q"));
+    }
+
+    #[test]
+    fn an_older_waiter_of_another_node_has_priority_for_a_grace_period() {
+        let (mut leases, now) = (Leases::default(), Instant::now() + Duration::from_secs(60));
+        let ago = |seconds| now - Duration::from_secs(seconds);
+        leases.heard("q".into(), list(1, Some(Duration::from_secs(5))), now);
+        let queue = ("q".into(), Demand::List);
+        let mut divide = |elements, arrivals: &[Instant], now| {
+            leases.divide(&queue, elements, arrivals.iter().copied(), now)
+        };
+        assert_eq!(divide(1, &[ago(9), ago(1)], now), (1, 0));
+        assert_eq!(divide(2, &[ago(9), ago(1)], now), (1, 1));
+        assert_eq!(divide(9, &[ago(9), ago(1)], now), (2, 1));
+        // A third party took the element, so the next one gets a new grace period.
+        assert_eq!(divide(0, &[ago(1)], now + GRACE), (0, 0));
+        assert_eq!(divide(1, &[ago(1)], now + GRACE), (0, 1));
+        assert_eq!(divide(1, &[ago(1)], now + 2 * GRACE), (1, 0));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_refused_or_encode_to_themselves(
+            kind in prop::sample::select(&b"lzgx?"[..]),
+            node: u16,
+            rest in prop::collection::vec(any::<u8>(), 6..11),
+            noise: Vec<u8>,
+        ) {
+            let shaped = [&[kind][..], &u64::from(node).to_le_bytes(), &rest].concat();
+            for body in [shaped, noise] {
+                let decoded = Announcement::decode(&body);
+                if let Some(announcement) = &decoded {
+                    prop_assert_eq!(&*announcement.encode(), &*body);
+                }
+                Leases::default().heard("q".into(), decoded, Instant::now());
+            }
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! A blocking command, split into its keys and the arguments around them.
+//!
+//! An attempt executes the command without waiting, as a transaction if it has several keys. A pop
+//! takes from its first key that has an element, so an attempt may leave out the keys behind a key
+//! that is known to have one.
+//!
+//! A command with more keys than a transaction may have is executed in several transactions.
+
+use super::queues::Demand;
+use crate::resp::{
+    args::{self, Failure, SYNTAX},
+    data::Hands,
+    frame::{self, Frame},
+};
+use bytes::Bytes;
+use simpledynamo_data::{
+    content::stream::EntryId,
+    datum::Key,
+    entity, exec_arguments, keys_of_streams_at, number,
+    run::{Run, Stop},
+};
+use simpledynamo_protocol::transaction::KEYS_MAX;
+use std::{ops::Range, time::Duration};
+
+/// The longest timeout, seconds.
+const TIMEOUT_MAX: f64 = 1e15;
+
+/// A parsed blocking command.
+pub(super) struct WaitPlan {
+    /// The name and the arguments before the keys.
+    head: Vec<Bytes>,
+    /// Whether the number of keys precedes them.
+    counted: bool,
+    pub(super) keys: Vec<Bytes>,
+    /// One id for each key, if the keys are streams.
+    ids: Vec<Bytes>,
+    /// The arguments behind the keys.
+    tail: Vec<Bytes>,
+    pub(super) demand: Demand,
+    /// None: no limit. Zero: the command does not block.
+    pub(super) timeout: Option<Duration>,
+}
+
+fn seconds(typed: &[u8]) -> Result<Option<Duration>, Failure> {
+    let seconds = number::read_double(typed).filter(|seconds| seconds.is_finite());
+    let seconds = seconds.ok_or("ERR timeout is not a float or out of range")?;
+    if seconds < 0.0 {
+        return Err("ERR timeout is negative".into());
+    }
+    if seconds > TIMEOUT_MAX {
+        return Err("ERR timeout is out of range".into());
+    }
+    Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
+}
+
+fn millis(typed: &[u8]) -> Result<Option<Duration>, Failure> {
+    let millis = number::integer(typed).ok_or("ERR timeout is not an integer or out of range")?;
+    let millis = u64::try_from(millis).map_err(|_| "ERR timeout is negative")?;
+    Ok((millis > 0).then(|| Duration::from_millis(millis)))
+}
+
+/// Whether a reply says that the keys had nothing.
+pub(super) fn is_nothing(reply: &Frame) -> bool {
+    matches!(reply, Frame::Nil | Frame::NilArray)
+}
+
+/// The bytes of a bulk string.
+pub(super) fn bulk(reply: &Frame) -> Option<&[u8]> {
+    match reply {
+        Frame::Bulk(value) => Some(value),
+        Frame::Text(text) => Some(text.as_bytes()),
+        _ => None,
+    }
+}
+
+/// A stream id, `5-1` or `5`.
+pub(super) fn entry_id(typed: &[u8]) -> Option<EntryId> {
+    let text = std::str::from_utf8(typed).ok()?;
+    let (millis, number) = text.split_once('-').unwrap_or((text, "0"));
+    Some(EntryId { millis: millis.parse().ok()?, number: number.parse().ok()? })
+}
+
+impl WaitPlan {
+    /// The plan of a command that has the flag `blocking`. None: the arguments are malformed, and
+    /// executing the command gives the error.
+    pub(super) fn parse(args: &[Bytes]) -> Result<Option<WaitPlan>, Failure> {
+        let [name, rest @ ..] = args else { return Err(SYNTAX) };
+        let is = |names: &[&str]| names.iter().any(|one| args::is(name, one));
+        let is_sorted = is(&["BZPOPMIN", "BZPOPMAX", "BZMPOP"]);
+        let pop = |head: &[Bytes], keys: &[Bytes], tail: &[Bytes], timeout| WaitPlan {
+            head: head.into(),
+            counted: is(&["BLMPOP", "BZMPOP"]),
+            keys: keys.into(),
+            ids: Vec::new(),
+            tail: tail.into(),
+            demand: if is_sorted { Demand::SortedSet } else { Demand::List },
+            timeout,
+        };
+        let head = std::slice::from_ref(name);
+        if is(&["BLPOP", "BRPOP", "BZPOPMIN", "BZPOPMAX"]) {
+            let [keys @ .., timeout] = rest else { return Err(SYNTAX) };
+            return Ok(Some(pop(head, keys, &["0".into()], seconds(timeout)?)));
+        }
+        if is(&["BLMPOP", "BZMPOP"]) {
+            let [timeout, count, rest @ ..] = rest else { return Err(SYNTAX) };
+            let timeout = seconds(timeout)?;
+            let count = number::integer(count).and_then(|count| usize::try_from(count).ok());
+            let count = count.filter(|count| *count > 0);
+            let count = count.ok_or("ERR numkeys should be greater than 0")?;
+            let (keys, options) = rest.split_at_checked(count).ok_or(SYNTAX)?;
+            return Ok(Some(pop(&[name.clone(), "0".into()], keys, options, timeout)));
+        }
+        if is(&["BRPOPLPUSH", "BLMOVE"]) {
+            let (source, tail) = rest.split_at_checked(1).ok_or(SYNTAX)?;
+            return Ok(Some(pop(head, source, tail, seconds(tail.last().ok_or(SYNTAX)?)?)));
+        }
+        WaitPlan::of_streams(args)
+    }
+
+    /// XREAD and XREADGROUP.
+    fn of_streams(args: &[Bytes]) -> Result<Option<WaitPlan>, Failure> {
+        let parts = keys_of_streams_at(args).and_then(|at| args.split_at_checked(at));
+        let Some((head, streams)) = parts else { return Ok(None) };
+        let (keys, ids) = streams.split_at(streams.len() / 2);
+        if keys.is_empty() || keys.len() != ids.len() {
+            return Ok(None);
+        }
+        let (mut demand, mut timeout) = (Demand::Entries, Some(Duration::ZERO));
+        let mut options = head.get(1..).unwrap_or_default();
+        // A group or a consumer may have the name of an option.
+        while let [option, after @ ..] = options {
+            options = match after {
+                [group, _consumer, after @ ..] if args::is(option, "GROUP") => {
+                    demand = Demand::Group(group.clone());
+                    after
+                }
+                [typed, after @ ..] if args::is(option, "BLOCK") => {
+                    timeout = millis(typed)?;
+                    after
+                }
+                [_count, after @ ..] if args::is(option, "COUNT") => after,
+                after => after,
+            };
+        }
+        if demand != Demand::Entries && ids.iter().any(|id| id != ">") {
+            // A read of a consumer's history always has a reply.
+            timeout = Some(Duration::ZERO);
+        }
+        let (head, keys, ids) = (head.into(), keys.into(), ids.into());
+        Ok(Some(WaitPlan { head, counted: false, keys, ids, tail: Vec::new(), demand, timeout }))
+    }
+
+    /// DYNAMO WATCH of an entity, of which the client has `seen` a version.
+    pub(super) fn of_entity(key: Bytes, seen: Vec<Bytes>, timeout: Duration) -> WaitPlan {
+        WaitPlan {
+            head: vec![Bytes::from_static(entity::STATE.as_bytes())],
+            counted: false,
+            keys: vec![key],
+            ids: Vec::new(),
+            tail: seen,
+            demand: Demand::Change,
+            timeout: Some(timeout),
+        }
+    }
+
+    /// The id behind which XREAD wants entries of its key at `position`.
+    pub(super) fn after(&self, position: usize) -> EntryId {
+        self.ids.get(position).and_then(|id| entry_id(id)).unwrap_or(EntryId::FIRST)
+    }
+
+    /// The command for a range of its keys.
+    fn command(&self, range: Range<usize>) -> Vec<Bytes> {
+        let mut args = self.head.clone();
+        args.extend(self.counted.then(|| Bytes::from(range.len().to_string())));
+        args.extend_from_slice(self.keys.get(range.clone()).unwrap_or_default());
+        args.extend_from_slice(self.ids.get(range).unwrap_or_default());
+        args.extend_from_slice(&self.tail);
+        args
+    }
+
+    /// Replaces each `$` of XREAD by the stream's last id, so that all attempts mean the same id.
+    pub(super) async fn resolve_ids(&mut self, hands: &Hands) -> Result<(), Failure> {
+        if self.demand != Demand::Entries {
+            return Ok(());
+        }
+        let streams = self.keys.iter().zip(&mut self.ids).filter(|(_, id)| **id == "$");
+        let (keys, ids): (Vec<_>, Vec<_>) = streams.map(|(key, id)| (key.clone(), id)).unzip();
+        for (id, last) in ids.into_iter().zip(probe_all(hands, &self.demand, &keys).await?) {
+            match last {
+                Frame::Error(text) => return Err(text),
+                last => *id = Bytes::copy_from_slice(bulk(&last).ok_or(UNREADABLE)?),
+            }
+        }
+        Ok(())
+    }
+
+    /// The first attempt. A pop tries its first key alone, which needs no transaction.
+    pub(super) async fn first_attempt(&self, hands: &Hands) -> Frame {
+        if self.ids.is_empty() && self.keys.len() > 1 {
+            let reply = self.attempt(hands, 1).await;
+            if !is_nothing(&reply) {
+                return reply;
+            }
+        }
+        self.attempt(hands, self.keys.len()).await
+    }
+
+    /// Executes the command without waiting. A pop uses its first `keys` keys; a read of streams
+    /// always uses all.
+    pub(super) async fn attempt(&self, hands: &Hands, keys: usize) -> Frame {
+        let is_pop = self.ids.is_empty();
+        let mut parts = Vec::new();
+        for range in batches(if is_pop { keys } else { self.keys.len() }) {
+            match hands.execute(&self.command(range)).await {
+                reply if is_nothing(&reply) => {}
+                reply if is_pop => return reply,
+                // The client must get the entries that earlier batches gave to its consumer.
+                Frame::Error(text)
+                    if self.demand.consumes()
+                        && !parts.is_empty()
+                        && !text.starts_with("UNKNOWN") =>
+                {
+                    break;
+                }
+                error @ Frame::Error(_) => return error,
+                part => parts.push(part),
+            }
+        }
+        frame::merged(parts)
+    }
+
+    /// Replaces the first attempt of a command that must queue behind other waiters: finds the
+    /// command's errors, takes nothing, and returns whether all keys were empty.
+    pub(super) async fn dry_run(&self, hands: &Hands) -> Result<bool, Failure> {
+        if self.ids.is_empty() {
+            self.check_syntax(hands)?;
+        } else {
+            self.register_consumer(hands).await?;
+        }
+        for found in probe_all(hands, &self.demand, &self.keys).await? {
+            match found {
+                Frame::Int(0) => {}
+                Frame::Error(text) => return Err(text),
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Executes a pop on an empty key of its own.
+    fn check_syntax(&self, hands: &Hands) -> Result<(), Failure> {
+        let mut run = Run::new(hands.context(), 0);
+        run.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
+        match run.execute(&self.command(0..1)) {
+            Err(Stop::Error(text)) => Err(text),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the consumer's history behind the largest id. The read returns no entry, but it checks
+    /// the group and creates the consumer, as each XREADGROUP does.
+    async fn register_consumer(&self, hands: &Hands) -> Result<(), Failure> {
+        let largest = Bytes::from(EntryId::LAST.to_string());
+        for keys in self.keys.chunks(KEYS_MAX) {
+            let args = [&self.head, keys, &vec![largest.clone(); keys.len()]].concat();
+            if let Frame::Error(text) = hands.execute(&args).await {
+                return Err(text);
+            }
+        }
+        Ok(())
+    }
+}
+
+const UNREADABLE: Failure =
+    Failure::Borrowed("ERR the node that replied sent a reply that cannot be read");
+
+/// Ranges of so many keys, each small enough for a transaction.
+fn batches(keys: usize) -> impl Iterator<Item = Range<usize>> {
+    (0..keys).step_by(KEYS_MAX).map(move |start| start..keys.min(start + KEYS_MAX))
+}
+
+/// The read that tells what a key has for a demand: a count, or the last id of a stream.
+pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
+    let (name, group) = match demand {
+        Demand::List => ("LLEN", None),
+        Demand::SortedSet => ("ZCARD", None),
+        Demand::Group(group) => ("xreadgroup|ready", Some(group.clone())),
+        Demand::Entries => ("xread|last", None),
+        Demand::Change => ("EXISTS", None),
+    };
+    [Bytes::from(name), key.clone()].into_iter().chain(group).collect()
+}
+
+/// Probes keys atomically. Returns a reply for each key.
+async fn probe_all(hands: &Hands, demand: &Demand, keys: &[Bytes]) -> Result<Vec<Frame>, Failure> {
+    if let [key] = keys {
+        return Ok(vec![hands.execute_untold(&probe(demand, key)).await]);
+    }
+    let mut replies = Vec::with_capacity(keys.len());
+    for keys in keys.chunks(KEYS_MAX) {
+        let probes: Vec<_> = keys.iter().map(|key| probe(demand, key)).collect();
+        match hands.execute_untold(&exec_arguments(&[], &probes)).await {
+            Frame::Error(text) => return Err(text),
+            reply => replies.extend(reply.into_parts().ok_or(UNREADABLE)?),
+        }
+    }
+    Ok(replies)
+}

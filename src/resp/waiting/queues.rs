@@ -1,0 +1,519 @@
+//! Wait queues: the blocked clients of this node, by key, in order of arrival.
+//!
+//! A write to a key schedules one probe of its queue, however long the queue is. The probe counts
+//! the elements, and so many of the oldest waiters get a turn: each makes one attempt. When all
+//! turns have ended, the queue is probed again. An idle queue is probed periodically, because a
+//! notification can be lost.
+//!
+//! This is a state machine without I/O: the caller executes the probes and sends the messages.
+
+use super::{
+    fifo::UniqueFifo,
+    leases::{Announcement, GRACE, Leases},
+};
+use crate::resp::args::Failure;
+use bytes::Bytes;
+use simpledynamo_actors::awaited::AWAITED_FOR;
+use simpledynamo_data::{
+    content::stream::EntryId,
+    datum::{Key, Value},
+};
+use simpledynamo_protocol::{
+    message::{News, Topic},
+    ring::NodeId,
+};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+use tokio::{sync::Notify, time::Instant};
+
+/// The shortest interval of an idle queue's probes.
+const POLL_MIN: Duration = Duration::from_secs(1);
+/// The interval grows by this for each queue, so a node makes about 500 idle probes a second.
+const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
+/// The longest interval, and the age at which an announcement is repeated. Both together are
+/// shorter than a lease.
+const POLL_MAX: Duration = Duration::from_secs(AWAITED_FOR.as_secs() / 3);
+/// Rounds of turns in a row that may serve no waiter before the queue backs off.
+const FUTILE_MAX: u32 = 3;
+/// The interval of the probes of a queue that backs off, or whose probe was refused as busy.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// What the waiters of a queue need from their key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Demand {
+    /// An element of a list.
+    List,
+    /// A member of a sorted set.
+    SortedSet,
+    /// An entry that this consumer group has not been given.
+    Group(Bytes),
+    /// An entry of a stream behind the waiter's id.
+    Entries,
+    /// Any write to an entity.
+    Change,
+}
+
+impl Demand {
+    /// The least value, from which a range over a key's queues starts.
+    pub(super) const FIRST: Demand = Demand::List;
+
+    /// Whether a waiter takes what it finds from the other waiters.
+    pub(super) fn consumes(&self) -> bool {
+        match self {
+            Demand::List | Demand::SortedSet | Demand::Group(_) => true,
+            Demand::Entries | Demand::Change => false,
+        }
+    }
+
+    /// Bytes of the group's name.
+    pub(super) fn bytes(&self) -> usize {
+        if let Demand::Group(group) = self { group.len() } else { 0 }
+    }
+}
+
+/// A stored key and a demand.
+pub(super) type QueueId = (Key, Demand);
+
+/// When a command arrived, and its connection's id.
+pub(super) type Arrival = (Instant, u64);
+
+/// A blocked command.
+pub(super) struct Waiter {
+    pub(super) arrival: Arrival,
+    /// The queue of each key of the command.
+    pub(super) queues: Vec<QueueId>,
+    /// The positions of the keys at which it has been given a turn.
+    pub(super) turns: RefCell<Vec<usize>>,
+    /// The error of a probe, which ends the command.
+    pub(super) failure: RefCell<Option<Failure>>,
+    pub(super) woken: Notify,
+}
+
+impl Waiter {
+    pub(super) fn new(arrival: Arrival, queues: Vec<QueueId>) -> Rc<Waiter> {
+        let (turns, failure, woken) = Default::default();
+        Rc::new(Waiter { arrival, queues, turns, failure, woken })
+    }
+}
+
+/// The result of a probe.
+#[derive(Debug)]
+pub(super) enum Probed {
+    Elements(usize),
+    LastId(EntryId),
+    /// The read was refused for now.
+    Busy,
+    Failed(Failure),
+}
+
+struct QueueEntry {
+    waiter: Rc<Waiter>,
+    /// The key's position in the command.
+    position: usize,
+    /// The id behind which XREAD wants entries.
+    after: EntryId,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum QueueState {
+    /// The next probe is at this time, or after a write.
+    Idle(Instant),
+    Scheduled,
+    /// `stale`: the key was written after the probe began.
+    Probing {
+        stale: bool,
+    },
+    /// So many turns have not ended.
+    Serving(usize),
+}
+
+struct WaitQueue {
+    entries: BTreeMap<Arrival, QueueEntry>,
+    state: QueueState,
+    /// Elements of the last probe that no waiter needed.
+    surplus: usize,
+    /// Rounds of turns since a waiter was served or the key was empty.
+    futile: u32,
+    announced: Instant,
+}
+
+/// All wait queues of a node.
+#[derive(Default)]
+pub(super) struct WaitQueues {
+    queues: BTreeMap<QueueId, WaitQueue>,
+    scheduled: UniqueFifo<QueueId>,
+    /// The idle queues, by the time of their next probe.
+    timers: BTreeSet<(Instant, QueueId)>,
+    announcements: UniqueFifo<QueueId>,
+    leases: Leases,
+}
+
+impl WaitQueues {
+    /// Whether no client of any node is known to wait.
+    pub(super) fn is_empty(&self) -> bool {
+        self.queues.is_empty() && self.leases.is_empty()
+    }
+
+    /// Whether a new command may make an attempt without overtaking a waiter.
+    pub(super) fn admit(&mut self, ids: &[QueueId]) -> bool {
+        ids.iter().all(|id| match self.queues.get_mut(id) {
+            Some(queue) if id.1.consumes() && !queue.entries.is_empty() => {
+                let has_surplus = queue.surplus > 0;
+                queue.surplus = queue.surplus.saturating_sub(1);
+                has_surplus
+            }
+            _ => true,
+        })
+    }
+
+    /// Adds a waiter to its queues. `after` gives XREAD's id for a position.
+    pub(super) fn join(&mut self, waiter: &Rc<Waiter>, after: impl Fn(usize) -> EntryId) {
+        for (position, id) in waiter.queues.iter().enumerate() {
+            let queue = self.queues.entry(id.clone()).or_insert_with(|| WaitQueue {
+                entries: BTreeMap::new(),
+                state: QueueState::Scheduled,
+                surplus: 0,
+                futile: 0,
+                announced: waiter.arrival.0,
+            });
+            let after = after(position);
+            let entry = QueueEntry { waiter: Rc::clone(waiter), position, after };
+            // A command may name a key twice.
+            let entry = queue.entries.entry(waiter.arrival).or_insert(entry);
+            entry.after = entry.after.min(after);
+            if queue.entries.keys().next() == Some(&waiter.arrival) {
+                self.announcements.push(id);
+            }
+            // The key may have been written since the waiter's first attempt.
+            if id.1 != Demand::Change {
+                self.schedule(id);
+            }
+        }
+    }
+
+    /// Removes a waiter from its queues. Its turns must have ended.
+    pub(super) fn leave(&mut self, waiter: &Waiter) {
+        for id in &waiter.queues {
+            let Some(queue) = self.queues.get_mut(id) else { continue };
+            if id.1 != Demand::Change && queue.entries.keys().next() == Some(&waiter.arrival) {
+                self.announcements.push(id);
+            }
+            queue.entries.remove(&waiter.arrival);
+            // The result of a probe must not reach a later queue of the same id.
+            if queue.entries.is_empty() && !matches!(queue.state, QueueState::Probing { .. }) {
+                self.set_state(id, QueueState::Scheduled);
+                self.queues.remove(id);
+            }
+        }
+    }
+
+    /// Ends a turn. `futile`: the waiter's attempt found nothing.
+    pub(super) fn end_turn(&mut self, id: &QueueId, futile: bool, now: Instant) {
+        let Some(queue) = self.queues.get_mut(id) else { return };
+        let QueueState::Serving(turns) = queue.state else { return };
+        if futile {
+            queue.surplus = 0;
+        } else {
+            queue.futile = 0;
+        }
+        if turns > 1 {
+            queue.state = QueueState::Serving(turns - 1);
+        } else if queue.futile >= FUTILE_MAX {
+            self.set_state(id, QueueState::Idle(now + BACKOFF));
+        } else {
+            queue.state = QueueState::Scheduled;
+            self.scheduled.push(id);
+        }
+    }
+
+    /// A key was written through this node.
+    pub(super) fn written(&mut self, key: &Key) {
+        self.leases.written(key);
+        self.wake(key);
+    }
+
+    /// A key may have changed.
+    pub(super) fn wake(&mut self, key: &Key) {
+        let queues = self.queues.range((key.clone(), Demand::FIRST)..);
+        let mut ids = Vec::new();
+        for (id, queue) in queues.take_while(|((other, _), _)| other == key) {
+            if id.1 == Demand::Change {
+                queue.entries.values().for_each(|entry| entry.waiter.woken.notify_one());
+            } else {
+                ids.push(id.clone());
+            }
+        }
+        ids.iter().for_each(|id| self.schedule(id));
+    }
+
+    /// Another node has announced a queue.
+    pub(super) fn heard(&mut self, key: Key, body: &[u8], now: Instant) {
+        let announcement = Announcement::decode(body);
+        if let Some(Announcement { demand, .. }) = &announcement {
+            let id = (key.clone(), demand.clone());
+            // An element that was left to that node may be free now.
+            if self.leases.has_priority(&id) {
+                self.schedule(&id);
+            }
+        }
+        self.leases.heard(key, announcement, now);
+    }
+
+    fn schedule(&mut self, id: &QueueId) {
+        let Some(queue) = self.queues.get_mut(id) else { return };
+        match queue.state {
+            // An attempt counts as a write, so a queue that backs off must ignore writes.
+            QueueState::Idle(_) if queue.futile >= FUTILE_MAX => {}
+            QueueState::Idle(_) | QueueState::Scheduled => {
+                self.set_state(id, QueueState::Scheduled);
+                self.scheduled.push(id);
+            }
+            QueueState::Probing { .. } => queue.state = QueueState::Probing { stale: true },
+            // A probe follows the last turn.
+            QueueState::Serving(_) => {}
+        }
+    }
+
+    /// Changes a queue's state and its timer.
+    fn set_state(&mut self, id: &QueueId, state: QueueState) {
+        let Some(queue) = self.queues.get_mut(id) else { return };
+        if let QueueState::Idle(due) = std::mem::replace(&mut queue.state, state) {
+            self.timers.remove(&(due, id.clone()));
+        }
+        if let QueueState::Idle(due) = state {
+            self.timers.insert((due, id.clone()));
+        }
+    }
+
+    pub(super) fn has_scheduled(&self) -> bool {
+        !self.scheduled.is_empty()
+    }
+
+    /// When the next idle queue is to be probed.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.timers.first().map(|(due, _)| *due)
+    }
+
+    /// The next queue to probe. Queues with a write go before idle queues.
+    pub(super) fn next_probe(&mut self, now: Instant) -> Option<QueueId> {
+        let is_scheduled = |id: &QueueId| {
+            self.queues.get(id).is_some_and(|queue| queue.state == QueueState::Scheduled)
+        };
+        let id = std::iter::from_fn(|| self.scheduled.pop()).find(is_scheduled).or_else(|| {
+            self.timers.first().filter(|(due, _)| *due <= now).map(|(_, id)| id.clone())
+        })?;
+        self.set_state(&id, QueueState::Probing { stale: false });
+        Some(id)
+    }
+
+    /// Applies the result of a probe that [`WaitQueues::next_probe`] asked for.
+    pub(super) fn probed(&mut self, id: &QueueId, result: Probed, now: Instant) {
+        let count = u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
+        let mut interval = POLL_PER_QUEUE.saturating_mul(count).clamp(POLL_MIN, POLL_MAX);
+        let Some(queue) = self.queues.get_mut(id) else { return };
+        if queue.entries.is_empty() {
+            self.queues.remove(id);
+            return;
+        }
+        if queue.announced + POLL_MAX <= now {
+            self.announcements.push(id);
+        }
+        match result {
+            Probed::Elements(elements) => {
+                let arrivals = queue.entries.keys().map(|(since, _)| *since);
+                let (local, remote) = self.leases.divide(id, elements, arrivals, now);
+                queue.surplus = elements - local - remote;
+                if local > 0 {
+                    return queue.give_turns(local);
+                }
+                queue.futile = 0;
+                if remote > 0 {
+                    interval = GRACE;
+                }
+            }
+            Probed::LastId(last) => {
+                let behind = queue.entries.values().filter(|entry| entry.after < last);
+                behind.for_each(|entry| entry.waiter.woken.notify_one());
+            }
+            Probed::Busy => interval = BACKOFF,
+            Probed::Failed(text) => {
+                for QueueEntry { waiter, .. } in queue.entries.values() {
+                    waiter.failure.replace(Some(text.clone()));
+                    waiter.woken.notify_one();
+                }
+            }
+        }
+        let is_stale = queue.state == QueueState::Probing { stale: true };
+        self.set_state(id, QueueState::Idle(now + interval));
+        if is_stale {
+            self.schedule(id);
+        }
+    }
+
+    pub(super) fn has_messages(&self) -> bool {
+        self.leases.has_notifications() || !self.announcements.is_empty()
+    }
+
+    /// Messages for all other nodes: at most `most` notifications and `most` announcements.
+    pub(super) fn messages(&mut self, me: NodeId, most: usize, now: Instant) -> Vec<News> {
+        let mut messages = Vec::new();
+        for id in std::iter::from_fn(|| self.announcements.pop()).take(most) {
+            let oldest = self.queues.get_mut(&id).and_then(|queue| {
+                queue.announced = now;
+                queue.entries.keys().next()
+            });
+            let waited = oldest.map(|(since, _)| now.saturating_duration_since(*since));
+            let (key, demand) = id;
+            let body = Announcement { node: me, demand, waited }.encode();
+            messages.push(News { topic: Topic::Awaited, name: Value::from(&key[..]), body });
+        }
+        for key in std::iter::from_fn(|| self.leases.next_notification()).take(most) {
+            let (name, body) = (Value::from(&key[..]), Value::from(""));
+            messages.push(News { topic: Topic::Written, name, body });
+        }
+        messages
+    }
+
+    /// Removes the leases that have ended.
+    pub(super) fn sweep(&mut self, now: Instant) {
+        self.leases.sweep(now);
+    }
+}
+
+impl WaitQueue {
+    /// Gives a turn to each of the oldest `turns` waiters.
+    fn give_turns(&mut self, turns: usize) {
+        for QueueEntry { waiter, position, .. } in self.entries.values().take(turns) {
+            waiter.turns.borrow_mut().push(*position);
+            waiter.woken.notify_one();
+        }
+        self.state = QueueState::Serving(turns);
+        self.futile = self.futile.saturating_add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(key: &str) -> QueueId {
+        (key.into(), Demand::List)
+    }
+
+    fn join(queues: &mut WaitQueues, key: &str, arrival: Arrival) -> Rc<Waiter> {
+        let waiter = Waiter::new(arrival, vec![id(key)]);
+        queues.join(&waiter, |_| EntryId::FIRST);
+        waiter
+    }
+
+    /// Answers all probes that are due. Returns their number.
+    fn probe(queues: &mut WaitQueues, elements: usize, now: Instant) -> usize {
+        let ids: Vec<_> = std::iter::from_fn(|| queues.next_probe(now)).collect();
+        ids.iter().for_each(|id| queues.probed(id, Probed::Elements(elements), now));
+        ids.len()
+    }
+
+    fn has_turn(waiter: &Waiter) -> bool {
+        !waiter.turns.take().is_empty()
+    }
+
+    #[test]
+    fn a_write_costs_one_probe_however_many_waiters_and_keys_there_are() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        let waiters: Vec<_> = (0..500).map(|n| join(&mut queues, "q", (now, n))).collect();
+        (500..2_000).for_each(|n| drop(join(&mut queues, &n.to_string(), (now, n))));
+        assert_eq!(probe(&mut queues, 0, now), 1_501);
+        queues.written(&"q".into());
+        assert_eq!(probe(&mut queues, 2, now), 1);
+        let served: Vec<_> = (0..500).filter(|n| has_turn(&waiters[*n])).collect();
+        assert_eq!(served, [0, 1]);
+        assert!(!queues.admit(&[id("q")]), "a new command would take an element of theirs");
+        assert_eq!(probe(&mut queues, 0, now + 2 * POLL_MIN), 0, "many queues poll less often");
+        assert_eq!(probe(&mut queues, 0, now + POLL_MAX), 1_500);
+    }
+
+    #[test]
+    fn a_new_command_may_take_an_element_that_no_waiter_needs() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        join(&mut queues, "q", (now, 0));
+        probe(&mut queues, 2, now);
+        assert!(queues.admit(&[id("q")]));
+        assert!(!queues.admit(&[id("q")]));
+    }
+
+    #[test]
+    fn a_write_during_a_probe_is_not_lost() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        let first = join(&mut queues, "q", (now, 0));
+        let probing = queues.next_probe(now).unwrap();
+        queues.leave(&first);
+        let second = join(&mut queues, "q", (now, 1));
+        queues.written(&"q".into());
+        queues.probed(&probing, Probed::Elements(0), now);
+        probe(&mut queues, 1, now);
+        assert!(has_turn(&second));
+        queues.end_turn(&probing, false, now);
+        queues.leave(&second);
+        assert!(queues.is_empty() && queues.next_due().is_none());
+    }
+
+    #[test]
+    fn attempts_that_keep_finding_nothing_do_not_spin() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        let waiter = join(&mut queues, "q", (now, 0));
+        for _ in 0..FUTILE_MAX {
+            assert_eq!(probe(&mut queues, 1, now), 1);
+            assert!(has_turn(&waiter));
+            queues.end_turn(&id("q"), true, now);
+            queues.written(&"q".into());
+        }
+        assert_eq!(probe(&mut queues, 1, now), 0);
+        assert_eq!(probe(&mut queues, 1, now + BACKOFF), 1);
+    }
+
+    /// Each job is pushed through node 0, which also probes first. A served worker blocks again.
+    #[test]
+    fn the_node_of_the_producer_does_not_starve_the_others() {
+        let mut nodes: [WaitQueues; 3] = Default::default();
+        let mut now = Instant::now();
+        let exchange = |nodes: &mut [WaitQueues; 3], now| {
+            for from in [0_u8, 1, 2, 0, 1] {
+                for news in nodes[usize::from(from)].messages(NodeId(from.into()), 99, now) {
+                    for to in (0..3).filter(|to| *to != usize::from(from)) {
+                        match news.topic {
+                            Topic::Awaited => nodes[to].heard("q".into(), &news.body, now),
+                            _ => nodes[to].wake(&"q".into()),
+                        }
+                    }
+                }
+            }
+        };
+        let mut workers = Vec::new();
+        for node in [0, 0, 1, 2, 2] {
+            now += Duration::from_millis(1);
+            workers.push((node, join(&mut nodes[node], "q", (now, 0))));
+        }
+        let mut served = Vec::new();
+        for _ in 0..10 {
+            exchange(&mut nodes, now);
+            nodes.iter_mut().for_each(|node| _ = probe(node, 0, now));
+            now += Duration::from_millis(1);
+            nodes[0].written(&"q".into());
+            exchange(&mut nodes, now);
+            let winner = (0..3).find_map(|node| {
+                probe(&mut nodes[node], 1, now);
+                workers.iter().position(|(_, waiter)| has_turn(waiter))
+            });
+            let (node, waiter) = &mut workers[winner.unwrap()];
+            nodes[*node].end_turn(&id("q"), false, now);
+            nodes[*node].leave(waiter);
+            *waiter = join(&mut nodes[*node], "q", (now, 0));
+            served.extend(winner);
+        }
+        assert_eq!(served, [0, 1, 2, 3, 4, 0, 1, 2, 3, 4]);
+    }
+}
