@@ -4,32 +4,42 @@
 //! arrives at most once, and all subscribers see the messages of one node in one order; those of different nodes may
 //! come in different orders.
 //!
-//! What a subscriber does not read waits for it, up to `Limits::client_output_bytes`. Beyond that the connection is
-//! closed, as in Redis.
+//! Subscriptions, patterns and unread messages ([`inbox`]) each have a limit at a node. A message
+//! whose channel is too long to match against a node's patterns reaches no pattern there.
+
+mod inbox;
+
+pub(super) use inbox::{Backlog, Inbox};
 
 use super::{
     Shared,
     args::{self, Failure},
     data::owned,
     dispatch::{self, Action, Call, Spec},
+    execute,
     frame::Frame,
     glob,
 };
 use bytes::Bytes;
+use inbox::SubscriptionCounts;
 use simpledynamo_actors::messages::TellAll;
 use simpledynamo_data::datum::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    future::poll_fn,
+    collections::BTreeMap,
     rc::Rc,
-    task::{Poll, Waker},
 };
 use tokio::sync::broadcast;
 
 const GROUP: &str = "pubsub";
 const FLAGS: &[&str] = &["pubsub", "noscript", "loading", "stale"];
+/// Memory of a subscription beside its name, bytes.
+const SUBSCRIPTION_OVERHEAD: usize = 384;
+/// The limit on the patterns of a node: about 37,000 patterns of 20 bytes.
+const PATTERN_WEIGHT_MAX: usize = 1024 * 1024;
+/// Steps of pattern matching for one command. A channel name of 256 bytes is always within them.
+const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
 
 pub(super) const COMMANDS: &[Spec] =
     &[
@@ -112,183 +122,63 @@ impl Subscription {
     }
 }
 
-/// Wakes the task of a connection. It is looked at with every request, for which `tokio::sync::Notify`, made for many
-/// threads, takes too long.
-#[derive(Debug, Default)]
-struct Bell {
-    has_rung: Cell<bool>,
-    /// The task that waits: there is one.
-    waker: RefCell<Option<Waker>>,
-}
-
-impl Bell {
-    fn ring(&self) {
-        self.has_rung.set(true);
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-
-    /// Ready once it has rung since the last time.
-    async fn rung(&self) {
-        poll_fn(|cx| {
-            if self.has_rung.take() {
-                return Poll::Ready(());
-            }
-            let mut waker = self.waker.borrow_mut();
-            if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-                *waker = Some(cx.waker().clone());
-            }
-            Poll::Pending
-        })
-        .await;
-    }
-}
-
-/// What a connection listens to, and what others have for it.
-#[derive(Debug)]
-pub(super) struct Inbox {
-    waiting: RefCell<VecDeque<Frame>>,
-    /// Bytes that the client has not been sent, and the most that may wait for it.
-    bytes: Cell<usize>,
-    bytes_max: usize,
-    came: Bell,
-    end: Bell,
-    /// Whether the connection is to end because the node stops.
-    stops: Cell<bool>,
-    pub(super) listens: RefCell<BTreeSet<(Subscription, Bytes)>>,
-    /// Whether it is shown what others send, by `MONITOR`.
-    pub(super) monitors: Cell<bool>,
-}
-
-impl Inbox {
-    /// Of a connection for which so many bytes may wait.
-    pub(super) fn new(bytes_max: usize) -> Inbox {
-        Inbox {
-            waiting: RefCell::default(),
-            bytes: Cell::new(0),
-            bytes_max,
-            came: Bell::default(),
-            end: Bell::default(),
-            stops: Cell::new(false),
-            listens: RefCell::default(),
-            monitors: Cell::new(false),
-        }
-    }
-
-    /// The connection is to end.
-    pub(super) fn end(&self) {
-        self.end.ring();
-    }
-
-    /// The node stops: the connection is to end once it has the replies that it waits for.
-    pub(super) fn stop(&self) {
-        self.stops.set(true);
-        self.end.ring();
-    }
-
-    /// Ready once the connection is to end; whether because the node stops.
-    pub(super) async fn ended(&self) -> bool {
-        self.end.rung().await;
-        self.stops.get()
-    }
-
-    /// Ready once there is something.
-    pub(super) async fn next(&self) -> Frame {
-        loop {
-            let first = self.waiting.borrow_mut().pop_front();
-            if let Some(frame) = first {
-                self.bytes.set(self.bytes.get().saturating_sub(size(&frame)));
-                return frame;
-            }
-            self.came.rung().await;
-        }
-    }
-
-    /// Everything that waits for the client.
-    pub(super) fn take(&self) -> Vec<Frame> {
-        self.bytes.set(0);
-        self.waiting.take().into()
-    }
-
-    /// Whether there is anything to listen to.
-    pub(super) fn is_listening(&self) -> bool {
-        !self.listens.borrow().is_empty()
-    }
-
-    /// To how many channels, patterns and shard channels.
-    pub(super) fn subscriptions(&self) -> (usize, usize, usize) {
-        let listens = self.listens.borrow();
-        let count = |wanted| listens.iter().filter(|(kind, _)| *kind == wanted).count();
-        (count(Subscription::Channel), count(Subscription::Pattern), count(Subscription::Shard))
-    }
-
-    /// Something for the client to be told. One that reads too slowly loses its connection.
-    pub(super) fn put(&self, frame: Frame) {
-        let bytes = self.bytes.get() + size(&frame);
-        if bytes > self.bytes_max {
-            return self.end();
-        }
-        self.bytes.set(bytes);
-        self.waiting.borrow_mut().push_back(frame);
-        self.came.ring();
-    }
-
-    fn count(&self, kind: Subscription) -> Frame {
-        let listens = self.listens.borrow();
-        let same =
-            |other: Subscription| (other == Subscription::Shard) == (kind == Subscription::Shard);
-        Frame::length(listens.iter().filter(|(other, _)| same(*other)).count())
-    }
-}
-
-fn size(frame: &Frame) -> usize {
-    let parts = match frame {
-        Frame::Push(parts) => parts,
-        Frame::Status(line) => return line.len(),
-        _ => return 0,
-    };
-    parts.iter().map(|part| if let Frame::Bulk(value) = part { value.len() } else { 16 }).sum()
-}
-
 /// Subscribers by the number of their connection.
 type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
 /// The subscribers of a node.
-#[derive(Default)]
 pub(super) struct Channels {
     listeners: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
+    /// The numbers of names in `listeners`.
+    counts: SubscriptionCounts,
+    /// Memory of all subscriptions, bytes.
+    bytes: Cell<usize>,
+    /// The sum of [`pattern_weight`] of all patterns.
+    pattern_weight: Cell<usize>,
+    pub(super) backlog: Rc<Backlog>,
+}
+
+/// The most steps that a pattern needs for one byte of a channel's name.
+fn pattern_weight(kind: Subscription, name: &[u8]) -> usize {
+    if kind == Subscription::Pattern { name.len() + 8 } else { 0 }
 }
 
 impl Channels {
-    /// Gives a message to those who listen here. Returns to how many.
+    pub(super) fn new(backlog: Rc<Backlog>) -> Channels {
+        let (listeners, counts, bytes, pattern_weight) = Default::default();
+        Channels { listeners, counts, bytes, pattern_weight, backlog }
+    }
+
+    /// Whether matching this channel against all patterns is within [`MATCH_STEPS_MAX`].
+    fn can_match(&self, channel: &[u8]) -> bool {
+        self.pattern_weight.get().saturating_mul(channel.len()) <= MATCH_STEPS_MAX
+    }
+
+    /// Gives a message to the subscribers of this node. Returns their number.
     fn deliver(&self, topic: Topic, channel: &[u8], body: &Value) -> u64 {
         let listeners = self.listeners.borrow();
         let kind = if topic == Topic::Shard { Subscription::Shard } else { Subscription::Channel };
         let mut told = 0;
-        let name = Bytes::copy_from_slice(channel);
-        for inbox in listeners.get(&(kind, name)).into_iter().flat_map(BTreeMap::values) {
-            let parts =
-                vec![Frame::text(kind.words().2), Frame::bulk(channel), Frame::Bulk(body.clone())];
-            inbox.put(Frame::Push(parts));
-            told += 1;
+        let mut send = |kind: Subscription, pattern: Option<&Bytes>, inboxes: &Inboxes| {
+            let mut parts = vec![Frame::text(kind.words().2)];
+            parts.extend(pattern.map(|pattern| Frame::bulk(pattern)));
+            parts.extend([Frame::bulk(channel), Frame::Bulk(body.clone())]);
+            // A message is not encoded for subscribers that are being disconnected.
+            if inboxes.values().any(|inbox| !inbox.has_overflowed()) {
+                let message = self.backlog.message(&Frame::Push(parts));
+                inboxes.values().for_each(|inbox| inbox.put_shared(&message));
+            }
+            told += inboxes.len() as u64;
+        };
+        if let Some(inboxes) = listeners.get(&(kind, Bytes::copy_from_slice(channel))) {
+            send(kind, None, inboxes);
         }
-        if kind == Subscription::Channel {
+        if kind == Subscription::Channel && self.can_match(channel) {
             let from = (Subscription::Pattern, Bytes::new());
             let patterns =
                 listeners.range(from..).take_while(|((kind, _), _)| *kind == Subscription::Pattern);
             for ((_, pattern), inboxes) in patterns {
-                if !glob::matches(pattern, channel, false) {
-                    continue;
-                }
-                for inbox in inboxes.values() {
-                    inbox.put(Frame::Push(vec![
-                        Frame::text(Subscription::Pattern.words().2),
-                        Frame::bulk(pattern),
-                        Frame::bulk(channel),
-                        Frame::Bulk(body.clone()),
-                    ]));
-                    told += 1;
+                if glob::matches(pattern, channel, false) {
+                    send(Subscription::Pattern, Some(pattern), inboxes);
                 }
             }
         }
@@ -297,22 +187,79 @@ impl Channels {
 
     /// The channels, or the patterns, that have listeners here.
     pub(super) fn count(&self, patterns: bool) -> usize {
-        let wanted = if patterns { Subscription::Pattern } else { Subscription::Channel };
-        self.listeners.borrow().keys().filter(|(kind, _)| *kind == wanted).count()
+        self.counts.of(if patterns { Subscription::Pattern } else { Subscription::Channel }).get()
     }
 
-    /// A connection has ended.
-    pub(super) fn leave(&self, id: u64, inbox: &Inbox) {
-        let mut listeners = self.listeners.borrow_mut();
-        for name in inbox.listens.take() {
-            if let Some(inboxes) = listeners.get_mut(&name) {
-                inboxes.remove(&id);
-                if inboxes.is_empty() {
-                    listeners.remove(&name);
+    /// Refuses subscriptions that would exceed `most` bytes or the limit on patterns.
+    fn check_room(&self, kind: Subscription, names: &[Bytes], most: usize) -> Result<(), Failure> {
+        let (mut bytes, mut weight) = (self.bytes.get(), self.pattern_weight.get());
+        for name in names {
+            bytes += SUBSCRIPTION_OVERHEAD + name.len();
+            if kind == Subscription::Pattern {
+                glob::check_length(name.len())?;
+                if !self.listeners.borrow().contains_key(&(kind, name.clone())) {
+                    weight += pattern_weight(kind, name);
                 }
             }
         }
+        if bytes > most {
+            return Err(format!(
+                "ERR the subscriptions of this node would take more than {most} bytes: subscribe at another node, or raise limits.client_output_bytes"
+            )
+            .into());
+        }
+        if weight > PATTERN_WEIGHT_MAX {
+            return Err(format!(
+                "ERR the patterns of this node would have more than {PATTERN_WEIGHT_MAX} bytes: subscribe to channels by name"
+            )
+            .into());
+        }
+        Ok(())
     }
+
+    fn add(&self, id: u64, inbox: &Rc<Inbox>, kind: Subscription, name: &Bytes) {
+        if !inbox.listens.borrow_mut().insert((kind, name.clone())) {
+            return;
+        }
+        inbox.counts.of(kind).update(|count| count + 1);
+        self.bytes.update(|bytes| bytes + SUBSCRIPTION_OVERHEAD + name.len());
+        let mut listeners = self.listeners.borrow_mut();
+        let inboxes = listeners.entry((kind, name.clone())).or_default();
+        if inboxes.is_empty() {
+            self.counts.of(kind).update(|count| count + 1);
+            self.pattern_weight.update(|weight| weight + pattern_weight(kind, name));
+        }
+        inboxes.insert(id, Rc::clone(inbox));
+    }
+
+    fn remove(&self, id: u64, inbox: &Inbox, kind: Subscription, name: &Bytes) {
+        let key = (kind, name.clone());
+        if !inbox.listens.borrow_mut().remove(&key) {
+            return;
+        }
+        inbox.counts.of(kind).update(|count| count - 1);
+        self.bytes.update(|bytes| bytes - SUBSCRIPTION_OVERHEAD - name.len());
+        let mut listeners = self.listeners.borrow_mut();
+        let Some(inboxes) = listeners.get_mut(&key) else { return };
+        inboxes.remove(&id);
+        if inboxes.is_empty() {
+            listeners.remove(&key);
+            self.counts.of(kind).update(|count| count - 1);
+            self.pattern_weight.update(|weight| weight - pattern_weight(kind, name));
+        }
+    }
+
+    /// Ends all subscriptions of a connection.
+    pub(super) fn leave(&self, id: u64, inbox: &Inbox) {
+        let names = inbox.listens.borrow().clone();
+        names.iter().for_each(|(kind, name)| self.remove(id, inbox, *kind, name));
+    }
+}
+
+/// The number in the reply to a subscription: channels and patterns count together.
+fn subscribed(inbox: &Inbox, kind: Subscription) -> Frame {
+    let (channels, patterns, shards) = inbox.subscriptions();
+    Frame::length(if kind == Subscription::Shard { shards } else { channels + patterns })
 }
 
 impl Shared {
@@ -343,13 +290,13 @@ impl Shared {
 }
 
 fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
-    let (id, inbox) = (call.session.id, &call.session.inbox);
+    let (id, inbox, channels) = (call.session.id, &call.session.inbox, &call.shared.channels);
+    let names = call.args.get(1..).unwrap_or_default();
+    channels.check_room(kind, names, call.shared.settings.registry_bytes())?;
     let mut replies = Vec::new();
-    for name in owned(call.args.get(1..).unwrap_or_default()) {
-        let mut listeners = call.shared.channels.listeners.borrow_mut();
-        listeners.entry((kind, name.clone())).or_default().insert(id, Rc::clone(inbox));
-        inbox.listens.borrow_mut().insert((kind, name.clone()));
-        let parts = vec![Frame::text(kind.words().0), Frame::bulk(&name), inbox.count(kind)];
+    for name in owned(names) {
+        channels.add(id, inbox, kind, &name);
+        let parts = vec![Frame::text(kind.words().0), Frame::bulk(&name), subscribed(inbox, kind)];
         replies.push(Frame::Push(parts));
     }
     Ok(Action::Reply(Frame::Several(replies)))
@@ -357,47 +304,58 @@ fn subscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure>
 
 fn unsubscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
     let (id, inbox) = (call.session.id, &call.session.inbox);
-    let mut names = owned(call.args.get(1..).unwrap_or_default());
+    let mut names = call.args.get(1..).unwrap_or_default().to_vec();
     if names.is_empty() {
         let listens = inbox.listens.borrow();
-        names = listens
-            .iter()
-            .filter(|(other, _)| *other == kind)
-            .map(|(_, name)| name.clone())
-            .collect();
+        let of_kind = listens.range((kind, Bytes::new())..).take_while(|(other, _)| *other == kind);
+        names = of_kind.map(|(_, name)| name.clone()).collect();
     }
     let word = || Frame::text(kind.words().1);
     // What came before goes out before: nobody expects it afterwards.
     let mut replies = inbox.take();
     for name in &names {
-        let key = (kind, name.clone());
-        let mut listeners = call.shared.channels.listeners.borrow_mut();
-        if let Some(inboxes) = listeners.get_mut(&key) {
-            inboxes.remove(&id);
-            if inboxes.is_empty() {
-                listeners.remove(&key);
-            }
-        }
-        inbox.listens.borrow_mut().remove(&key);
-        replies.push(Frame::Push(vec![word(), Frame::bulk(name), inbox.count(kind)]));
+        call.shared.channels.remove(id, inbox, kind, name);
+        replies.push(Frame::Push(vec![word(), Frame::bulk(name), subscribed(inbox, kind)]));
     }
     if names.is_empty() {
-        replies.push(Frame::Push(vec![word(), Frame::Nil, inbox.count(kind)]));
+        replies.push(Frame::Push(vec![word(), Frame::Nil, subscribed(inbox, kind)]));
     }
     Ok(Action::Reply(Frame::Several(replies)))
 }
 
 fn publish(call: &mut Call<'_>, topic: Topic) -> Result<Action, Failure> {
     let [_, channel, body] = call.args else { return Err(call.wrong_arguments()) };
+    if topic == Topic::Channel && !call.shared.channels.can_match(channel) {
+        let bytes = channel.len();
+        return Err(format!(
+            "ERR a channel name of {bytes} bytes is too long to match against the patterns of this node"
+        )
+        .into());
+    }
     Ok(Action::Reply(Frame::count(call.shared.publish(topic, channel, body))))
 }
 
 fn channels(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
-    let pattern = call.args.get(2);
+    let pattern = call.args.get(2).map_or(&b"*"[..], |pattern| pattern);
+    glob::check_length(pattern.len())?;
+    let mut matcher = glob::Matcher::new(pattern, false);
+    let (most, mut bytes) = (call.shared.settings.limits.client_output_bytes, 0);
     let listeners = call.shared.channels.listeners.borrow();
-    let names = listeners.keys().filter(|(other, _)| *other == kind).map(|(_, name)| name);
-    let fits = |name: &&Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, name, false));
-    Ok(Action::Reply(Frame::Array(names.filter(fits).map(|name| Frame::bulk(name)).collect())))
+    let all = listeners.range((kind, Bytes::new())..).take_while(|((other, _), _)| *other == kind);
+    let mut names = Vec::new();
+    for ((_, name), _) in all {
+        if matcher.matches(name) {
+            bytes += name.len();
+            names.push(Frame::bulk(name));
+        }
+        if bytes > most {
+            return Ok(Action::Reply(execute::too_long(most, "use a narrower pattern")));
+        }
+        if matcher.steps() > MATCH_STEPS_MAX {
+            return Err("ERR matching the pattern takes too many steps: use a simpler one".into());
+        }
+    }
+    Ok(Action::Reply(Frame::Array(names)))
 }
 
 fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
@@ -410,9 +368,7 @@ fn counts(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failure> {
 }
 
 fn numpat(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let listeners = call.shared.channels.listeners.borrow();
-    let patterns = listeners.keys().filter(|(kind, _)| *kind == Subscription::Pattern);
-    Ok(Action::Reply(Frame::length(patterns.count())))
+    Ok(Action::Reply(Frame::length(call.shared.channels.count(true))))
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {

@@ -28,7 +28,7 @@ use super::{
 };
 use bytes::BytesMut;
 use simpledynamo_actors::storage::KEY_BYTES_MAX;
-use simpledynamo_data::database::Database;
+use simpledynamo_data::{command::Command, database::Database, may_amplify};
 use std::{future::poll_fn, io, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
@@ -43,6 +43,8 @@ const VALUES_PER_COMMAND: usize = 16;
 const UNFINISHED_COMMANDS: usize = 16;
 /// Commands that a connection starts before other connections get their turn.
 const COMMANDS_PER_TURN: usize = 1024;
+/// A command that computes for so long ends its connection's turn.
+const SLOW_COMMAND: Duration = Duration::from_millis(1);
 /// How long, and for how many bytes, a closed connection is still read. Unread bytes at the close
 /// make the kernel reset the connection, and the client would never see the error.
 const LINGER: (Duration, usize) = (Duration::from_millis(500), 1024 * 1024);
@@ -63,6 +65,9 @@ pub(super) struct Client {
     postponed: Option<(Request, Blocked)>,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
+    /// Whether the pipeline must be empty before the next command: its last command blocks, or may
+    /// have a reply of the largest size.
+    draining: bool,
     /// Whether the end of the input has been read ahead of the parser.
     input_closed: bool,
     /// Whether the parser needs more input.
@@ -104,6 +109,7 @@ impl Client {
             input: BytesMut::new(),
             postponed: None,
             blocking: false,
+            draining: false,
             input_closed: false,
             starved: true,
             ending: false,
@@ -173,8 +179,8 @@ impl Client {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.ask_phase().await;
         }
-        if self.blocking && self.pipeline.is_empty() {
-            self.blocking = false;
+        if self.draining && self.pipeline.is_empty() {
+            (self.draining, self.blocking) = (false, false);
             self.ending |= self.session.unblocker.abandoned.get();
             self.session.unblocker.reset();
         }
@@ -189,6 +195,7 @@ impl Client {
         if self.taken >= COMMANDS_PER_TURN {
             self.taken = 0;
             tokio::task::yield_now().await;
+            return Ok(true);
         }
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -203,7 +210,7 @@ impl Client {
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let Client { shared, socket, pipeline, output, .. } = self;
         let socket = &*socket;
-        let hears = output.has_room(0);
+        let hears = output.takes_messages();
         // A blocked command proceeds even if its output is full: other waiters queue behind it.
         let work = !pipeline.is_empty() && (output.has_room(0) || pipeline.only_waits());
         let unsent = !output.is_empty() || socket.has_unsent();
@@ -222,7 +229,13 @@ impl Client {
             })), if work => {}
             () = shared.output_room.freed(), if crowded => {}
             () = shared.pause.changed(), if postponed => {}
-            frame = inbox.next(), if hears => output.push(&frame, protocol),
+            () = inbox.has_message(), if hears => {
+                while output.takes_messages() && let Some(message) = inbox.pop() {
+                    output.push_message(message, protocol);
+                }
+                // A subscriber that keeps up with a long backlog must not keep the thread.
+                self.taken += COMMANDS_PER_TURN / 16;
+            }
             ready = socket.writable(), if unsent => ready?,
             ready = socket.readable(), if self.starved && !self.ending => {
                 ready?;
@@ -285,7 +298,8 @@ impl Client {
             self.take(request);
         }
         while !self.ending
-            && !self.blocking
+            && !self.draining
+            && self.taken < COMMANDS_PER_TURN
             && self.postponed.is_none()
             && !self.session.activity.selecting.get()
             && self.pipeline.has_room()
@@ -320,7 +334,17 @@ impl Client {
         if matches!(action, Action::Close(_) | Action::Hang) {
             self.hang_up();
         }
-        self.blocking = matches!(action, Action::Wait(_));
+        match (&action, begun, &request) {
+            (Action::Wait(_), ..) => (self.blocking, self.draining) = (true, true),
+            (
+                Action::Single { command: Command::Call(_), .. },
+                Some(spec),
+                Request::Command(args),
+            ) => {
+                self.draining = may_amplify(spec.name, args);
+            }
+            _ => {}
+        }
         let silent = self.session.replies.end();
         let ticket = begun.and_then(|spec| self.ticket(spec, request, &action));
         self.pipeline.push(action, self.session.protocol, silent, ticket);
@@ -336,7 +360,11 @@ impl Client {
         let ticket = Ticket::new(spec, self.session.id, args, lasts);
         if let Action::Reply(reply) | Action::Close(reply) = action {
             let now = Instant::now();
-            self.shared.ended(ticket, now - std::mem::replace(&mut self.now, now), reply);
+            let took = now - std::mem::replace(&mut self.now, now);
+            if took > SLOW_COMMAND {
+                self.taken = COMMANDS_PER_TURN;
+            }
+            self.shared.ended(ticket, took, reply);
             return None;
         }
         Some(ticket)

@@ -36,12 +36,12 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 fn infos(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let chosen = chosen(call).map(|found| found.map_or(Frame::Nil, info));
+    let chosen = chosen(call)?.map(|found| found.map_or(Frame::Nil, info));
     Ok(Action::Reply(Frame::Array(chosen.collect())))
 }
 
 fn all_docs(call: &mut Call<'_>) -> Result<Action, Failure> {
-    Ok(Action::Reply(Frame::Map(chosen(call).flatten().map(docs).collect())))
+    Ok(Action::Reply(Frame::Map(chosen(call)?.flatten().map(docs).collect())))
 }
 
 fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
@@ -56,13 +56,17 @@ fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// The commands named, or all.
-fn chosen<'a>(call: &Call<'a>) -> Box<dyn Iterator<Item = Option<&'static Spec>> + 'a> {
-    match call.args {
-        [_, _, names @ ..] if !names.is_empty() => {
-            Box::new(names.iter().map(|name| dispatch::find(name)))
+fn chosen(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
+    /// More than all commands and subcommands. A description is far longer than its name.
+    const NAMES_MAX: usize = 1_024;
+    let chosen: Vec<_> = match call.args.get(2..).unwrap_or_default() {
+        [] => TABLE.iter().copied().map(Some).collect(),
+        names if names.len() <= NAMES_MAX => {
+            names.iter().map(|name| dispatch::find(name)).collect()
         }
-        _ => Box::new(TABLE.iter().copied().map(Some)),
-    }
+        _ => return Err(format!("ERR more than {NAMES_MAX} command names: ask for fewer").into()),
+    };
+    Ok(chosen.into_iter())
 }
 
 fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -75,6 +79,7 @@ fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
         [_, _] => list(&|_| true),
         [_, _, by, kind, wanted] if args::is(by, "FILTERBY") => {
             if args::is(kind, "PATTERN") {
+                glob::check_length(wanted.len())?;
                 list(&|spec| glob::matches(wanted, spec.name.as_bytes(), true))
             } else if args::is(kind, "ACLCAT") {
                 let category = Categories::named(wanted).unwrap_or_default();

@@ -316,9 +316,14 @@ pub async fn serve(
     let (me, execute) = (settings.me, node.execute.clone());
     let transactions = Transactions::new(me, execute, clock.clone(), Maker::Clients);
     let clients_max = settings.limits.clients;
+    let backlog =
+        channels::Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
     let shared = Rc::new(Shared {
         node,
-        output_room: Rc::new(Room::new(settings.limits.client_output_bytes)),
+        output_room: Rc::new(Room::new(
+            settings.limits.client_output_bytes,
+            2 * settings.limits.value_bytes,
+        )),
         pace: Cell::new((Instant::now(), 0, 0)),
         keys: Cell::default(),
         settings,
@@ -338,7 +343,7 @@ pub async fn serve(
         clock,
         blocked: Cell::new(0),
         settled: RefCell::default(),
-        channels: channels::Channels::default(),
+        channels: channels::Channels::new(backlog),
         pause: control::Pause::default(),
         account: account::Account::default(),
         slow_log: slowlog::SlowLog::default(),
@@ -405,7 +410,7 @@ fn admit(
     let local = stream.local_addr().unwrap_or(peer);
     let ends = Ends { peer, local, descriptor: stream.as_raw_fd() };
     let user = shared.settings.users.default_user();
-    let inbox = channels::Inbox::new(shared.settings.limits.client_output_bytes);
+    let inbox = channels::Inbox::new(shared.accepted.get(), Rc::clone(&shared.channels.backlog));
     let session = Session::new(shared.accepted.get(), ends, user, inbox);
     clients::publish(shared, &session);
     let client = client::Client::new(Rc::clone(shared), Socket::plain(stream), session);

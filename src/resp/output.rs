@@ -6,12 +6,15 @@
 //!
 //! All connections together may keep [`FULL_OUTPUTS`] times that much. While the shared memory is used
 //! up, a connection still keeps [`LEAST_BYTES`], so that every client gets on that reads its replies.
+//! Its last reply may be much larger than that, so beyond [`HARD_OUTPUTS`] a large reply is discarded.
 
 use super::{
     frame::{Frame, Protocol},
     socket::Socket,
 };
+use bytes::Bytes;
 use simpledynamo_actors::metrics::Metrics;
+use simpledynamo_data::datum::Value;
 use std::{cell::Cell, collections::VecDeque, io, rc::Rc};
 use tokio::sync::Notify;
 
@@ -19,16 +22,23 @@ use tokio::sync::Notify;
 pub(super) const LEAST_BYTES: usize = 16 * 1024;
 /// Connections that may reach `Limits::client_output_bytes` at the same time.
 pub(super) const FULL_OUTPUTS: usize = 8;
+/// Multiples of `Limits::client_output_bytes` in all outputs from which a large reply is discarded.
+const HARD_OUTPUTS: usize = FULL_OUTPUTS + 2;
 /// Bytes from which a piece of the output is closed and the next one begun: a backlog is freed piece by
 /// piece as it is sent, and never copied as a whole.
 const PIECE_BYTES: usize = 64 * 1024;
 /// Capacity that an empty output keeps, bytes.
 const IDLE_BYTES: usize = 4 * 1024;
 
+/// The command has been executed, so the error must not say that it was not.
+const DISCARDED: &str = "UNKNOWN - the command was executed, but its reply was discarded: the unread replies of this node's clients take too much memory (limits.client_output_bytes)";
+
 /// The memory that all connections share for unsent replies.
 pub(super) struct Room {
     /// Most bytes of one connection.
     each: usize,
+    /// Bytes of a reply that is never discarded.
+    ordinary: usize,
     /// Unsent bytes of all connections.
     used: Cell<usize>,
     /// Wakes connections that wait until others have sent something.
@@ -36,9 +46,10 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Room for connections of which each may keep so many bytes.
-    pub(super) fn new(each: usize) -> Room {
-        Room { each, used: Cell::new(0), freed: Notify::new() }
+    /// Room for connections of which each may keep `each` bytes. A reply of up to `ordinary` bytes is
+    /// never discarded.
+    pub(super) fn new(each: usize, ordinary: usize) -> Room {
+        Room { each, ordinary, used: Cell::new(0), freed: Notify::new() }
     }
 
     fn is_free(&self) -> bool {
@@ -67,7 +78,7 @@ impl Room {
 pub(super) struct Output {
     room: Rc<Room>,
     /// Closed pieces, the eldest first.
-    pieces: VecDeque<Vec<u8>>,
+    pieces: VecDeque<Bytes>,
     /// The piece that the next reply is appended to.
     open: Vec<u8>,
     /// Bytes of the eldest piece that have been sent.
@@ -117,23 +128,53 @@ impl Output {
     /// Appends a reply.
     pub(super) fn push(&mut self, frame: &Frame, protocol: Protocol) {
         let before = self.open.len();
-        frame.encode(protocol, &mut self.open);
+        let Room { each, ordinary, used, .. } = &*self.room;
+        if used.get() >= each.saturating_mul(HARD_OUTPUTS) && frame.size() > *ordinary {
+            Frame::error(DISCARDED).encode(protocol, &mut self.open);
+        } else {
+            frame.encode(protocol, &mut self.open);
+        }
         let bytes = self.open.len() - before;
         self.unsent += bytes;
         self.room.take(bytes);
         // A large reply counts at once, its end only slowly.
         self.typical = bytes.max(self.typical - self.typical / 8);
         if self.open.len() >= PIECE_BYTES {
-            let mut full = std::mem::take(&mut self.open);
-            full.shrink_to_fit();
-            self.pieces.push_back(full);
+            self.close_piece();
         }
+    }
+
+    /// Whether a published message may be appended. Other messages wait in the inbox, where their
+    /// subscribers share them.
+    pub(super) fn takes_messages(&self) -> bool {
+        self.unsent < PIECE_BYTES && self.has_room(0)
+    }
+
+    /// Appends a packed message of bulk strings, or a line for a monitor. A large one is not copied.
+    pub(super) fn push_message(&mut self, packed: Value, protocol: Protocol) {
+        let Some((kind, rest)) = packed.split_first() else { return };
+        self.unsent += packed.len();
+        self.room.take(packed.len());
+        self.open.push(if (*kind, protocol) == (b'>', Protocol::Resp2) { b'*' } else { *kind });
+        if rest.len() < LEAST_BYTES {
+            self.open.extend_from_slice(rest);
+            if self.open.len() >= PIECE_BYTES {
+                self.close_piece();
+            }
+        } else {
+            self.close_piece();
+            self.pieces.push_back(Bytes::from_owner(packed).slice(1..));
+        }
+    }
+
+    fn close_piece(&mut self) {
+        self.pieces.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
     }
 
     /// Writes as much as the socket takes.
     pub(super) fn flush(&mut self, socket: &mut Socket, metrics: &Metrics) -> io::Result<()> {
         while self.unsent > 0 {
-            let piece = self.pieces.front().unwrap_or(&self.open);
+            let piece = self.pieces.front().map_or(&self.open[..], |piece| piece);
             let rest = piece.get(self.sent..).unwrap_or_default();
             let whole = rest.len();
             match socket.write(rest) {
@@ -175,7 +216,7 @@ mod tests {
 
     #[test]
     fn one_connection_keeps_no_more_than_its_bound() {
-        let room = Rc::new(Room::new(100_000));
+        let room = Rc::new(Room::new(100_000, 100_000));
         let mut output = Output::new(Rc::clone(&room));
         while output.has_room(0) {
             output.push(&reply(1_000), Protocol::Resp2);
@@ -185,8 +226,19 @@ mod tests {
     }
 
     #[test]
+    fn many_connections_with_one_large_reply_each_are_bounded() {
+        let room = Rc::new(Room::new(100_000, 5_000));
+        let mut outputs: Vec<_> = (0..100).map(|_| Output::new(Rc::clone(&room))).collect();
+        outputs.iter_mut().for_each(|output| output.push(&reply(90_000), Protocol::Resp2));
+        assert!(room.used.get() < (HARD_OUTPUTS + 2) * 100_000, "{}", room.used.get());
+        let last = outputs.last_mut().unwrap();
+        last.push(&reply(4_000), Protocol::Resp2);
+        assert!(last.open.starts_with(b"-UNKNOWN ") && last.open.ends_with(b"vvv\r\n"));
+    }
+
+    #[test]
     fn replies_that_are_expected_count_as_large_as_the_last_ones() {
-        let mut output = Output::new(Rc::new(Room::new(100_000)));
+        let mut output = Output::new(Rc::new(Room::new(100_000, 100_000)));
         assert!(output.has_room(1_000), "nothing is known of their size");
         output.push(&reply(10_000), Protocol::Resp2);
         assert!(output.has_room(8));
@@ -195,7 +247,7 @@ mod tests {
 
     #[test]
     fn all_connections_together_are_bounded_and_each_still_gets_on() {
-        let room = Rc::new(Room::new(100_000));
+        let room = Rc::new(Room::new(100_000, 100_000));
         let mut outputs: Vec<_> = (0..20).map(|_| Output::new(Rc::clone(&room))).collect();
         for output in &mut outputs {
             while output.has_room(0) {

@@ -163,7 +163,8 @@ struct ReplyRoom {
 
 impl ReplyRoom {
     fn take(&mut self, bytes: usize) -> Result<(), Failure> {
-        let left = self.left.checked_sub(bytes);
+        // An empty or missing value takes memory too.
+        let left = self.left.checked_sub(bytes + size_of::<Option<Value>>());
         self.left = left.ok_or_else(|| {
             format!("ERR SORT would look up more than {} bytes: sort fewer elements", self.most)
         })?;

@@ -143,6 +143,35 @@ impl Frame {
         self.write(form, out);
     }
 
+    /// This reply as the content of a [`Frame::Packed`].
+    #[must_use]
+    pub fn packed(&self) -> Value {
+        let mut packed = Vec::new();
+        self.write(Form::Packed, &mut packed);
+        packed.into()
+    }
+
+    /// About the bytes of this reply in either protocol.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        /// A type, a number and two line ends.
+        const HEAD_BYTES: usize = 8;
+        let body = match self {
+            Frame::Ok | Frame::Nil | Frame::NilArray | Frame::Bool(_) => 0,
+            Frame::Int(_) | Frame::Double(_) => HEAD_BYTES,
+            Frame::Bulk(value) | Frame::Packed(value) => value.len(),
+            Frame::BigNumber(text) | Frame::Verbatim(text) => text.len(),
+            Frame::Text(text) | Frame::Status(text) | Frame::Error(text) => text.len(),
+            Frame::Array(all) | Frame::Set(all) | Frame::Push(all) | Frame::Several(all) => {
+                all.iter().map(Frame::size).sum()
+            }
+            Frame::Map(pairs) | Frame::Pairs(pairs) | Frame::Keyed(pairs) => {
+                pairs.iter().map(|(first, second)| first.size() + second.size()).sum()
+            }
+        };
+        HEAD_BYTES + body
+    }
+
     /// The parts of an array; none where it is something else, or cannot be read.
     #[must_use]
     pub fn into_parts(self) -> Option<Vec<Frame>> {
@@ -340,11 +369,7 @@ impl From<Frame> for Reply {
             Frame::Status(text) => Reply::Status(text.into_owned()),
             Frame::Error(text) => Reply::Error(text.into_owned()),
             Frame::Packed(value) => Reply::Packed(value),
-            other => {
-                let mut packed = Vec::new();
-                other.write(Form::Packed, &mut packed);
-                Reply::Packed(packed.into())
-            }
+            other => Reply::Packed(other.packed()),
         }
     }
 }
@@ -357,8 +382,7 @@ pub fn merged(mut parts: Vec<Frame>) -> Frame {
     }
     let (mut keys, mut bodies) = (0_usize, Vec::new());
     for part in parts {
-        let mut packed = Vec::new();
-        part.write(Form::Packed, &mut packed);
+        let packed = part.packed();
         let Some((count, body)) = packed.strip_prefix(b"@").and_then(number_line) else {
             return Frame::error("ERR the node that replied sent a reply that cannot be read");
         };

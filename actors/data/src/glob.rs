@@ -1,54 +1,169 @@
 //! Patterns of KEYS, SCAN and CONFIG GET: `*`, `?`, `[a-z]`, `[^a]`, `\` for the next byte itself.
 //!
-//! One position to come back to is enough: a later `*` takes over from an earlier one, so the work is
-//! at most the product of both lengths, where Redis's recursion is worse.
+//! Matching backtracks to the last `*` only, which is fast for ordinary patterns. Its worst case is
+//! the product of both lengths, so a [`Matcher`] counts its steps. When they exceed the cost of
+//! compiling the pattern, it changes to a bit-parallel automaton (Shift-And), which needs one step
+//! for each byte of the text and each 64 elements of the pattern.
+
+use crate::args::Failure;
+
+/// The longest pattern that a client may send, bytes.
+pub const PATTERN_BYTES_MAX: usize = 4_096;
+/// Steps of backtracking that each byte of a text pays for.
+const STEPS_PER_BYTE: usize = 8;
+
+/// Refuses a pattern of more than [`PATTERN_BYTES_MAX`] bytes.
+///
+/// # Errors
+/// The error for the client.
+pub fn check_length(bytes: usize) -> Result<(), Failure> {
+    if bytes > PATTERN_BYTES_MAX {
+        return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
+    }
+    Ok(())
+}
 
 /// Whether all of `text` matches `pattern`; `fold` ignores ASCII case.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8], fold: bool) -> bool {
-    let (mut rest, mut left) = (pattern, text);
-    let mut star: Option<(&[u8], &[u8])> = None;
-    loop {
-        if let [b'*', after @ ..] = rest {
-            star = Some((after, left));
-            rest = after;
-            continue;
+    Matcher::new(pattern, fold).matches(text)
+}
+
+/// A pattern for any number of texts.
+#[derive(Debug)]
+pub struct Matcher<'a> {
+    pattern: &'a [u8],
+    fold: bool,
+    steps: usize,
+    /// The number of steps at which backtracking is given up.
+    steps_max: usize,
+    automaton: Option<Automaton>,
+}
+
+impl<'a> Matcher<'a> {
+    /// `fold` ignores ASCII case.
+    #[must_use]
+    pub fn new(pattern: &'a [u8], fold: bool) -> Matcher<'a> {
+        Matcher { pattern, fold, steps: 0, steps_max: 256 * pattern.len(), automaton: None }
+    }
+
+    /// The work of all matches so far, in steps of about a nanosecond.
+    #[must_use]
+    pub fn steps(&self) -> usize {
+        self.steps
+    }
+
+    /// Whether all of `text` matches.
+    pub fn matches(&mut self, text: &[u8]) -> bool {
+        self.steps_max += STEPS_PER_BYTE * (text.len() + 1);
+        if self.automaton.is_none()
+            && let Some(matches) = self.backtrack(text)
+        {
+            return matches;
         }
-        match left {
-            [] if rest.is_empty() => return true,
-            [byte, after @ ..] => {
-                if let Some(next) = step(rest, *byte, fold) {
-                    (rest, left) = (next, after);
+        let automaton =
+            self.automaton.get_or_insert_with(|| Automaton::new(self.pattern, self.fold));
+        self.steps += automaton.stars.len() * (text.len() + 1);
+        automaton.matches(text)
+    }
+
+    /// None if the steps run out.
+    fn backtrack(&mut self, text: &[u8]) -> Option<bool> {
+        let (mut rest, mut left) = (self.pattern, text);
+        let mut star: Option<(&[u8], &[u8])> = None;
+        while self.steps < self.steps_max {
+            self.steps += 1;
+            match (rest, left) {
+                ([b'*'], _) | ([], []) => return Some(true),
+                ([b'*', after @ ..], _) => {
+                    star = Some((after, left));
+                    rest = after;
                     continue;
                 }
+                ([_, ..], [byte, after @ ..]) => {
+                    let (accepts, next) = step(rest, *byte, self.fold);
+                    self.steps += rest.len() - next.len();
+                    if accepts {
+                        (rest, left) = (next, after);
+                        continue;
+                    }
+                }
+                _ => {}
             }
-            [] => {}
+            // A mismatch: let the last star take one byte more.
+            let Some((after, [_, shorter @ ..])) = star else { return Some(false) };
+            star = Some((after, shorter));
+            (rest, left) = (after, shorter);
         }
-        // A mismatch: let the last star take one byte more.
-        match star {
-            Some((after, [_, shorter @ ..])) => {
-                star = Some((after, shorter));
-                (rest, left) = (after, shorter);
-            }
-            Some((_, [])) | None => return false,
-        }
+        None
     }
 }
 
-/// The pattern after its first element, where that one accepts `byte`.
-fn step(pattern: &[u8], byte: u8, fold: bool) -> Option<&[u8]> {
+/// A compiled pattern. State `n` means that the first `n` elements, stars not counted, have matched.
+#[derive(Debug)]
+struct Automaton {
+    /// For each byte, the states that it can enter.
+    entered_by: Vec<Vec<u64>>,
+    /// The states that a star follows: any byte keeps them.
+    stars: Vec<u64>,
+    accepting: usize,
+}
+
+impl Automaton {
+    fn new(pattern: &[u8], fold: bool) -> Automaton {
+        let none = vec![0; pattern.len() / 64 + 1];
+        let (mut entered_by, mut stars) = (vec![none.clone(); 256], none);
+        let add = |states: &mut Vec<u64>, state: usize| {
+            if let Some(word) = states.get_mut(state / 64) {
+                *word |= 1 << (state % 64);
+            }
+        };
+        let (mut rest, mut state) = (pattern, 0);
+        while let [first, after @ ..] = rest {
+            if *first == b'*' {
+                add(&mut stars, state);
+                rest = after;
+                continue;
+            }
+            state += 1;
+            for (byte, states) in (0..=u8::MAX).zip(&mut entered_by) {
+                if step(rest, byte, fold).0 {
+                    add(states, state);
+                }
+            }
+            rest = step(rest, 0, fold).1;
+        }
+        stars.truncate(state / 64 + 1);
+        Automaton { entered_by, stars, accepting: state }
+    }
+
+    fn matches(&self, text: &[u8]) -> bool {
+        if text.len() < self.accepting {
+            return false;
+        }
+        let mut states: Vec<u64> = (0..self.stars.len()).map(|word| u64::from(word == 0)).collect();
+        for entered in text.iter().filter_map(|byte| self.entered_by.get(usize::from(*byte))) {
+            let mut carry = 0;
+            for ((word, entered), stars) in states.iter_mut().zip(entered).zip(&self.stars) {
+                (*word, carry) = ((*word << 1 | carry) & entered | *word & stars, *word >> 63);
+            }
+        }
+        states.last().is_some_and(|word| word >> (self.accepting % 64) & 1 == 1)
+    }
+}
+
+/// Whether the pattern's first element accepts `byte`, and the pattern after that element.
+fn step(pattern: &[u8], byte: u8, fold: bool) -> (bool, &[u8]) {
     match pattern {
-        [] => None,
-        [b'?', rest @ ..] => Some(rest),
+        [] => (false, pattern),
+        [b'?', rest @ ..] => (true, rest),
         [b'[', class @ ..] => in_class(class, byte, fold),
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
-            same(*literal, byte, fold).then_some(rest)
-        }
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (same(*literal, byte, fold), rest),
     }
 }
 
-/// The pattern after the class, where it accepts `byte`. A class without end ends with the pattern.
-fn in_class(class: &[u8], byte: u8, fold: bool) -> Option<&[u8]> {
+/// [`step`] for a class. A class without end ends with the pattern.
+fn in_class(class: &[u8], byte: u8, fold: bool) -> (bool, &[u8]) {
     let (negated, mut class) = match class {
         [b'^', class @ ..] => (true, class),
         class => (false, class),
@@ -57,8 +172,8 @@ fn in_class(class: &[u8], byte: u8, fold: bool) -> Option<&[u8]> {
     let mut found = false;
     loop {
         match class {
-            [] => return (found != negated).then_some(class),
-            [b']', rest @ ..] => return (found != negated).then_some(rest),
+            [] => return (found != negated, class),
+            [b']', rest @ ..] => return (found != negated, rest),
             [b'\\', literal, rest @ ..] => {
                 found |= same(*literal, byte, fold);
                 class = rest;
@@ -83,6 +198,7 @@ fn same(a: u8, b: u8, fold: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::{collection::vec, prelude::*, sample::select};
 
     #[test]
     fn patterns_match_as_documented() {
@@ -122,8 +238,33 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_pattern_does_not_explode() {
-        let pattern = b"*a".repeat(500);
-        assert!(!matches(&[&pattern[..], b"b"].concat(), &[b'a'; 4_000], false));
+    fn the_steps_do_not_grow_with_the_product_of_the_lengths() {
+        let long = "a".repeat(1_000);
+        for pattern in [format!("*{long}b"), format!("*[{long}]b"), "*a".repeat(500) + "b"] {
+            for (texts, length) in [(1, 20_000), (4_000, 5)] {
+                let mut matcher = Matcher::new(pattern.as_bytes(), false);
+                assert!((0..texts).all(|_| !matcher.matches(&vec![b'a'; length])));
+                assert!(matcher.steps() < 1_000_000, "{} steps", matcher.steps());
+                assert!(matcher.matches(format!("{long}b").as_bytes()));
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_automaton_agrees_with_backtracking(
+            prefix in select(vec![0, 0, 62, 127]),
+            pattern in vec(prop_oneof![9 => select(&b"aabB***??[]^-\\"[..]), 1 => any::<u8>()], 0..7),
+            texts in vec(vec(select(&b"aabA]-\\"[..]), 0..6), 20),
+            fold: bool,
+        ) {
+            let pattern = [vec![b'a'; prefix], pattern].concat();
+            let automaton = Automaton::new(&pattern, fold);
+            for text in texts {
+                let text = [vec![b'a'; prefix], text].concat();
+                let mut unlimited = Matcher { steps_max: usize::MAX, ..Matcher::new(&pattern, fold) };
+                prop_assert_eq!(Some(automaton.matches(&text)), unlimited.backtrack(&text));
+            }
+        }
     }
 }

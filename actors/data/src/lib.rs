@@ -27,6 +27,8 @@ pub mod content;
 pub mod database;
 pub mod datum;
 pub mod entity;
+#[cfg(test)]
+mod extremes;
 mod families;
 pub mod frame;
 #[doc(hidden)]
@@ -45,6 +47,6 @@ pub mod splitmix;
 pub mod table;
 
 pub use families::{
-    Sorting, Sought, WatchedKey, Weighed, exec_arguments, keys_of_streams_at, refused_in_exec,
-    sought,
+    Sorting, Sought, WatchedKey, Weighed, exec_arguments, keys_of_streams_at, may_amplify,
+    refused_in_exec, sought,
 };

@@ -7,6 +7,7 @@ mod databases;
 mod encrypted;
 mod events;
 mod fake;
+mod limits;
 mod replies;
 mod sorting;
 mod users;

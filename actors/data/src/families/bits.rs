@@ -164,6 +164,7 @@ fn bitop(run: &mut Run, args: &[Bytes]) -> Done {
     if name == "NOT" && keys.len() != 1 {
         return Err("ERR BITOP NOT must be called with a single source key.".into());
     }
+    super::cost::check_repeats(run, keys)?;
     let mut values = Vec::with_capacity(keys.len());
     for key in keys {
         values.push(run.text(key)?.unwrap_or_else(|| "".into()));
@@ -176,10 +177,15 @@ fn bitop(run: &mut Run, args: &[Bytes]) -> Done {
         result.iter_mut().for_each(|byte| *byte = operation(*byte, 0));
     }
     for value in values {
-        for (at, byte) in result.iter_mut().enumerate() {
-            *byte = operation(*byte, value.get(at).copied().unwrap_or(0));
+        for (byte, other) in result.iter_mut().zip(value.iter()) {
+            *byte = operation(*byte, *other);
+        }
+        // A shorter value counts as padded with zeros, which only AND notices.
+        if name == "AND" {
+            result.truncate(value.len());
         }
     }
+    result.resize(length, 0);
     let next = (length > 0)
         .then(|| LiveKey { content: KeyContent::Text(result.into()), expires_at: None });
     run.put(into, next)?;

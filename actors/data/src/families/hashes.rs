@@ -1,6 +1,6 @@
 //! Hashes: HSET, HGET and all other commands on fields.
 
-use super::{RandomChoice, SLOW_READ, scan::ElementScan, wrong};
+use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{
     args::{self, NOT_AN_INTEGER, SYNTAX},
     command::{NOT_FINITE, OVERFLOW},
@@ -116,7 +116,9 @@ fn hget(run: &mut Run, args: &[Bytes]) -> Done {
 fn hmget(run: &mut Run, args: &[Bytes]) -> Done {
     let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
     let hash = run.read_any::<Hash>(key)?;
-    Ok(Frame::Array(fields.iter().map(|field| Frame::bulk_or_nil(hash.get(field))).collect()))
+    let values: Vec<_> = fields.iter().map(|field| hash.get(field)).collect();
+    cost::check_reply(run, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
+    Ok(Frame::Array(values.into_iter().map(Frame::bulk_or_nil).collect()))
 }
 
 fn hdel(run: &mut Run, args: &[Bytes]) -> Done {
@@ -209,7 +211,11 @@ fn hrandfield(run: &mut Run, args: &[Bytes]) -> Done {
     };
     let hash = run.read_any::<Hash>(key)?;
     let places = count.places(run, hash.len())?;
-    let chosen = places.into_iter().filter_map(|at| hash.at(at));
+    let chosen = places.iter().filter_map(|at| hash.at(*at));
+    let lengths = |(field, value): (&Bytes, &Bytes)| {
+        std::iter::once(field.len()).chain(with_values.then_some(value.len()))
+    };
+    cost::check_reply(run, chosen.clone().flat_map(lengths))?;
     Ok(if with_values {
         Frame::Pairs(chosen.map(pair).collect())
     } else {

@@ -270,7 +270,7 @@ fn pfadd(run: &mut Run, args: &[Bytes]) -> Done {
 
 fn merged(run: &mut Run, keys: &[Bytes]) -> Result<Sketch, Stop> {
     let mut all = Sketch::new();
-    for key in keys {
+    for key in super::cost::distinct(keys) {
         if let Some(counter) = Sketch::of(run, key)? {
             all.merge(&counter);
         }

@@ -1,6 +1,7 @@
 //! The commands on keys, a file a family, and what several of them read in their arguments.
 
 mod bits;
+mod cost;
 pub(crate) mod entities;
 mod expiry;
 pub(crate) mod geo;
@@ -18,6 +19,7 @@ mod streams;
 mod strings;
 mod transactions;
 
+pub use cost::may_amplify;
 pub use sort::{Sorting, Sought, Weighed, sought};
 pub use streams::keys_at as keys_of_streams_at;
 pub(crate) use transactions::{EXEC, keys as keys_of_exec, stored_keys as stored_keys_of_exec};
@@ -112,8 +114,7 @@ impl RandomChoice {
         Ok(if count < 0 { RandomChoice::Any(most) } else { RandomChoice::Different(most) })
     }
 
-    /// Places by chance among `length`. What would be more than `bytes_max` bytes, with so many bytes an
-    /// element at least, is refused.
+    /// Random positions among `length` elements. The caller checks the size of its reply.
     fn places(self, run: &mut Run, length: usize) -> Result<Vec<usize>, Failure> {
         /// Elements asked for with repetitions.
         const REPEATED_MAX: usize = 1024 * 1024;

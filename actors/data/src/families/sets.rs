@@ -1,7 +1,8 @@
 //! Sets: members, and what several sets have in common or not.
 
 use super::{
-    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, counted, positive, scan::ElementScan, wrong,
+    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, cost, counted, positive, scan::ElementScan,
+    wrong,
 };
 use crate::{
     args::{self, SYNTAX},
@@ -12,7 +13,7 @@ use crate::{
     table::{CommandSpec, How},
 };
 use bytes::Bytes;
-use std::rc::Rc;
+use std::{collections::HashSet, rc::Rc};
 
 const GROUP: &str = "set";
 
@@ -197,7 +198,8 @@ fn srandmember(run: &mut Run, args: &[Bytes]) -> Done {
         return Ok(Frame::bulk_or_nil(set.get(at)));
     };
     let places = count.places(run, set.len())?;
-    let chosen = places.into_iter().filter_map(|at| set.get(at));
+    let chosen = places.iter().filter_map(|at| set.get(*at));
+    cost::check_reply(run, chosen.clone().map(Bytes::len))?;
     Ok(Frame::Array(chosen.map(|member| Frame::bulk(member)).collect()))
 }
 
@@ -217,20 +219,25 @@ enum SetsCombined {
 }
 
 fn combine(run: &mut Run, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
-    let mut sets = Vec::with_capacity(keys.len());
-    for key in keys {
+    let mut sets = Vec::new();
+    // A repeated key changes nothing, except that the first key may also be subtracted.
+    let (first, others) = keys.split_at_checked(1).unwrap_or_default();
+    for key in first.iter().chain(cost::distinct(others)) {
         sets.push(run.read_any::<Set>(key)?);
     }
     let [first, others @ ..] = &sets[..] else { return Ok(Set::default()) };
-    let kept = |member: &&Bytes| match how {
-        SetsCombined::Inter => others.iter().all(|set| set.contains(member)),
-        SetsCombined::Diff => !others.iter().any(|set| set.contains(member)),
-        SetsCombined::Union => true,
-    };
-    if how == SetsCombined::Union {
-        return Ok(sets.iter().flat_map(|set| set.iter()).cloned().collect());
-    }
-    Ok(first.iter().filter(kept).cloned().collect())
+    Ok(match how {
+        SetsCombined::Union => sets.iter().flat_map(|set| set.iter()).cloned().collect(),
+        SetsCombined::Inter => {
+            let in_all = |member: &&Bytes| others.iter().all(|set| set.contains(member));
+            first.iter().filter(in_all).cloned().collect()
+        }
+        SetsCombined::Diff => {
+            let subtracted = others.iter().flat_map(|set| set.iter());
+            let gone: HashSet<_> = subtracted.filter(|member| first.contains(member)).collect();
+            first.iter().filter(|member| !gone.contains(member)).cloned().collect()
+        }
+    })
 }
 
 fn show(run: &mut Run, args: &[Bytes], how: SetsCombined) -> Done {

@@ -1,6 +1,6 @@
 //! SORT: the elements of a list or set, in the order of their numbers, of their bytes, or of other keys.
 
-use super::{sets::put, wrong};
+use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
     args::{self, Failure, SYNTAX},
     content::{Hash, List, Set, SortedSet},
@@ -11,6 +11,9 @@ use crate::{
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, rc::Rc};
+
+/// Bytes of all patterns of a SORT. Each pattern is expanded for each element.
+const PATTERN_BYTES_MAX: usize = 4_096;
 
 /// What a SORT is asked for.
 #[derive(Clone, Debug, Default)]
@@ -95,6 +98,11 @@ impl Sorting {
             } else {
                 return Err(SYNTAX);
             }
+        }
+        let patterns = options.by.iter().chain(&options.get);
+        if patterns.map(|pattern| pattern.len().max(1)).sum::<usize>() > PATTERN_BYTES_MAX {
+            let text = format!("ERR the patterns of SORT have more than {PATTERN_BYTES_MAX} bytes");
+            return Err(text.into());
         }
         Ok(options)
     }
@@ -247,29 +255,50 @@ pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
 }
 
 /// The value that a pattern names for an element.
-fn looked_up(run: &mut Run, pattern: &[u8], element: &Bytes) -> Result<Option<Value>, Stop> {
+fn looked_up(
+    run: &mut Run,
+    pattern: &[u8],
+    element: &Bytes,
+    budget: &mut ReplyBudget,
+) -> Result<Option<Value>, Stop> {
     let found = match sought(pattern, element) {
-        Sought::Element => return Ok(Some((&element[..]).into())),
-        Sought::Nothing => return Ok(None),
+        Sought::Element => Ok(Some((&element[..]).into())),
+        Sought::Nothing => Ok(None),
         Sought::Text(key) => run.text(&key),
         Sought::Field(key, field) => {
             let value = |hash: Rc<Hash>| hash.get(field).map(|value| (&value[..]).into());
             run.read::<Hash>(&key).map(|hash| hash.and_then(value))
         }
     };
-    match found {
+    let found = match found {
         // As Redis sees it, a key of another type has no such value.
-        Err(Stop::Error(_)) => Ok(None),
-        found => found,
-    }
+        Err(Stop::Error(_)) => None,
+        found => found?,
+    };
+    budget.take(found.as_ref().map_or(0, |value| value.len()))?;
+    Ok(found)
 }
 
-/// Has all keys looked up that a pattern names for these elements.
-fn need(run: &Run, pattern: &[u8], elements: &[Bytes]) -> Result<(), Stop> {
-    run.need(elements.iter().filter_map(|element| match sought(pattern, element) {
-        Sought::Text(key) | Sought::Field(key, _) => Some(key),
-        Sought::Element | Sought::Nothing => None,
-    }))
+/// Has all keys looked up that the patterns name for these elements, unless the names are too many.
+fn need<'a>(
+    run: &Run,
+    patterns: impl Iterator<Item = &'a [u8]>,
+    elements: &[Bytes],
+) -> Result<(), Stop> {
+    let mut budget = ReplyBudget::new(run);
+    for pattern in patterns {
+        let mut within_budget = Ok(());
+        let affordable = elements.iter().take_while(|element| {
+            within_budget = budget.take(pattern.len() + element.len());
+            within_budget.is_ok()
+        });
+        run.need(affordable.filter_map(|element| match sought(pattern, element) {
+            Sought::Text(key) | Sought::Field(key, _) => Some(key),
+            Sought::Element | Sought::Nothing => None,
+        }))?;
+        within_budget?;
+    }
+    Ok(())
 }
 
 /// How the elements of a key lie before they are sorted.
@@ -313,21 +342,20 @@ pub(super) fn sort(run: &mut Run, args: &[Bytes]) -> Done {
         elements = sorting.cut(elements);
     } else {
         let by = sorting.weights().map_or(&b"#"[..], |by| by);
-        need(run, by, &elements)?;
+        need(run, std::iter::once(by), &elements)?;
+        let mut budget = ReplyBudget::new(run);
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
-            let weight = looked_up(run, by, &element)?;
+            let weight = looked_up(run, by, &element, &mut budget)?;
             weighed.push(sorting.weigh(element, weight)?);
         }
         elements = sorting.arrange(weighed);
     }
-    for pattern in sorting.wanted() {
-        need(run, pattern, &elements)?;
-    }
-    let mut out = Vec::new();
+    need(run, sorting.wanted(), &elements)?;
+    let (mut out, mut budget) = (Vec::new(), ReplyBudget::new(run));
     for element in &elements {
         for pattern in sorting.wanted() {
-            out.push(looked_up(run, pattern, element)?);
+            out.push(looked_up(run, pattern, element, &mut budget)?);
         }
     }
     let Some(store) = sorting.store() else {

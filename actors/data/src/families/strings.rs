@@ -254,9 +254,13 @@ fn delifeq(args: &[Bytes], context: Context) -> Parsed {
 
 fn mget(run: &mut Run, args: &[Bytes]) -> Done {
     let mut values = Vec::with_capacity(args.len());
+    let mut budget = super::cost::ReplyBudget::new(run);
     for key in args.iter().skip(1) {
         values.push(match run.get(key)? {
-            Some(LiveKey { content: KeyContent::Text(value), .. }) => Frame::Bulk(value.clone()),
+            Some(LiveKey { content: KeyContent::Text(value), .. }) => {
+                budget.take(value.len())?;
+                Frame::Bulk(value.clone())
+            }
             // A key of another type has no string, as Redis sees it.
             Some(_) | None => Frame::Nil,
         });

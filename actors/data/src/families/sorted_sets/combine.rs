@@ -4,7 +4,7 @@ use super::replied;
 use crate::{
     args::{self, SYNTAX},
     content::{Set, SortedSet},
-    families::sets::put,
+    families::{cost, sets::put},
     frame::Frame,
     number,
     run::{Done, LiveKey, Run, Stop, WRONG_TYPE},
@@ -109,6 +109,7 @@ fn combine(
     how: Combine,
     options: &CombineOptions,
 ) -> Result<SortedSet, Stop> {
+    cost::check_repeats(run, keys)?;
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
         sets.push(members(run, key)?);

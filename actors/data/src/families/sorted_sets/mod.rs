@@ -4,7 +4,7 @@ mod combine;
 mod range;
 
 use super::{
-    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, counted, positive,
+    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, cost, counted, positive,
     scan::ElementScan, wrong,
 };
 use crate::{
@@ -18,9 +18,16 @@ use crate::{
 use bytes::Bytes;
 use combine::{Combine, combined, stored};
 use range::{By, lexcount, pick, removed, store_range, typed_range};
+use std::collections::{HashMap, HashSet};
 
 const GROUP: &str = "sorted-set";
 const BLOCKING: &[&str] = &["write", "blocking", "fast"];
+
+/// The longest text of a score, bytes.
+const SCORE_BYTES: usize = 24;
+/// Members that one command inserts or removes one by one. Each such change moves a part of the
+/// set, so a larger command rebuilds the set instead.
+const ONE_BY_ONE_MAX: usize = 256;
 
 /// A score that is none.
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
@@ -222,8 +229,9 @@ fn add(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, Bytes)]) -> Resul
     }
     run.write(key, |set: &mut SortedSet| {
         let mut done = Added::default();
+        let mut batch: HashMap<&Bytes, f64> = HashMap::new();
         for (score, member) in pairs {
-            let before = set.score(member);
+            let before = batch.get(member).copied().or_else(|| set.score(member));
             let score = if rules.increment { before.unwrap_or(0.0) + score } else { *score };
             done.score = match before {
                 Some(_) if rules.only_new => None,
@@ -233,10 +241,18 @@ fn add(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, Bytes)]) -> Resul
                 _ => Some(score),
             };
             if done.score.is_some() {
-                set.insert(member.clone(), score);
+                if pairs.len() > ONE_BY_ONE_MAX {
+                    batch.insert(member, score);
+                } else {
+                    set.insert(member.clone(), score);
+                }
                 done.new += usize::from(before.is_none());
                 done.changed += usize::from(before.is_some_and(|before| before != score));
             }
+        }
+        if !batch.is_empty() {
+            let old = set.all().iter().map(|(score, member)| (member, *score));
+            *set = old.chain(batch).map(|(member, score)| (member.clone(), score)).collect();
         }
         done
     })
@@ -303,7 +319,13 @@ fn zrem(run: &mut Run, args: &[Bytes]) -> Done {
         return Ok(Frame::Int(0));
     }
     let removed = run.write(key, |set: &mut SortedSet| {
-        members.iter().filter(|member| set.remove(member).is_some()).count()
+        if members.len() <= ONE_BY_ONE_MAX {
+            return members.iter().filter(|member| set.remove(member).is_some()).count();
+        }
+        let (gone, before): (HashSet<_>, _) = (members.iter().collect(), set.len());
+        let kept = set.all().iter().filter(|(_, member)| !gone.contains(member));
+        *set = kept.map(|(score, member)| (member.clone(), *score)).collect();
+        before - set.len()
     })?;
     Ok(Frame::length(removed))
 }
@@ -457,8 +479,12 @@ fn zrandmember(run: &mut Run, args: &[Bytes]) -> Done {
     };
     let set = run.read_any::<SortedSet>(key)?;
     let places = count.places(run, set.len())?;
-    let chosen: Vec<_> = places.into_iter().filter_map(|at| set.all().get(at)).cloned().collect();
-    Ok(replied(&chosen, with_scores))
+    let chosen = places.iter().filter_map(|at| set.all().get(*at));
+    let lengths = |(_, member): &(f64, Bytes)| {
+        std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
+    };
+    cost::check_reply(run, chosen.clone().flat_map(lengths))?;
+    Ok(replied(&chosen.cloned().collect::<Vec<_>>(), with_scores))
 }
 
 fn zscan(run: &mut Run, args: &[Bytes]) -> Done {
@@ -472,4 +498,46 @@ fn zscan(run: &mut Run, args: &[Bytes]) -> Done {
             out.extend([Frame::bulk(member), Frame::text(number::double(*score))]);
         },
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Context;
+    use proptest::prelude::*;
+
+    /// The sum of the replies and the resulting set, with so many members in each command.
+    fn in_commands_of(size: usize, option: &'static str, pairs: &[(i8, u8)]) -> (i64, Frame) {
+        let mut run = Run::new(Context::new(0, 1 << 20), 0);
+        run.found("z".into(), None, 0);
+        let text = |number: i16| Bytes::from(number.to_string());
+        let mut commands = vec![["ZADD", "z", "1", "7", "2", "200"].map(Bytes::from).to_vec()];
+        for chunk in pairs.chunks(size) {
+            let words = chunk.iter().flat_map(|&(score, member)| [score.into(), member.into()]);
+            let head = ["ZADD", "z", option].map(Bytes::from);
+            commands.push(head.into_iter().chain(words.map(text)).collect());
+        }
+        for chunk in pairs.chunks(size) {
+            let members = chunk.iter().map(|(_, member)| text((member / 2).into()));
+            commands.push(["ZREM", "z"].map(Bytes::from).into_iter().chain(members).collect());
+        }
+        let count = |command: &Vec<Bytes>| match run.execute(command) {
+            Ok(Frame::Int(count)) => count,
+            other => panic!("{other:?}"),
+        };
+        let sum = commands.iter().map(count).sum();
+        (sum, run.execute(&["ZRANGE", "z", "0", "-1", "WITHSCORES"].map(Bytes::from)).unwrap())
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+        #[test]
+        fn a_rebuild_equals_changes_one_by_one(
+            option in prop::sample::select(&["CH", "NX", "XX", "GT", "LT"][..]),
+            pairs in prop::collection::vec((-3..3_i8, any::<u8>()), 2 * ONE_BY_ONE_MAX),
+        ) {
+            let rebuilt = in_commands_of(pairs.len(), option, &pairs);
+            prop_assert_eq!(rebuilt, in_commands_of(ONE_BY_ONE_MAX, option, &pairs));
+        }
+    }
 }
