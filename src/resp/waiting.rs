@@ -31,7 +31,7 @@ use super::{
 use bytes::Bytes;
 use driver::Registration;
 use plan::{WaitPlan, is_nothing};
-use queues::{Demand, QueueId, Waiter};
+use queues::{BlockedClient, Demand, QueueId};
 use simpledynamo_data::datum::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
@@ -116,7 +116,7 @@ impl BlockingCommand {
         };
         let was_empty =
             was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
-        let waiter = Waiter::new((arrived, self.connection), queues);
+        let waiter = BlockedClient::new((arrived, self.connection), queues);
         let after = |position| plan.after(position);
         let registration = Registration::new(&hands.shared, waiter, after, self.argument_bytes)?;
         let deadline = plan.timeout.and_then(|timeout| arrived.checked_add(timeout));

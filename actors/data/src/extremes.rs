@@ -11,7 +11,7 @@ use crate::{
     frame::Protocol,
     run::{Run, Stop},
     splitmix,
-    table::TABLE,
+    table::{self, TABLE},
 };
 use bytes::Bytes;
 use std::{
@@ -22,7 +22,7 @@ use std::{
 const LARGE: usize = 64 * 1024;
 const REPEATS: usize = 10_000;
 const ALLOCATED_MAX: usize = 192 * 1024 * 1024;
-const REPLY_MAX: usize = 32 * 1024 * 1024;
+const REPLY_MAX: usize = 33 * 1024 * 1024;
 
 thread_local!(static ALLOCATED: Cell<usize> = const { Cell::new(0) });
 
@@ -84,15 +84,17 @@ const SETUP: &str = "set text LARGE|pfadd hll {i}*|hset hash f LARGE LARGE v|hse
 
 type Stored = Vec<(Key, Datum)>;
 
-fn run_on(stored: &Stored) -> Run {
-    let mut run = Run::new(Context::new(1_000_000, 1024 * 1024), 7).publishing();
+fn run_on(stored: &Stored, is_read: bool) -> Run {
+    // A router evaluates reads without a limit on values.
+    let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
+    let mut run = Run::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
     KEYS.iter().for_each(|key| run.found(Key::from(*key), None, 0));
     stored.iter().for_each(|(key, datum)| run.found(key.clone(), Some(datum.clone()), 1));
     run
 }
 
 fn stored() -> Stored {
-    let mut run = run_on(&Vec::new());
+    let mut run = run_on(&Vec::new(), false);
     let entries = std::iter::repeat_n("xadd streams * f v", 4_000);
     for line in SETUP.split('|').chain(entries).chain(["xreadgroup GROUP g c STREAMS streams >"]) {
         run.execute(&expand(line, 4_000)).unwrap();
@@ -102,7 +104,7 @@ fn stored() -> Stored {
 
 /// Executes a command and checks the property. Returns its error.
 fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
-    let mut run = run_on(stored);
+    let mut run = run_on(stored, table::find(&args[0]).unwrap().has("readonly"));
     let before = ALLOCATED.get();
     let (done, changes) = (run.execute(args), run.changes());
     let mut reply = Vec::new();

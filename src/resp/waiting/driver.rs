@@ -3,7 +3,7 @@
 use super::{
     is_busy,
     plan::{bulk, entry_id, probe},
-    queues::{Demand, Probed, QueueId, WaitQueues, Waiter},
+    queues::{BlockedClient, Demand, ProbeResult, QueueId, WaitQueues},
 };
 use crate::resp::{Shared, args::Failure, data::Hands, execute::Asking, frame::Frame};
 use bytes::Bytes;
@@ -83,7 +83,7 @@ impl Shared {
 /// A waiter's membership in its queues. Dropping it passes its turns to the next waiters.
 pub(super) struct Registration<'a> {
     waiters: &'a Waiters,
-    waiter: Rc<Waiter>,
+    waiter: Rc<BlockedClient>,
     /// The turns that the current attempt uses.
     turns: Vec<usize>,
     bytes: usize,
@@ -93,7 +93,7 @@ impl<'a> Registration<'a> {
     /// Adds a waiter to its queues, unless the waiters of the node would take too much memory.
     pub(super) fn new(
         shared: &'a Shared,
-        waiter: Rc<Waiter>,
+        waiter: Rc<BlockedClient>,
         after: impl Fn(usize) -> EntryId,
         argument_bytes: usize,
     ) -> Result<Registration<'a>, Failure> {
@@ -169,22 +169,22 @@ async fn run_probes(shared: &Rc<Shared>) {
     }
 }
 
-async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, Probed) {
+async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
     let (key, demand) = &id;
     let (database, name) = Database::of(key);
     let asking = Asking { node: shared.node.clone(), mark: Rc::default() };
     let hands = Hands { shared: Rc::clone(shared), asking, database };
     let result = match hands.execute_untold(&probe(demand, &Bytes::copy_from_slice(name))).await {
-        Frame::Int(elements) => Probed::Elements(usize::try_from(elements).unwrap_or(0)),
+        Frame::Int(elements) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
         // As in Redis, only a group's consumers are unblocked when their key changes its type.
         Frame::Error(text)
             if text.starts_with("WRONGTYPE") && !matches!(demand, Demand::Group(_)) =>
         {
-            Probed::Elements(0)
+            ProbeResult::Elements(0)
         }
-        Frame::Error(text) if is_busy(&text) => Probed::Busy,
-        Frame::Error(text) => Probed::Failed(text),
-        reply => Probed::LastId(bulk(&reply).and_then(entry_id).unwrap_or(EntryId::LAST)),
+        Frame::Error(text) if is_busy(&text) => ProbeResult::Busy,
+        Frame::Error(text) => ProbeResult::Failed(text),
+        reply => ProbeResult::LastId(bulk(&reply).and_then(entry_id).unwrap_or(EntryId::LAST)),
     };
     (id, result)
 }

@@ -39,7 +39,10 @@ const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_secs(AWAITED_FOR.as_secs() / 3);
 /// Rounds of turns in a row that may serve no waiter before the queue backs off.
 const FUTILE_MAX: u32 = 3;
-/// The interval of the probes of a queue that backs off, or whose probe was refused as busy.
+/// Probes in a row that must fail before the waiters get the error. One slow read must not unblock
+/// all workers, but the clients of an isolated node must learn of it.
+const FAILURES_MAX: u32 = 3;
+/// The interval of the probes of a queue that backs off, or whose probe has failed.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// What the waiters of a queue need from their key.
@@ -82,7 +85,7 @@ pub(super) type QueueId = (Key, Demand);
 pub(super) type Arrival = (Instant, u64);
 
 /// A blocked command.
-pub(super) struct Waiter {
+pub(super) struct BlockedClient {
     pub(super) arrival: Arrival,
     /// The queue of each key of the command.
     pub(super) queues: Vec<QueueId>,
@@ -93,16 +96,16 @@ pub(super) struct Waiter {
     pub(super) woken: Notify,
 }
 
-impl Waiter {
-    pub(super) fn new(arrival: Arrival, queues: Vec<QueueId>) -> Rc<Waiter> {
+impl BlockedClient {
+    pub(super) fn new(arrival: Arrival, queues: Vec<QueueId>) -> Rc<BlockedClient> {
         let (turns, failure, woken) = Default::default();
-        Rc::new(Waiter { arrival, queues, turns, failure, woken })
+        Rc::new(BlockedClient { arrival, queues, turns, failure, woken })
     }
 }
 
 /// The result of a probe.
 #[derive(Debug)]
-pub(super) enum Probed {
+pub(super) enum ProbeResult {
     Elements(usize),
     LastId(EntryId),
     /// The read was refused for now.
@@ -111,7 +114,7 @@ pub(super) enum Probed {
 }
 
 struct QueueEntry {
-    waiter: Rc<Waiter>,
+    waiter: Rc<BlockedClient>,
     /// The key's position in the command.
     position: usize,
     /// The id behind which XREAD wants entries.
@@ -138,6 +141,8 @@ struct WaitQueue {
     surplus: usize,
     /// Rounds of turns since a waiter was served or the key was empty.
     futile: u32,
+    /// Probes in a row that have failed.
+    failures: u32,
     announced: Instant,
 }
 
@@ -171,13 +176,14 @@ impl WaitQueues {
     }
 
     /// Adds a waiter to its queues. `after` gives XREAD's id for a position.
-    pub(super) fn join(&mut self, waiter: &Rc<Waiter>, after: impl Fn(usize) -> EntryId) {
+    pub(super) fn join(&mut self, waiter: &Rc<BlockedClient>, after: impl Fn(usize) -> EntryId) {
         for (position, id) in waiter.queues.iter().enumerate() {
             let queue = self.queues.entry(id.clone()).or_insert_with(|| WaitQueue {
                 entries: BTreeMap::new(),
                 state: QueueState::Scheduled,
                 surplus: 0,
                 futile: 0,
+                failures: 0,
                 announced: waiter.arrival.0,
             });
             let after = after(position);
@@ -196,7 +202,7 @@ impl WaitQueues {
     }
 
     /// Removes a waiter from its queues. Its turns must have ended.
-    pub(super) fn leave(&mut self, waiter: &Waiter) {
+    pub(super) fn leave(&mut self, waiter: &BlockedClient) {
         for id in &waiter.queues {
             let Some(queue) = self.queues.get_mut(id) else { continue };
             if id.1 != Demand::Change && queue.entries.keys().next() == Some(&waiter.arrival) {
@@ -311,7 +317,7 @@ impl WaitQueues {
     }
 
     /// Applies the result of a probe that [`WaitQueues::next_probe`] asked for.
-    pub(super) fn probed(&mut self, id: &QueueId, result: Probed, now: Instant) {
+    pub(super) fn probed(&mut self, id: &QueueId, result: ProbeResult, now: Instant) {
         let count = u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
         let mut interval = POLL_PER_QUEUE.saturating_mul(count).clamp(POLL_MIN, POLL_MAX);
         let Some(queue) = self.queues.get_mut(id) else { return };
@@ -322,8 +328,10 @@ impl WaitQueues {
         if queue.announced + POLL_MAX <= now {
             self.announcements.push(id);
         }
+        let has_failed = matches!(result, ProbeResult::Failed(_));
+        queue.failures = if has_failed { queue.failures.saturating_add(1) } else { 0 };
         match result {
-            Probed::Elements(elements) => {
+            ProbeResult::Elements(elements) => {
                 let arrivals = queue.entries.keys().map(|(since, _)| *since);
                 let (local, remote) = self.leases.divide(id, elements, arrivals, now);
                 queue.surplus = elements - local - remote;
@@ -335,12 +343,13 @@ impl WaitQueues {
                     interval = GRACE;
                 }
             }
-            Probed::LastId(last) => {
+            ProbeResult::LastId(last) => {
                 let behind = queue.entries.values().filter(|entry| entry.after < last);
                 behind.for_each(|entry| entry.waiter.woken.notify_one());
             }
-            Probed::Busy => interval = BACKOFF,
-            Probed::Failed(text) => {
+            ProbeResult::Busy => interval = BACKOFF,
+            ProbeResult::Failed(_) if queue.failures < FAILURES_MAX => interval = BACKOFF,
+            ProbeResult::Failed(text) => {
                 for QueueEntry { waiter, .. } in queue.entries.values() {
                     waiter.failure.replace(Some(text.clone()));
                     waiter.woken.notify_one();
@@ -404,8 +413,8 @@ mod tests {
         (key.into(), Demand::List)
     }
 
-    fn join(queues: &mut WaitQueues, key: &str, arrival: Arrival) -> Rc<Waiter> {
-        let waiter = Waiter::new(arrival, vec![id(key)]);
+    fn join(queues: &mut WaitQueues, key: &str, arrival: Arrival) -> Rc<BlockedClient> {
+        let waiter = BlockedClient::new(arrival, vec![id(key)]);
         queues.join(&waiter, |_| EntryId::FIRST);
         waiter
     }
@@ -413,11 +422,11 @@ mod tests {
     /// Answers all probes that are due. Returns their number.
     fn probe(queues: &mut WaitQueues, elements: usize, now: Instant) -> usize {
         let ids: Vec<_> = std::iter::from_fn(|| queues.next_probe(now)).collect();
-        ids.iter().for_each(|id| queues.probed(id, Probed::Elements(elements), now));
+        ids.iter().for_each(|id| queues.probed(id, ProbeResult::Elements(elements), now));
         ids.len()
     }
 
-    fn has_turn(waiter: &Waiter) -> bool {
+    fn has_turn(waiter: &BlockedClient) -> bool {
         !waiter.turns.take().is_empty()
     }
 
@@ -453,7 +462,7 @@ mod tests {
         queues.leave(&first);
         let second = join(&mut queues, "q", (now, 1));
         queues.written(&"q".into());
-        queues.probed(&probing, Probed::Elements(0), now);
+        queues.probed(&probing, ProbeResult::Elements(0), now);
         probe(&mut queues, 1, now);
         assert!(has_turn(&second));
         queues.end_turn(&probing, false, now);
@@ -473,6 +482,18 @@ mod tests {
         }
         assert_eq!(probe(&mut queues, 1, now), 0);
         assert_eq!(probe(&mut queues, 1, now + BACKOFF), 1);
+    }
+
+    #[test]
+    fn only_repeated_failures_of_the_probe_reach_the_waiters() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        let waiter = join(&mut queues, "q", (now, 0));
+        for failures in 1..=FAILURES_MAX {
+            let now = now + failures * BACKOFF;
+            let id = queues.next_probe(now).unwrap();
+            queues.probed(&id, ProbeResult::Failed("NOQUORUM".into()), now);
+            assert_eq!(waiter.failure.borrow().is_some(), failures == FAILURES_MAX);
+        }
     }
 
     /// Each job is pushed through node 0, which also probes first. A served worker blocks again.

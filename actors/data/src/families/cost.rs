@@ -4,7 +4,8 @@
 //! a repeated argument can make the cost a product of the two. Such a command computes its cost
 //! first, and is refused before it builds a reply or changes a key.
 //!
-//! The limits count bytes, not time, so all nodes reach the same decision.
+//! The limits depend only on the command and its keys, so all nodes reach the same decision. They
+//! cannot use the configured size of values: a router that evaluates a read does not know it.
 
 use crate::{
     args::{self, Failure},
@@ -13,12 +14,12 @@ use crate::{
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The largest reply, unless values may be larger than a quarter of it. Bytes.
+/// Bytes by which a reply may exceed the data that it is made of.
 const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Bytes of an element of a reply beside its text: its type, its length and two line ends.
 const ELEMENT_OVERHEAD: usize = 16;
-/// Stored bytes that a command may read a second time because it repeats keys, unless values may be
-/// larger than a quarter of it.
+/// Stored bytes that a command may read again because it repeats keys, beside one repetition of its
+/// largest key.
 const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The bytes that a reply may still grow by.
@@ -28,9 +29,15 @@ pub(super) struct ReplyBudget {
 }
 
 impl ReplyBudget {
-    pub(super) fn new(run: &Run) -> ReplyBudget {
-        let most = REPLY_BYTES_MAX.max(run.value_bytes_max().saturating_mul(4));
+    /// For a reply that may contain `once` bytes without repeating anything.
+    pub(super) fn new(once: usize) -> ReplyBudget {
+        let most = REPLY_BYTES_MAX.saturating_add(once);
         ReplyBudget { left: most, most }
+    }
+
+    /// For a reply that is made of these elements.
+    pub(super) fn of(elements: &[Bytes]) -> ReplyBudget {
+        ReplyBudget::new(elements.iter().map(|element| element.len() + ELEMENT_OVERHEAD).sum())
     }
 
     /// Counts an element with a text of so many bytes.
@@ -43,13 +50,17 @@ impl ReplyBudget {
     }
 }
 
-/// Refuses a reply whose elements have these lengths if it would be too large.
+/// Refuses a reply whose elements have these lengths if it would be much larger than its key.
 pub(super) fn check_reply(
-    run: &Run,
-    lengths: impl IntoIterator<Item = usize>,
-) -> Result<(), Failure> {
-    let mut budget = ReplyBudget::new(run);
-    lengths.into_iter().try_for_each(|bytes| budget.take(bytes))
+    run: &mut Run,
+    key: &[u8],
+    lengths: impl Iterator<Item = usize>,
+) -> Result<(), Stop> {
+    let total: usize = lengths.map(|bytes| bytes + ELEMENT_OVERHEAD).sum();
+    if total > REPLY_BYTES_MAX {
+        ReplyBudget::new(stored_bytes(run, key)?).take(total)?;
+    }
+    Ok(())
 }
 
 /// Bytes of a key's value as it is stored.
@@ -65,11 +76,13 @@ pub(super) fn check_repeats<'a>(
 ) -> Result<(), Stop> {
     let mut counts: BTreeMap<&Bytes, usize> = BTreeMap::new();
     keys.into_iter().for_each(|key| *counts.entry(key).or_default() += 1);
-    let most = REPEATED_BYTES_MAX.max(run.value_bytes_max().saturating_mul(4));
-    let mut repeated: usize = 0;
+    let (mut repeated, mut largest) = (0_usize, 0);
     for (key, count) in counts.into_iter().filter(|(_, count)| *count > 1) {
-        repeated = repeated.saturating_add(stored_bytes(run, key)?.saturating_mul(count - 1));
+        let bytes = stored_bytes(run, key)?;
+        repeated = repeated.saturating_add(bytes.saturating_mul(count - 1));
+        largest = largest.max(bytes);
     }
+    let most = REPEATED_BYTES_MAX + largest;
     if repeated > most {
         return Err(format!(
             "ERR the command repeats keys with more than {most} bytes in all: name each key once"

@@ -117,7 +117,7 @@ fn hmget(run: &mut Run, args: &[Bytes]) -> Done {
     let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
     let hash = run.read_any::<Hash>(key)?;
     let values: Vec<_> = fields.iter().map(|field| hash.get(field)).collect();
-    cost::check_reply(run, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
+    cost::check_reply(run, key, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
     Ok(Frame::Array(values.into_iter().map(Frame::bulk_or_nil).collect()))
 }
 
@@ -215,7 +215,7 @@ fn hrandfield(run: &mut Run, args: &[Bytes]) -> Done {
     let lengths = |(field, value): (&Bytes, &Bytes)| {
         std::iter::once(field.len()).chain(with_values.then_some(value.len()))
     };
-    cost::check_reply(run, chosen.clone().flat_map(lengths))?;
+    cost::check_reply(run, key, chosen.clone().flat_map(lengths))?;
     Ok(if with_values {
         Frame::Pairs(chosen.map(pair).collect())
     } else {

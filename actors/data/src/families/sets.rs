@@ -199,7 +199,7 @@ fn srandmember(run: &mut Run, args: &[Bytes]) -> Done {
     };
     let places = count.places(run, set.len())?;
     let chosen = places.iter().filter_map(|at| set.get(*at));
-    cost::check_reply(run, chosen.clone().map(Bytes::len))?;
+    cost::check_reply(run, key, chosen.clone().map(Bytes::len))?;
     Ok(Frame::Array(chosen.map(|member| Frame::bulk(member)).collect()))
 }
 

@@ -285,7 +285,7 @@ fn need<'a>(
     patterns: impl Iterator<Item = &'a [u8]>,
     elements: &[Bytes],
 ) -> Result<(), Stop> {
-    let mut budget = ReplyBudget::new(run);
+    let mut budget = ReplyBudget::of(elements);
     for pattern in patterns {
         let mut within_budget = Ok(());
         let affordable = elements.iter().take_while(|element| {
@@ -343,7 +343,7 @@ pub(super) fn sort(run: &mut Run, args: &[Bytes]) -> Done {
     } else {
         let by = sorting.weights().map_or(&b"#"[..], |by| by);
         need(run, std::iter::once(by), &elements)?;
-        let mut budget = ReplyBudget::new(run);
+        let mut budget = ReplyBudget::of(&elements);
         let mut weighed = Vec::with_capacity(elements.len());
         for element in elements {
             let weight = looked_up(run, by, &element, &mut budget)?;
@@ -352,7 +352,7 @@ pub(super) fn sort(run: &mut Run, args: &[Bytes]) -> Done {
         elements = sorting.arrange(weighed);
     }
     need(run, sorting.wanted(), &elements)?;
-    let (mut out, mut budget) = (Vec::new(), ReplyBudget::new(run));
+    let (mut out, mut budget) = (Vec::new(), ReplyBudget::of(&elements));
     for element in &elements {
         for pattern in sorting.wanted() {
             out.push(looked_up(run, pattern, element, &mut budget)?);

@@ -254,17 +254,17 @@ fn delifeq(args: &[Bytes], context: Context) -> Parsed {
 
 fn mget(run: &mut Run, args: &[Bytes]) -> Done {
     let mut values = Vec::with_capacity(args.len());
-    let mut budget = super::cost::ReplyBudget::new(run);
     for key in args.iter().skip(1) {
         values.push(match run.get(key)? {
-            Some(LiveKey { content: KeyContent::Text(value), .. }) => {
-                budget.take(value.len())?;
-                Frame::Bulk(value.clone())
-            }
+            Some(LiveKey { content: KeyContent::Text(value), .. }) => Frame::Bulk(value.clone()),
             // A key of another type has no string, as Redis sees it.
             Some(_) | None => Frame::Nil,
         });
     }
+    // The frames share the values, which are copied only when the reply is encoded.
+    let mut budget =
+        super::cost::ReplyBudget::new(values.iter().map(Frame::size).max().unwrap_or(0));
+    values.iter().try_for_each(|value| budget.take(value.size()))?;
     Ok(Frame::Array(values))
 }
 

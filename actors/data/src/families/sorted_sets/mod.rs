@@ -483,7 +483,7 @@ fn zrandmember(run: &mut Run, args: &[Bytes]) -> Done {
     let lengths = |(_, member): &(f64, Bytes)| {
         std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
     };
-    cost::check_reply(run, chosen.clone().flat_map(lengths))?;
+    cost::check_reply(run, key, chosen.clone().flat_map(lengths))?;
     Ok(replied(&chosen.cloned().collect::<Vec<_>>(), with_scores))
 }
 
