@@ -188,6 +188,9 @@ impl Client {
         self.output.flush(&mut self.socket, &self.shared.node.metrics)?;
         self.socket.flush()?;
         self.note_activity();
+        if let overdraft @ 1.. = self.output.take_overdraft() {
+            self.evict_others(overdraft);
+        }
         let is_done = self.pipeline.is_empty();
         if self.ending && is_done && self.output.is_empty() && !self.socket.has_unsent() {
             return Ok(false);
@@ -251,11 +254,34 @@ impl Client {
             self.session.unblocker.interrupt(Unblocking::Closed);
             return false;
         }
+        if !self.blocking {
+            // A pause must hold a bulk writer back, not fill the buffer for unfinished commands.
+            return self.input.len() < READ_BYTES;
+        }
         let has_room = self.input.len() < self.bounds.command_bytes && !self.is_over_shared_limit();
-        if !has_room && self.blocking {
+        if !has_room {
             self.session.unblocker.interrupt(Unblocking::Overrun);
         }
         has_room
+    }
+
+    /// Disconnects the other clients with the most unread replies, until they free so many bytes.
+    fn evict_others(&self, mut bytes: usize) {
+        let clients = self.shared.clients.borrow();
+        let others = clients.values().filter(|other| other.id != self.session.id);
+        let mut others: Vec<_> = others.filter(|other| other.activity.unsent.get().0 > 0).collect();
+        others.sort_by_key(|other| other.activity.unsent.get());
+        while bytes > 0
+            && let Some(other) = others.pop()
+        {
+            bytes = bytes.saturating_sub(other.activity.unsent.take().0);
+            let peer = other.ends.peer;
+            self.shared
+                .lines
+                .closed
+                .warn(|| format!("client {peer} closed: too many unread replies"));
+            other.inbox.end();
+        }
     }
 
     /// Reads once.

@@ -66,6 +66,11 @@ impl Unblocker {
         self.unblock(how);
     }
 
+    /// Whether the client has closed the connection, or the node stops.
+    pub(super) fn is_closed(&self) -> bool {
+        self.interruption.get() == Some(Unblocking::Closed)
+    }
+
     /// Lets the next command block again.
     pub(super) fn reset(&self) {
         self.interruption.set(None);

@@ -6,7 +6,7 @@
 //!
 //! All connections together may keep [`FULL_OUTPUTS`] times that much. While the shared memory is used
 //! up, a connection still keeps [`LEAST_BYTES`], so that every client gets on that reads its replies.
-//! Its last reply may be much larger than that, so beyond [`HARD_OUTPUTS`] a large reply is discarded.
+//! Its last reply may be much larger than that, so beyond [`HARD_OUTPUTS`] a large reply evicts other clients.
 
 use super::{
     frame::{Frame, Protocol},
@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 pub(super) const LEAST_BYTES: usize = 16 * 1024;
 /// Connections that may reach `Limits::client_output_bytes` at the same time.
 pub(super) const FULL_OUTPUTS: usize = 8;
-/// Multiples of `Limits::client_output_bytes` in all outputs from which a large reply is discarded.
+/// Multiples of `Limits::client_output_bytes` in all outputs from which a large reply evicts other clients.
 const HARD_OUTPUTS: usize = FULL_OUTPUTS + 2;
 /// Bytes from which a piece of the output is closed and the next one begun: a backlog is freed piece by
 /// piece as it is sent, and never copied as a whole.
@@ -30,14 +30,11 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// Capacity that an empty output keeps, bytes.
 const IDLE_BYTES: usize = 4 * 1024;
 
-/// The command has been executed, so the error must not say that it was not.
-const DISCARDED: &str = "UNKNOWN - the command was executed, but its reply was discarded: the unread replies of this node's clients take too much memory (limits.client_output_bytes)";
-
 /// The memory that all connections share for unsent replies.
 pub(super) struct Room {
     /// Most bytes of one connection.
     each: usize,
-    /// Bytes of a reply that is never discarded.
+    /// Bytes of a reply that never evicts a client.
     ordinary: usize,
     /// Unsent bytes of all connections.
     used: Cell<usize>,
@@ -47,7 +44,7 @@ pub(super) struct Room {
 
 impl Room {
     /// Room for connections of which each may keep `each` bytes. A reply of up to `ordinary` bytes is
-    /// never discarded.
+    /// never an overdraft.
     pub(super) fn new(each: usize, ordinary: usize) -> Room {
         Room { each, ordinary, used: Cell::new(0), freed: Notify::new() }
     }
@@ -87,12 +84,22 @@ pub(super) struct Output {
     unsent: usize,
     /// About the size of recent replies, bytes.
     typical: usize,
+    /// Bytes of large replies that came while the shared memory was beyond its hard limit.
+    overdraft: usize,
 }
 
 impl Output {
     /// Nothing to send.
     pub(super) fn new(room: Rc<Room>) -> Output {
-        Output { room, pieces: VecDeque::new(), open: Vec::new(), sent: 0, unsent: 0, typical: 0 }
+        Output {
+            room,
+            pieces: VecDeque::new(),
+            open: Vec::new(),
+            sent: 0,
+            unsent: 0,
+            typical: 0,
+            overdraft: 0,
+        }
     }
 
     /// Whether everything has been sent.
@@ -128,13 +135,12 @@ impl Output {
     /// Appends a reply.
     pub(super) fn push(&mut self, frame: &Frame, protocol: Protocol) {
         let before = self.open.len();
-        let Room { each, ordinary, used, .. } = &*self.room;
-        if used.get() >= each.saturating_mul(HARD_OUTPUTS) && frame.size() > *ordinary {
-            Frame::error(DISCARDED).encode(protocol, &mut self.open);
-        } else {
-            frame.encode(protocol, &mut self.open);
-        }
+        frame.encode(protocol, &mut self.open);
         let bytes = self.open.len() - before;
+        let Room { each, ordinary, used, .. } = &*self.room;
+        if bytes > *ordinary && used.get() >= each.saturating_mul(HARD_OUTPUTS) {
+            self.overdraft += bytes;
+        }
         self.unsent += bytes;
         self.room.take(bytes);
         // A large reply counts at once, its end only slowly.
@@ -142,6 +148,11 @@ impl Output {
         if self.open.len() >= PIECE_BYTES {
             self.close_piece();
         }
+    }
+
+    /// The bytes that other connections must free for this connection's latest replies.
+    pub(super) fn take_overdraft(&mut self) -> usize {
+        std::mem::take(&mut self.overdraft)
     }
 
     /// Whether a published message may be appended. Other messages wait in the inbox, where their
@@ -226,14 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_with_one_large_reply_each_are_bounded() {
-        let room = Rc::new(Room::new(100_000, 5_000));
-        let mut outputs: Vec<_> = (0..100).map(|_| Output::new(Rc::clone(&room))).collect();
-        outputs.iter_mut().for_each(|output| output.push(&reply(90_000), Protocol::Resp2));
-        assert!(room.used.get() < (HARD_OUTPUTS + 2) * 100_000, "{}", room.used.get());
-        let last = outputs.last_mut().unwrap();
-        last.push(&reply(4_000), Protocol::Resp2);
-        assert!(last.open.starts_with(b"-UNKNOWN ") && last.open.ends_with(b"vvv\r\n"));
+    fn only_a_large_reply_beyond_the_hard_limit_is_an_overdraft() {
+        let mut output = Output::new(Rc::new(Room::new(100_000, 5_000)));
+        (0..HARD_OUTPUTS).for_each(|_| output.push(&reply(100_000), Protocol::Resp2));
+        output.push(&reply(4_000), Protocol::Resp2);
+        assert_eq!(output.take_overdraft(), 0);
+        output.push(&reply(90_000), Protocol::Resp2);
+        assert!(output.take_overdraft() > 90_000);
     }
 
     #[test]

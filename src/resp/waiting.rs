@@ -65,7 +65,7 @@ pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(match WaitPlan::parse(&args)? {
         None => Action::Task(Box::pin(async move { hands.execute(&args).await })),
         Some(plan) if plan.timeout == Some(Duration::ZERO) => {
-            Action::Task(Box::pin(async move { plan.first_attempt(&hands).await }))
+            Action::Task(Box::pin(async move { plan.attempt(&hands, plan.keys.len()).await }))
         }
         Some(plan) => start(call, plan, args)?,
     })
@@ -103,29 +103,86 @@ struct BlockingCommand {
 impl BlockingCommand {
     async fn run(mut self, queues: Vec<QueueId>) -> Result<Frame, Failure> {
         let arrived = Instant::now();
-        self.plan.resolve_ids(&self.hands).await?;
+        let deadline = self.plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
+        while let Err(text) = self.plan.resolve_ids(&self.hands).await {
+            if !is_busy(&text) {
+                return Err(text);
+            }
+            sleep(BUSY_PAUSE).await;
+            if self.unblocker.is_closed() {
+                return self.interrupted(Unblocking::Closed);
+            }
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Ok(Frame::NilArray);
+            }
+        }
         let (hands, plan) = (&self.hands, &self.plan);
         let was_empty = if hands.shared.waiters.admit(&queues) {
-            match plan.first_attempt(hands).await {
-                Frame::Error(text) => Err(text),
-                reply if is_nothing(&reply) => Ok(true),
-                reply => return Ok(reply),
+            match self.first_attempt().await {
+                None => return self.interrupted(Unblocking::Closed),
+                Some(Frame::Error(text)) => Err(text),
+                Some(reply) if is_nothing(&reply) => Ok(true),
+                Some(reply) => return Ok(reply),
             }
         } else {
-            plan.dry_run(hands).await
+            match self.gated(plan.keys.len() > 1, plan.dry_run(hands)).await {
+                None => return self.interrupted(Unblocking::Closed),
+                Some(was_empty) => was_empty,
+            }
         };
         let was_empty =
             was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
         let waiter = BlockedClient::new((arrived, self.connection), queues);
         let after = |position| plan.after(position);
         let registration = Registration::new(&hands.shared, waiter, after, self.argument_bytes)?;
-        let deadline = plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
         self.block(registration, deadline, was_empty).await
+    }
+
+    /// Does some work, behind the gate of the first key if it is a transaction. A transaction cannot
+    /// be cancelled, so commands wait for each other here. None: the connection closed meanwhile.
+    async fn gated<T>(&self, is_transaction: bool, work: impl Future<Output = T>) -> Option<T> {
+        let Some(key) = self.plan.keys.first().filter(|_| is_transaction) else {
+            return Some(work.await);
+        };
+        let gate = self.hands.shared.waiters.gate(key);
+        let _guard = match gate.lock.try_lock() {
+            Ok(guard) => guard,
+            Err(_) => Some(gate.lock.lock().await).filter(|_| !self.unblocker.is_closed())?,
+        };
+        Some(work.await)
+    }
+
+    /// An attempt with the first `keys` keys. None: the connection has closed.
+    async fn attempt(&self, keys: usize) -> Option<Frame> {
+        self.gated(self.plan.needs_transaction(keys), self.plan.attempt(&self.hands, keys)).await
+    }
+
+    /// A pop tries its first key alone, which needs no transaction, and then all keys.
+    async fn first_attempt(&self) -> Option<Frame> {
+        if self.plan.has_choice() {
+            let reply = self.plan.pop_from(&self.hands, 0).await;
+            if !is_nothing(&reply) {
+                return Some(reply);
+            }
+        }
+        self.attempt(self.plan.keys.len()).await
+    }
+
+    /// An attempt of a blocked command. A pop ignores a key that has changed its type meanwhile.
+    async fn later_attempt(&self, keys: usize) -> Option<Frame> {
+        let is_wrong_type =
+            |reply: &Frame| matches!(reply, Frame::Error(text) if text.starts_with("WRONGTYPE"));
+        let reply = self.attempt(keys).await?;
+        if !self.plan.has_choice() || !is_wrong_type(&reply) {
+            return Some(reply);
+        }
+        let reply = self.plan.pop_from(&self.hands, keys - 1).await;
+        Some(if is_wrong_type(&reply) { Frame::NilArray } else { reply })
     }
 
     /// Makes an attempt at each wake-up. `was_empty`: all keys were empty at one moment since the
     /// command arrived. Without such a moment a nil reply would be wrong, so the timeout leads to a
-    /// last attempt.
+    /// last attempt, which is repeated while it is refused as busy.
     async fn block(
         &self,
         mut registration: Registration<'_>,
@@ -168,10 +225,13 @@ impl BlockingCommand {
                 // The last attempt has used the turn of this wake-up.
                 continue;
             }
-            match plan.attempt(hands, keys.unwrap_or(plan.keys.len())).await {
+            let Some(reply) = self.later_attempt(keys.unwrap_or(plan.keys.len())).await else {
+                return self.interrupted(Unblocking::Closed);
+            };
+            match reply {
                 reply if is_nothing(&reply) && timed_out => return Ok(Frame::NilArray),
                 reply if is_nothing(&reply) => {}
-                Frame::Error(text) if is_busy(&text) && !timed_out => {
+                Frame::Error(text) if is_busy(&text) => {
                     sleep(BUSY_PAUSE).await;
                     // A queue of readers gives no turns, so it does not repeat the wake-up.
                     is_woken = !plan.demand.consumes();

@@ -234,3 +234,38 @@ async fn the_memory_of_blocked_commands_is_limited() {
     until_info(&mut admin, "blocked_clients", 0).await;
     admin.expect(&format!("{line}0.001"), "*-1\r\n").await;
 }
+
+#[actix::test]
+async fn a_connection_that_closes_behind_another_transaction_takes_nothing() {
+    let front = Front::start(settings()).await;
+    let (mut admin, mut first) = (front.connect().await, front.connect().await);
+    admin.expect("RPUSH q a b", ":2\r\n").await;
+    front.shelf.borrow_mut().hold = true;
+    first.send("BLMOVE q done LEFT LEFT 0\r\n").await;
+    until(|| !front.shelf.borrow().waiting.is_empty()).await;
+    let mut second = front.connect().await;
+    second.send("PING\r\nBLMOVE q done LEFT LEFT 0\r\n").await;
+    second.stream.shutdown().await.unwrap();
+    assert_eq!(second.reply().await, "+PONG\r\n");
+    // The close arrived before this request.
+    admin.expect("PING", "+PONG\r\n").await;
+    {
+        let mut shelf = front.shelf.borrow_mut();
+        shelf.hold = false;
+        let delayed = shelf.waiting.len();
+        shelf.release(delayed);
+    }
+    assert_eq!(first.reply().await, "$1\r\na\r\n");
+    assert_eq!(second.rest().await, "");
+    admin.expect("LLEN q", ":1\r\n").await;
+}
+
+#[actix::test]
+async fn a_blocked_pop_ignores_a_key_that_has_changed_its_type() {
+    let front = Front::start(settings()).await;
+    let mut admin = front.connect().await;
+    let mut wire = block_all(&front, &mut admin, &["BLPOP a b 0"]).await.remove(0);
+    admin.expect("SET a text", "+OK\r\n").await;
+    admin.expect("RPUSH b job", ":1\r\n").await;
+    assert_eq!(wire.reply().await, popped("b", "job"));
+}

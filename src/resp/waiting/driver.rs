@@ -12,11 +12,12 @@ use simpledynamo_actors::messages::TellAll;
 use simpledynamo_data::{content::stream::EntryId, database::Database, datum::Key};
 use std::{
     cell::{Cell, RefCell},
-    rc::Rc,
+    collections::BTreeMap,
+    rc::{Rc, Weak},
     time::Duration,
 };
 use tokio::{
-    sync::Notify,
+    sync::{Mutex, Notify},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
@@ -37,6 +38,8 @@ pub(in crate::resp) struct Waiters {
     queues: RefCell<WaitQueues>,
     /// Memory of all waiters, bytes.
     bytes: Cell<usize>,
+    /// The gates that are in use, by the client's name of a key.
+    gates: RefCell<BTreeMap<Bytes, Weak<Mutex<()>>>>,
     probes_due: Notify,
     messages_due: Notify,
 }
@@ -60,6 +63,14 @@ impl Waiters {
         self.queues.borrow_mut().admit(ids)
     }
 
+    /// The lock at which the transactions of blocking commands with this first key queue.
+    pub(super) fn gate(&self, key: &Bytes) -> KeyGate<'_> {
+        let mut gates = self.gates.borrow_mut();
+        let lock = gates.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        gates.insert(key.clone(), Rc::downgrade(&lock));
+        KeyGate { waiters: self, key: key.clone(), lock }
+    }
+
     /// Another node reports a write to a key.
     pub(in crate::resp) fn wake(&self, key: &[u8]) {
         self.update(|queues| queues.wake(&Key::from(key)));
@@ -68,6 +79,21 @@ impl Waiters {
     /// Another node announces waiters for a key.
     pub(in crate::resp) fn heard(&self, key: &[u8], announcement: &[u8]) {
         self.update(|queues| queues.heard(Key::from(key), announcement, Instant::now()));
+    }
+}
+
+/// A reference to a key's gate. The last reference removes the gate.
+pub(super) struct KeyGate<'a> {
+    waiters: &'a Waiters,
+    key: Bytes,
+    pub(super) lock: Rc<Mutex<()>>,
+}
+
+impl Drop for KeyGate<'_> {
+    fn drop(&mut self) {
+        if Rc::strong_count(&self.lock) == 1 {
+            self.waiters.gates.borrow_mut().remove(&self.key);
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use super::queues::Demand;
 use crate::resp::{
     args::{self, Failure, SYNTAX},
     data::Hands,
+    execute,
     frame::{self, Frame},
 };
 use bytes::Bytes;
@@ -194,23 +195,36 @@ impl WaitPlan {
         Ok(())
     }
 
-    /// The first attempt. A pop tries its first key alone, which needs no transaction.
-    pub(super) async fn first_attempt(&self, hands: &Hands) -> Frame {
-        if self.ids.is_empty() && self.keys.len() > 1 {
-            let reply = self.attempt(hands, 1).await;
-            if !is_nothing(&reply) {
-                return reply;
-            }
-        }
-        self.attempt(hands, self.keys.len()).await
+    /// Whether the command is a pop with several keys to choose from.
+    pub(super) fn has_choice(&self) -> bool {
+        self.ids.is_empty() && self.keys.len() > 1
+    }
+
+    /// Whether an [attempt](WaitPlan::attempt) with so many keys is a transaction.
+    pub(super) fn needs_transaction(&self, keys: usize) -> bool {
+        // Behind its source a move has a destination and a timeout, where a pop has only a timeout.
+        let is_move = self.demand == Demand::List && !self.counted && self.tail.len() > 1;
+        is_move || if self.ids.is_empty() { keys > 1 } else { self.keys.len() > 1 }
+    }
+
+    /// Pops from the key at `position` alone.
+    pub(super) async fn pop_from(&self, hands: &Hands, position: usize) -> Frame {
+        hands.execute(&self.command(position..position + 1)).await
     }
 
     /// Executes the command without waiting. A pop uses its first `keys` keys; a read of streams
     /// always uses all.
     pub(super) async fn attempt(&self, hands: &Hands, keys: usize) -> Frame {
         let is_pop = self.ids.is_empty();
+        let most = hands.shared.settings.limits.client_output_bytes;
         let mut parts = Vec::new();
         for range in batches(if is_pop { keys } else { self.keys.len() }) {
+            if parts.iter().map(Frame::size).sum::<usize>() > most {
+                if self.demand.consumes() {
+                    break;
+                }
+                return execute::too_long(most, "read fewer streams, or use COUNT");
+            }
             match hands.execute(&self.command(range)).await {
                 reply if is_nothing(&reply) => {}
                 reply if is_pop => return reply,

@@ -191,7 +191,9 @@ impl WaitQueues {
             // A command may name a key twice.
             let entry = queue.entries.entry(waiter.arrival).or_insert(entry);
             entry.after = entry.after.min(after);
-            if queue.entries.keys().next() == Some(&waiter.arrival) {
+            let is_oldest = queue.entries.keys().next() == Some(&waiter.arrival);
+            // A queue of watchers has no probes that would renew its announcement.
+            if is_oldest || queue.announced + POLL_MAX <= waiter.arrival.0 {
                 self.announcements.push(id);
             }
             // The key may have been written since the waiter's first attempt.
