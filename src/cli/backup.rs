@@ -11,14 +11,17 @@ use super::{
         file::{BackupPart, BackupReader, BackupWriter},
         read_ring, store_all, way, way_of_pages,
     },
-    import::put_entries,
+    import::put_entry,
     offline, out,
+    up::StopSignals,
 };
 use crate::{
     cli::client::Reply,
     config::{Cluster, parse_size},
+    http::ask,
 };
 use clap::Args;
+use futures::future::join_all;
 use simpledynamo_data::{database::Database, rdb};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -30,7 +33,7 @@ use std::{
 };
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 
 /// How long a node may take to say how many keys there are.
@@ -76,6 +79,10 @@ fn of(path: &Path) -> impl Fn(io::Error) -> Failure {
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
     let BackupArguments { file, rate } = arguments;
     let name = file.file_name().ok_or_else(|| Failure::new("a backup needs the name of a file"))?;
+    if file.is_dir() {
+        return Err(Failure::new(format!("{} is a directory: name a file", file.display())));
+    }
+    let mut stop = StopSignals::new()?;
     let mut partial = name.to_owned();
     partial.push(".partial");
     let partial = file.with_file_name(partial);
@@ -83,33 +90,59 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     let (found, waiting) = way_of_pages();
     let write = write(waiting, &partial, *rate, &counts);
     let write = async { write.await.map_err(of(&partial)) };
-    let copied = async { tokio::try_join!(read_ring(cluster, found), write) };
+    let copied = async {
+        let ((), bytes) = tokio::try_join!(read_ring(cluster, found), write)?;
+        fs::rename(&partial, file).map_err(of(file))?;
+        Ok(bytes)
+    };
+    let progress = async {
+        let estimate = async { counts.expected.store(estimate_keys(cluster).await, Relaxed) };
+        tokio::join!(estimate, counts.tell())
+    };
     let copied = tokio::select! {
         copied = copied => copied,
-        () = counts.tell() => return Ok(()),
+        signal = stop.next() => Err(Failure::new(format!("{signal}: no backup was written"))),
+        _ = progress => return Ok(()),
     };
-    let bytes = match copied {
-        Ok(((), bytes)) => bytes,
-        Err(failure) => {
-            // Best effort: the failure is told.
-            let _ = fs::remove_file(&partial);
-            return Err(failure);
-        }
-    };
-    fs::rename(&partial, file).map_err(of(file))?;
+    out::progress("");
+    // Best effort: the failure is reported in any case.
+    let bytes = copied.inspect_err(|_| drop(fs::remove_file(&partial)))?;
     let home = file.parent().filter(|home| !home.as_os_str().is_empty());
     File::open(home.unwrap_or(Path::new(".")))
         .and_then(|home| home.sync_all())
         .map_err(of(file))?;
-    out::progress("");
     let keys = counts.copied.load(Relaxed);
     out::line(format!(
-        "{keys} keys in {}, {} MiB, after {:.1} s",
+        "{keys} keys in {}, {}, after {:.1} s",
         file.display(),
-        bytes.div_ceil(1 << 20),
+        file_size(bytes),
         begun.elapsed().as_secs_f64()
     ))?;
     Ok(())
+}
+
+fn file_size(bytes: u64) -> String {
+    match bytes {
+        0..1_024 => format!("{bytes} B"),
+        1_024..0x10_0000 => format!("{:.1} KiB", bytes as f64 / 1_024.0),
+        _ => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+    }
+}
+
+/// The number of keys, extrapolated from the nodes that report their own; 0 where none does.
+async fn estimate_keys(cluster: &Cluster) -> u64 {
+    let passwords = cluster.passwords();
+    let asked = cluster.nodes.iter().map(|node| timeout(PATIENCE, ask::status(node, &passwords)));
+    let (ring, mut keys, mut share) = (cluster.ring(), 0, 0.0);
+    for page in join_all(asked).await.into_iter().flatten().flatten() {
+        keys += page.live;
+        for (first, last, range) in ring.segments() {
+            if ring.preference_list(range).contains(&NodeId(page.id)) {
+                share += last.saturating_sub(first) as f64 / u64::MAX as f64;
+            }
+        }
+    }
+    if share > 0.0 { (keys as f64 / share).round() as u64 } else { 0 }
 }
 
 /// Writes what comes. Returns the length of the file.
@@ -135,19 +168,23 @@ async fn write(
 }
 
 /// Reads the whole file. Returns its parts and keys; an error names the first part that is damaged.
-fn look_through(path: &Path) -> Result<(u64, u64), Failure> {
+/// `decode`: also decode every value, as a restore does.
+fn look_through(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
     let told = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let mut reader =
         BackupReader::new(BufReader::new(File::open(path).map_err(of(path))?)).map_err(told)?;
     let (mut parts, mut keys) = (0, 0);
     while let Some(part) = reader.next_part().map_err(told)? {
         (parts, keys) = (parts + 1, keys + part.keys);
+        let mut entries = rdb::File::part(part.bytes);
+        let in_part = |why| told(format!("part {parts} cannot be restored: {why}"));
+        while decode && entries.next_entry().map_err(in_part)?.is_some() {}
     }
     Ok((parts, keys))
 }
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
-    let (parts, keys) = look_through(&arguments.file)?;
+    let (parts, keys) = look_through(&arguments.file, true)?;
     let parts = if parts == 1 { "1 part".to_owned() } else { format!("{parts} parts") };
     out::line(format!("{} is whole: {keys} keys in {parts}", arguments.file.display()))?;
     Ok(())
@@ -160,10 +197,10 @@ pub(super) async fn restore(
 ) -> Result<(), Failure> {
     let RestoreArguments { file, replace, offline, node } = arguments;
     // Nothing is restored from a file that is damaged further on.
-    let (_, expected) = look_through(file)?;
+    let (_, expected) = look_through(file, false)?;
     if *offline {
         out::line(format!("{expected} keys to restore"))?;
-        return offline::restore(cluster, place, file, node).await;
+        return offline::restore(cluster, place, file, node, expected).await;
     }
     let there = count_keys(cluster).await?;
     if there > 0 && !replace {
@@ -172,8 +209,9 @@ pub(super) async fn restore(
         )));
     }
     out::line(format!("{expected} keys to restore"))?;
-    let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (keys, waiting) = way();
+    let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
+    let begun = Instant::now();
+    let (keys, waiting) = way(cluster.limits.value_bytes);
     let read = async {
         // The way ends with this block.
         let keys = keys;
@@ -181,8 +219,11 @@ pub(super) async fn restore(
         let opened = BufReader::new(File::open(file).map_err(of(file))?);
         let mut reader = BackupReader::new(opened).map_err(told)?;
         while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(told)? {
-            if !put_entries(&mut rdb::File::part(bytes), &keys, &counts).await? {
-                break;
+            let mut part = rdb::File::part(bytes);
+            while let Some(entry) = part.next_entry().map_err(told)? {
+                if !put_entry(entry, &keys, &counts).await {
+                    return Ok(());
+                }
             }
         }
         Ok::<_, Failure>(())

@@ -1,35 +1,65 @@
-//! `import`: copies the keys of a Redis, from the server while it runs or from its RDB file.
+//! `import`: copies the keys of a Redis or Valkey, from the running server or from its RDB file.
 //!
-//! Each key is restored as a whole, with its expiry, in the database that it was in. A key that changes while it is
-//! copied has the content of one moment; those that are written after they were copied are copied again by a second
-//! call.
+//! Each key is restored as a whole, with its expiry, in the database that it was in. A key that
+//! changes while it is copied has the content of one moment. Every part of the source that is not
+//! copied is named, and the exit code is 1 then.
 
 use super::{
     Failure,
-    copies::{Copied, CopyCounts, Found, Servers, database, fetch_all, store_all, way},
+    copies::{
+        CopyCounts, Found, database,
+        redis::{RedisLogin, RedisServer},
+        store_all, way,
+    },
+    out,
 };
-use crate::config::Cluster;
+use crate::{config::Cluster, tls::Dialer};
 use clap::Args;
-use simpledynamo_data::rdb::{self, File, FileEntry};
-use std::{net::ToSocketAddrs, path::Path};
+use simpledynamo_data::rdb::{File, FileEntry, FileItem};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::atomic::Ordering::Relaxed,
+};
 use tokio::time::Instant;
+
+/// The advice for every part of an append-only log.
+const REPLAY: &str = "start a server on the append-only files, and import from that server";
 
 /// `import`
 #[derive(Args, Debug)]
 pub(super) struct ImportArguments {
-    /// An RDB file, or HOST:PORT of a running Redis.
+    /// An RDB file, or HOST:PORT of a running Redis or Valkey; any node of a Redis Cluster.
     from: String,
-    /// The password of that Redis.
+    /// The user name at that server.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// The password at that server.
     #[arg(long, env = "REDIS_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Replace keys that are in the ring already; without it they are left as they are.
+    /// Connect to that server with TLS.
+    #[arg(long)]
+    tls: bool,
+    /// The certificate authorities to trust, in PEM form; by default those of the system.
+    #[arg(long, value_name = "FILE", requires = "tls")]
+    cacert: Option<PathBuf>,
+    /// A client certificate to show to that server, in PEM form.
+    #[arg(long, value_name = "FILE", requires = "tls", requires = "key")]
+    cert: Option<PathBuf>,
+    /// The private key of the client certificate.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+    /// The name in the server's certificate, where it differs from HOST.
+    #[arg(long, value_name = "NAME", requires = "tls")]
+    sni: Option<String>,
+    /// Replace keys that are in the cluster already; without it they are left as they are.
     #[arg(long)]
     replace: bool,
 }
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
     let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (keys, waiting) = way();
+    let (keys, waiting) = way(cluster.limits.value_bytes);
     let path = Path::new(&arguments.from);
     let find = async {
         // The way ends with this block.
@@ -37,7 +67,7 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
         if path.exists() {
             from_file(path, &keys, &counts).await
         } else {
-            from_server(&arguments.from, arguments.password.as_deref(), &keys).await
+            from_server(arguments, &keys, &counts).await
         }
     };
     let store = store_all(cluster, waiting, &counts, arguments.replace);
@@ -45,46 +75,99 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
         ended = async { tokio::join!(find, store) } => ended,
         () = counts.tell() => return Ok(()),
     };
-    found?;
-    stored?;
-    counts.conclude(begun)
+    match (found.and(stored), counts.copied.load(Relaxed)) {
+        (Ok(()), _) => counts.conclude(begun),
+        (Err(failure), 0) => Err(failure),
+        (Err(failure), copied) => {
+            Err(Failure::new(format!("the import stopped after {copied} keys: {failure}")))
+        }
+    }
 }
 
 async fn from_file(path: &Path, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
-    let bytes = std::fs::read(path);
-    let bytes = bytes.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
-    let mut file = File::open(bytes.into()).map_err(Failure::new)?;
-    put_entries(&mut file, keys, counts).await?;
+    let about = |why: String| Failure::new(format!("{}: {why}", path.display()));
+    if path.is_dir() {
+        return Err(about(format!("this is a directory: name an RDB file, or {REPLAY}")));
+    }
+    let bytes = fs::read(path).map_err(|error| about(error.to_string()))?;
+    // A log of commands, or the manifest of such logs.
+    if [&b"*"[..], b"#TS:", b"file "].iter().any(|start| bytes.starts_with(start)) {
+        return Err(about(format!("this is not an RDB file: {REPLAY}")));
+    }
+    let mut file = File::open(bytes.into()).map_err(about)?;
+    let mut is_shard = false;
+    while let Some(item) = file.next_item().map_err(about)? {
+        match item {
+            // Redis skips empty collections, too.
+            FileItem::Key(entry) if entry.content.is_gone() => {}
+            FileItem::Key(entry) => {
+                if !put_entry(entry, keys, counts).await {
+                    break;
+                }
+            }
+            FileItem::Unsupported(key, value) => counts.fail(&key, &value.to_string()),
+            FileItem::Functions(header) => {
+                let what = format!("the library `{header:.100}`");
+                counts.leave_out(&what, "functions are not supported");
+            }
+            FileItem::ModuleData(name) => {
+                counts.leave_out(&format!("the data of {name}"), "modules are not supported");
+            }
+            FileItem::KeyCount(count) => {
+                counts.expected.fetch_add(count.min(u32::MAX.into()), Relaxed);
+            }
+            FileItem::AppendOnlyBase if has_empty_log(path) => {}
+            FileItem::AppendOnlyBase => {
+                let why = format!("this file is only the base of an append-only log; {REPLAY}");
+                counts.leave_out("any later write or deletion", &why);
+            }
+            FileItem::ClusterNode => is_shard = true,
+        }
+    }
+    if is_shard {
+        out::progress("");
+        out::note("this file holds one shard of a Redis Cluster: import each primary's file");
+    }
     Ok(())
 }
 
-/// Puts what a file holds on its way. False where nobody takes the keys any more.
-pub(super) async fn put_entries(
-    file: &mut File,
-    keys: &Found,
-    counts: &CopyCounts,
-) -> Result<bool, Failure> {
-    while let Some(entry) = file.next_entry().map_err(Failure::new)? {
-        let FileEntry { database: number, key, expires_at, mut content } = entry;
-        let database = match database(number) {
-            Ok(database) => database,
-            Err(why) => {
-                counts.fail(&key, &why);
-                continue;
-            }
-        };
-        let dump = rdb::dump(&mut content).into();
-        if !keys.put(Copied { database, key, expires_at, dump }).await {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+/// Whether incremental append-only files lie beside this base file, and all are empty.
+fn has_empty_log(base: &Path) -> bool {
+    let entries = fs::read_dir(base.with_file_name(".")).into_iter().flatten().flatten();
+    let logs = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".incr.aof"));
+    logs.map(|log| fs::metadata(log.path()).map_or(1, |known| known.len())).max() == Some(0)
 }
 
-async fn from_server(address: &str, password: Option<&str>, keys: &Found) -> Result<(), Failure> {
-    let addresses = address.to_socket_addrs();
-    let addresses = addresses.map_err(|error| {
-        Failure::new(format!("{address} is no file and no HOST:PORT of a server: {error}"))
+/// Puts a key of a file on its way. False where nobody takes the keys any more.
+pub(super) async fn put_entry(entry: FileEntry, keys: &Found, counts: &CopyCounts) -> bool {
+    let FileEntry { database: number, key, expires_at, content } = entry;
+    match database(number) {
+        Ok(database) => keys.put_content((database, key), expires_at, content, counts).await,
+        Err(why) => {
+            counts.fail(&key, &why);
+            true
+        }
+    }
+}
+
+async fn from_server(
+    arguments: &ImportArguments,
+    keys: &Found,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let ImportArguments { from, user, password, tls, cacert, cert, key, sni, .. } = arguments;
+    let identity = cert.as_deref().zip(key.as_deref());
+    let dialer = tls.then(|| Dialer::for_other_servers(cacert.as_deref(), identity));
+    let login = RedisLogin {
+        user: user.as_deref(),
+        password: password.as_deref(),
+        tls: dialer.transpose().map_err(Failure::usage)?,
+        server_name: sni.as_deref(),
+    };
+    // The text is not repeated where it may be a URL with a password.
+    let shown = if from.contains("://") { "a URL" } else { from };
+    let server = RedisServer::at(from, &login).ok_or_else(|| {
+        Failure::new(format!("{shown} is neither a file nor the HOST:PORT of a server"))
     })?;
-    fetch_all(&Servers::Redis { addresses: addresses.collect(), password }, keys).await
+    server.fetch(keys, counts).await
 }

@@ -43,6 +43,7 @@ pub(super) async fn restore(
     place: &Place,
     file: &Path,
     only: &[NodeId],
+    expected: u64,
 ) -> Result<(), Failure> {
     let mut nodes = Vec::new();
     for id in cluster.nodes.iter().map(|node| node.id) {
@@ -63,7 +64,8 @@ pub(super) async fn restore(
     for id in only {
         cluster.node(*id)?;
     }
-    let (counts, begun) = (Arc::new(CopyCounts::default()), Instant::now());
+    let counts = Arc::new(CopyCounts { expected: expected.into(), ..CopyCounts::default() });
+    let begun = Instant::now();
     let (counted, file) = (Arc::clone(&counts), file.to_owned());
     let fill = spawn_blocking(move || fill(&nodes, &file, &counted));
     tokio::select! {

@@ -28,7 +28,7 @@ const GRACE_DEADLINES: u32 = 10;
 /// … and this, for clocks that differ.
 const GRACE_SKEW: Duration = Duration::from_secs(60);
 /// Largest `value_bytes`: what Redis takes.
-const VALUE_BYTES_MAX: usize = 512 << 20;
+pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 /// Largest `frame_bytes`; also keeps every sum below from overflowing.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// What a record may need in a frame beside its key, its value and its results.

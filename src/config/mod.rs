@@ -17,6 +17,7 @@ mod units;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use check::VALUE_BYTES_MAX;
 pub use error::ConfigError;
 pub use units::{parse_size, parse_time, size, time};
 

@@ -9,12 +9,10 @@ use crate::{
     tls::{self, MaybeTlsStream},
     users::RING,
 };
-use bytes::Bytes;
 use simpledynamo_data::database::Database;
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
     time::timeout,
 };
 
@@ -64,31 +62,10 @@ impl Client {
         password: Option<&str>,
         patience: Duration,
     ) -> io::Result<Client> {
-        let user = password.map(|password| (Some(RING), password));
-        Client::greet(tls::connect(node.tls, node.client), user, patience).await
-    }
-
-    /// As [`Client::connect`], to any server that speaks the protocol.
-    pub(crate) async fn connect_to(
-        address: SocketAddr,
-        password: Option<&str>,
-        patience: Duration,
-    ) -> io::Result<Client> {
-        let connect = async { Ok(MaybeTlsStream::Plain(TcpStream::connect(address).await?)) };
-        Client::greet(connect, password.map(|password| (None, password)), patience).await
-    }
-
-    /// `user`: the name to come in under, if there is one, and the password.
-    async fn greet(
-        connect: impl Future<Output = io::Result<MaybeTlsStream>>,
-        user: Option<(Option<Bytes>, &str)>,
-        patience: Duration,
-    ) -> io::Result<Client> {
         let greet = async {
-            let stream = BufReader::new(connect.await?);
-            let mut client = Client { stream, unsent: Vec::new() };
-            if let Some((name, password)) = user {
-                client.log_in(name, password.as_bytes()).await?;
+            let mut client = Client::new(tls::connect(node.tls, node.client).await?);
+            if let Some(password) = password {
+                client.log_in(password.as_bytes()).await?;
             }
             match client.expect(&[b"PING"], "PONG").await {
                 Err(error) if error.to_string().starts_with("LOADING") => Ok(client),
@@ -98,11 +75,34 @@ impl Client {
         timeout(patience, greet).await.unwrap_or_else(|_| Err(silent()))
     }
 
+    /// Connects to any server that speaks the protocol, and logs in. It sends no PING, which a
+    /// user with read permissions may not run.
+    pub(crate) async fn connect_to(
+        connect: impl Future<Output = io::Result<MaybeTlsStream>>,
+        user: Option<&str>,
+        password: Option<&str>,
+        patience: Duration,
+    ) -> io::Result<Client> {
+        let greet = async {
+            let mut client = Client::new(connect.await?);
+            let secret = password.unwrap_or_default().as_bytes();
+            match (user, password) {
+                (Some(user), _) => client.expect(&[b"AUTH", user.as_bytes(), secret], "OK").await?,
+                (None, Some(_)) => client.expect(&[b"AUTH", secret], "OK").await?,
+                (None, None) => {}
+            }
+            Ok(client)
+        };
+        timeout(patience, greet).await.unwrap_or_else(|_| Err(silent()))
+    }
+
+    fn new(stream: MaybeTlsStream) -> Client {
+        Client { stream: BufReader::new(stream), unsent: Vec::new() }
+    }
+
     /// Nodes of older versions know no name for the ring: there its password is enough.
-    async fn log_in(&mut self, name: Option<Bytes>, password: &[u8]) -> io::Result<()> {
-        if let Some(name) = name
-            && self.expect(&[b"AUTH", &name, password], "OK").await.is_ok()
-        {
+    async fn log_in(&mut self, password: &[u8]) -> io::Result<()> {
+        if self.expect(&[b"AUTH", &RING, password], "OK").await.is_ok() {
             return Ok(());
         }
         self.expect(&[b"AUTH", password], "OK").await

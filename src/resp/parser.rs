@@ -31,7 +31,7 @@ const STRANGER_BULK_BYTES_MAX: i64 = 16 * 1024;
 /// What a client may send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
-    /// Longest argument kept, bytes.
+    /// Longest argument kept, bytes. The payload of RESTORE is limited by `command_bytes` alone.
     pub(super) argument_bytes: usize,
     /// All arguments of one command together, bytes, with an overhead for each.
     pub(super) command_bytes: usize,
@@ -190,7 +190,11 @@ impl Parser {
         let Some(declared) = line(input, "too big bulk count string", number)? else {
             return Ok(false);
         };
-        let Some(declared) = declared.filter(|length| (0..=BULK_BYTES_MAX).contains(length)) else {
+        let is_valid = |length: &i64| {
+            (0..=BULK_BYTES_MAX).contains(length)
+                || usize::try_from(*length).is_ok_and(|length| self.fits_as_payload(length))
+        };
+        let Some(declared) = declared.filter(is_valid) else {
             return lost("invalid bulk length");
         };
         if stranger && declared > STRANGER_BULK_BYTES_MAX {
@@ -213,7 +217,7 @@ impl Parser {
         }
         self.kept += length + ARGUMENT_OVERHEAD;
         let Bounds { argument_bytes, command_bytes } = self.bounds;
-        if length > argument_bytes {
+        if length > argument_bytes && !self.fits_as_payload(length) {
             self.too_large = Some(format!(
                 "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
             ));
@@ -227,6 +231,13 @@ impl Parser {
             self.kept = 0;
         }
         self.too_large.is_none()
+    }
+
+    /// Whether the next argument is the payload of RESTORE and may have this length. The dump of a
+    /// value is longer than the value.
+    fn fits_as_payload(&self, length: usize) -> bool {
+        length <= self.bounds.command_bytes
+            && matches!(&self.arguments[..], [name, _key, _ttl] if args::is(name, "RESTORE"))
     }
 
     fn finish(&mut self) -> Request {

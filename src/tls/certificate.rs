@@ -36,11 +36,11 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Whose certificates are trusted.
-pub(super) fn trusted(files: &TlsFiles) -> Result<RootCertStore, String> {
+pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
-    for certificate in certificates(&files.authority)? {
+    for certificate in certificates(authority)? {
         let added = store.add(certificate);
-        added.map_err(|error| format!("{}: {error}", files.authority.display()))?;
+        added.map_err(|error| format!("{}: {error}", authority.display()))?;
     }
     Ok(store)
 }
@@ -173,17 +173,20 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     if read.is_empty() { Err(wrong("there is no certificate in it".to_owned())) } else { Ok(read) }
 }
 
+/// A certificate chain with its private key.
+pub(super) fn read_pair(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
+        format!("{}: {error}: name a readable file with a key in PEM form", key.display())
+    })?;
+    CertifiedKey::from_der(certificates(certificate)?, private, &provider()).map_err(|error| {
+        format!("{} does not go with {}: {error}", certificate.display(), key.display())
+    })
+}
+
 fn read(files: &TlsFiles) -> Result<(CertifiedKey, Validity), String> {
-    let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|error| {
-        format!("{}: {error}: name a readable file with a key in PEM form", files.key.display())
-    })?;
-    let chain = certificates(&files.certificate)?;
-    let lasts = chain.first().and_then(Validity::of).ok_or_else(|| {
+    let key = read_pair(&files.certificate, &files.key)?;
+    let lasts = key.cert.first().and_then(Validity::of).ok_or_else(|| {
         format!("{}: its first certificate cannot be read", files.certificate.display())
-    })?;
-    let key = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| {
-        let (certificate, key) = (files.certificate.display(), files.key.display());
-        format!("{certificate} does not go with {key}: {error}")
     })?;
     Ok((key, lasts))
 }

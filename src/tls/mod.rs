@@ -18,15 +18,28 @@ mod peers;
 pub use link::MaybeTlsStream;
 pub use peers::EncryptedNet;
 
-use certificate::{Certificate, provider, trusted};
-use rustls::{ClientConfig, ServerConfig, pki_types::ServerName, server::WebPkiClientVerifier};
+use certificate::{Certificate, provider, read_pair, trusted};
+use rustls::{
+    ClientConfig, ServerConfig, pki_types::ServerName, server::WebPkiClientVerifier,
+    sign::SingleCertAndKey,
+};
 use simpledynamo_actors::address::{Address, Host};
-use std::{fmt, io, path::PathBuf, ptr, sync::Arc, time::SystemTime};
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    ptr,
+    sync::Arc,
+    time::SystemTime,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The first byte of a TLS connection: no other protocol that is spoken here begins with it.
 pub const FIRST_BYTE: u8 = 0x16;
+
+/// Where Linux distributions keep the certificate authorities of the system.
+const SYSTEM_AUTHORITIES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// `[tls]`: with it, all connections are encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +86,7 @@ impl Dialer {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
-            .with_root_certificates(trusted(files)?);
+            .with_root_certificates(trusted(&files.authority)?);
         let config = match Certificate::load(files) {
             Ok(own) => builder.with_client_cert_resolver(Arc::new(own)),
             Err(_) => builder.with_no_client_auth(),
@@ -81,12 +94,42 @@ impl Dialer {
         Ok(Dialer { connector: Arc::new(config).into(), plain: files.plain })
     }
 
+    /// A dialer for servers outside the cluster. Without an `authority` it trusts those of the
+    /// system. `identity`: a client certificate and its key.
+    pub(crate) fn for_other_servers(
+        authority: Option<&Path>,
+        identity: Option<(&Path, &Path)>,
+    ) -> Result<Dialer, String> {
+        let of_system = || SYSTEM_AUTHORITIES.iter().map(Path::new).find(|file| file.exists());
+        let authority = authority.or_else(of_system);
+        let authority = authority
+            .ok_or("this system has no certificate authorities: name one with --cacert")?;
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(trusted(authority)?);
+        let config = match identity {
+            Some((certificate, key)) => {
+                let own = SingleCertAndKey::from(read_pair(certificate, key)?);
+                builder.with_client_cert_resolver(Arc::new(own))
+            }
+            None => builder.with_no_client_auth(),
+        };
+        Ok(Dialer { connector: Arc::new(config).into(), plain: false })
+    }
+
     /// Goes on encrypted, with whoever proves to be this machine.
     async fn encrypt(&self, stream: TcpStream, host: Host) -> io::Result<MaybeTlsStream> {
-        let name = match host {
-            Host::Ip(ip) => ServerName::from(ip),
-            Host::Name(name) => ServerName::try_from(name).map_err(io::Error::other)?,
-        };
+        self.encrypt_for(stream, &host.to_string()).await
+    }
+
+    /// Starts TLS with a server whose certificate must have this name or IP address.
+    pub(crate) async fn encrypt_for(
+        &self,
+        stream: TcpStream,
+        name: &str,
+    ) -> io::Result<MaybeTlsStream> {
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let stream = self.connector.connect(name, stream).await?;
         Ok(MaybeTlsStream::encrypted(stream.into()))
     }
@@ -158,7 +201,7 @@ impl TlsPorts {
     /// What is wrong with one, and the mend.
     pub fn load(files: &TlsFiles) -> Result<TlsPorts, String> {
         let own = Arc::new(Certificate::load(files)?);
-        let trusted = Arc::new(trusted(files)?);
+        let trusted = Arc::new(trusted(&files.authority)?);
         let acceptor = |wants_certificate: bool| {
             let builder = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()

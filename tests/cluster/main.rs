@@ -13,6 +13,8 @@ mod backends;
 mod cli;
 mod flow;
 mod full_disk;
+mod import;
+mod one_node;
 mod open_files;
 mod phases;
 mod recovery;

@@ -5,6 +5,7 @@
 
 pub(super) mod file;
 mod pages;
+pub(super) mod redis;
 mod server;
 mod store;
 
@@ -13,9 +14,16 @@ pub(super) use server::{Servers, fetch_all};
 pub(super) use store::store_all;
 
 use super::{Failure, out};
-use crate::printable::quoted;
+use crate::{
+    config::VALUE_BYTES_MAX,
+    printable::{printable, quoted},
+};
 use bytes::Bytes;
-use simpledynamo_data::database::{DATABASES, Database};
+use simpledynamo_data::{
+    content::KeyContent,
+    database::{DATABASES, Database},
+    rdb,
+};
 use std::{
     sync::{
         Arc,
@@ -40,8 +48,6 @@ const TRIES: usize = 10;
 const PAUSE: Duration = Duration::from_millis(200);
 /// Keys that one connection asks for, or stores, before it reads the first answer.
 const TOGETHER: usize = 64;
-/// Errors that are told; more are only counted.
-const TOLD: u64 = 20;
 
 /// What is copied of one key.
 pub(super) struct Copied {
@@ -59,19 +65,40 @@ pub(super) type CopyWithRoom = (Copied, OwnedSemaphorePermit);
 pub(super) struct Found {
     keys: mpsc::Sender<CopyWithRoom>,
     room: Arc<Semaphore>,
+    /// The largest value that the cluster takes.
+    value_bytes: usize,
 }
 
 /// Where those who store keys take them.
 pub(super) struct ToStore(Mutex<mpsc::Receiver<CopyWithRoom>>);
 
 /// The way between them.
-pub(super) fn way() -> (Found, ToStore) {
+pub(super) fn way(value_bytes: usize) -> (Found, ToStore) {
     let (keys, waiting) = mpsc::channel(WAITING);
     let room = Arc::new(Semaphore::new(WAITING_BYTES as usize));
-    (Found { keys, room }, ToStore(Mutex::new(waiting)))
+    (Found { keys, room, value_bytes }, ToStore(Mutex::new(waiting)))
 }
 
 impl Found {
+    /// As [`Found::put`], for a decoded value.
+    pub(super) async fn put_content(
+        &self,
+        (database, key): (Database, Bytes),
+        expires_at: Option<u64>,
+        mut content: KeyContent,
+        counts: &CopyCounts,
+    ) -> bool {
+        let dump = Bytes::from(rdb::dump_within(&mut content, self.value_bytes));
+        // A node would take such a length for a protocol error and close the connection.
+        if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
+            counts.fail(&key, "the value is larger than limits.value_bytes can be");
+            return true;
+        }
+        // RESTORE takes 0 for "never".
+        let expires_at = expires_at.map(|at| at.max(1));
+        self.put(Copied { database, key, expires_at, dump }).await
+    }
+
     /// Waits for room. False where nobody takes the keys any more.
     pub(super) async fn put(&self, copied: Copied) -> bool {
         let bytes = u32::try_from(copied.key.len() + copied.dump.len()).unwrap_or(u32::MAX);
@@ -96,14 +123,34 @@ pub(super) struct CopyCounts {
     pub(super) copied: AtomicU64,
     /// Were there already.
     pub(super) kept: AtomicU64,
+    /// Keys and other parts of the source that were left out.
     pub(super) failed: AtomicU64,
+    /// An estimate of all keys; 0 where there is none.
+    pub(super) expected: AtomicU64,
 }
 
 impl CopyCounts {
     /// A key is not copied.
     pub(super) fn fail(&self, key: &[u8], why: &str) {
-        if self.failed.fetch_add(1, Relaxed) < TOLD {
-            out::note(format!("{} is not copied: {why}", quoted(key)));
+        self.leave_out(&quoted(key), why);
+    }
+
+    /// Names a part of the source that is not copied. The command then ends with exit code 1.
+    pub(super) fn leave_out(&self, what: &str, why: &str) {
+        self.failed.fetch_add(1, Relaxed);
+        out::progress("");
+        out::note(printable(&format!("{what} is not copied: {why}")));
+    }
+
+    fn progress(&self) -> String {
+        let copied = self.copied.load(Relaxed);
+        let done = copied + self.kept.load(Relaxed) + self.failed.load(Relaxed);
+        match self.expected.load(Relaxed) {
+            0 => format!("{copied} keys copied"),
+            total => {
+                let total = total.max(done);
+                format!("{copied} keys copied of about {total} ({} %)", 100 * done / total)
+            }
         }
     }
 
@@ -112,7 +159,7 @@ impl CopyCounts {
         let mut next = 1;
         for second in 1_u64.. {
             sleep(Duration::from_secs(1)).await;
-            let text = format!("{} keys copied", self.copied.load(Relaxed));
+            let text = self.progress();
             out::progress(&text);
             if second == next {
                 next += next.div_ceil(2);
@@ -132,7 +179,9 @@ impl CopyCounts {
         ))?;
         match failed {
             0 => Ok(()),
-            failed => Err(Failure::new(format!("keys that are not copied: {failed}"))),
+            failed => Err(Failure::new(format!(
+                "the copy is incomplete: {failed} left out, each named above"
+            ))),
         }
     }
 }
@@ -148,4 +197,19 @@ pub(super) fn database(number: u64) -> Result<Database, String> {
     database.ok_or_else(|| {
         format!("it is in database {number}, and the ring has databases 0 to {}", DATABASES - 1)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_has_a_total_where_one_is_known() {
+        let counts = CopyCounts { copied: 30.into(), kept: 20.into(), ..CopyCounts::default() };
+        assert_eq!(counts.progress(), "30 keys copied");
+        counts.expected.store(200, Relaxed);
+        assert_eq!(counts.progress(), "30 keys copied of about 200 (25 %)");
+        counts.expected.store(40, Relaxed);
+        assert_eq!(counts.progress(), "30 keys copied of about 50 (100 %)");
+    }
 }

@@ -4,7 +4,9 @@
 //! contents in its own store, and compares them with what the other replicas list. The three replicas of a range take
 //! turns. Where one does not answer, the next one goes on.
 
-use super::{CopyWithRoom, PATIENCE, PAUSE, Servers, TRIES, ToStore, fetch_all, passes, way};
+use super::{
+    CopyCounts, CopyWithRoom, PATIENCE, PAUSE, Servers, TRIES, ToStore, fetch_all, passes, way,
+};
 use crate::{
     cli::{
         Failure,
@@ -46,12 +48,17 @@ pub(in crate::cli) async fn read_ring(
     pages: mpsc::Sender<KeysPage>,
 ) -> Result<(), Failure> {
     if !all_know_pages(cluster).await {
-        let (keys, found) = way();
+        let (keys, found) = way(cluster.limits.value_bytes);
         let servers = Servers::Ring(cluster);
         let fetch = async {
             // The way ends with this block.
             let keys = keys;
-            fetch_all(&servers, &keys).await
+            let counts = CopyCounts::default();
+            fetch_all(&servers, &keys, &counts).await?;
+            match counts.failed.into_inner() {
+                0 => Ok(()),
+                failed => Err(Failure::new(format!("{failed} keys cannot be read"))),
+            }
         };
         return tokio::try_join!(fetch, pack(found, &pages)).map(|_| ());
     }

@@ -3,7 +3,9 @@
 //! A key that changes meanwhile has the content of one moment. Of a ring each answer is the newest state that a majority
 //! has chosen. Where a connection breaks, the same is asked on the next one, at another node of a ring.
 
-use super::{Copied, Found, PATIENCE, PAUSE, TOGETHER, TRIES, database};
+use super::{
+    Copied, CopyCounts, Found, PATIENCE, PAUSE, TOGETHER, TRIES, database, redis::RedisServer,
+};
 use crate::{
     cli::{
         Failure,
@@ -13,8 +15,12 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
-use simpledynamo_data::database::Database;
-use std::{io, net::SocketAddr, time::Duration};
+use simpledynamo_data::{database::Database, rdb};
+use std::{
+    io,
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 use tokio::{
     sync::{Mutex, mpsc},
     time::sleep,
@@ -26,15 +32,71 @@ const FETCHERS: usize = 8;
 const NAMES_BYTES: usize = 64 * 1_024;
 /// How long a node may take to accept a connection before another one is tried.
 const GREETING: Duration = Duration::from_secs(2);
+/// Reads of a key whose expiry changes each time. The last one is taken as it is.
+const READS_MAX: u8 = 4;
 
 /// Servers that have the same keys.
 pub(in crate::cli) enum Servers<'a> {
     Ring(&'a Cluster),
-    Redis { addresses: Vec<SocketAddr>, password: Option<&'a str> },
+    Redis(&'a RedisServer<'a>),
 }
 
+/// A key, and how often it has been read.
+type Name = (Bytes, u8);
 /// Keys of one database.
-type Names = (Database, Vec<Bytes>);
+type Names = (Database, Vec<Name>);
+
+/// The command that returns a key's expiry. Both return -1 for none and -2 for a missing key.
+#[derive(Clone, Copy)]
+enum ExpiryCommand {
+    /// `PEXPIRETIME`, since Redis 7.0.
+    Absolute,
+    /// `PTTL`.
+    Relative,
+}
+
+/// What the expiries before and after a DUMP say about the dumped value.
+#[derive(Debug, PartialEq, Eq)]
+enum DumpedExpiry {
+    /// The key has expired or was deleted.
+    Gone,
+    /// Unix milliseconds; none for a key that does not expire.
+    Stable(Option<u64>),
+    /// The key was written in between, so this expiry may belong to another value.
+    Changed(Option<u64>),
+}
+
+impl ExpiryCommand {
+    async fn of(client: &mut Client) -> io::Result<ExpiryCommand> {
+        Ok(match client.call(&[b"PEXPIRETIME", b"dynamo:probe"], PATIENCE).await? {
+            Reply::Error(text) if text.starts_with("ERR unknown command") => {
+                ExpiryCommand::Relative
+            }
+            _ => ExpiryCommand::Absolute,
+        })
+    }
+
+    fn name(self) -> &'static [u8] {
+        match self {
+            ExpiryCommand::Absolute => b"PEXPIRETIME",
+            ExpiryCommand::Relative => b"PTTL",
+        }
+    }
+
+    /// `sent`: when the commands were sent, in Unix milliseconds.
+    fn judge(self, before: i64, after: i64, sent: u64) -> DumpedExpiry {
+        let (start, is_stable) = match self {
+            ExpiryCommand::Absolute => (0, before == after),
+            ExpiryCommand::Relative => (sent, before == after || (0..=before).contains(&after)),
+        };
+        let expires_at = u64::try_from(after).ok().map(|after| start.saturating_add(after));
+        match after {
+            ..=-2 => DumpedExpiry::Gone,
+            _ if is_stable => DumpedExpiry::Stable(expires_at),
+            _ => DumpedExpiry::Changed(expires_at),
+        }
+    }
+}
 
 /// Why no more is read.
 enum FetchEnd {
@@ -73,14 +135,10 @@ impl Servers<'_> {
                     }
                 }
             }
-            Servers::Redis { addresses, password } => {
-                for address in addresses {
-                    match Client::connect_to(*address, *password, PATIENCE).await {
-                        Ok(client) => return Ok(client),
-                        Err(error) => why = format!("{address}: {error}"),
-                    }
-                }
-            }
+            Servers::Redis(server) => match server.connect().await {
+                Ok(client) => return Ok(client),
+                Err(error) => why = format!("{server}: {error}"),
+            },
         }
         Err(Failure::new(format!("no server answers; {why}")))
     }
@@ -108,21 +166,29 @@ impl Servers<'_> {
     }
 }
 
-/// Puts every key where `keys` leads to.
-pub(in crate::cli) async fn fetch_all(servers: &Servers<'_>, keys: &Found) -> Result<(), Failure> {
+/// Puts every key where `keys` leads to. Keys that cannot be read are named in `counts`.
+pub(in crate::cli) async fn fetch_all(
+    servers: &Servers<'_>,
+    keys: &Found,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
     let (names, to_fetch) = mpsc::channel(2 * FETCHERS);
     let to_fetch = Mutex::new(to_fetch);
-    let list = async move { list_all(servers, &names).await };
-    let fetch = (0..FETCHERS).map(|place| fetch(servers, place, &to_fetch, keys));
+    let list = async move { list_all(servers, &names, counts).await };
+    let fetch = (0..FETCHERS).map(|place| fetch(servers, place, &to_fetch, keys, counts));
     tokio::try_join!(list, try_join_all(fetch))?;
     Ok(())
 }
 
-async fn list_all(servers: &Servers<'_>, names: &mpsc::Sender<Names>) -> Result<(), Failure> {
+async fn list_all(
+    servers: &Servers<'_>,
+    names: &mpsc::Sender<Names>,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
     let mut found = None;
     servers
         .persist(0, async |client| {
-            found = Some(databases(client).await?);
+            found = Some(databases(client, counts).await?);
             Ok(())
         })
         .await?;
@@ -147,22 +213,29 @@ async fn list_all(servers: &Servers<'_>, names: &mpsc::Sender<Names>) -> Result<
 }
 
 /// The databases of a server that have keys.
-async fn databases(client: &mut Client) -> Result<Vec<Database>, FetchEnd> {
+async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Database>, FetchEnd> {
     let text = match client.call(&[b"INFO", b"keyspace"], PATIENCE).await? {
         Reply::Bulk(Some(text)) => String::from_utf8_lossy(&text).into_owned(),
         other => return Err(strange(&other)),
     };
-    let numbers = text.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':'));
-    let numbers = numbers.filter_map(|(number, _)| number.parse::<u64>().ok());
-    let known = |number| {
-        let why = |why| FetchEnd::Failed(Failure::new(format!("a key cannot be copied: {why}")));
-        database(number).map_err(why)
-    };
-    numbers.map(known).collect()
+    let mut found = Vec::new();
+    for (number, figures) in text.lines().filter_map(|it| it.strip_prefix("db")?.split_once(':')) {
+        let Ok(number) = number.parse() else { continue };
+        let keys = figures.split(',').find_map(|it| it.strip_prefix("keys=")?.parse().ok());
+        let keys: u64 = keys.unwrap_or(0);
+        match database(number) {
+            Ok(database) => {
+                counts.expected.fetch_add(keys, Relaxed);
+                found.push(database);
+            }
+            Err(why) => counts.leave_out(&format!("each of {keys} keys"), &why),
+        }
+    }
+    Ok(found)
 }
 
 /// The next keys, and the cursor of those that follow.
-async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Bytes>), FetchEnd> {
+async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Name>), FetchEnd> {
     let page = client.call(&[b"SCAN", cursor, b"COUNT", b"1000"], PATIENCE).await?;
     let Reply::Array(mut parts) = page else { return Err(strange(&page)) };
     let (Some(Reply::Array(names)), Some(Reply::Bulk(Some(next)))) = (parts.pop(), parts.pop())
@@ -170,7 +243,7 @@ async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Bytes>
         return Err(strange(&Reply::Array(parts)));
     };
     let name = |name| match name {
-        Reply::Bulk(Some(key)) => Ok(Bytes::from(key)),
+        Reply::Bulk(Some(key)) => Ok((Bytes::from(key), 0)),
         other => Err(strange(&other)),
     };
     Ok((next, names.into_iter().map(name).collect::<Result<_, _>>()?))
@@ -182,10 +255,12 @@ async fn fetch(
     place: usize,
     to_fetch: &Mutex<mpsc::Receiver<Names>>,
     keys: &Found,
+    counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let mut present: Option<Names> = None;
     let work = async |client: &mut Client| {
         let mut selected = None;
+        let fetcher = Fetcher { servers, expiry: ExpiryCommand::of(client).await?, keys, counts };
         loop {
             if present.is_none() {
                 present = to_fetch.lock().await.recv().await;
@@ -196,7 +271,7 @@ async fn fetch(
                 selected = Some(*database);
             }
             while !names.is_empty() {
-                fetch_some(client, *database, names, keys).await?;
+                fetcher.fetch_some(client, *database, names).await?;
             }
             present = None;
         }
@@ -204,56 +279,119 @@ async fn fetch(
     servers.persist(place, work).await
 }
 
-/// Takes the last of these names, and puts what they hold on its way.
-async fn fetch_some(
-    client: &mut Client,
-    database: Database,
-    names: &mut Vec<Bytes>,
-    keys: &Found,
-) -> Result<(), FetchEnd> {
-    let now = names.split_off(names.len() - together(names));
-    let commands = now.iter().flat_map(|key| [[b"DUMP", &key[..]], [b"PEXPIRETIME", key]]);
-    let mut asked = client.send_all(commands, PATIENCE).await;
-    for (at, key) in now.iter().enumerate() {
-        let answers = match asked {
-            Ok(()) => answers(client).await,
-            Err(error) => Err(error),
-        };
-        let (dump, expires_at) = match answers {
-            Ok(answers) => answers,
-            Err(error) => {
-                names.extend(now.into_iter().skip(at));
-                return Err(error.into());
-            }
-        };
-        asked = Ok(());
-        let expires_at = match expires_at {
-            Reply::Integer(at) => u64::try_from(at).ok(),
-            other => return Err(strange(&other)),
-        };
-        let dump = match dump {
-            Reply::Bulk(Some(dump)) => dump.into(),
-            // Deleted since it was listed.
-            Reply::Bulk(None) => continue,
-            other => return Err(strange(&other)),
-        };
-        if !keys.put(Copied { database, key: key.clone(), expires_at, dump }).await {
-            return Err(FetchEnd::Over);
-        }
-    }
-    Ok(())
+/// Reads values and expiries on one connection.
+struct Fetcher<'a> {
+    servers: &'a Servers<'a>,
+    expiry: ExpiryCommand,
+    keys: &'a Found,
+    counts: &'a CopyCounts,
 }
 
-async fn answers(client: &mut Client) -> io::Result<(Reply, Reply)> {
-    Ok((client.answer(PATIENCE).await?, client.answer(PATIENCE).await?))
+impl Fetcher<'_> {
+    /// Takes the last of these names, and puts what they hold on its way.
+    ///
+    /// The expiry is read before and after the value. A transaction would need more permissions.
+    async fn fetch_some(
+        &self,
+        client: &mut Client,
+        database: Database,
+        names: &mut Vec<Name>,
+    ) -> Result<(), FetchEnd> {
+        let now = names.split_off(names.len() - together(names));
+        let expiry = self.expiry.name();
+        let commands =
+            now.iter().flat_map(|(key, _)| [expiry, b"DUMP", expiry].map(|name| [name, key]));
+        let sent = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let sent = u64::try_from(sent.as_millis()).unwrap_or(u64::MAX);
+        if let Err(error) = client.send_all(commands, PATIENCE).await {
+            names.extend(now);
+            return Err(error.into());
+        }
+        let mut now = now.into_iter();
+        while let Some((key, reads)) = now.next() {
+            let (before, dump, after) = match answers(client).await {
+                Ok([Reply::Integer(before), Reply::Bulk(dump), Reply::Integer(after)]) => {
+                    (before, dump, after)
+                }
+                Ok(
+                    [Reply::Error(why), ..] | [_, Reply::Error(why), _] | [.., Reply::Error(why)],
+                ) => {
+                    self.counts.fail(&key, &why);
+                    continue;
+                }
+                Ok(other) => return Err(strange(&Reply::Array(other.into()))),
+                Err(error) => {
+                    names.push((key, reads));
+                    names.extend(now);
+                    return Err(error.into());
+                }
+            };
+            match (self.expiry.judge(before, after, sent), dump) {
+                (DumpedExpiry::Changed(_), _) if reads + 1 < READS_MAX => {
+                    names.push((key, reads + 1));
+                }
+                (DumpedExpiry::Gone, _) | (_, None) => {}
+                (DumpedExpiry::Stable(at) | DumpedExpiry::Changed(at), Some(dump)) => {
+                    if !self.put(Copied { database, key, expires_at: at, dump: dump.into() }).await
+                    {
+                        return Err(FetchEnd::Over);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// False where nobody takes the keys any more.
+    async fn put(&self, copied: Copied) -> bool {
+        if let Servers::Ring(_) = self.servers {
+            return self.keys.put(copied).await;
+        }
+        // Decoded here, so that the nodes need not know the source's format.
+        let Copied { database, key, expires_at, dump } = copied;
+        match rdb::restore(&dump) {
+            Ok(content) => {
+                self.keys.put_content((database, key), expires_at, content, self.counts).await
+            }
+            Err(why) => {
+                self.counts.fail(&key, &why.to_string());
+                true
+            }
+        }
+    }
+}
+
+async fn answers(client: &mut Client) -> io::Result<[Reply; 3]> {
+    let before = client.answer(PATIENCE).await?;
+    Ok([before, client.answer(PATIENCE).await?, client.answer(PATIENCE).await?])
 }
 
 /// How many of the last of these keys are asked for together: at least one.
-fn together(keys: &[Bytes]) -> usize {
+fn together(keys: &[Name]) -> usize {
     let mut bytes = 0;
-    let fits = keys.iter().rev().take(TOGETHER).take_while(|key| {
+    let fits = keys.iter().rev().take(TOGETHER).take_while(|(key, _)| {
         bytes += key.len();
         bytes <= NAMES_BYTES
     });
     fits.count().max(1).min(keys.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DumpedExpiry::*, ExpiryCommand::*};
+
+    #[test]
+    fn an_expiry_counts_only_where_it_belongs_to_the_dumped_value() {
+        for command in [Absolute, Relative] {
+            assert_eq!(command.judge(5, -2, 1_000), Gone);
+            assert_eq!(command.judge(-1, -1, 1_000), Stable(None));
+            assert_eq!(command.judge(5, -1, 1_000), Changed(None));
+            assert_eq!(command.judge(-2, -1, 1_000), Changed(None));
+        }
+        assert_eq!(Absolute.judge(5, 5, 1_000), Stable(Some(5)));
+        assert_eq!(Absolute.judge(5, 4, 1_000), Changed(Some(4)));
+        assert_eq!(Relative.judge(5, 0, 1_000), Stable(Some(1_000)));
+        assert_eq!(Relative.judge(5, 9, 1_000), Changed(Some(1_009)));
+        assert_eq!(Relative.judge(-1, 9, 1_000), Changed(Some(1_009)));
+    }
 }

@@ -294,7 +294,8 @@ fn restore(run: &mut Run, args: &[Bytes]) -> Done {
     }
     let span = args::need_integer(span)?;
     let span = u64::try_from(span).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
-    let content = rdb::restore(bytes)?;
+    let content = rdb::restore_within(bytes, run.value_bytes_max());
+    let content = content.map_err(|error| format!("ERR {error}"))?;
     let expires_at = match span {
         0 => None,
         at if absolute => Some(at),

@@ -1,6 +1,11 @@
 //! An RDB file: a heading, and then keys with their values, expiries and what else Redis notes.
 
-use super::{CHECKSUM, ENTITY, Source, put_length, put_text, read, write};
+use super::{
+    CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, put_length, put_text, read,
+    read_supported,
+    unsupported::{module_name, skip_module},
+    write,
+};
 use crate::{content::KeyContent, database::Database, run::LiveKey};
 use bytes::Bytes;
 use crc::Digest;
@@ -18,17 +23,39 @@ pub struct FileEntry {
     pub content: KeyContent,
 }
 
+/// One record of a file.
+#[derive(Clone, Debug)]
+pub enum FileItem {
+    /// A key that this store can hold.
+    Key(FileEntry),
+    /// A key that this store cannot hold.
+    Unsupported(Bytes, UnsupportedValue),
+    /// A library of functions, by the first line of its source.
+    Functions(String),
+    /// Data of the named module type that belongs to no key, such as a search index.
+    ModuleData(String),
+    /// The number of keys in the database that follows.
+    KeyCount(u64),
+    /// The file is the base of an append-only directory.
+    AppendOnlyBase,
+    /// The file comes from one node of a Redis Cluster. It may say so many times.
+    ClusterNode,
+}
+
 /// A file that is read from its first key to its last.
 #[derive(Debug)]
 pub struct File {
     left: Source,
     whole: usize,
     database: u64,
+    dialect: Dialect,
     /// There is no mark at the end.
     is_part: bool,
 }
 
+const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
+const MODULE_DATA: u8 = 247;
 const AUXILIARY: u8 = 250;
 const SIZES: u8 = 251;
 const MILLISECONDS: u8 = 252;
@@ -142,92 +169,129 @@ impl File {
     /// Where the bytes are no such file, or damaged.
     pub fn open(bytes: Bytes) -> Result<File, String> {
         const HEADING: usize = 9;
-        let version = bytes.get(5..HEADING).and_then(|version| std::str::from_utf8(version).ok());
-        let version =
-            version.filter(|_| bytes.starts_with(b"REDIS")).and_then(|it| it.parse().ok());
-        let version: u32 = version.ok_or("this is no RDB file of a Redis")?;
+        let (dialect, version) = match bytes.get(..HEADING) {
+            Some([b'R', b'E', b'D', b'I', b'S', version @ ..]) => (Dialect::Redis, version),
+            Some([b'V', b'A', b'L', b'K', b'E', b'Y', version @ ..]) => (Dialect::Valkey, version),
+            _ => (Dialect::Redis, &[][..]),
+        };
+        let version = std::str::from_utf8(version).ok().and_then(|it| it.parse::<u32>().ok());
+        let version = version.ok_or("this is not an RDB file of Redis or Valkey")?;
+        let left = Source::new(bytes.slice(HEADING..));
         if version >= 5
             && let Some((body, sum)) = bytes.split_last_chunk::<8>()
             && ![0, CHECKSUM.checksum(body)].contains(&u64::from_le_bytes(*sum))
         {
-            return Err("the file is damaged: its checksum is wrong".into());
+            return Err(match is_append_only(left) {
+                Some(()) => "this is an append-only file in which commands follow the snapshot: \
+                             start a server on it, and import from that server"
+                    .into(),
+                None => "the file is damaged: its checksum is wrong".into(),
+            });
         }
-        let whole = bytes.len();
-        Ok(File { left: Source(bytes.slice(HEADING..)), whole, database: 0, is_part: false })
+        Ok(File { left, whole: bytes.len(), database: 0, dialect, is_part: false })
     }
 
     /// Reads some keys from the middle of a file.
     #[must_use]
     pub fn part(bytes: Bytes) -> File {
-        File { whole: bytes.len(), left: Source(bytes), database: 0, is_part: true }
+        let (whole, dialect) = (bytes.len(), Dialect::Redis);
+        File { whole, left: Source::new(bytes), database: 0, dialect, is_part: true }
     }
 
-    /// The next key; none at the end.
+    /// The next key; none at the end. Other records are skipped.
     ///
     /// # Errors
-    /// Where the file ends too soon, or holds what is not known here.
+    /// As [`File::next_item`], and where this store cannot hold the key.
     pub fn next_entry(&mut self) -> Result<Option<FileEntry>, String> {
-        let at = self.whole - self.left.0.len();
-        self.entry().ok_or_else(|| {
-            format!("byte {at} of the file begins something that cannot be read, such as a module's value")
-        })
+        loop {
+            match self.next_item()? {
+                None => return Ok(None),
+                Some(FileItem::Key(entry)) => return Ok(Some(entry)),
+                Some(FileItem::Unsupported(_, value)) => return Err(value.to_string()),
+                Some(_) => {}
+            }
+        }
     }
 
-    fn entry(&mut self) -> Option<Option<FileEntry>> {
+    /// The next record; none at the end.
+    ///
+    /// # Errors
+    /// The file ends too soon, or the end of a record cannot be found.
+    pub fn next_item(&mut self) -> Result<Option<FileItem>, String> {
+        let at = self.whole - self.left.len();
+        match self.item() {
+            Some(Some(FileItem::Unsupported(_, value @ UnsupportedValue::UnknownType(_)))) => {
+                Err(format!("the file cannot be read from byte {at} on: {value}"))
+            }
+            Some(item) => Ok(item),
+            None => Err(format!("the file cannot be read from byte {at} on: it is damaged")),
+        }
+    }
+
+    fn item(&mut self) -> Option<Option<FileItem>> {
         let mut expires_at = None;
-        loop {
+        let item = loop {
             let left = &mut self.left;
-            if self.is_part && left.0.is_empty() {
+            if self.is_part && left.is_empty() {
                 return Some(None);
             }
             match left.byte()? {
                 END => return Some(None),
                 FUNCTION => {
-                    left.text()?;
+                    let source = left.text()?;
+                    let first_line = source.split(|byte| *byte == b'\n').next()?;
+                    break FileItem::Functions(String::from_utf8_lossy(first_line).into_owned());
                 }
+                MODULE_DATA => break FileItem::ModuleData(module_name(skip_module(left)?)),
+                SLOT_INFO => break left.skip_lengths(3).map(|()| FileItem::ClusterNode)?,
                 AUXILIARY => {
                     let (name, value) = (left.text()?, left.text()?);
-                    if name == ENTITY_FIELD {
-                        return self.entity(Source(value)).map(Some);
+                    match &name[..] {
+                        ENTITY_FIELD => break FileItem::Key(self.entity(Source::new(value))?),
+                        b"aof-base" if value == "1" => break FileItem::AppendOnlyBase,
+                        b"slot-info" => break FileItem::ClusterNode,
+                        _ => {}
                     }
                 }
                 SIZES => {
-                    left.length()?;
-                    left.length()?;
+                    let (keys, _expiring) = (left.length()?, left.length()?);
+                    break FileItem::KeyCount(keys);
                 }
-                IDLE => {
-                    left.length()?;
-                }
-                FREQUENCY => {
-                    left.byte()?;
-                }
+                IDLE => left.skip_lengths(1)?,
+                FREQUENCY => drop(left.take(1)?),
                 MILLISECONDS => expires_at = Some(left.millis()?),
-                SECONDS => {
-                    let seconds = u32::from_le_bytes(left.take(4)?.first_chunk().copied()?);
-                    expires_at = Some(u64::from(seconds) * 1_000);
-                }
+                SECONDS => expires_at = Some(u64::from(u32::from_le_bytes(left.array()?)) * 1_000),
                 DATABASE => self.database = left.length()?,
                 kind => {
-                    let key = left.text()?;
-                    let content = read(kind, left)?;
-                    return Some(Some(FileEntry {
-                        database: self.database,
-                        key,
-                        expires_at,
-                        content,
-                    }));
+                    let (database, key) = (self.database, left.text()?);
+                    break match read(kind, self.dialect, left)? {
+                        Ok(content) => {
+                            FileItem::Key(FileEntry { database, key, expires_at, content })
+                        }
+                        Err(value) => FileItem::Unsupported(key, value),
+                    };
                 }
             }
-        }
+        };
+        Some(Some(item))
+    }
+
+    fn entity(&self, mut field: Source) -> Option<FileEntry> {
+        let expires_at = Some(field.millis()?).filter(|at| *at > 0);
+        let (key, content) = (field.text()?, read_supported(ENTITY, &mut field)?);
+        Some(FileEntry { database: self.database, key, expires_at, content })
     }
 }
 
-impl File {
-    fn entity(&self, mut field: Source) -> Option<FileEntry> {
-        let expires_at = Some(field.millis()?).filter(|at| *at > 0);
-        let (key, content) = (field.text()?, read(ENTITY, &mut field)?);
-        Some(FileEntry { database: self.database, key, expires_at, content })
+/// Some where the fields at the start of a file mark it as the snapshot in an append-only file.
+fn is_append_only(mut from: Source) -> Option<()> {
+    while from.byte()? == AUXILIARY {
+        let (name, value) = (from.text()?, from.text()?);
+        if (name == "aof-preamble" || name == "aof-base") && value == "1" {
+            return Some(());
+        }
     }
+    None
 }
 
 #[cfg(test)]

@@ -1,15 +1,20 @@
 //! Redis's own format of values: what DUMP returns, RESTORE takes and an RDB file consists of.
 //!
-//! Every form is read that Redis has written since 2.6. Written are the plain ones, which every Redis reads. Entities have a
-//! form of their own, which no Redis reads.
+//! The reader takes the encodings of Redis 2.6 to 8.8 and of Valkey up to 9.1. The writer uses the
+//! plain encodings, which every Redis reads. Two types are this store's own, and no Redis reads
+//! them: entities, and collections in their stored form ([`dump_within`]).
 //!
-//! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis 7.2.
+//! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis 7.2,
+//! and the output of later servers.
 
 mod file;
 mod packs;
+mod source;
 mod stream;
+mod unsupported;
 
-pub use file::{File, FileEntry, KeysInFile, Sum, put_auxiliary};
+pub use file::{File, FileEntry, FileItem, KeysInFile, Sum, put_auxiliary};
+pub use unsupported::UnsupportedValue;
 
 use crate::{
     content::{Hash, KeyContent, List, Set, SortedSet, StoredEntity, Stream},
@@ -18,12 +23,15 @@ use crate::{
 };
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc};
+use source::Source;
 use std::rc::Rc;
 
 /// The format that is written, that of Redis 7.2.
 const VERSION: u16 = 11;
-/// The newest format that is read. Later ones of these differ in types that are refused by themselves.
-const VERSION_MAX: u16 = 13;
+/// Valkey's own format versions begin here. Redis keeps the lower numbers.
+const FIRST_VALKEY_VERSION: u16 = 80;
+/// Bytes that a dump adds to a string or to a stored collection, at most.
+const DUMP_OVERHEAD: usize = 32;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -33,6 +41,7 @@ const SET: u8 = 2;
 const SORTED_SET_TEXT: u8 = 3;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
+const MODULE: u8 = 7;
 const HASH_ZIPMAP: u8 = 9;
 const LIST_ZIPLIST: u8 = 10;
 const SET_INTSET: u8 = 11;
@@ -46,119 +55,149 @@ const LIST_QUICKLIST_2: u8 = 18;
 const STREAM_2: u8 = 19;
 const SET_LISTPACK: u8 = 20;
 const STREAM_3: u8 = 21;
+/// Redis 8.6: with the state of idempotent producers.
+const STREAM_4: u8 = 26;
+/// Redis 8.8: with pending entries that no consumer owns.
+const STREAM_5: u8 = 27;
 /// An entity: no type of Redis, which refuses it.
 const ENTITY: u8 = 200;
+/// A collection in its stored form: an index into [`STORED_TYPES`], then the bytes.
+const STORED: u8 = 201;
+const STORED_TYPES: [CollectionType; 5] = [
+    CollectionType::List,
+    CollectionType::Set,
+    CollectionType::SortedSet,
+    CollectionType::Hash,
+    CollectionType::Stream,
+];
+
+/// Redis and Valkey give different meanings to the type numbers from 22 on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Dialect {
+    Redis,
+    Valkey,
+}
+
+/// A value that was read to its end, whether or not this store can hold it.
+type Decoded = Result<KeyContent, UnsupportedValue>;
+
+/// Why a DUMP payload was not decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PayloadError {
+    /// The payload is too short, or its checksum is wrong.
+    Checksum,
+    /// The payload is not a valid value of its type.
+    Malformed,
+    /// The value is far above the size limit.
+    TooLarge,
+    /// This store cannot hold the value.
+    Unsupported(UnsupportedValue),
+}
+
+impl std::fmt::Display for PayloadError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            PayloadError::Checksum => f.write_str("DUMP payload version or checksum are wrong"),
+            PayloadError::Malformed => f.write_str("Bad data format"),
+            PayloadError::TooLarge => f.write_str("the value is larger than limits.value_bytes"),
+            PayloadError::Unsupported(value) => value.fmt(f),
+        }
+    }
+}
 
 /// What DUMP returns of a content.
 #[must_use]
 pub fn dump(content: &mut KeyContent) -> Vec<u8> {
     let mut out = Vec::new();
     write(content, &mut out);
+    with_footer(out)
+}
+
+/// A payload for RESTORE that is no longer than the stored value plus a few bytes, or than
+/// `value_bytes`.
+///
+/// Redis's format can be several times as long as the stored value, and then does not fit into a
+/// message between nodes. Such a collection is dumped in its stored form.
+#[must_use]
+pub fn dump_within(content: &mut KeyContent, value_bytes: usize) -> Vec<u8> {
+    let plain = dump(content);
+    let index = (0..).zip(STORED_TYPES).find(|(_, kind)| Some(*kind) == content.kind());
+    match index {
+        Some((index, _)) if plain.len() > value_bytes.saturating_add(DUMP_OVERHEAD) => {
+            let mut out = vec![STORED, index];
+            put_text(&mut out, content.store(None).value().map_or(&[], |value| &value[..]));
+            with_footer(out)
+        }
+        _ => plain,
+    }
+}
+
+fn with_footer(mut out: Vec<u8>) -> Vec<u8> {
     out.extend(VERSION.to_le_bytes());
     let sum = CHECKSUM.checksum(&out);
     out.extend(sum.to_le_bytes());
     out
 }
 
-/// What RESTORE makes of the bytes that DUMP returned.
+/// Decodes a DUMP payload from a trusted source, without a limit on memory.
 ///
 /// # Errors
-/// In Redis's words, where they are damaged or newer than what is known here.
-pub fn restore(dumped: &Bytes) -> Result<KeyContent, &'static str> {
-    const WRONG: &str = "ERR DUMP payload version or checksum are wrong";
-    const BAD: &str = "ERR Bad data format";
-    let (rest, sum) = dumped.split_last_chunk::<8>().ok_or(WRONG)?;
-    let (body, version) = rest.split_last_chunk::<2>().ok_or(WRONG)?;
-    let right = [0, CHECKSUM.checksum(rest)].contains(&u64::from_le_bytes(*sum));
-    if !right || u16::from_le_bytes(*version) > VERSION_MAX {
-        return Err(WRONG);
-    }
-    let mut from = Source(dumped.slice(..body.len()));
-    let kind = from.byte().ok_or(BAD)?;
-    let content = read(kind, &mut from).ok_or(BAD)?;
-    if from.0.is_empty() && !content.is_gone() { Ok(content) } else { Err(BAD) }
+/// As [`restore_within`].
+pub fn restore(dumped: &Bytes) -> Result<KeyContent, PayloadError> {
+    restore_within(dumped, usize::MAX)
 }
 
-/// Bytes in Redis's format, from the first on.
-#[derive(Clone, Debug)]
-pub struct Source(pub Bytes);
-
-/// A length, or that a string has another form.
-enum Length {
-    Plain(u64),
-    Encoded(u8),
-}
-
-impl Source {
-    /// The next byte.
-    pub fn byte(&mut self) -> Option<u8> {
-        self.take(1).and_then(|byte| byte.first().copied())
+/// Decodes a DUMP payload with memory in proportion to `value_bytes`, the size limit of a value.
+///
+/// Any format version is accepted: a type number keeps its meaning, and unknown types are refused.
+///
+/// # Errors
+/// The payload is damaged, or this store cannot hold its value.
+pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, PayloadError> {
+    let (rest, sum) = dumped.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
+    let (body, version) = rest.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
+    if ![0, CHECKSUM.checksum(rest)].contains(&u64::from_le_bytes(*sum)) {
+        return Err(PayloadError::Checksum);
     }
-
-    /// The next bytes.
-    pub fn take(&mut self, count: usize) -> Option<Bytes> {
-        (count <= self.0.len()).then(|| self.0.split_to(count))
+    let is_valkey = u16::from_le_bytes(*version) >= FIRST_VALKEY_VERSION;
+    let dialect = if is_valkey { Dialect::Valkey } else { Dialect::Redis };
+    let mut from = Source::for_value(dumped.slice(..body.len()), value_bytes);
+    let kind = from.byte().ok_or(PayloadError::Malformed)?;
+    if kind == STORED {
+        // The detour through Redis's format applies the checks of any other payload.
+        let mut content = read_stored(&mut from, value_bytes)?;
+        return restore_within(&dump(&mut content).into(), value_bytes);
     }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.first_chunk().copied()
-    }
-
-    fn any_length(&mut self) -> Option<Length> {
-        let first = self.byte()?;
-        let low = u64::from(first & 0x3f);
-        Some(match first >> 6 {
-            0 => Length::Plain(low),
-            1 => Length::Plain(low << 8 | u64::from(self.byte()?)),
-            2 if first == 0x80 => Length::Plain(u32::from_be_bytes(self.array()?).into()),
-            2 if first == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
-            2 => return None,
-            _ => Length::Encoded(first & 0x3f),
-        })
-    }
-
-    /// The next length or number.
-    pub fn length(&mut self) -> Option<u64> {
-        match self.any_length()? {
-            Length::Plain(length) => Some(length),
-            Length::Encoded(_) => None,
-        }
-    }
-
-    /// The next string.
-    pub fn text(&mut self) -> Option<Bytes> {
-        let number = |number: i64| Some(Bytes::from(number.to_string()));
-        match self.any_length()? {
-            Length::Plain(length) => self.take(usize::try_from(length).ok()?),
-            Length::Encoded(0) => number(i8::from_le_bytes(self.array()?).into()),
-            Length::Encoded(1) => number(i16::from_le_bytes(self.array()?).into()),
-            Length::Encoded(2) => number(i32::from_le_bytes(self.array()?).into()),
-            Length::Encoded(3) => {
-                let (packed, whole) = (self.length()?, self.length()?);
-                let packed = self.take(usize::try_from(packed).ok()?)?;
-                packs::unpack_lzf(&packed, usize::try_from(whole).ok()?)
-            }
-            Length::Encoded(_) => None,
-        }
-    }
-
-    /// The next time, milliseconds.
-    pub fn millis(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    /// So many strings.
-    fn texts(&mut self, count: u64) -> Option<Vec<Bytes>> {
-        let mut all = Vec::new();
-        for _ in 0..count {
-            all.push(self.text()?);
-        }
-        Some(all)
+    match read(kind, dialect, &mut from) {
+        Some(Ok(content)) if from.is_empty() && !content.is_gone() => Ok(content),
+        Some(Err(value)) => Err(PayloadError::Unsupported(value)),
+        None if from.is_over_budget() => Err(PayloadError::TooLarge),
+        Some(Ok(_)) | None => Err(PayloadError::Malformed),
     }
 }
 
-/// Reads one value of this type; none where the bytes are no such value.
-pub fn read(kind: u8, from: &mut Source) -> Option<KeyContent> {
+fn read_stored(from: &mut Source, value_bytes: usize) -> Result<KeyContent, PayloadError> {
+    let kind = from.byte().and_then(|index| STORED_TYPES.get(usize::from(index)));
+    match (kind, from.text()) {
+        (_, Some(bytes)) if bytes.len() > value_bytes => Err(PayloadError::TooLarge),
+        (Some(kind), Some(bytes)) if from.is_empty() => {
+            Ok(KeyContent::Packed(*kind, (&bytes[..]).into()))
+        }
+        _ => Err(PayloadError::Malformed),
+    }
+}
+
+/// Reads one value of this type. None where the bytes are no such value.
+fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
+    match (kind, dialect) {
+        (MODULE, _) => Some(Err(UnsupportedValue::Module(unsupported::skip_module(from)?))),
+        (TEXT..=SORTED_SET | HASH_ZIPMAP..=STREAM_3 | ENTITY, _)
+        | (STREAM_4 | STREAM_5, Dialect::Redis) => read_supported(kind, from).map(Ok),
+        _ => unsupported::read(kind, dialect, from),
+    }
+}
+
+fn read_supported(kind: u8, from: &mut Source) -> Option<KeyContent> {
     Some(match kind {
         TEXT => KeyContent::Text((&from.text()?[..]).into()),
         LIST => {
@@ -176,7 +215,7 @@ pub fn read(kind: u8, from: &mut Source) -> Option<KeyContent> {
         SORTED_SET | SORTED_SET_TEXT => {
             let mut members = Vec::new();
             for _ in 0..from.length()? {
-                let member = from.text()?;
+                let member = from.element()?;
                 let score = if kind == SORTED_SET {
                     f64::from_le_bytes(from.array()?)
                 } else {
@@ -186,32 +225,33 @@ pub fn read(kind: u8, from: &mut Source) -> Option<KeyContent> {
             }
             sorted_set(members)?
         }
-        LIST_ZIPLIST => list(packs::ziplist(&from.text()?)?),
+        LIST_ZIPLIST => list(from.unpack(packs::ziplist)?),
         LIST_QUICKLIST | LIST_QUICKLIST_2 => {
             let mut all = Vec::new();
             for _ in 0..from.length()? {
                 let plain = kind == LIST_QUICKLIST_2 && from.length()? == 1;
-                let node = from.text()?;
                 match kind {
-                    _ if plain => all.push(node),
-                    LIST_QUICKLIST => all.extend(packs::ziplist(&node)?),
-                    _ => all.extend(packs::listpack(&node)?),
+                    _ if plain => all.push(from.element()?),
+                    LIST_QUICKLIST => all.extend(from.unpack(packs::ziplist)?),
+                    _ => all.extend(from.unpack(packs::listpack)?),
                 }
             }
             list(all)
         }
-        SET_INTSET => set(packs::intset(&from.text()?)?),
-        SET_LISTPACK => set(packs::listpack(&from.text()?)?),
-        HASH_ZIPMAP => hash(packs::zipmap(&from.text()?)?)?,
-        HASH_ZIPLIST => hash(packs::ziplist(&from.text()?)?)?,
-        HASH_LISTPACK => hash(packs::listpack(&from.text()?)?)?,
-        SORTED_SET_ZIPLIST => scored(packs::ziplist(&from.text()?)?)?,
-        SORTED_SET_LISTPACK => scored(packs::listpack(&from.text()?)?)?,
-        STREAM | STREAM_2 | STREAM_3 => {
+        SET_INTSET => set(from.unpack(packs::intset)?),
+        SET_LISTPACK => set(from.unpack(packs::listpack)?),
+        HASH_ZIPMAP => hash(from.unpack(packs::zipmap)?)?,
+        HASH_ZIPLIST => hash(from.unpack(packs::ziplist)?)?,
+        HASH_LISTPACK => hash(from.unpack(packs::listpack)?)?,
+        SORTED_SET_ZIPLIST => scored(from.unpack(packs::ziplist)?)?,
+        SORTED_SET_LISTPACK => scored(from.unpack(packs::listpack)?)?,
+        STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5 => {
             let version = match kind {
                 STREAM => 1,
                 STREAM_2 => 2,
-                _ => 3,
+                STREAM_3 => 3,
+                STREAM_4 => 4,
+                _ => 5,
             };
             KeyContent::Stream(Rc::new(stream::read(from, version)?))
         }
@@ -267,6 +307,10 @@ fn score_in_text(from: &mut Source) -> Option<f64> {
 fn put_length(out: &mut Vec<u8>, length: u64) {
     match (u8::try_from(length), u32::try_from(length)) {
         (Ok(short @ 0..0x40), _) => out.push(short),
+        (_, Ok(medium @ 0..0x4000)) => {
+            let [_, _, high, low] = medium.to_be_bytes();
+            out.extend([0x40 | high, low]);
+        }
         (_, Ok(long)) => {
             out.push(0x80);
             out.extend(long.to_be_bytes());
@@ -333,89 +377,4 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::content::{
-        entity::Letter,
-        stream::{Consumer, Delivery, EntryId, Group},
-    };
-
-    fn bytes(hex: &str) -> Bytes {
-        let digit = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        (0..hex.len()).step_by(2).map(digit).collect()
-    }
-
-    fn restored(hex: &str) -> crate::datum::Datum {
-        restore(&bytes(hex)).unwrap().store(None)
-    }
-
-    #[test]
-    fn a_string_is_dumped_as_redis_does() {
-        let mut content = KeyContent::Text("hello".into());
-        let dumped = dump(&mut content);
-        assert_eq!(&dumped[..8], b"\x00\x05hello\x0b");
-        assert_eq!(restore(&dumped.into()).unwrap().store(None), content.store(None));
-    }
-
-    #[test]
-    fn every_type_comes_back() {
-        let mut stream = Stream::default();
-        for number in 0..300 {
-            let id = EntryId { millis: 5, number };
-            stream.entries.insert(id, vec!["field".into(), number.to_string().into()]);
-            (stream.last, stream.added) = (id, number + 1);
-        }
-        let mut group = Group { last: stream.last, read: Some(300), ..Group::default() };
-        group.consumers.insert("c".into(), Consumer { seen: 7, active: Some(8) });
-        let pending = Delivery { consumer: "c".into(), at: 9, times: 2 };
-        group.pending.insert(stream.last, pending);
-        stream.groups.insert("g".into(), group);
-        let list = (0..200).map(|at| Bytes::from(vec![b'x'; at])).collect::<List>();
-        let set = ["a", "b"].into_iter().map(Bytes::from).collect::<Set>();
-        let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
-        let mut hash = Hash::default();
-        hash.insert("f".into(), "v".into());
-        let letters = [Letter { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
-        let entity =
-            StoredEntity { version: 2, state: "s".into(), letters, ..StoredEntity::default() };
-        for mut content in [
-            KeyContent::Entity(Rc::new(entity)),
-            KeyContent::List(Rc::new(list)),
-            KeyContent::Set(Rc::new(set)),
-            KeyContent::SortedSet(Rc::new(sorted)),
-            KeyContent::Hash(Rc::new(hash)),
-            KeyContent::Stream(Rc::new(stream)),
-        ] {
-            let back = restore(&dump(&mut content).into()).unwrap();
-            assert_eq!(
-                back.store(None),
-                content.store(None),
-                "{}",
-                content.store(None).kind_name()
-            );
-        }
-    }
-
-    #[test]
-    fn a_damaged_dump_is_refused() {
-        let dumped = dump(&mut KeyContent::Text("hello".into()));
-        for at in 0..dumped.len() {
-            let mut bad = dumped.clone();
-            bad[at] ^= 1;
-            assert!(restore(&bad.into()).is_err(), "byte {at}");
-            assert!(restore(&dumped[..at].to_vec().into()).is_err(), "cut at {at}");
-        }
-    }
-
-    #[test]
-    fn packed_forms_of_redis_are_read() {
-        let list = |elements: &[&str]| {
-            let list: List = elements.iter().map(|one| Bytes::from(one.to_string())).collect();
-            KeyContent::List(Rc::new(list)).store(None)
-        };
-        // Behind the value: version 11, and a checksum of 0, which is none.
-        let end = "0b000000000000000000";
-        let quicklist = "1201020f0f0000000300816102 0101dffb02ff".replace(' ', "");
-        assert_eq!(restored(&format!("{quicklist}{end}")), list(&["a", "1", "-5"]));
-    }
-}
+mod tests;

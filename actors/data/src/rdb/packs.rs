@@ -50,16 +50,15 @@ fn little<const N: usize>(from: &mut Source) -> Option<i64> {
 }
 
 /// The elements of a listpack.
-pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
-    let mut from = Source(packed.clone());
+pub(super) fn listpack(from: &mut Source) -> Option<Vec<Bytes>> {
     let _sizes = from.take(6)?;
     let mut elements = Vec::new();
     loop {
-        let before = from.0.len();
+        let before = from.len();
         let first = from.byte()?;
         let low = |bits: u8| usize::from(first & ((1 << bits) - 1));
         let element = match first {
-            0xff => return from.0.is_empty().then_some(elements),
+            0xff => return Some(elements),
             0x00..=0x7f => number(first.into()),
             0x80..=0xbf => from.take(low(6)),
             0xc0..=0xdf => {
@@ -74,14 +73,15 @@ pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
                 let length = u32::from_le_bytes(from.array()?);
                 from.take(usize::try_from(length).ok()?)
             }
-            0xf1 => number(little::<2>(&mut from)?),
-            0xf2 => number(little::<3>(&mut from)?),
-            0xf3 => number(little::<4>(&mut from)?),
-            0xf4 => number(little::<8>(&mut from)?),
+            0xf1 => number(little::<2>(from)?),
+            0xf2 => number(little::<3>(from)?),
+            0xf3 => number(little::<4>(from)?),
+            0xf4 => number(little::<8>(from)?),
             0xf5..=0xfe => None,
         };
+        from.charge(0)?;
         elements.push(element?);
-        from.take(back_length(before - from.0.len()))?;
+        from.take(back_length(before - from.len()))?;
     }
 }
 
@@ -106,12 +106,14 @@ pub(super) struct Listpack {
 impl Listpack {
     pub(super) fn number(&mut self, number: u64) {
         let start = self.entries.len();
-        match u8::try_from(number) {
-            Ok(small @ 0..0x80) => self.entries.push(small),
-            _ => {
-                self.entries.push(0xf4);
-                self.entries.extend(number.to_le_bytes());
-            }
+        let bytes @ [low, high, third, fourth, ..] = number.to_le_bytes();
+        // The encodings are signed, so each holds half of its range.
+        match number {
+            0..0x80 => self.entries.push(low),
+            0x80..0x1000 => self.entries.extend([0xc0 | high, low]),
+            0x1000..0x8000 => self.entries.extend([0xf1, low, high]),
+            0x8000..0x8000_0000 => self.entries.extend([0xf3, low, high, third, fourth]),
+            _ => self.entries.extend([0xf4].into_iter().chain(bytes)),
         }
         self.close(start);
     }
@@ -163,13 +165,12 @@ impl Listpack {
 }
 
 /// The elements of a ziplist.
-pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
-    let mut from = Source(packed.clone());
+pub(super) fn ziplist(from: &mut Source) -> Option<Vec<Bytes>> {
     let _sizes = from.take(10)?;
     let mut elements = Vec::new();
     loop {
         match from.byte()? {
-            0xff => return from.0.is_empty().then_some(elements),
+            0xff => return Some(elements),
             0xfe => {
                 from.take(4)?;
             }
@@ -187,49 +188,50 @@ pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
                 let length = u32::from_be_bytes(from.array()?);
                 from.take(usize::try_from(length).ok()?)
             }
-            0xc0 => number(little::<2>(&mut from)?),
-            0xd0 => number(little::<4>(&mut from)?),
-            0xe0 => number(little::<8>(&mut from)?),
-            0xf0 => number(little::<3>(&mut from)?),
-            0xfe => number(little::<1>(&mut from)?),
+            0xc0 => number(little::<2>(from)?),
+            0xd0 => number(little::<4>(from)?),
+            0xe0 => number(little::<8>(from)?),
+            0xf0 => number(little::<3>(from)?),
+            0xfe => number(little::<1>(from)?),
             0xf1..=0xfd => number(i64::from(first & 0x0f) - 1),
             _ => None,
         };
+        from.charge(0)?;
         elements.push(element?);
     }
 }
 
 /// The members of a set of integers.
-pub(super) fn intset(packed: &Bytes) -> Option<Vec<Bytes>> {
-    let mut from = Source(packed.clone());
+pub(super) fn intset(from: &mut Source) -> Option<Vec<Bytes>> {
     let width = u32::from_le_bytes(from.array()?);
     let count = u32::from_le_bytes(from.array()?);
     let mut members = Vec::new();
     for _ in 0..count {
         let member = match width {
-            2 => little::<2>(&mut from)?,
-            4 => little::<4>(&mut from)?,
-            8 => little::<8>(&mut from)?,
+            2 => little::<2>(from)?,
+            4 => little::<4>(from)?,
+            8 => little::<8>(from)?,
             _ => return None,
         };
+        from.charge(0)?;
         members.extend(number(member));
     }
-    from.0.is_empty().then_some(members)
+    Some(members)
 }
 
 /// Fields and values in turn, as Redis before 2.6 packed them.
-pub(super) fn zipmap(packed: &Bytes) -> Option<Vec<Bytes>> {
-    let mut from = Source(packed.clone());
+pub(super) fn zipmap(from: &mut Source) -> Option<Vec<Bytes>> {
     let _count = from.byte()?;
     let mut parts = Vec::new();
     loop {
         let length = match from.byte()? {
-            0xff => return from.0.is_empty().then_some(parts),
+            0xff => return Some(parts),
             0xfe => usize::try_from(u32::from_le_bytes(from.array()?)).ok()?,
             short => usize::from(short),
         };
         // A value has a count of free bytes in front, which lie behind it.
         let free = if parts.len() % 2 == 1 { usize::from(from.byte()?) } else { 0 };
+        from.charge(0)?;
         parts.push(from.take(length)?);
         from.take(free)?;
     }
@@ -251,12 +253,12 @@ mod tests {
     #[test]
     fn a_listpack_reads_as_written() {
         let (mut pack, mut expected) = (Listpack::default(), Vec::new());
-        for length in [0, 1, 63, 64, 127, 128, 5_000, 20_000] {
+        for length in [0, 1, 63, 64, 127, 128, 4_095, 4_096, 32_767, 32_768] {
             pack.text(&vec![b'x'; length]);
             pack.number(length as u64);
             expected.extend([Bytes::from(vec![b'x'; length]), length.to_string().into()]);
         }
-        assert_eq!(listpack(&pack.finish_after(&[]).into()), Some(expected));
+        assert_eq!(listpack(&mut Source::new(pack.finish_after(&[]).into())), Some(expected));
     }
 
     #[test]
@@ -264,10 +266,10 @@ mod tests {
         let ziplist_bytes = b"\x11\0\0\0\x0d\0\0\0\x03\0\x00\x01a\x03\xf2\x02\xfe\xfb\xff";
         let texts =
             |all: &[&str]| Some(all.iter().map(|one| Bytes::from(one.to_string())).collect());
-        assert_eq!(ziplist(&ziplist_bytes[..].into()), texts(&["a", "1", "-5"]));
+        assert_eq!(ziplist(&mut Source::new(ziplist_bytes[..].into())), texts(&["a", "1", "-5"]));
         let integers = b"\x02\0\0\0\x02\0\0\0\xff\xff\x07\0";
-        assert_eq!(intset(&integers[..].into()), texts(&["-1", "7"]));
+        assert_eq!(intset(&mut Source::new(integers[..].into())), texts(&["-1", "7"]));
         let map = b"\x01\x01f\x01\x01v?\xff";
-        assert_eq!(zipmap(&map[..].into()), texts(&["f", "v"]));
+        assert_eq!(zipmap(&mut Source::new(map[..].into())), texts(&["f", "v"]));
     }
 }

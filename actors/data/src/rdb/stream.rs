@@ -10,6 +10,7 @@ use crate::{
     number,
 };
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 /// An entry that was deleted and still takes its place.
 const DELETED: i64 = 1;
@@ -18,12 +19,16 @@ const SAME_FIELDS: i64 = 2;
 /// Bytes of a listpack after which the next one is begun, as in Redis.
 const PACK_BYTES: usize = 4096;
 
-/// Reads a stream; `version`: 1 to 3.
+/// Reads a stream; `version`: 1 to 5.
+///
+/// A pending entry without an owner (`XNACK`) goes to a consumer with an empty name, from which
+/// other consumers can claim it. The state of idempotent producers is dropped, because only
+/// `XADD … IDMP` uses it.
 pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
     let mut stream = Stream::default();
     for _ in 0..from.length()? {
-        let first = raw_id(&mut Source(from.text()?))?;
-        entries(&listpack(&from.text()?)?, first, &mut stream)?;
+        let first = raw_id(&mut Source::new(from.text()?))?;
+        entries(&from.unpack(listpack)?, first, &mut stream, from)?;
     }
     let length = from.length()?;
     stream.last = id(from)?;
@@ -37,7 +42,7 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         return None;
     }
     for _ in 0..from.length()? {
-        let name = from.text()?;
+        let name = from.element()?;
         let mut group = Group { last: id(from)?, ..Group::default() };
         group.read =
             if version >= 2 { Some(from.length()?) } else { stream.count_up_to(group.last) };
@@ -45,23 +50,46 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         group.read = group.read.filter(|read| *read != u64::MAX);
         for _ in 0..from.length()? {
             let (id, at, times) = (raw_id(from)?, from.millis()?, from.length()?);
+            from.charge(0)?;
             group.pending.insert(id, Delivery { consumer: Bytes::new(), at, times });
         }
         for _ in 0..from.length()? {
-            let (name, seen) = (from.text()?, from.millis()?);
+            let (name, seen) = (from.element()?, from.millis()?);
             let active = if version >= 3 { from.millis()? } else { seen };
             let active = (active != u64::MAX).then_some(active);
             for _ in 0..from.length()? {
+                from.charge(name.len())?;
                 group.pending.get_mut(&raw_id(from)?)?.consumer = name.clone();
             }
             group.consumers.insert(name, Consumer { seen, active });
+        }
+        if version >= 5 {
+            for _ in 0..from.length()? {
+                group.pending.get(&raw_id(from)?)?;
+                group.consumers.entry(Bytes::new()).or_default();
+            }
         }
         if group.pending.values().any(|one| !group.consumers.contains_key(&one.consumer)) {
             return None;
         }
         stream.groups.insert(name, group);
     }
+    if version >= 4 {
+        skip_producers(from)?;
+    }
     Some(stream)
+}
+
+/// Skips two settings, the recent message ids of each producer, and two counters.
+fn skip_producers(from: &mut Source) -> Option<()> {
+    from.skip_lengths(2)?;
+    for _ in 0..from.length()? {
+        let _producer = from.text()?;
+        for _ in 0..from.length()? {
+            let (_message, _entry) = (from.text()?, id(from)?);
+        }
+    }
+    from.skip_lengths(2)
 }
 
 fn id(from: &mut Source) -> Option<EntryId> {
@@ -79,8 +107,8 @@ fn put_raw_id(out: &mut Vec<u8>, id: EntryId) {
     out.extend(id.number.to_be_bytes());
 }
 
-/// Adds the entries of one listpack.
-fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream) -> Option<()> {
+/// Adds the entries of one listpack. Repeated field names are charged to `from`.
+fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Source) -> Option<()> {
     let mut parts = parts.iter();
     let number = |parts: &mut std::slice::Iter<'_, Bytes>| number::integer(parts.next()?);
     let count = number(&mut parts)?.checked_add(number(&mut parts)?)?;
@@ -91,13 +119,15 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream) -> Option<()> {
     let _end_of_first = parts.next()?;
     for _ in 0..count {
         let flags = number(&mut parts)?;
+        // A difference of 2^63 or more is written as a negative number.
         let id = EntryId {
-            millis: first.millis.checked_add_signed(number(&mut parts)?)?,
-            number: first.number.checked_add_signed(number(&mut parts)?)?,
+            millis: first.millis.wrapping_add_signed(number(&mut parts)?),
+            number: first.number.wrapping_add_signed(number(&mut parts)?),
         };
         let mut entry = Vec::new();
         if flags & SAME_FIELDS != 0 {
             for field in &fields {
+                from.charge(field.len())?;
                 entry.extend([field.clone(), parts.next()?.clone()]);
             }
         } else {
@@ -159,12 +189,17 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
             put_length(out, pending.times);
         }
         put_length(out, group.consumers.len() as u64);
+        let mut owned: BTreeMap<&Bytes, Vec<EntryId>> = BTreeMap::new();
+        for (id, pending) in &group.pending {
+            owned.entry(&pending.consumer).or_default().push(*id);
+        }
         for (name, consumer) in &group.consumers {
             put_text(out, name);
             out.extend(consumer.seen.to_le_bytes());
             out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());
-            put_length(out, group.pending_of(name).count() as u64);
-            group.pending_of(name).for_each(|(id, _)| put_raw_id(out, *id));
+            let ids = owned.remove(name).unwrap_or_default();
+            put_length(out, ids.len() as u64);
+            ids.into_iter().for_each(|id| put_raw_id(out, id));
         }
     }
 }

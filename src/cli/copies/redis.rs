@@ -1,0 +1,169 @@
+//! A running Redis or Valkey as the source of an import: the login, and the primaries of a cluster.
+
+use super::{CopyCounts, Found, PATIENCE, Servers, fetch_all};
+use crate::{
+    cli::{
+        Failure,
+        client::{Client, Reply},
+    },
+    tls::{Dialer, MaybeTlsStream},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
+};
+use tokio::net::TcpStream;
+
+/// The hash slots of a Redis Cluster.
+const SLOTS: i64 = 16_384;
+
+/// How to log in at the servers of a source.
+pub(in crate::cli) struct RedisLogin<'a> {
+    pub(in crate::cli) user: Option<&'a str>,
+    pub(in crate::cli) password: Option<&'a str>,
+    pub(in crate::cli) tls: Option<Dialer>,
+    /// The name that certificates must have, in place of the host.
+    pub(in crate::cli) server_name: Option<&'a str>,
+}
+
+/// One server. `Display`: its address.
+#[derive(Clone)]
+pub(in crate::cli) struct RedisServer<'a> {
+    host: String,
+    port: u16,
+    login: &'a RedisLogin<'a>,
+}
+
+/// The first and last slot of each range, with the host and port of its primary.
+type SlotMap = BTreeMap<(i64, i64), (String, u16)>;
+
+impl fmt::Display for RedisServer<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RedisServer { host, port, .. } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+impl<'a> RedisServer<'a> {
+    /// The server at `HOST:PORT`; none where the text is no such address.
+    pub(in crate::cli) fn at(address: &str, login: &'a RedisLogin<'a>) -> Option<RedisServer<'a>> {
+        let (host, port) = address.rsplit_once(':').filter(|(host, _)| !host.contains('/'))?;
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Some(RedisServer { host, port: port.parse().ok()?, login })
+    }
+
+    pub(super) async fn connect(&self) -> io::Result<Client> {
+        let RedisLogin { user, password, tls, server_name } = self.login;
+        let connect = async {
+            let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
+            match tls {
+                Some(tls) => tls.encrypt_for(stream, server_name.unwrap_or(&self.host)).await,
+                None => Ok(MaybeTlsStream::Plain(stream)),
+            }
+        };
+        Client::connect_to(connect, *user, *password, PATIENCE).await
+    }
+
+    /// Sends one command on a new connection. An error reply is a failure.
+    async fn ask(&self, command: &str) -> Result<Reply, Failure> {
+        let mut client = Servers::Redis(self).connect(0).await?;
+        let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+        match client.call(&words, PATIENCE).await {
+            Ok(Reply::Error(text)) => {
+                Err(Failure::new(format!("{self} refused {command}: {text}")))
+            }
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(Failure::new(format!("{self} did not answer {command}: {error}"))),
+        }
+    }
+
+    async fn ask_text(&self, command: &str) -> Result<String, Failure> {
+        match self.ask(command).await? {
+            Reply::Bulk(Some(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            _ => Err(Failure::new(format!("{self} answered {command} without a text"))),
+        }
+    }
+
+    /// Reads every key of this server, or of all primaries where it belongs to a cluster.
+    pub(in crate::cli) async fn fetch(
+        &self,
+        keys: &Found,
+        counts: &CopyCounts,
+    ) -> Result<(), Failure> {
+        let info = self.ask_text("INFO").await?;
+        let field =
+            |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
+            return Err(Failure::new(format!("{self} is a Sentinel: name the primary instead")));
+        }
+        if let Some(libraries) = field("number_of_libraries").filter(|count| *count != "0") {
+            let what = format!("the output of FUNCTION LIST (libraries: {libraries})");
+            counts.leave_out(&what, "functions are not supported");
+        }
+        if field("cluster_enabled") == Some("1") {
+            return self.fetch_cluster(keys, counts).await;
+        }
+        if field("master_link_status") == Some("down") {
+            let why = format!("{self} is a replica that has no link to its primary");
+            counts.leave_out("the primary's newest data", &why);
+        }
+        fetch_all(&Servers::Redis(self), keys, counts).await
+    }
+
+    async fn fetch_cluster(&self, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
+        let slots = self.slots().await?;
+        let unassigned = SLOTS - slots.keys().map(|(first, last)| last - first + 1).sum::<i64>();
+        if unassigned > 0 {
+            let why = format!("{unassigned} of {SLOTS} slots have no primary");
+            counts.leave_out("a part of the Redis Cluster", &why);
+        }
+        let mut migrating = false;
+        for (host, port) in slots.values().cloned().collect::<BTreeSet<_>>() {
+            let primary = RedisServer { host, port, login: self.login };
+            let fetched = async {
+                fetch_all(&Servers::Redis(&primary), keys, counts).await?;
+                primary.ask_text("CLUSTER NODES").await
+            };
+            match fetched.await {
+                Ok(nodes) => migrating |= nodes.contains("->-") || nodes.contains("-<-"),
+                Err(why) => {
+                    let what = format!("the shard of the Redis Cluster at {primary}");
+                    counts.leave_out(&what, &why.to_string());
+                }
+            }
+        }
+        // A key that moves from a later primary to an earlier one is in neither listing.
+        if migrating || self.slots().await? != slots {
+            let why = "slots of the Redis Cluster moved during the import; import again";
+            counts.leave_out("any key that changed its primary", why);
+        }
+        Ok(())
+    }
+
+    async fn slots(&self) -> Result<SlotMap, Failure> {
+        let slots = slot_map(&self.ask("CLUSTER SLOTS").await?, &self.host);
+        slots.ok_or_else(|| Failure::new(format!("{self} answered CLUSTER SLOTS with no slot map")))
+    }
+}
+
+/// Reads the reply to `CLUSTER SLOTS`. A primary without a host is on the host that was `asked`.
+fn slot_map(reply: &Reply, asked: &str) -> Option<SlotMap> {
+    let Reply::Array(ranges) = reply else { return None };
+    let range = |range: &Reply| {
+        let Reply::Array(range) = range else { return None };
+        let [
+            Reply::Integer(first @ 0..SLOTS),
+            Reply::Integer(last @ 0..SLOTS),
+            Reply::Array(primary),
+            ..,
+        ] = &range[..]
+        else {
+            return None;
+        };
+        let [Reply::Bulk(host), Reply::Integer(port), ..] = &primary[..] else { return None };
+        let host = host.as_deref().filter(|host| !host.is_empty());
+        let host = host.map_or(asked.into(), String::from_utf8_lossy).into_owned();
+        Some(((*first, *last), (host, u16::try_from(*port).ok()?)))
+    };
+    ranges.iter().map(range).collect()
+}

@@ -1,0 +1,152 @@
+//! `backup`, `restore` and `import` against a node. `tests/clients/import.py` uses real servers.
+
+use crate::one_node::{OneNode, command_in, until};
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    process::{Command, Stdio},
+    thread,
+};
+
+#[test]
+fn values_at_the_size_limit_are_restored() {
+    const LIMIT: usize = 64 * 1024;
+    let node = OneNode::configure("[limits]\nvalue_bytes = \"64KiB\"").start();
+    assert_eq!(node.ask(&[b"SET", b"string", &[b'x'; LIMIT]]), b"+OK");
+    // Each element takes 101 bytes when stored, and 102 in a dump.
+    let mut push: Vec<&[u8]> = vec![b"RPUSH", b"list"];
+    push.extend([&[b'e'; 100][..]; LIMIT / 101]);
+    assert_eq!(node.ask(&push), b":648");
+    let keys: [&[u8]; 2] = [b"string", b"list"];
+    let dumps = keys.map(|key| node.ask(&[b"DUMP", key]));
+    assert!(dumps.iter().all(|dump| dump.len() > LIMIT));
+    assert_eq!(node.run(&["backup", "all.rdb"]).0, 0);
+    assert_eq!(node.run(&["verify", "all.rdb"]).0, 0);
+    assert_eq!(node.ask_text("FLUSHALL"), "+OK");
+    let (code, text) = node.run(&["restore", "all.rdb"]);
+    assert_eq!(code, 0, "{text}");
+    for (key, dump) in keys.iter().zip(&dumps) {
+        assert!(node.ask(&[b"DUMP", key]) == *dump);
+        assert_eq!(node.ask(&[b"RESTORE", key, b"0", dump, b"REPLACE"]), b"+OK");
+    }
+    // The limit still holds for the value itself.
+    let above = [&b"\x00\x80\x00\x01\x00\x01"[..], &[b'x'; LIMIT + 1], b"\x0b\x00", &[0; 8]];
+    let refused = String::from_utf8(node.ask(&[b"RESTORE", b"k", b"0", &above.concat()])).unwrap();
+    assert!(refused.contains("limits.value_bytes"), "{refused}");
+}
+
+#[test]
+fn a_backup_that_ends_early_leaves_no_file() {
+    let node = OneNode::configure("").start();
+    let partial = node.path().join("slow.rdb.partial");
+    assert_eq!(node.ask_text("SET a b"), "+OK");
+    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
+    let mut backup = backup.stderr(Stdio::null()).spawn().unwrap();
+    until("the partial file", || partial.exists());
+    assert!(Command::new("kill").arg(backup.id().to_string()).status().unwrap().success());
+    assert_eq!(backup.wait().unwrap().code(), Some(1));
+    assert!(!partial.exists() && !node.path().join("slow.rdb").exists());
+
+    let (code, text) = node.run(&["backup", "data"]);
+    assert!(code == 1 && text.contains("is a directory"), "{text}");
+    assert!(!node.path().join("data.partial").exists());
+    let (_, text) = node.run(&["backup", "small.rdb"]);
+    let bytes = fs::metadata(node.path().join("small.rdb")).unwrap().len();
+    assert!(text.contains(&format!(", {bytes} B, ")), "{text}");
+}
+
+#[test]
+fn an_import_names_what_a_file_has_beside_its_keys() {
+    let node = OneNode::configure("").start();
+    let import = |records: &[u8]| {
+        let file = [b"REDIS0012", records, b"\x00\x01k\x01v\xff", &[0; 8]].concat();
+        fs::write(node.path().join("a.1.base.rdb"), file).unwrap();
+        let ended = node.run(&["import", "a.1.base.rdb"]);
+        assert_eq!(node.ask_text("GETDEL k"), "v", "{ended:?}");
+        ended
+    };
+    let base = b"\xfa\x08aof-base\xc0\x01";
+    for (records, expected, word) in [
+        (&b"\xf5\x0f#!lua name=shop"[..], 1, "name=shop"),
+        (b"\x18\x04cart\0\0\0\0\0\0\0\0\x01\x01\x01f\x01v", 1, "\"cart\" is not copied"),
+        (b"\xf4\x01\x01\x00", 0, "Redis Cluster"),
+        (base, 1, "append-only"),
+    ] {
+        let (code, text) = import(records);
+        assert!(code == expected && text.contains(word), "{code}: {text}");
+    }
+    for (log, expected) in [("", 0), ("*1", 1)] {
+        fs::write(node.path().join("a.1.incr.aof"), log).unwrap();
+        assert_eq!(import(base).0, expected);
+    }
+}
+
+fn bulk(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+/// Serves as a Redis 6.2 in cluster mode that wants the user `reader`. `keys`: names and TTLs.
+fn serve_shard(listener: TcpListener, slots: String, keys: &'static [(&str, i64)]) {
+    let answer = move |words: &[&str]| match words {
+        ["INFO", ..] => bulk("cluster_enabled:1\r\ndb0:keys=1,expires=0\r\n"),
+        ["CLUSTER", "SLOTS"] => slots.clone(),
+        ["CLUSTER", "NODES"] => bulk(""),
+        ["SELECT", "0"] => "+OK\r\n".to_owned(),
+        ["SCAN", ..] => {
+            let names: String = keys.iter().map(|(key, _)| bulk(key)).collect();
+            format!("*2\r\n{}*{}\r\n{names}", bulk("0"), keys.len())
+        }
+        ["DUMP", "secret"] => "-NOPERM no access to this key\r\n".to_owned(),
+        ["DUMP", _] => bulk("\x00\x01v\x09\0\0\0\0\0\0\0\0\0"),
+        ["PTTL", name] => format!(":{}\r\n", keys.iter().find(|(key, _)| key == name).unwrap().1),
+        _ => "-ERR unknown command\r\n".to_owned(),
+    };
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let answer = answer.clone();
+            thread::spawn(move || {
+                let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
+                let mut logged_in = false;
+                while let Some(Ok(head)) = lines.next() {
+                    let count: usize = head[1..].parse().unwrap();
+                    let words: Vec<_> =
+                        (0..count).map(|_| lines.nth(1).unwrap().unwrap()).collect();
+                    let words: Vec<_> = words.iter().map(String::as_str).collect();
+                    let reply = match words[..] {
+                        ["AUTH", "reader", "word"] => {
+                            logged_in = true;
+                            "+OK\r\n".to_owned()
+                        }
+                        _ if logged_in => answer(&words),
+                        _ => "-NOAUTH Authentication required.\r\n".to_owned(),
+                    };
+                    stream.write_all(reply.as_bytes()).unwrap();
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn an_import_reads_every_primary_of_a_cluster() {
+    let node = OneNode::configure("").start();
+    let [one, two] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = [&one, &two].map(|listener| listener.local_addr().unwrap().port());
+    let range =
+        |from, to, host, port| format!("*3\r\n:{from}\r\n:{to}\r\n*2\r\n{}:{port}\r\n", bulk(host));
+    let ranges = [range(0, 8_000, "", first), range(8_001, 16_000, "127.0.0.1", second)];
+    let slots = format!("*2\r\n{}", ranges.concat());
+    serve_shard(one, slots.clone(), &[("plain", -1), ("expired", -2)]);
+    serve_shard(two, slots, &[("session", 3_600_000), ("secret", -1)]);
+    let from = format!("127.0.0.1:{first}");
+    let (code, text) = node.run(&["import", &from, "--user", "reader", "--password", "word"]);
+    assert_eq!(code, 1, "{text}");
+    for part in ["2 keys copied in ", "\"secret\" is not copied: NOPERM", "383 of 16384 slots"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert_eq!(node.ask_text("TTL plain"), ":-1");
+    assert_eq!(node.ask_text("TTL expired"), ":-2");
+    let left: i64 = node.ask_text("TTL session")[1..].parse().unwrap();
+    assert!((1..=3_600).contains(&left), "{left}");
+}
