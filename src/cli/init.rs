@@ -111,7 +111,32 @@ pub(super) fn run(
             node.id
         ))?;
     }
+    if let Some(warning) = fault_tolerance_warning(&cluster) {
+        out::note(format!("{}warning:{} {warning}", out::YELLOW, out::PLAIN));
+    }
     Ok(())
+}
+
+/// A warning where the loss of one host makes keys unavailable.
+fn fault_tolerance_warning(cluster: &Cluster) -> Option<String> {
+    let advice = "name at least three hosts, one node each, to survive the loss of one";
+    if cluster.replicas == 1 {
+        return Some(format!(
+            "with fewer than three nodes, replicas = 1: each key is on one disk only, and is \
+             unavailable while its node is down; {advice}"
+        ));
+    }
+    let ring = cluster.ring();
+    let shared = ring.segments().into_iter().find_map(|(_, _, range)| {
+        let replicas = ring.preference_list(range).into_iter();
+        let mut hosts = replicas.filter_map(|id| Some(cluster.node(id).ok()?.peer.host));
+        let mut seen = BTreeSet::new();
+        hosts.find(|host| !seen.insert(*host))
+    })?;
+    Some(format!(
+        "{shared} holds a majority of the replicas of some keys, which are unavailable while it is \
+         down; {advice}"
+    ))
 }
 
 /// Makes the folder of certificates for all addresses of the ring.
@@ -207,6 +232,19 @@ mod tests {
         assert!(!place.config.exists());
         fs::rename(&tls, folder.path().join("old")).unwrap();
         run(&place, &arguments).unwrap();
+    }
+
+    #[test]
+    fn a_cluster_that_cannot_lose_a_host_gets_a_warning() {
+        let warning = |hosts: &str| {
+            let nodes: Vec<Host> = hosts.split(',').map(|name| host(name).unwrap()).collect();
+            let text = ring_of(&nodes).unwrap();
+            let cluster = Cluster::parse(Path::new("c.toml"), &text, &Environment::default());
+            fault_tolerance_warning(&cluster.unwrap())
+        };
+        assert!(warning("a,b").unwrap().contains("replicas = 1"));
+        assert!(warning("a,b,b").unwrap().starts_with("b holds a majority"));
+        assert_eq!(warning("a,b,c"), None);
     }
 
     #[test]

@@ -51,7 +51,11 @@ pub(super) fn run(
     arguments: &NodeArguments,
 ) -> Result<(), Failure> {
     cluster.node(arguments.id)?;
+    let notice = place.check_data_dir(cluster)?;
     logger::init(cluster.level, arguments.id, &place.log(arguments.id));
+    if let Some(notice) = notice {
+        log::warn!("{notice}");
+    }
     // A process that begins again leads its session already.
     if arguments.detached && unistd::getsid(None) != Ok(unistd::getpid()) {
         unistd::setsid().map_err(|error| Failure::new(format!("cannot detach: {error}")))?;

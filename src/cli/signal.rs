@@ -53,6 +53,15 @@ pub(super) fn resume(cluster: &Cluster, place: &Place, id: NodeId) -> Result<(),
 fn send(cluster: &Cluster, place: &Place, id: NodeId, signal: Signal) -> Result<Pid, Failure> {
     cluster.node(id)?;
     let Some(pid) = holder(&place.pid_file(id)) else {
+        if let Some(beside) = place.beside_config().filter(|it| holder(&it.pid_file(id)).is_some())
+        {
+            return Err(Failure::new(format!(
+                "node {id} runs in {}, not in {}: add {}",
+                beside.of(id).display(),
+                place.of(id).display(),
+                beside.data_option()
+            )));
+        }
         return Err(Failure::new(format!(
             "node {id} is not running in {}: start it with: {}",
             place.of(id).display(),

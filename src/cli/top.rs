@@ -4,8 +4,8 @@
 //! what is new, and gives the terminal back as it was, after a panic too. Keys are read by a thread of
 //! their own, since reading them waits.
 //!
-//! Caveat: where the window is narrow the columns on the right are left out, where it is low the warnings and the nodes at
-//! the end.
+//! Caveat: a narrow window leaves out whole columns, the least important first. A low window leaves
+//! out the warnings and the last nodes.
 
 use super::{
     Failure, Place,
@@ -23,7 +23,7 @@ use ratatui::{
     layout::{Constraint, Layout},
     style::{Color, Style, Stylize},
     text::Line,
-    widgets::{Block, Paragraph, Row, Sparkline, Table},
+    widgets::{Block, Paragraph, Row, Sparkline, Table, Wrap},
 };
 use serde::Deserialize;
 use std::{
@@ -43,6 +43,11 @@ const EVERY: Duration = Duration::from_secs(1);
 const KEPT: usize = 512;
 /// Lines of the throughput's picture, its frame included.
 const PICTURE_LINES: u16 = 6;
+/// The columns that a narrow window keeps longest. The others follow from left to right.
+const FIRST_COLUMNS: [&str; 7] = ["NODE", "STATE", "OP/S", "P99", "FAILED/S", SUSPECTED, "KEYS"];
+const SUSPECTED: &str = "SUSPECTED BY";
+/// Blanks between two columns.
+const COLUMN_GAP: u16 = 2;
 
 /// For so long the slowest request is shown, until a slower one ends.
 const SLOWEST_FOR: Duration = Duration::from_secs(60);
@@ -183,7 +188,7 @@ impl Screen {
             self.seen.len()
         );
         frame.render_widget(Line::from(words).bold(), title);
-        frame.render_widget(self.table(), table);
+        frame.render_widget(self.table(table.width), table);
         let rates: Vec<u64> = self.rates.iter().take(picture.width.into()).copied().rev().collect();
         let most = rates.iter().max().copied().unwrap_or(0);
         let block = Block::bordered().title(format!(" operations a second, at most {most} "));
@@ -201,26 +206,22 @@ impl Screen {
                 it.command, it.key, it.node
             )))
         });
-        frame.render_widget(Paragraph::new(slowest.chain(warnings).collect::<Vec<_>>()), below);
+        let lines = Paragraph::new(slowest.chain(warnings).collect::<Vec<_>>());
+        frame.render_widget(lines.wrap(Wrap { trim: true }), below);
         frame.render_widget(
             Line::from("q quits; redrawn every second; figures are those of five seconds").dim(),
             keys,
         );
     }
 
-    fn table(&self) -> Table<'_> {
+    fn table(&self, width: u16) -> Table<'_> {
         let titles = ["NODE", "STATE"].into_iter().chain(LOAD_COLUMNS.map(|(title, _)| title));
-        let header = Row::new(titles.chain(["SUSPECTED BY"])).style(Style::new().bold());
-        let widths = [Constraint::Length(10), Constraint::Length(9)]
-            .into_iter()
-            .chain(LOAD_COLUMNS.map(|(title, _)| {
-                Constraint::Length(u16::try_from(title.len().max(7)).unwrap_or(9))
-            }))
-            .chain([Constraint::Fill(1)]);
-        Table::new(self.seen.iter().map(|node| self.row(node)), widths).header(header)
+        let titles: Vec<_> = titles.chain([SUSPECTED]).collect();
+        let rows: Vec<_> = self.seen.iter().map(|node| self.row(node)).collect();
+        fitted(&titles, &rows, width)
     }
 
-    fn row(&self, node: &Seen) -> Row<'_> {
+    fn row(&self, node: &Seen) -> Vec<Line<'static>> {
         let colour = match node.state {
             "serving" => Color::Green,
             "starting" | "learning" | "paused" => Color::Yellow,
@@ -232,7 +233,7 @@ impl Screen {
             None => cells.extend(LOAD_COLUMNS.map(|_| Line::from("-"))),
         }
         cells.push(Line::from(self.suspects(node.id)));
-        Row::new(cells)
+        cells
     }
 
     /// Who believes the node silent.
@@ -244,5 +245,53 @@ impl Screen {
         let by: Vec<_> =
             self.seen.iter().filter(suspects).map(|other| other.id.to_string()).collect();
         if by.is_empty() { "-".to_owned() } else { by.join(" ") }
+    }
+}
+
+/// A table of those columns that fit into `width` with their longest cell.
+fn fitted(titles: &[&'static str], rows: &[Vec<Line<'static>>], width: u16) -> Table<'static> {
+    let column = |(at, title): (usize, &&'static str)| {
+        let longest = rows.iter().filter_map(|row| row.get(at)).map(Line::width).max();
+        // A minimum keeps the columns in place while their figures change.
+        let needed = longest.unwrap_or(0).max(title.len()).max(7);
+        (at, *title, u16::try_from(needed).unwrap_or(u16::MAX))
+    };
+    let mut columns: Vec<_> = titles.iter().enumerate().map(column).collect();
+    columns.sort_by_key(|(_, title, _)| {
+        FIRST_COLUMNS.iter().position(|first| first == title).unwrap_or(usize::MAX)
+    });
+    let mut used = 0;
+    columns.retain(|(_, _, needed)| {
+        used += usize::from(*needed) + usize::from(COLUMN_GAP);
+        used <= usize::from(width) + usize::from(COLUMN_GAP)
+    });
+    columns.sort_unstable();
+    let cells = |row: &Vec<Line<'static>>| {
+        Row::new(columns.iter().filter_map(|(at, ..)| row.get(*at).cloned()))
+    };
+    let header = Row::new(columns.iter().map(|(_, title, _)| *title)).style(Style::new().bold());
+    let widths = columns.iter().map(|(.., needed)| Constraint::Length(*needed));
+    Table::new(rows.iter().map(cells), widths).header(header).column_spacing(COLUMN_GAP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ratatui::{buffer::Buffer, layout::Rect, widgets::Widget};
+
+    #[test]
+    fn a_narrow_window_shows_whole_cells_only() {
+        let titles = ["NODE", "STATE", "P50", "P99", "QUEUE", SUSPECTED];
+        let cells = ["4294967294", "starting", "123.4ms", "1234.5ms", "17", "5556,5558,5560"];
+        for width in 10..90 {
+            let mut screen = Buffer::empty(Rect::new(0, 0, width, 2));
+            fitted(&titles, &[cells.map(Line::from).to_vec()], width)
+                .render(screen.area, &mut screen);
+            let line: String = (0..width).map(|x| screen[(x, 1)].symbol()).collect();
+            let shown: Vec<_> = line.split_whitespace().collect();
+            assert!(shown.iter().all(|word| cells.contains(word)), "{width}: {line}");
+            assert!(width < 46 || shown.contains(&cells[5]), "{width}: {line}");
+            assert!(width < 64 || shown == cells, "{width}: {line}");
+        }
     }
 }

@@ -52,6 +52,7 @@ const LOOK_AFTER: Duration = Duration::from_secs(1);
 pub(super) async fn run(cluster: &Cluster, place: &Place) -> Result<(), Failure> {
     // What a node would not start with is found before the first one is started.
     cluster.users()?;
+    place.check_data_dir(cluster)?.into_iter().for_each(out::note);
     let _only = claim(place)?;
     for node in &cluster.nodes {
         free(place, node)?;

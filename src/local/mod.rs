@@ -3,6 +3,7 @@
 //! The command line and the harness on processes ([`processes`](crate::processes)) both stand on it.
 
 pub(crate) mod client;
+mod data_dir;
 pub(crate) mod launch;
 pub(crate) mod merged_log;
 

@@ -55,9 +55,8 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 const NO_FILE: Failure = Failure::Borrowed(
-    "ERR This Redis instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER \
-     command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store users \
-     in the Redis configuration.",
+    "ERR This Redis instance is not configured to use an ACL file. Name one with `users` in cluster.toml and restart \
+     the node. Until then, users made with ACL SETUSER last until the node ends.",
 );
 const NOT_SAVED: Failure = Failure::Borrowed(
     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",

@@ -31,7 +31,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "2.0.0",
         "Changes what can change while the node runs; the rest is read from cluster.toml.",
     ),
-    Spec::admin("config|rewrite", 2, |_| Err(READ_ONLY)).about(GROUP, "2.8.0", "Is refused."),
+    Spec::admin("config|rewrite", 2, |_| Err(NO_REWRITE)).about(GROUP, "2.8.0", "Is refused."),
     Spec::admin("config|resetstat", 2, reset_figures).about(
         GROUP,
         "2.0.0",
@@ -40,8 +40,8 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::tells("config|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
-const READ_ONLY: Failure = Failure::Borrowed(
-    "ERR settings are read from cluster.toml at start: change them there and restart the node",
+const NO_REWRITE: Failure = Failure::Borrowed(
+    "ERR the node does not write its configuration: CONFIG SET lasts until the node ends",
 );
 
 /// A setting that can change while the node runs.
@@ -138,6 +138,24 @@ fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// Why a [`fixed`] setting cannot be set, with the field of `cluster.toml` where there is one.
+fn instead_of(setting: &str) -> &'static str {
+    match setting {
+        "appendonly" | "save" => {
+            "every write is logged; `durability` in cluster.toml says when the log is synced"
+        }
+        "bind" | "port" => "change the node's `client` in cluster.toml and restart the node",
+        "client-output-buffer-limit" => {
+            "change `client_output_bytes` under [limits] in cluster.toml and restart the node"
+        }
+        "proto-max-bulk-len" => {
+            "change `value_bytes` under [limits] in cluster.toml and restart the node"
+        }
+        "maxmemory" | "maxmemory-policy" => "keys are stored on disk and are never evicted",
+        _ => "this setting is fixed",
+    }
+}
+
 fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = call.shared;
     let patterns = call.args.get(2..).unwrap_or_default();
@@ -215,7 +233,7 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
     }
     match fixed(shared).into_iter().find(|(known, _)| args::is(name, known)) {
         Some((_, holds)) if args::is(value, &holds) => Ok(ConfigChange::None),
-        Some(_) => Err(READ_ONLY),
+        Some((known, _)) => Err(refused(known, instead_of(known))),
         None => {
             let name = args::text(name);
             let text = "Unknown option or number of arguments for CONFIG SET";

@@ -19,6 +19,7 @@ mod open_files;
 mod phases;
 mod recovery;
 mod scripts;
+mod setup;
 mod simulate;
 mod stalls;
 mod torture;

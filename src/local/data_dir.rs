@@ -1,0 +1,51 @@
+//! A guard against starting an empty cluster by mistake.
+//!
+//! The default data directory is relative to the current directory, not to `cluster.toml`. The same
+//! file, named from another directory, would therefore start its nodes without their data.
+
+use super::{DATA_DIR, Place, quoted};
+use crate::{config::Cluster, failure::Failure};
+use std::path::Path;
+
+impl Place {
+    /// The place that the defaults give in the directory of the configuration. None where that is
+    /// the current directory, or where another data directory was named.
+    pub(crate) fn beside_config(&self) -> Option<Place> {
+        let folder = self.config.parent().filter(|_| self.data_dir == Path::new(DATA_DIR))?;
+        let is_current = folder.canonicalize().ok()? == Path::new(".").canonicalize().ok()?;
+        (!is_current)
+            .then(|| Place { config: self.config.clone(), data_dir: folder.join(DATA_DIR) })
+    }
+
+    /// The option that names this data directory.
+    pub(crate) fn data_option(&self) -> String {
+        format!("--data-dir {}", quoted(&self.data_dir.to_string_lossy()))
+    }
+
+    /// Checks the data directory before nodes start in it. Returns a notice where it is new and
+    /// not beside the configuration.
+    ///
+    /// # Errors
+    /// The cluster has data beside the configuration, and none here.
+    pub(crate) fn check_data_dir(&self, cluster: &Cluster) -> Result<Option<String>, Failure> {
+        let has_data = |place: &Place| cluster.nodes.iter().any(|node| place.of(node.id).exists());
+        let Some(beside) = self.beside_config().filter(|_| !has_data(self)) else {
+            return Ok(None);
+        };
+        let here = std::path::absolute(&self.data_dir)?;
+        if has_data(&beside) {
+            return Err(Failure::usage(format!(
+                "the data of this cluster is in {}, and {} has none: add {}, or add --data-dir \
+                 ./{DATA_DIR} to start empty here",
+                beside.data_dir.display(),
+                here.display(),
+                beside.data_option()
+            )));
+        }
+        Ok(Some(format!(
+            "starting with an empty data directory, {}; if this cluster has run before, stop it \
+             and name its directory with --data-dir DIR",
+            here.display()
+        )))
+    }
+}
