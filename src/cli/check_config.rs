@@ -4,13 +4,19 @@ use super::{
     Failure,
     out::{self, GREEN, PLAIN, YELLOW},
 };
-use crate::config::{Cluster, size, time};
+use crate::{
+    config::{Cluster, Node, size, time},
+    tls,
+};
 use simpledynamo_actors::{settings::Replication, storage::Durability};
 
 /// Prints what the file describes.
 pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let Cluster { replicas, read_quorum, write_quorum, limits, .. } = cluster;
     let users = cluster.users()?;
+    let hosts: Vec<_> = cluster.nodes.iter().map(Node::hosts).collect();
+    let warnings = cluster.tls.as_ref().map(|files| tls::check_files(files, &hosts));
+    let warnings = warnings.transpose().map_err(Failure::usage)?;
     let agreeing = match cluster.replication {
         Replication::Quorum => format!("reads wait for {read_quorum}, writes for {write_quorum}"),
         Replication::Chain => "in a chain (quorums have no meaning there)".to_owned(),
@@ -55,6 +61,9 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     }
     for doubt in cluster.unreachable() {
         out::line(format!("{YELLOW}note{PLAIN}: {doubt}"))?;
+    }
+    for warning in warnings.into_iter().flatten() {
+        out::line(format!("{YELLOW}warning{PLAIN}: {warning}"))?;
     }
     Ok(())
 }

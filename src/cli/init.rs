@@ -3,7 +3,7 @@
 use super::{CONFIG, Failure, Place, out, quoted};
 use crate::{
     config::{BUILT_IN, Cluster, Environment},
-    tls::authority::found,
+    tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, found},
 };
 use clap::Args;
 use simpledynamo_actors::address::{Address, Host};
@@ -85,6 +85,10 @@ pub(super) fn run(
             "wrote {}: an authority and a certificate for all nodes",
             folder.display()
         ))?;
+        out::line(format!(
+            "{} signs new certificates; no node needs it, so keep it in one safe place",
+            folder.join(AUTHORITY_KEY).display()
+        ))?;
     }
     let option = if path.as_os_str() == CONFIG {
         String::new()
@@ -102,7 +106,11 @@ pub(super) fn run(
         "wrote {}: {} nodes, with a secret and a password; copy it to every machine{}, then run there:",
         path.display(),
         nodes.len(),
-        if *tls { ", with the folder of certificates" } else { "" }
+        if *tls {
+            format!(" with {TLS}/{AUTHORITY}, {TLS}/{CERTIFICATE} and {TLS}/{KEY}")
+        } else {
+            String::new()
+        }
     ))?;
     for node in &cluster.nodes {
         out::line(format!(

@@ -50,8 +50,8 @@ pub(super) fn run(
     place: &Place,
     arguments: &NodeArguments,
 ) -> Result<(), Failure> {
-    cluster.node(arguments.id)?;
-    let notice = place.check_data_dir(cluster)?;
+    let cluster = cluster.clone().for_node(arguments.id)?;
+    let notice = place.check_data_dir(&cluster)?;
     logger::init(cluster.level, arguments.id, &place.log(arguments.id));
     if let Some(notice) = notice {
         log::warn!("{notice}");
@@ -66,7 +66,7 @@ pub(super) fn run(
     if let Some(bytes) = arguments.await_room {
         await_room(&place.of(arguments.id), bytes);
     }
-    let (cluster, id, data_dir) = (cluster.clone(), arguments.id, place.data_dir.clone());
+    let (id, data_dir) = (arguments.id, place.data_dir.clone());
     let life = async move { serve::run(&cluster, id, &data_dir).await };
     match serve::block_on(life).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
         Err(ServeError::NoRoom { what, bytes }) => {

@@ -151,6 +151,7 @@ fn tls(file: &Path, typed: Option<&Spanned<TlsFile>>) -> Checked<Option<TlsFiles
         authority: read(authority, "authority", "authority.pem")?,
         client_certificates: *client_certificates,
         plain: *plain,
+        hosts: Vec::new(),
     }))
 }
 

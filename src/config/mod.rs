@@ -26,7 +26,10 @@ use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
 pub use simpledynamo_actors::{address::Address, hidden::Hidden, settings::Replication};
 
-use simpledynamo_actors::settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod};
+use simpledynamo_actors::{
+    address::Host,
+    settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod},
+};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::ring::{NodeId, Position, Ring};
 use std::{
@@ -73,6 +76,14 @@ pub struct Node {
     pub http: Address,
     /// How to connect to it where it encrypts.
     pub tls: Option<&'static Dialer>,
+}
+
+impl Node {
+    /// The hosts under which the node is reached.
+    pub(crate) fn hosts(&self) -> Vec<Host> {
+        let addresses = [self.client, self.peer, self.http].into_iter();
+        addresses.filter(|address| !address.is_unspecified()).map(|address| address.host).collect()
+    }
 }
 
 /// A cluster that can be started: every rule of `cluster.toml` holds.
@@ -140,7 +151,19 @@ impl Cluster {
         let mut again = Cluster::read(&self.file, environment)?;
         let tls = self.nodes.first().and_then(|node| node.tls);
         again.nodes.iter_mut().for_each(|node| node.tls = tls);
+        if let (Some(again), Some(now)) = (&mut again.tls, &self.tls) {
+            again.hosts.clone_from(&now.hosts);
+        }
         Ok(again)
+    }
+
+    /// The cluster for the process that runs node `id`: renewed certificates must name that node.
+    pub(crate) fn for_node(mut self, id: NodeId) -> Result<Cluster, ConfigError> {
+        let hosts = self.node(id)?.hosts();
+        if let Some(files) = &mut self.tls {
+            files.hosts = hosts;
+        }
+        self.encrypting()
     }
 
     fn read(file: &Path, environment: &Environment) -> Result<Cluster, ConfigError> {

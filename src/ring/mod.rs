@@ -186,7 +186,7 @@ impl Joining {
     pub fn join(self, id: u32) -> Result<Ring, JoinError> {
         let Joining { place, types, jobs } = self;
         let entities = EntityTypes::new(types).map_err(JoinError)?.bounded();
-        let cluster = place.cluster()?;
+        let cluster = place.cluster()?.for_node(NodeId(id))?;
         let (tell, told) = std::sync::mpsc::channel();
         let (errands, to_run) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);

@@ -22,7 +22,7 @@ pub const CERTIFICATE: &str = "node.pem";
 /// Its key.
 pub const KEY: &str = "node.key";
 /// What signs further certificates.
-const AUTHORITY_KEY: &str = "authority.key";
+pub const AUTHORITY_KEY: &str = "authority.key";
 
 /// Makes the authority and the certificate, in a new folder that only this user may read.
 ///

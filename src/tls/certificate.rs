@@ -1,8 +1,9 @@
 //! A certificate with its key. The files are read again when they have changed, so a new certificate needs no restart.
+//! A new certificate replaces the old one only if it passes the checks that peers will make.
 //!
 //! Caveat: the authority's file is read at the start only.
 
-use super::TlsFiles;
+use super::{TlsFiles, verify};
 use rustls::{
     RootCertStore, SignatureScheme,
     client::ResolvesClientCert,
@@ -11,6 +12,7 @@ use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
+use simpledynamo_actors::address::Host;
 use std::{
     fs,
     path::Path,
@@ -49,6 +51,7 @@ pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
 #[derive(Debug)]
 pub(super) struct Certificate {
     files: TlsFiles,
+    roots: Arc<RootCertStore>,
     loaded: Mutex<Loaded>,
 }
 
@@ -59,25 +62,87 @@ struct Loaded {
     warned: Option<Instant>,
     changed: [Option<SystemTime>; 2],
     looked: Instant,
+    /// Why the files that are there now are not in use.
+    refused: Option<String>,
+    /// When the refused files were changed.
+    tried: [Option<SystemTime>; 2],
 }
 
 impl Certificate {
     pub(super) fn load(files: &TlsFiles) -> Result<Certificate, String> {
         let (changed, (key, lasts)) = (changed(files), read(files)?);
         let key = Arc::new(key);
-        let loaded = Loaded { key, lasts, warned: None, changed, looked: Instant::now() };
+        let loaded = Loaded {
+            key,
+            lasts,
+            warned: None,
+            changed,
+            looked: Instant::now(),
+            refused: None,
+            tried: changed,
+        };
         let loaded = Mutex::new(loaded);
-        Ok(Certificate { files: files.clone(), loaded })
+        Ok(Certificate {
+            files: files.clone(),
+            roots: Arc::new(trusted(&files.authority)?),
+            loaded,
+        })
+    }
+
+    /// Checks the certificate in use, apart from its names.
+    pub(super) fn check(&self) -> Result<(), String> {
+        self.check_chain(&self.current())
+    }
+
+    fn check_chain(&self, key: &CertifiedKey) -> Result<(), String> {
+        verify::check_chain(&key.cert, &self.roots, provider())
+            .map_err(|why| format!("{}: {why}", self.files.certificate.display()))
+    }
+
+    /// Reads the files, and checks that they can take the place of `old`.
+    ///
+    /// Only the hosts that `old` names are required: behind NAT a node is reached under other
+    /// names than those in its own file.
+    fn read_renewed(&self, old: &CertifiedKey) -> Result<(CertifiedKey, Validity), String> {
+        let (new, lasts) = read(&self.files)?;
+        self.check_chain(&new)?;
+        let is_lost =
+            |host: &&Host| verify::names(&old.cert, **host) && !verify::names(&new.cert, **host);
+        match self.files.hosts.iter().find(is_lost) {
+            Some(host) => Err(format!("{} does not name {host}", self.files.certificate.display())),
+            None => Ok((new, lasts)),
+        }
+    }
+
+    /// Takes changed files into use. Refused files are tried again at each call: one of the two may
+    /// be replaced a moment after the other, or the certificate may become valid.
+    fn reload(&self, loaded: &mut Loaded, changed: [Option<SystemTime>; 2]) {
+        match self.read_renewed(&loaded.key) {
+            Ok((key, lasts)) => {
+                log::info!("a new certificate is in use: {}", self.files.certificate.display());
+                (loaded.key, loaded.lasts, loaded.changed) = (Arc::new(key), lasts, changed);
+                (loaded.warned, loaded.refused) = (None, None);
+            }
+            Err(why) => {
+                let warning = format!("the certificate in use stays: {why}");
+                if loaded.refused.is_none() || loaded.tried != changed {
+                    log::warn!("{warning}");
+                }
+                (loaded.refused, loaded.tried) = (Some(warning), changed);
+            }
+        }
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
         self.look().key.clone()
     }
 
-    /// When it expires, and what is to be said of that, in words.
+    /// When it expires, and a warning if that is soon or a renewal was refused.
     pub(super) fn expiry(&self) -> (SystemTime, Option<String>) {
-        let lasts = self.look().lasts;
-        (lasts.end, lasts.warning(SystemTime::now(), &self.files.certificate))
+        let loaded = self.look();
+        let expires = loaded.lasts.warning(SystemTime::now(), &self.files.certificate);
+        let warnings = expires.into_iter().chain(loaded.refused.clone());
+        (loaded.lasts.end, warnings.reduce(|first, second| format!("{first}; {second}")))
     }
 
     /// What is in the files.
@@ -87,18 +152,9 @@ impl Certificate {
             loaded.looked = Instant::now();
             let changed = changed(&self.files);
             if changed != loaded.changed {
-                match read(&self.files) {
-                    Ok((key, lasts)) => {
-                        log::info!(
-                            "a new certificate is in use: {}",
-                            self.files.certificate.display()
-                        );
-                        (loaded.key, loaded.lasts, loaded.warned) = (Arc::new(key), lasts, None);
-                        loaded.changed = changed;
-                    }
-                    // One of the two files may be replaced a moment after the other.
-                    Err(why) => log::warn!("the certificate in use stays: {why}"),
-                }
+                self.reload(&mut loaded, changed);
+            } else {
+                loaded.refused = None;
             }
             let warning = loaded.lasts.warning(SystemTime::now(), &self.files.certificate);
             if let Some(warning) = warning
@@ -110,6 +166,28 @@ impl Certificate {
         }
         loaded
     }
+}
+
+/// Checks the files as a node would, for `check-config`. `nodes`: the hosts of each node. Returns
+/// warnings.
+///
+/// # Errors
+/// The certificate cannot serve.
+pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<String>, String> {
+    let name = files.certificate.display();
+    // A host that only runs commands needs neither file.
+    for file in [&files.certificate, &files.key] {
+        if let Err(error) = fs::File::open(file) {
+            return Ok(vec![format!("{name} was not checked: {}: {error}", file.display())]);
+        }
+    }
+    let own = Certificate::load(files)?;
+    own.check()?;
+    let chain = &own.current().cert;
+    let fits = |hosts: &Vec<Host>| hosts.iter().all(|host| verify::names(chain, *host));
+    let unnamed = (!nodes.iter().any(fits))
+        .then(|| format!("{name} does not name all addresses of any node in this file"));
+    Ok(unnamed.into_iter().chain(own.expiry().1).collect())
 }
 
 /// From when to when a certificate is valid.
@@ -194,6 +272,68 @@ fn read(files: &TlsFiles) -> Result<(CertifiedKey, Validity), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rcgen::{
+        BasicConstraints, CertificateParams, CertifiedIssuer,
+        ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth},
+        IsCa, KeyPair, date_time_ymd,
+    };
+
+    type Edit = fn(&mut CertificateParams);
+
+    fn authority() -> CertifiedIssuer<'static, KeyPair> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    fn issue(files: &TlsFiles, by: &CertifiedIssuer<'_, KeyPair>, name: &str, edit: Edit) {
+        let (mut params, key) =
+            (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        edit(&mut params);
+        fs::write(&files.certificate, params.signed_by(&key, by).unwrap().pem()).unwrap();
+        fs::write(&files.key, key.serialize_pem()).unwrap();
+    }
+
+    #[test]
+    fn a_renewal_that_peers_would_refuse_is_not_used() {
+        let folder = tempfile::tempdir().unwrap();
+        let [certificate, key, trusted] = ["c", "k", "a"].map(|name| folder.path().join(name));
+        let named = Host::read("db-1").unwrap();
+        let files = TlsFiles {
+            certificate,
+            key,
+            authority: trusted,
+            client_certificates: false,
+            plain: false,
+            hosts: vec![named, Host::read("10.0.0.1").unwrap()],
+        };
+        let (ours, theirs) = (authority(), authority());
+        fs::write(&files.authority, ours.pem()).unwrap();
+        issue(&files, &ours, "db-1", |_| {});
+        let own = Certificate::load(&files).unwrap();
+        let first = own.current();
+        let reload = || own.reload(&mut own.loaded.lock().unwrap(), [None; 2]);
+        let faults: [(_, _, Edit); 6] = [
+            (&ours, "db-1", |it| it.not_after = date_time_ymd(2001, 1, 1)),
+            (&ours, "db-1", |it| it.not_before = date_time_ymd(3001, 1, 1)),
+            (&ours, "db-1", |it| it.extended_key_usages = vec![ServerAuth]),
+            (&ours, "db-1", |it| it.extended_key_usages = vec![ClientAuth]),
+            (&ours, "db-2", |_| {}),
+            (&theirs, "db-1", |_| {}),
+        ];
+        for (at, (by, name, edit)) in faults.into_iter().enumerate() {
+            issue(&files, by, name, edit);
+            reload();
+            assert!(Arc::ptr_eq(&own.current(), &first), "fault {at}");
+            assert!(own.expiry().1.unwrap().contains("the certificate in use stays"));
+            assert_ne!(check_files(&files, &[vec![named]]), Ok(Vec::new()), "fault {at}");
+        }
+        issue(&files, &ours, "db-1", |_| {});
+        reload();
+        assert!(!Arc::ptr_eq(&own.current(), &first));
+        assert_eq!(own.expiry().1, None);
+        assert_eq!(check_files(&files, &[vec![named]]), Ok(Vec::new()));
+    }
 
     #[test]
     fn a_certificate_that_expires_soon_is_told() {

@@ -1,10 +1,11 @@
 //! A connection that may be encrypted. What was accepted decides that with its first byte, and shakes hands then: who
 //! accepts waits for nobody.
 
-use super::FIRST_BYTE;
+use super::{FIRST_BYTE, log_failed_handshake};
 use std::{
     future::Future,
     io,
+    net::SocketAddr,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -26,12 +27,19 @@ pub enum MaybeTlsStream {
 pub enum Encrypted {
     /// The first byte will tell whether it is one.
     Unknown(TcpStream, TlsAcceptor),
-    /// The two sides shake hands.
-    Greeting(Accept<TcpStream>),
+    /// The handshake with this peer is under way.
+    Greeting(Accept<TcpStream>, Option<SocketAddr>),
     /// It is open.
     Open(TlsStream<TcpStream>),
     /// The handshake has failed.
     Failed,
+}
+
+impl Encrypted {
+    fn greeting(stream: TcpStream, acceptor: &TlsAcceptor) -> Encrypted {
+        let peer = stream.peer_addr().ok();
+        Encrypted::Greeting(acceptor.accept(stream), peer)
+    }
 }
 
 impl MaybeTlsStream {
@@ -40,7 +48,7 @@ impl MaybeTlsStream {
     }
 
     pub(super) fn accepted(stream: TcpStream, acceptor: &TlsAcceptor) -> MaybeTlsStream {
-        MaybeTlsStream::Encrypted(Box::new(Encrypted::Greeting(acceptor.accept(stream))))
+        MaybeTlsStream::Encrypted(Box::new(Encrypted::greeting(stream, acceptor)))
     }
 
     pub(super) fn encrypted(stream: TlsStream<TcpStream>) -> MaybeTlsStream {
@@ -61,13 +69,14 @@ impl MaybeTlsStream {
                     let unknown = std::mem::replace(&mut **encrypted, Encrypted::Failed);
                     let Encrypted::Unknown(stream, acceptor) = unknown else { continue };
                     if is_encrypted {
-                        **encrypted = Encrypted::Greeting(acceptor.accept(stream));
+                        **encrypted = Encrypted::greeting(stream, &acceptor);
                     } else {
                         *self = MaybeTlsStream::Plain(stream);
                     }
                 }
-                Encrypted::Greeting(accept) => {
+                Encrypted::Greeting(accept, peer) => {
                     let greeted = ready!(Pin::new(accept).poll(context));
+                    let greeted = greeted.inspect_err(|error| log_failed_handshake(*peer, error));
                     **encrypted = Encrypted::Failed;
                     **encrypted = Encrypted::Open(greeted?.into());
                 }

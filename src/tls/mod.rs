@@ -6,17 +6,21 @@
 //! | `certificate` | a certificate and its key, read again when their files change |
 //! | `link` | a connection that may be encrypted |
 //! | `peers` | the encrypted network between nodes |
+//! | `verify` | checks of the node's own certificate; why a handshake failed |
 //!
 //! Nodes show each other their certificates, and both must be of the authority. A client always sees the node's; it must
-//! show one of its own where `client_certificates` says so. Browsers show none.
+//! show one of its own where `client_certificates` says so, at the http port as well.
 
 pub mod authority;
 mod certificate;
 mod link;
 mod peers;
+mod verify;
 
+pub(crate) use certificate::check_files;
 pub use link::MaybeTlsStream;
 pub use peers::EncryptedNet;
+pub(crate) use verify::log_failed_handshake;
 
 use certificate::{Certificate, provider, read_pair, trusted};
 use rustls::{
@@ -54,6 +58,8 @@ pub struct TlsFiles {
     pub client_certificates: bool,
     /// Connections that are not encrypted are taken and made, too, while a ring changes over.
     pub plain: bool,
+    /// The hosts of the node that this process runs. A renewed certificate must keep their names.
+    pub hosts: Vec<Host>,
 }
 
 /// How this process connects to nodes that encrypt.
@@ -201,6 +207,9 @@ impl TlsPorts {
     /// What is wrong with one, and the mend.
     pub fn load(files: &TlsFiles) -> Result<TlsPorts, String> {
         let own = Arc::new(Certificate::load(files)?);
+        if let Err(why) = own.check() {
+            log::warn!("other nodes will refuse {why}");
+        }
         let trusted = Arc::new(trusted(&files.authority)?);
         let acceptor = |wants_certificate: bool| {
             let builder = ServerConfig::builder_with_provider(provider())
@@ -220,7 +229,7 @@ impl TlsPorts {
         Ok(TlsPorts {
             clients: acceptor(files.client_certificates)?,
             peers: acceptor(true)?,
-            http: acceptor(false)?,
+            http: acceptor(files.client_certificates)?,
         })
     }
 }

@@ -15,6 +15,7 @@ fn files(folder: &Path) -> TlsFiles {
         authority: tls.join(authority::AUTHORITY),
         client_certificates: false,
         plain: false,
+        hosts: Vec::new(),
     }
 }
 

@@ -1,0 +1,71 @@
+//! Checks of a node's own certificate, as its peers and clients will make them, and the log line
+//! for a failed handshake.
+
+use rustls::{
+    CertificateError, Error, RootCertStore,
+    client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::{ParsedCertificate, WebPkiClientVerifier},
+};
+use simpledynamo_actors::{address::Host, gate::Gate};
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, LazyLock},
+};
+
+/// Failed handshakes that are logged at once, before the rate limit applies.
+const LINES_AT_ONCE: u32 = 5;
+
+/// Checks that a chain is valid now, leads to the authority, and serves both ends of a connection.
+pub(super) fn check_chain(
+    chain: &[CertificateDer<'_>],
+    roots: &Arc<RootCertStore>,
+    provider: Arc<CryptoProvider>,
+) -> Result<(), String> {
+    let (own, rest) = chain.split_first().ok_or("there is no certificate")?;
+    let (now, algorithms) = (UnixTime::now(), provider.signature_verification_algorithms.all);
+    let as_client = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider).build();
+    let as_client = as_client.map_err(|error| error.to_string())?;
+    ParsedCertificate::try_from(own)
+        .and_then(|own| {
+            verify_server_cert_signed_by_trust_anchor(&own, roots, rest, now, algorithms)
+        })
+        .and_then(|()| as_client.verify_client_cert(own, rest, now).map(drop))
+        .map_err(|error| explain(&error))
+}
+
+/// Whether the first certificate of a chain is valid for this host.
+pub(super) fn names(chain: &[CertificateDer<'_>], host: Host) -> bool {
+    let own = chain.first().and_then(|own| ParsedCertificate::try_from(own).ok());
+    let name = ServerName::try_from(host.to_string()).ok();
+    own.zip(name).is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
+}
+
+fn explain(error: &Error) -> String {
+    match error {
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            "the certificate is not signed by the authority in cluster.toml".to_owned()
+        }
+        // rustls passes this error of its parser on without a type of its own.
+        _ if error.to_string().contains("UnsupportedCertVersion") => {
+            "the certificate is X.509 version 1: issue it with an extension, which makes it \
+             version 3"
+                .to_owned()
+        }
+        Error::InvalidCertificate(why) => why.to_string(),
+        _ => error.to_string(),
+    }
+}
+
+/// Logs why the handshake of an accepted connection failed. A connection that merely ended, such
+/// as a port check, is not logged.
+pub(crate) fn log_failed_handshake(peer: Option<SocketAddr>, error: &io::Error) {
+    static LIMITER: LazyLock<Gate> = LazyLock::new(|| Gate::of(LINES_AT_ONCE));
+    let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
+        return;
+    };
+    let peer = peer.map_or_else(|| "a peer".to_owned(), |peer| peer.to_string());
+    LIMITER.warn(|| format!("the TLS handshake with {peer} failed: {}", explain(error)));
+}
