@@ -1,4 +1,5 @@
 //! The file of users, in the format of Redis's ACL file: a line `user NAME rules…` for each.
+//! A line that begins with `#` is a comment.
 
 use super::{
     MOST_BYTES,
@@ -48,6 +49,13 @@ pub(super) fn read(file: &Path) -> Result<BTreeMap<Bytes, UserRules>, String> {
 
 /// The users in a text; or the number of a line, what is wrong with it, and the mend.
 pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, String)> {
+    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+        return Err((
+            1,
+            "the file begins with the byte order mark of UTF-16: save it as UTF-8".into(),
+        ));
+    }
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let mut users = BTreeMap::new();
     for (at, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let wrong = |what: String| (at + 1, what);
@@ -60,11 +68,11 @@ pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, 
         let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
         let (name, words) = match &words[..] {
             [] => continue,
+            [first, ..] if first.starts_with(b"#") => continue,
             [user, name, words @ ..] if user == "user" => (name, words),
             _ => {
                 return Err(wrong(
-                    "a line is `user NAME rules...`: correct it, comments have no place here"
-                        .to_owned(),
+                    "a line is `user NAME rules...`: correct it, or begin it with `#`".to_owned(),
                 ));
             }
         };

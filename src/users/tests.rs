@@ -153,6 +153,23 @@ fn a_default_user_without_changes_is_left_to_cluster_toml() {
 }
 
 #[test]
+fn files_of_editors_and_of_newer_servers_are_read() {
+    let parse = |text: &str| file::parse(&text.to_owned().into()).unwrap();
+    let plain = parse("user app on ~app:* +@all (+get)\n");
+    for text in [
+        "# the shop\n  #user old on\nuser app on ~app:* +@all (+get)\n",
+        "\u{feff}user app on ~app:* +@all (+get)\r\n",
+        "user app on ~app:* resetchannels alldbs +@all (alldbs +get)\n",
+    ] {
+        assert_eq!(parse(text), plain, "{text}");
+    }
+    let rules = "+@array +@json +hexpire -commandlog|reset +client|capa";
+    let newer = parse(&format!("user app {rules}"));
+    assert!(newer[&b"app"[..]].rights.describe().ends_with(rules.as_bytes()));
+    assert!(file::parse(&b"\xff\xfeu\0"[..].into()).unwrap_err().1.contains("UTF-16"));
+}
+
+#[test]
 fn a_broken_file_is_refused_with_its_place() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
@@ -163,7 +180,9 @@ fn a_broken_file_is_refused_with_its_place() {
     };
     for (text, expected) in [
         ("user a on\nuser a off\n", "2: user 'a' is there twice: "),
-        ("# me\n", "1: a line is `user NAME rules...`: "),
+        ("# me\nme\n", "2: a line is `user NAME rules...`: "),
+        ("user a db=0,1", "1: user 'a', 'db=0,1': Permissions for single databases "),
+        ("user a (resetdbs)", "1: user 'a', '(resetdbs)': Permissions for single databases "),
         ("user\n", "1: a line is `user NAME rules...`: "),
         ("\nuser a +what", "2: user 'a', '+what': Unknown command or category name in ACL: "),
         ("user a #secret", "1: user 'a', '#(hidden)': The password hash must be "),

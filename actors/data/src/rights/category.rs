@@ -25,6 +25,10 @@ const NAMES: [&str; 21] = [
     "scripting",
 ];
 
+/// Categories of Redis 8 whose commands do not exist here.
+const EMPTY: [&str; 9] =
+    ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
+
 /// Commands that are fast here, and slow to Redis: rules go by what Redis says.
 const SLOW: [&str; 11] = [
     "del", "exec", "getrange", "mset", "msetnx", "psetex", "set", "setbit", "setex", "setrange",
@@ -44,6 +48,12 @@ impl Categories {
     pub fn named(typed: &[u8]) -> Option<Categories> {
         let at = NAMES.iter().position(|name| typed.eq_ignore_ascii_case(name.as_bytes()))?;
         Some(Categories(1 << at))
+    }
+
+    /// As [`Categories::named`]; a rule may also name a category that has no command here.
+    pub(super) fn in_rule(typed: &[u8]) -> Option<Categories> {
+        let is_empty = EMPTY.iter().any(|name| typed.eq_ignore_ascii_case(name.as_bytes()));
+        Categories::named(typed).or(is_empty.then(Categories::default))
     }
 
     /// Those of a command, by its name in lower case, its flags and its group in the documentation.

@@ -21,6 +21,8 @@ pub enum RuleError {
     AllChannels,
     /// An argument of a subcommand.
     OfSubcommand,
+    /// A rule of Valkey that limits the databases. To ignore it would grant too much.
+    Databases,
 }
 
 impl RuleError {
@@ -39,6 +41,7 @@ impl RuleError {
                  effect. Try 'resetchannels' to start with an empty list of channels"
             }
             RuleError::OfSubcommand => "Allowing first-arg of a subcommand is not supported",
+            RuleError::Databases => "Permissions for single databases are not supported",
         }
     }
 }
@@ -122,6 +125,10 @@ impl Selector {
             _ if is(&["nocommands", "-@all"]) => {
                 (self.all_commands, self.commands) = (false, Vec::new());
             }
+            // Valkey writes it for every user. Here all users have all databases.
+            _ if is(&["alldbs"]) => {}
+            _ if is(&["resetdbs"]) => return Err(RuleError::Databases),
+            [b'd' | b'D', b'b' | b'B', b'=', ..] => return Err(RuleError::Databases),
             [b'~', pattern @ ..] => self.add_keys(word.slice_ref(pattern), KeyUse::CHANGES)?,
             [b'%', typed @ ..] => {
                 let tilde = typed.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
@@ -142,7 +149,7 @@ impl Selector {
                 }
             }
             [sign @ (b'+' | b'-'), b'@', name @ ..] => {
-                let category = Categories::named(name).ok_or(RuleError::Unknown)?;
+                let category = Categories::in_rule(name).ok_or(RuleError::Unknown)?;
                 self.add_command(*sign == b'+', &word.slice(1..), Some(category));
             }
             [b'+', name @ ..] => {
