@@ -23,10 +23,14 @@ PATIENCE = 30  # seconds
 chance = random.Random(7)
 
 
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as held:
+        return held.getsockname()[1]
+
+
 def server(home, file="dump.rdb"):
     """A Redis of its own, with what the file holds."""
-    with socket.create_server(("127.0.0.1", 0)) as held:
-        port = held.getsockname()[1]
+    port = free_port()
     options = ["--bind", "127.0.0.1", "--port", str(port), "--dir", home, "--save", ""]
     options += ["--dbfilename", file]
     log = open(f"{home}/log", "wb")
@@ -198,6 +202,26 @@ with tempfile.TemporaryDirectory() as home:
             assert f"{2 * KEYS} keys copied in " in told, told
             for source, ring in zip(sources, rings):
                 compare(source, ring)
+
+        @check
+        def import_with_a_user_and_tls():
+            made = [DYNAMO, "init", "--tls", "--config", f"{home}/made.toml"]
+            subprocess.run(made, check=True, capture_output=True)
+            authority, cert, key = (
+                f"{home}/tls/{name}" for name in ["authority.pem", "node.pem", "node.key"]
+            )
+            secure = free_port()
+            settings = ["tls-ca-cert-file", authority, "tls-cert-file", cert, "tls-key-file", key]
+            sources[0].execute_command("CONFIG", "SET", *settings, "tls-port", secure)
+            rights = "on >word ~* +info +select +scan +dump +pttl +pexpiretime"
+            sources[0].execute_command("ACL", "SETUSER", "reader", *rights.split())
+            rings[0].delete(NAMES[0])
+            command = ["import", f"127.0.0.1:{secure}", "--tls", "--cacert", authority]
+            command += ["--cert", cert, "--key", key, "--user", "reader", "--password"]
+            assert "WRONGPASS" in run(*command, "wrong", code=1)
+            assert "certificate" in run(*command, "word", "--sni", "other.example", code=1)
+            told = run(*command, "word")
+            assert f" {2 * KEYS - 1} left as they were, 0 failed" in told, told
 
         file = f"{home}/ring.rdb"
 
