@@ -57,11 +57,17 @@ impl OneNode {
     }
 
     /// Starts the node and waits until it serves.
-    pub(crate) fn start(mut self) -> OneNode {
+    pub(crate) fn start(self) -> OneNode {
+        let node = self.spawn();
+        until("the node", || node.run(&["del", "ready"]).0 == 0);
+        node
+    }
+
+    /// Starts the node.
+    pub(crate) fn spawn(mut self) -> OneNode {
         let log = fs::File::create(self.path().join("log")).unwrap();
         let mut command = command_in(self.path(), &["node", "1"]);
         self.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
-        until("the node", || self.run(&["del", "ready"]).0 == 0);
         self
     }
 

@@ -1,7 +1,12 @@
 //! Mistakes in setting up a cluster, and the advice that they get.
 
 use crate::one_node::{OneNode, run_in, until};
+use simpledynamo::{
+    config::{Address, Cluster, Environment},
+    tls::{self, Dialer, TlsFiles},
+};
 use std::fs;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[test]
 fn the_same_file_from_another_directory_starts_no_empty_cluster() {
@@ -42,18 +47,33 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
         "[tls]\ncertificate = \"{tls}/node.pem\"\nkey = \"{tls}/node.key\"\n\
          authority = \"{tls}/authority.pem\"\nclient_certificates = true"
     );
-    let node = OneNode::configure(&table).start();
-    until("an answer by http", || node.run(&["status"]).1.contains("serving"));
-    // Without the key, a command shows no certificate.
-    let config = fs::read_to_string(node.path().join("cluster.toml")).unwrap();
-    fs::write(node.path().join("keyless.toml"), config.replace("node.key", "none")).unwrap();
+    let node = OneNode::configure(&table).spawn();
+    let config = Cluster::load(&node.path().join("cluster.toml"), &Environment::default()).unwrap();
+    let files = config.tls.unwrap();
+    let with = Dialer::load(&files).unwrap();
+    // Without the key, a dialer shows no certificate.
+    let without = Dialer::load(&TlsFiles { key: "none".into(), ..files }).unwrap();
     let refusals = || {
         let log = fs::read_to_string(node.path().join("log")).unwrap();
         log.matches("failed: peer sent no certificates").count()
     };
-    until("a refusal by http", || {
-        let (_, text) = node.run(&["status", "--config", "keyless.toml"]);
-        assert!(!text.contains("serving"), "{text}");
-        refusals() > 0
-    });
+    let ports = [(config.nodes[0].http, "GET /health HTTP/1.0\r\n\r\n")];
+    for (address, request) in ports {
+        until("an answer", || answers(&with, address, request));
+        let before = refusals();
+        assert!(!answers(&without, address, request), "{address}");
+        until("the log line", || refusals() > before);
+    }
+}
+
+/// Whether a request over TLS gets an answer. The subcommands would give up on a busy host.
+fn answers(dialer: &Dialer, address: Address, request: &str) -> bool {
+    let ask = async {
+        let mut stream = tls::connect(Some(dialer), address).await?;
+        stream.write_all(request.as_bytes()).await?;
+        stream.flush().await?;
+        stream.read_u8().await
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(ask).is_ok()
 }
