@@ -6,6 +6,7 @@ use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use simpledynamo::{
     config::{Cluster, Environment},
     flow::{Book, Line, Story, diagram, diagram::Row, gather, text},
+    processes::host_is_busy,
 };
 use simpledynamo_actors::flow::{Event, RecordId, request_id};
 use std::{
@@ -299,6 +300,7 @@ fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
 #[test]
 fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
     let home = Home::start(NO_RETRIES);
+    let was_busy = host_is_busy();
     let mut connections: Vec<_> =
         home.clients.iter().map(|node| BufReader::new(TcpStream::connect(node).unwrap())).collect();
     // By id: on a busy host the nodes make requests of their own to repair these keys.
@@ -327,7 +329,9 @@ fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
         let (guessed, taken): (Vec<_>, Vec<_>) = receipts.partition(|line| line.inferred);
         (told, inferred) = (told + taken.len(), inferred + guessed.len());
     }
-    assert!(inferred > told, "{told} receipts were taken down, {inferred} were not");
+    // Replicas of a busy host lag. Their late answers lead to nothing, so these receipts are taken down.
+    let least = if was_busy || host_is_busy() { requests.len() } else { told };
+    assert!(inferred > least, "{told} receipts were taken down, {inferred} were not");
 }
 
 /// The lines that `up` prints for one `SET` with `RUST_LOG=flow=debug`, without their prefixes.
