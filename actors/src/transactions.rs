@@ -19,8 +19,8 @@ use simpledynamo_data::{
     datum::Key,
     frame::Frame,
     held::{HeldKey, RunName, RunWord},
-    run::STEPS_BETWEEN,
-    splitmix,
+    run::{STEPS_ALONE, STEPS_BETWEEN},
+    splitmix, table,
 };
 use simpledynamo_protocol::{
     ring::NodeId,
@@ -38,7 +38,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Mutex, OwnedMutexGuard, oneshot},
+    sync::{Mutex, OwnedMutexGuard, Semaphore, oneshot},
     time::{Instant, timeout},
 };
 
@@ -54,8 +54,10 @@ const PAUSE_MAX: u64 = 32;
 const MARKS_GATHERED: Duration = Duration::from_millis(100);
 /// Commit markers and refusals that wait for their removal. The sweep finds further ones later.
 const TO_FORGET_MAX: usize = 65_536;
-/// Steps of a script on a thread of its own: about a second.
-const STEPS_ALONE: u64 = 200_000_000;
+/// Long scripts that run at the same time. Each can take a core and some 250 MiB.
+const LONG_SCRIPTS_MAX: usize = 2;
+/// Time for all executions of one transaction. A script is restarted for keys that it did not declare.
+const COMPUTE_MAX: Duration = Duration::from_secs(15);
 
 /// Who is at which key: one transaction of this node at a time.
 #[derive(Default)]
@@ -106,6 +108,7 @@ struct Making {
     last: Cell<u64>,
     dice: Cell<u64>,
     turns: Turns,
+    long_scripts: Semaphore,
     /// Commit markers and refusals whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, RunName)>>,
     /// Marks of runs that every key has finished, to be removed together.
@@ -132,12 +135,14 @@ struct KeyWay {
     shared: Rc<Making>,
     keep: bool,
     until: Instant,
+    /// Time that the transaction's commands have been executing.
+    computed: Cell<Duration>,
 }
 
 impl Making {
     fn way(self: &Rc<Self>, keep: bool, patience: Duration) -> KeyWay {
         let until = Instant::now() + patience;
-        KeyWay { shared: self.clone(), keep, until }
+        KeyWay { shared: self.clone(), keep, until, computed: Cell::default() }
     }
 
     /// The next name. Its second number is the time, and always more than the last one was; with the node, the maker and
@@ -184,12 +189,26 @@ impl Registers for KeyWay {
     }
 
     async fn compute(&self, work: RunWork) -> Done {
+        if self.computed.get() > COMPUTE_MAX {
+            // A script fails without steps. Other commands need none.
+            return work.carry_out(0);
+        }
+        let began = Instant::now();
         let done = work.carry_out(STEPS_BETWEEN);
+        self.computed.set(self.computed.get() + began.elapsed());
         if !done.takes_too_long() {
             return done;
         }
-        let alone = tokio::task::spawn_blocking(move || work.carry_out(STEPS_ALONE));
-        alone.await.unwrap_or(done)
+        // A slow handler of an entity has a thread of its own, and this one only waits for it.
+        let spec = work.args.first().and_then(|name| table::find(name));
+        let is_entity = spec.is_some_and(|spec| spec.group == "entity");
+        let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
+        let began = Instant::now();
+        let alone = tokio::task::spawn_blocking(move || work.carry_out(STEPS_ALONE)).await;
+        if !is_entity {
+            self.computed.set(self.computed.get() + began.elapsed());
+        }
+        alone.unwrap_or(done)
     }
 
     fn name(&self) -> RunName {
@@ -282,6 +301,7 @@ impl Transactions {
             last: Cell::default(),
             dice: Cell::new(began ^ maker as u64),
             turns: Turns::default(),
+            long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
             marks: RefCell::default(),
         }))

@@ -20,7 +20,7 @@ use simpledynamo_data::{
     run::{Run, Stop},
     table::{self, CommandSpec, How},
 };
-use simpledynamo_protocol::{condition::COLLECTIONS, message::Topic};
+use simpledynamo_protocol::condition::COLLECTIONS;
 use std::rc::Rc;
 
 pub(super) const OLD_NODES: Failure = Failure::Borrowed(
@@ -181,9 +181,7 @@ impl Hands {
         let mut run = run.in_database(self.database);
         match run.execute(args) {
             Ok(reply) => {
-                for (channel, message) in run.published() {
-                    self.shared.publish(Topic::Channel, &channel, &message);
-                }
+                self.publish_all(&run.published());
                 Ok(reply)
             }
             Err(Stop::Error(text)) => Err(text),

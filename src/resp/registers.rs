@@ -9,6 +9,7 @@ use simpledynamo_data::{
     datum::{Datum, Key},
     exec_arguments,
     held::{self, RunWord},
+    run::Publication,
     table::{self, Shape},
 };
 use simpledynamo_protocol::{message::Topic, transaction::Whole};
@@ -83,9 +84,14 @@ impl Hands {
     }
 
     fn publish(&self, whole: Whole) -> Frame {
-        for (channel, message) in &whole.published {
-            self.shared.publish(Topic::Channel, channel, message);
-        }
+        self.publish_all(&whole.published);
         whole.reply
+    }
+
+    pub(super) fn publish_all(&self, publications: &[Publication]) {
+        for Publication { is_sharded, channel, message } in publications {
+            let topic = if *is_sharded { Topic::Shard } else { Topic::Channel };
+            self.shared.publish(topic, channel, message);
+        }
     }
 }

@@ -96,3 +96,18 @@ fn a_script_lists_keys() {
     assert_eq!(node.ask(&["INCR", "clears"]), ":2");
     assert_eq!(node.ask(&["EXISTS", "cache:a", "cache:b", "cache:c", "other"]), ":1");
 }
+
+#[test]
+fn a_script_publishes_to_a_shard_channel() {
+    let node = Node::start();
+    let mut subscriber = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    subscriber.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    subscriber.write_all(b"SSUBSCRIBE news\r\n").unwrap();
+    let mut lines = BufReader::new(subscriber).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == ":1"));
+    let script =
+        "redis.call('publish', 'news', 'plain') return redis.call('spublish', 'news', 'sharded')";
+    assert_eq!(node.ask(&["EVAL", script, "0"]), ":0");
+    let message: Vec<_> = lines.take(7).collect();
+    assert_eq!(message, ["*3", "$8", "smessage", "$4", "news", "$7", "sharded"]);
+}

@@ -57,6 +57,17 @@ impl From<String> for Stop {
 /// A command for one type met a key of another.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
+/// A message that is published once its run has taken effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Publication {
+    /// Whether the channel is a shard channel.
+    pub is_sharded: bool,
+    /// The channel's name.
+    pub channel: Bytes,
+    /// The message.
+    pub message: Bytes,
+}
+
 /// The keys of one execution.
 #[derive(Debug)]
 pub struct Run {
@@ -80,7 +91,7 @@ pub struct Run {
     /// Why none of the run may take effect.
     aborted: Option<Failure>,
     /// Channels and messages; none where nobody would send them.
-    published: Option<Vec<(Bytes, Bytes)>>,
+    published: Option<Vec<Publication>>,
     /// Who calls commands from scripts; none: somebody who may do everything.
     user: Option<Rc<ScriptUser>>,
 }
@@ -228,7 +239,7 @@ impl Run {
     }
 
     /// Channels and messages that were published.
-    pub fn published(&mut self) -> Vec<(Bytes, Bytes)> {
+    pub fn published(&mut self) -> Vec<Publication> {
         self.published.replace(Vec::new()).unwrap_or_default()
     }
 
@@ -236,9 +247,9 @@ impl Run {
     ///
     /// # Errors
     /// Where nobody would send it.
-    pub fn publish(&mut self, channel: &Bytes, message: &Bytes) -> Result<(), Stop> {
+    pub fn publish(&mut self, publication: Publication) -> Result<(), Stop> {
         let published = self.published.as_mut().ok_or(Stop::Alone)?;
-        published.push((channel.clone(), message.clone()));
+        published.push(publication);
         Ok(())
     }
 

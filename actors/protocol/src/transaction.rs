@@ -29,7 +29,7 @@ use simpledynamo_data::{
     datum::{Datum, Key},
     frame::Frame,
     held::{ANY_VERSION, Intention, RunName, RunStep, RunWord, fingerprint},
-    run::{Run, Stop},
+    run::{Publication, Run, Stop},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,7 +111,7 @@ pub struct RunWork {
 pub struct Done {
     reply: Result<Frame, Stop>,
     changes: Vec<(Key, Datum)>,
-    published: Vec<(Bytes, Bytes)>,
+    published: Vec<Publication>,
 }
 
 /// A transaction that has taken effect.
@@ -122,7 +122,7 @@ pub struct Whole {
     /// To be [finished](finish), at best after the client has its reply.
     pub committed: Option<CommittedRun>,
     /// Channels and messages that are to be published now.
-    pub published: Vec<(Bytes, Bytes)>,
+    pub published: Vec<Publication>,
 }
 
 impl CommittedRun {

@@ -5,7 +5,7 @@ use crate::{
     args,
     database::Database,
     frame::Frame,
-    run::{Done, Run},
+    run::{Done, Publication, Run},
     table::{CommandSpec, How},
 };
 use bytes::Bytes;
@@ -38,12 +38,18 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         "2.0.0",
         "Sends a message to all who listen to a channel.",
     ),
+    CommandSpec::read("spublish", 3, How::Run(publish)).keys(0, 0, 0).flags(FLAGS).about(
+        "pubsub",
+        "7.0.0",
+        "Sends a message to the subscribers of a shard channel.",
+    ),
 ];
 
 /// How many listen is not known yet when the run is executed.
 fn publish(run: &mut Run, args: &[Bytes]) -> Done {
-    let [_, channel, message] = args else { return Err(wrong(args).into()) };
-    run.publish(channel, message)?;
+    let [name, channel, message] = args else { return Err(wrong(args).into()) };
+    let is_sharded = args::is(name, "SPUBLISH");
+    run.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
     Ok(Frame::Int(0))
 }
 

@@ -173,7 +173,9 @@ impl Touched {
         }
         let uses = std::iter::once(first_use).chain(std::iter::repeat(other_use));
         let channels = match args.get(1) {
-            Some(channel) if spec.name == "publish" => vec![(channel.clone(), false)],
+            Some(channel) if matches!(spec.name, "publish" | "spublish") => {
+                vec![(channel.clone(), false)]
+            }
             _ => Vec::new(),
         };
         Touched {
