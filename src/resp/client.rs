@@ -355,7 +355,10 @@ impl Client {
         self.session.replies.begin();
         let (action, begun) = match &request {
             Request::Command(args) => dispatch::dispatch(&self.shared, &mut self.session, args),
-            Request::TooLarge(text) => (Action::Reply(Frame::error(text.clone())), None),
+            Request::TooLarge(text) => {
+                self.session.refuse_command();
+                (Action::Reply(Frame::error(text.clone())), None)
+            }
         };
         if matches!(action, Action::Close(_) | Action::Hang) {
             self.hang_up();

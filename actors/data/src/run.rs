@@ -115,6 +115,8 @@ struct KeySlot {
     before: Option<Datum>,
     now: Option<LiveKey>,
     written: bool,
+    /// A command has stored a whole value. `WATCH` must see that write even if nothing differs.
+    replaced: bool,
     /// Whether a command has asked for the key.
     used: bool,
     /// The share of `now` in [`Run::key_memory`].
@@ -319,8 +321,18 @@ impl Run {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let now = live.and_then(LiveKey::of);
         self.key_memory += before.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
-        self.keys
-            .insert(key, KeySlot { version, before, now, written: false, used: false, memory: 0 });
+        self.keys.insert(
+            key,
+            KeySlot {
+                version,
+                before,
+                now,
+                written: false,
+                replaced: false,
+                used: false,
+                memory: 0,
+            },
+        );
     }
 
     /// The time of the run.
@@ -445,6 +457,7 @@ impl Run {
         let slot = self.slot(key)?;
         slot.written = true;
         let next = next.filter(|live| !live.content.is_gone());
+        slot.replaced |= next.is_some();
         let before = std::mem::replace(&mut slot.now, next);
         let change = slot.reweigh();
         self.key_memory = self.key_memory.saturating_add_signed(change);
@@ -471,7 +484,12 @@ impl Run {
         if value.len() > self.context.value_bytes_max {
             return Err(command::TOO_LONG.into());
         }
-        let expires_at = self.get(key)?.and_then(|live| live.expires_at);
+        let live = self.get(key)?;
+        if matches!(&live, Some(LiveKey { content: KeyContent::Text(old), .. }) if **old == *value)
+        {
+            return Ok(());
+        }
+        let expires_at = live.and_then(|live| live.expires_at);
         self.put(key, Some(LiveKey { content: KeyContent::Text(value.into()), expires_at }))?;
         Ok(())
     }
@@ -572,15 +590,14 @@ impl Run {
         let has_script = self.bytes < OUTPUT_BYTES_MAX;
         let (mut changes, mut total) = (Vec::new(), 0);
         for (key, slot) in &self.keys {
-            let had = slot.before.as_ref().filter(|datum| datum.value().is_some());
+            let had = slot.replaced || slot.before.as_ref().and_then(Datum::value).is_some();
             let next = match &slot.now {
-                None => had.map(|_| Datum::Tombstone { at: self.context.wall }),
+                None => had.then_some(Datum::Tombstone { at: self.context.wall }),
                 Some(live) if slot.written => Some(live.content.store(live.expires_at)),
                 Some(_) => None,
             };
-            let Some(next) = next.filter(|next| Some(next) != slot.before.as_ref()) else {
-                continue;
-            };
+            let is_write = |next: &Datum| slot.replaced || Some(next) != slot.before.as_ref();
+            let Some(next) = next.filter(is_write) else { continue };
             let bytes = next.value().map_or(0, |value| value.len());
             if bytes > most {
                 let kind = next.kind_name();

@@ -44,12 +44,14 @@ async fn one_keys_commands_take_effect_in_order() {
         let shelf = &front.shelf;
         until(move || shelf.borrow().waiting.len() == count)
     };
-    // Both reads of a are under way, the write waits for them, and everything behind it, too.
-    waiting(3).await;
-    // The write starts although the front of the queue, GET b, has not ended.
-    front.shelf.borrow_mut().waiting.rotate_left(1);
-    front.shelf.borrow_mut().release(2);
+    // The second read of a waits for the first, the write for both, and everything behind it, too.
     waiting(2).await;
+    // They start although the front of the queue, GET b, has not ended.
+    for _ in 0..2 {
+        front.shelf.borrow_mut().waiting.rotate_left(1);
+        front.shelf.borrow_mut().release(1);
+        waiting(2).await;
+    }
     let kinds = |at: usize| front.shelf.borrow().waiting[at].command.name();
     assert_eq!((kinds(0), kinds(1)), ("GET", "SET"));
     front.shelf.borrow_mut().waiting.reverse();

@@ -10,6 +10,7 @@ mod fake;
 mod limits;
 mod replies;
 mod sorting;
+mod transactions;
 mod users;
 mod watching;
 
