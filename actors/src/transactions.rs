@@ -326,7 +326,10 @@ impl Transactions {
         command: WholeCommand,
         known: impl FnOnce(&[Key]) + 'static,
     ) -> Result<Whole, Failure> {
-        let WholeCommand { args, database, keys, context, keep } = command;
+        let WholeCommand { args, database, mut keys, context, keep } = command;
+        // A script names its keys in any order, and may repeat them.
+        keys.sort_unstable();
+        keys.dedup();
         let began = Instant::now();
         let turns = self.0.turns.take(&keys);
         let (turns, patience) = match self.0.maker {

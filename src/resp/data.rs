@@ -179,7 +179,8 @@ impl Hands {
     async fn alone(&self, args: &[Bytes]) -> Result<Frame, Failure> {
         let run = Run::new(self.context(), self.shared.roll()).publishing();
         let mut run = run.in_database(self.database);
-        match run.execute(args) {
+        // `changes` fails if a script inside the command has aborted the run.
+        match run.execute(args).and_then(|reply| run.changes().map(|_| reply)) {
             Ok(reply) => {
                 self.publish_all(&run.published());
                 Ok(reply)

@@ -111,3 +111,10 @@ fn a_script_publishes_to_a_shard_channel() {
     let message: Vec<_> = lines.take(7).collect();
     assert_eq!(message, ["*3", "$8", "smessage", "$4", "news", "$7", "sharded"]);
 }
+
+#[test]
+fn a_script_can_use_one_undeclared_key_twice() {
+    let node = Node::start();
+    assert_eq!(node.ask(&["RPUSH", "queue", "job"]), ":1");
+    assert_eq!(node.ask(&["EVAL", "return #redis.call('rpoplpush', 'queue', 'queue')", "0"]), ":3");
+}

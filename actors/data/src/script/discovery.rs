@@ -14,6 +14,8 @@ use crate::{datum::Key, run::Run};
 const KEYS_MIN: usize = 24;
 /// Keys that a transaction may have.
 const KEYS_MAX: usize = 1_024;
+/// Guesses that are looked up together. Wrong ones count toward the keys of the transaction.
+const GUESSES_MAX: usize = 96;
 /// Unused keys above which guesses are dropped.
 const UNUSED_MAX: usize = 32;
 /// The longest key that is guessed, bytes. A wrong guess must be a valid key.
@@ -37,7 +39,7 @@ impl Discovery {
             return Err(missing);
         }
         // At most double the keys, and leave room for the right ones if all guesses are wrong.
-        let batch = known.min(KEYS_MAX.saturating_sub(known + missing.len()) / 2);
+        let batch = known.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(known + missing.len()) / 2);
         assume_absent(run, &missing);
         Ok(Discovery { missing, guessed: Vec::new(), batch })
     }

@@ -173,9 +173,10 @@ impl Machine {
         run: &mut Run,
         work: impl FnOnce(&mut Machine, &mut Run) -> mlua::Result<Result<T, Stop>>,
     ) -> Result<T, Stop> {
+        let is_throttled = self.throttle.is_active(Instant::now());
         let (steps, memory) = if run.is_alone() {
             (run.steps(), MEMORY_BYTES)
-        } else if self.throttle.is_active(Instant::now()) {
+        } else if is_throttled {
             (run.steps().min(THROTTLED.0), THROTTLED.1)
         } else {
             (run.steps(), MEMORY_BETWEEN_BYTES)
@@ -195,7 +196,8 @@ impl Machine {
             }
             (None, Err(error)) => return Err(run.abort(format!("ERR {error}").into())),
         };
-        if halt != Halt::Command {
+        // Ordinary scripts can exceed the throttled budget. They must not prolong the throttling.
+        if halt != Halt::Command && !is_throttled {
             self.throttle.waste(budget::time_for(cost), Instant::now());
         }
         let (what, bytes) = match halt {

@@ -160,7 +160,9 @@ fn compiled_scripts_leave_room_for_arguments() {
     for number in 0..995 {
         gives(&format!("return {number}"), &[], &format!(":{number}"));
     }
-    gives("return redis.call('rpush', 'l', (('x'):rep(7900)):byte(1, -1))", &[], ":7900");
+    let push =
+        "local t = {} for i = 1, 7900 do t[i] = 'x' end return redis.call('rpush', 'l', unpack(t))";
+    gives(push, &[], ":7900");
 }
 
 #[test]
