@@ -197,9 +197,10 @@ pub async fn execute(
     let mut wanted: BTreeSet<Key> = keys.into_iter().collect();
     let mut patience = Patience::default();
     for tries in 1.. {
+        let began = registers.now().steady;
         let reserved: Vec<Key> = wanted.iter().cloned().collect();
         let run = if tries <= UNRESERVED { None } else { reserve(registers, &reserved).await };
-        let end = attempt(registers, &work, &mut wanted, run).await;
+        let end = attempt(registers, &work, &mut wanted, run, began).await;
         if let Some(run) = run
             && !matches!(end, Ok(Ok(Whole { committed: Some(_), .. })))
         {
@@ -223,19 +224,24 @@ async fn attempt(
     work: &RunWork,
     wanted: &mut BTreeSet<Key>,
     reserved: Option<RunName>,
+    began: WallMillis,
 ) -> Result<Result<Whole, Vec<Obstacle>>, Failure> {
-    let began = registers.now().steady;
     // A reservation has just rewritten these keys, so their tombstones are not about to be collected.
     let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
     let mut seen = KeyReads::new();
+    let mut context = work.context;
     let done = loop {
         if wanted.len() > KEYS_MAX {
             return Err(TOO_MANY_KEYS);
         }
         let missing = wanted.iter().filter(|key| !seen.contains_key(*key)).cloned().collect();
-        seen.extend(look(registers, missing).await?);
-        // Taken after the reads: a script must not see an earlier time than the writes that it reads.
-        let context = Context { wall: registers.now().wall, ..work.context };
+        let read = look(registers, missing).await?;
+        // A script must not see an earlier time than the writes that it reads. An absent key shows
+        // no write, and a script that names a key after the time must find the same name again.
+        if seen.is_empty() || read.values().any(|(datum, _)| datum.is_some()) {
+            context.wall = registers.now().wall;
+        }
+        seen.extend(read);
         let done = registers.compute(RunWork { seen: seen.clone(), context, ..work.clone() }).await;
         match done.reply {
             Err(Stop::Look(keys)) => wanted.extend(keys),

@@ -138,9 +138,14 @@ impl Sweep {
         if now.mono < self.until {
             return;
         }
-        if !matches!(self.stage, Stage::Resting) {
-            self.intervals.clear();
-            return self.rest(now, ROUND_EVERY);
+        match self.stage {
+            Stage::Resting => {}
+            Stage::Own { .. } => {
+                self.intervals.clear();
+                return self.rest(now, ROUND_EVERY);
+            }
+            // Later pages need no other replica for their expiries and transactions.
+            Stage::All { next, .. } => return self.page_done(now, next),
         }
         if self.intervals.is_empty() {
             self.intervals = self.ring.prefixes(self.range);

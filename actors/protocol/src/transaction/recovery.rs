@@ -63,11 +63,16 @@ impl Patience {
 }
 
 /// Recovers a run that `held`, a state of `key`, shows, and schedules the removal of its commit
-/// markers and refusals. The state may be out of date.
+/// markers and refusals. The state may be out of date, or never chosen.
 pub async fn recover(registers: &impl Registers, key: &Key, held: &HeldKey, run: RunName) {
-    match held.intentions.iter().find(|intention| intention.run == run) {
-        Some(intention) => help(registers, run, &intention.first, std::slice::from_ref(key)).await,
-        None => registers.forget_later(run, vec![key.clone()]),
+    let met = std::slice::from_ref(key);
+    if let Some(intention) = held.intentions.iter().find(|intention| intention.run == run) {
+        return help(registers, run, &intention.first, met).await;
+    }
+    // Only the register can confirm a refusal. If this one was never chosen, the key may hold a
+    // commit marker that other keys still need.
+    if at_each(registers, met, |_| RunStep::Settle(run)).await == [KeyAnswer::Word(RunWord::No)] {
+        registers.forget_later(run, met.to_vec());
     }
 }
 

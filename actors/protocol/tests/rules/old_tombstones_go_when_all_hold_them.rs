@@ -209,3 +209,18 @@ fn expired_keys_are_read_and_no_others() {
     hold(&mut stores, &[A, B, C], &key(), &expires(WALL + 1));
     assert!(sweep(&mut stores, |_, _, _| true).is_empty());
 }
+
+#[test]
+fn a_silent_replica_does_not_keep_the_sweep_from_later_pages() {
+    let mut stores = stores();
+    stores.values_mut().for_each(|store| store.rows_max = 1);
+    let keys = (0..30).map(|number| Key::from(format!("k{number}").as_str()));
+    let mut keys: Vec<_> =
+        keys.filter(|it| ring().range_of(it) == ring().range_of(&key())).collect();
+    keys.sort_by_key(Key::prefix);
+    let datum = Datum::Live { value: Value::from("v"), expires_at: Some(WALL) };
+    hold(&mut stores, &[A, B, C], &keys[0], &tombstone(4, 2, OLD));
+    hold(&mut stores, &[A, B, C], &keys[1], &Record { datum, ..live(1, 1) });
+    let last = ring().replicas_of(&key())[2];
+    assert!(sweep(&mut stores, |_, to, _| to != last).contains(&keys[1]));
+}

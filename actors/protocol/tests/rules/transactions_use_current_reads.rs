@@ -6,13 +6,13 @@ use simpledynamo_data::{
     database::Database,
     exec_arguments,
     frame::Frame,
-    held::{RunName, RunStep, RunWord, is_of_tombstone},
+    held::{HeldKey, Intention, RunName, RunStep, RunWord, is_of_tombstone},
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
     record::{Datum, Key},
     time::{Now, Time},
-    transaction::{Done, KeyAnswer, READS_VALID, Registers, RunWork, execute, finish},
+    transaction::{Done, KeyAnswer, READS_VALID, Registers, RunWork, execute, finish, recover},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -39,6 +39,10 @@ struct Scene {
     clock: Cell<u64>,
     names: Cell<u64>,
     fingerprints: Fingerprints,
+    /// Milliseconds that each round of requests takes.
+    latency: u64,
+    /// Runs whose removal was scheduled.
+    scheduled: RefCell<Vec<RunName>>,
     /// Happens once, after the transaction's first reads.
     after_reads: Cell<Option<fn(&Scene)>>,
 }
@@ -106,6 +110,7 @@ impl Scene {
 impl Registers for Scene {
     async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let answers = asks.into_iter().map(|(key, command)| self.answer(key, command)).collect();
+        self.clock.set(self.clock.get() + self.latency);
         if let Some(event) = self.after_reads.take() {
             event(self);
         }
@@ -129,7 +134,9 @@ impl Registers for Scene {
         Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
     }
 
-    fn forget_later(&self, _: RunName, _: Vec<Key>) {}
+    fn forget_later(&self, run: RunName, _: Vec<Key>) {
+        self.scheduled.borrow_mut().push(run);
+    }
 
     fn forget_soon(&self, _: RunName, _: &[Key]) {}
 }
@@ -168,4 +175,28 @@ fn the_time_of_a_transaction_is_taken_after_its_reads() {
     let scene = Scene::default();
     scene.after_reads.set(Some(|scene| scene.clock.set(7_000)));
     assert_eq!(scene.transact(&["TIME"]), Frame::Array(vec![Frame::text("7"), Frame::text("0")]));
+}
+
+#[test]
+fn a_script_may_name_a_key_after_the_time() {
+    let scene = Scene { latency: 1, ..Scene::default() };
+    let script = "return redis.call('INCR', 'at:' .. redis.call('TIME')[2])";
+    assert_eq!(scene.transact(&["EVAL", script, "0"]), Frame::Int(1));
+}
+
+#[test]
+fn a_refusal_that_was_never_chosen_does_not_remove_a_commit_marker() {
+    let (scene, key) = (Scene::default(), Key::from("n"));
+    let (committed, refused) = (RunName(1, 1), RunName(1, 2));
+    let (first, keys) = (key.clone(), vec![key.clone()]);
+    let intention = Intention { run: committed, first, keys, write: None, finished: false };
+    scene.apply(key.clone(), &RunStep::Vote { intention, seen: 0 }.into());
+    scene.apply(key.clone(), &RunStep::Finish { run: committed, committed: true }.into());
+    let (datum, intentions) = (Datum::Tombstone { at: 0 }, Vec::new());
+    let local = HeldKey { datum, written: 0, intentions, refused: vec![committed, refused] };
+    for run in local.runs() {
+        let recovery = pin!(recover(&scene, &key, &local, run));
+        assert!(recovery.poll(&mut Poller::from_waker(Waker::noop())).is_ready());
+    }
+    assert_eq!(scene.scheduled.take(), [refused]);
 }
