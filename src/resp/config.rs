@@ -159,6 +159,7 @@ fn instead_of(setting: &str) -> &'static str {
 fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = call.shared;
     let patterns = call.args.get(2..).unwrap_or_default();
+    glob::check_length(patterns.iter().map(|pattern| pattern.len().max(1)).sum())?;
     let settled = shared.settled.borrow();
     let without_effect = WITHOUT_EFFECT.iter().map(|(name, usual)| {
         (*name, settled.get(name).cloned().unwrap_or_else(|| (*usual).to_owned()))

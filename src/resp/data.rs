@@ -144,15 +144,16 @@ impl Hands {
         let read = command.is_read();
         let end = self.asking.start(key.clone(), command.clone()).await.ok();
         self.asking.ended(end.as_ref());
-        if !read {
-            self.shared.written(&key);
-        }
         let reply = match end {
             Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
                 self.clone().after(key.clone(), command.clone(), *word, shape).await
             }
             end => execute::ended(end, shape, read),
         };
+        // Only now: a write that has met a transaction takes effect in a retry.
+        if !read {
+            self.shared.written(&key);
+        }
         self.shared.account.looked_up(&command, &reply);
         if self.shared.watches_commands() {
             self.shared.tell_simple(&key, &command, &reply);

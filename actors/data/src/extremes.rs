@@ -204,3 +204,34 @@ fn each_command_is_bounded_with_extreme_arguments() {
         }
     }
 }
+
+#[test]
+fn a_stream_or_a_scan_that_multiplies_its_key_is_refused() {
+    let stored = stored();
+    let lines = "xread STREAMS stream* 0*|xreadgroup GROUP g c STREAMS stream* 0*|\
+        xclaim stream g d 0 1-1*|xautoclaim streams g LARGE 0 0 COUNT {n}|hscan hash 0 MATCH GLOB";
+    for line in lines.split('|') {
+        let error = check(&stored, line, &expand(line, REPEATS)).unwrap_or_default();
+        assert!(error.contains(" than "), "{line}: {error:?}");
+    }
+}
+
+#[test]
+fn a_transaction_that_multiplies_its_keys_is_refused() {
+    let stored = stored();
+    let transaction = |line: &str, times: usize| {
+        let commands: Vec<_> = line.split('|').map(|line| expand(line, 1)).collect();
+        let all: Vec<_> = commands.iter().cycle().take(commands.len() * times).cloned().collect();
+        crate::exec_arguments(&[], &all)
+    };
+    for line in ["get text", "lrange list 0 -1", "lcs text text", "sdiffstore none set none"] {
+        let error = check(&stored, line, &transaction(line, REPEATS)).unwrap_or_default();
+        assert!(error.contains("would"), "{line}: {error:?}");
+    }
+    let line = "setbit none 8000000 1|del none";
+    assert!(check(&stored, line, &transaction(line, 80)).is_some());
+    for line in ["lpush lists x|ltrim lists 0 3999", "zadd zsets 1 x|zrange zsets 0 1", "get none"]
+    {
+        assert_eq!(check(&stored, line, &transaction(line, 1_000)), None, "{line}");
+    }
+}

@@ -37,6 +37,7 @@ impl ElementScan {
                 scan.rows =
                     usize::try_from(rows).ok().filter(|rows| *rows > 0).ok_or(args::SYNTAX)?;
             } else if args::is(option, "MATCH") {
+                glob::check_length(given.len())?;
                 scan.pattern = Some(given.clone());
             } else {
                 return Err(args::SYNTAX);
@@ -71,12 +72,9 @@ impl ElementScan {
             chosen.truncate(end);
         }
         let mut shown = Vec::new();
+        let mut matcher = self.pattern.as_ref().map(|pattern| glob::Matcher::new(pattern, false));
         for (_, element) in &chosen {
-            if self
-                .pattern
-                .as_ref()
-                .is_none_or(|pattern| glob::matches(pattern, name(element), false))
-            {
+            if matcher.as_mut().is_none_or(|matcher| matcher.matches(name(element))) {
                 show(element, &mut shown);
             }
         }

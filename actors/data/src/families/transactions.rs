@@ -1,5 +1,7 @@
 //! What a client's `WATCH` and `EXEC` become: no client types these forms.
 
+mod budget;
+
 use crate::{
     args::{self, Failure},
     content::packed,
@@ -147,14 +149,7 @@ fn exec(run: &mut Run, args: &[Bytes]) -> Done {
             return Ok(Frame::NilArray);
         }
     }
-    let mut replies = Vec::with_capacity(commands.len());
-    for command in &commands {
-        replies.push(match run.execute(command) {
-            Ok(reply) => reply,
-            // The others stand, as in Redis.
-            Err(Stop::Error(text)) => Frame::Error(text),
-            Err(stop) => return Err(stop),
-        });
-    }
-    Ok(Frame::Array(replies))
+    let mut budget = budget::TransactionBudget::new(run);
+    let replies = commands.iter().map(|command| budget.execute(run, command));
+    Ok(Frame::Array(replies.collect::<Result<_, _>>()?))
 }

@@ -1,10 +1,10 @@
 //! XGROUP and XREADGROUP: groups are made, and their consumers get entries.
 
-use super::{BAD_ID, StreamRead, bound, id, no_group, shown, wrong};
+use super::{BAD_ID, StreamRead, bound, check_pending, id, no_group, shown, wrong};
 use crate::{
     args::{self, SYNTAX},
     content::stream::{Consumer, Delivery, EntryId, Group, Stream},
-    families::{help, no_subcommand},
+    families::{cost, help, no_subcommand},
     frame::Frame,
     run::{Done, Run, Stop},
 };
@@ -128,11 +128,16 @@ fn create(run: &mut Run, key: &Bytes, name: &Bytes, from: &Bytes, options: &[Byt
 pub(super) fn xreadgroup(run: &mut Run, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
     let (group, consumer) = reading.group.ok_or(SYNTAX)?;
+    cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
     let mut wanted = Vec::new();
     for (key, typed) in &reading.streams {
         let stream = run.read::<Stream>(key)?;
-        if !stream.is_some_and(|stream| stream.groups.contains_key(group)) {
+        let Some(new) = stream.and_then(|stream| undelivered(&stream, group, reading.most()))
+        else {
             return Err(no_group(key, group, " in XREADGROUP with GROUP option"));
+        };
+        if *typed == ">" && !reading.no_ack {
+            check_pending(run, consumer, new)?;
         }
         wanted.push(match &typed[..] {
             b">" => None,
@@ -157,12 +162,17 @@ pub(super) fn xreadgroup(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-/// Whether XREADGROUP would find anything new, or an error.
+/// How many entries a group has not been given, up to `most`. None: there is no such group.
+fn undelivered(stream: &Stream, group: &Bytes, most: usize) -> Option<usize> {
+    let next = stream.groups.get(group)?.last.next();
+    Some(next.map_or(0, |next| stream.range(next..).take(most).count()))
+}
+
+/// How many new entries XREADGROUP would find; 1 if it would fail.
 pub(super) fn is_ready(run: &mut Run, args: &[Bytes]) -> Done {
     let [_, key, group] = args else { return Err(wrong(args).into()) };
-    let Some(stream) = run.read::<Stream>(key)? else { return Ok(Frame::Int(1)) };
-    let Some(group) = stream.groups.get(group) else { return Ok(Frame::Int(1)) };
-    Ok(Frame::flag(stream.last > group.last))
+    let new = run.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
+    Ok(Frame::length(new.unwrap_or(1)))
 }
 
 /// Who asks, and when.

@@ -3,12 +3,13 @@
 use super::shown;
 use crate::{
     args::{self, SYNTAX},
-    content::stream::{Consumer, EntryId, Group, Stream},
+    content::stream::{Consumer, Delivery, EntryId, Group, Stream},
     families::{help, no_subcommand},
     frame::Frame,
     run::{Done, Run},
 };
 use bytes::Bytes;
+use std::collections::BTreeMap;
 
 const HELP: &[&str] = &[
     "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
@@ -54,10 +55,11 @@ pub(super) fn xinfo(run: &mut Run, args: &[Bytes]) -> Done {
                 format!("NOGROUP No such consumer group '{name}' for key name '{key}'")
             })?;
             let since = |then: u64| Frame::count(now.saturating_sub(then));
+            let pending = by_consumer(group);
             let describe = |(name, consumer): (&Bytes, &Consumer)| {
                 Frame::map([
                     ("name", Frame::bulk(name)),
-                    ("pending", Frame::length(group.pending_of(name).count())),
+                    ("pending", Frame::length(pending.get(name).map_or(0, Vec::len))),
                     ("idle", since(consumer.seen)),
                     ("inactive", consumer.active.map_or(Frame::Int(-1), since)),
                 ])
@@ -66,6 +68,17 @@ pub(super) fn xinfo(run: &mut Run, args: &[Bytes]) -> Done {
         }
         _ => Err(no_subcommand(args, &["STREAM", "GROUPS", "CONSUMERS", "HELP"])),
     }
+}
+
+/// The pending entries of each consumer that has any.
+type PendingByConsumer<'a> = BTreeMap<&'a Bytes, Vec<(&'a EntryId, &'a Delivery)>>;
+
+fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
+    let mut pending = PendingByConsumer::new();
+    for entry in &group.pending {
+        pending.entry(&entry.1.consumer).or_default().push(entry);
+    }
+    pending
 }
 
 /// How many entries a group has still to be given.
@@ -108,8 +121,9 @@ fn short(stream: &Stream) -> Frame {
 }
 
 fn whole(stream: &Stream, most: usize) -> Frame {
-    let consumer = |group: &Group, (name, consumer): (&Bytes, &Consumer)| {
-        let pending = group.pending_of(name).take(most).map(|(id, pending)| {
+    let consumer = |all: &PendingByConsumer<'_>, (name, consumer): (&Bytes, &Consumer)| {
+        let own = all.get(name).map_or(&[][..], Vec::as_slice);
+        let pending = own.iter().take(most).map(|(id, pending)| {
             let parts = [
                 Frame::text(id.to_string()),
                 Frame::count(pending.at),
@@ -121,11 +135,12 @@ fn whole(stream: &Stream, most: usize) -> Frame {
             ("name", Frame::bulk(name)),
             ("seen-time", Frame::count(consumer.seen)),
             ("active-time", consumer.active.map_or(Frame::Int(-1), Frame::count)),
-            ("pel-count", Frame::length(group.pending_of(name).count())),
+            ("pel-count", Frame::length(own.len())),
             ("pending", Frame::Array(pending.collect())),
         ])
     };
     let group = |(name, group): (&Bytes, &Group)| {
+        let all = by_consumer(group);
         let pending = group.pending.iter().take(most).map(|(id, pending)| {
             Frame::Array(vec![
                 Frame::text(id.to_string()),
@@ -143,7 +158,7 @@ fn whole(stream: &Stream, most: usize) -> Frame {
             ("pending", Frame::Array(pending.collect())),
             (
                 "consumers",
-                Frame::Array(group.consumers.iter().map(|one| consumer(group, one)).collect()),
+                Frame::Array(group.consumers.iter().map(|one| consumer(&all, one)).collect()),
             ),
         ])
     };

@@ -484,6 +484,7 @@ impl StreamRead<'_> {
 /// XREAD without waiting: nil where there is nothing after the ids.
 fn xread(run: &mut Run, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
+    super::cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
     let mut found = Vec::new();
     for (key, typed) in &reading.streams {
         let stream = run.read_any::<Stream>(key)?;
@@ -504,6 +505,19 @@ fn xread(run: &mut Run, args: &[Bytes]) -> Done {
 fn last_id(run: &mut Run, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::text(run.read_any::<Stream>(key)?.last.to_string()))
+}
+
+/// Refuses to make so many entries pending for a consumer if they cannot fit into a value. Each
+/// pending entry is stored with its consumer's name.
+fn check_pending(run: &Run, consumer: &[u8], entries: usize) -> Result<(), Stop> {
+    let most = run.value_bytes_max();
+    if consumer.len().saturating_mul(entries) > most {
+        return Err(format!(
+            "ERR the pending entries would have more than {most} bytes (limits.value_bytes): use COUNT or a shorter consumer name"
+        )
+        .into());
+    }
+    Ok(())
 }
 
 /// The error for a group that is not there.

@@ -1,9 +1,10 @@
 //! What was given out and not acknowledged: XACK, XPENDING, XCLAIM and XAUTOCLAIM.
 
-use super::{bound, groups::ids, id, no_group, shown, wrong};
+use super::{bound, check_pending, groups::ids, id, no_group, shown, wrong};
 use crate::{
     args::{self, SYNTAX},
     content::stream::{Delivery, EntryId, Group, Stream},
+    families::cost,
     frame::Frame,
     number,
     run::{Done, Run},
@@ -206,6 +207,13 @@ pub(super) fn xclaim(run: &mut Run, args: &[Bytes]) -> Done {
             }
         };
     }
+    let stream = run.read_any::<Stream>(key)?;
+    let entries = ids.iter().filter_map(|id| stream.entries.get(id));
+    check_pending(run, consumer, entries.clone().count())?;
+    if !claim.ids_only {
+        cost::check_reply(run, key, entries.flatten().map(Bytes::len))?;
+    }
+    drop(stream);
     let claimed = run.write(key, |stream: &mut Stream| {
         if let Some(group) = stream.groups.get_mut(name) {
             group.last = group.last.max(last.unwrap_or_default());
@@ -242,10 +250,8 @@ pub(super) fn xautoclaim(run: &mut Run, args: &[Bytes]) -> Done {
             _ => return Err(SYNTAX.into()),
         };
     }
-    let stream = run.read::<Stream>(key)?;
-    if !stream.is_some_and(|stream| stream.groups.contains_key(name)) {
-        return Err(no_group(key, name, ""));
-    }
+    let pending = run.read::<Stream>(key)?.and_then(|it| Some(it.groups.get(name)?.pending.len()));
+    check_pending(run, consumer, pending.ok_or_else(|| no_group(key, name, ""))?.min(count))?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
     let (next, claimed, deleted) = run.write(key, |stream: &mut Stream| {
         let (mut claimed, mut deleted) = (Vec::new(), Vec::new());

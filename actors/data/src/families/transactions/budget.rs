@@ -1,0 +1,110 @@
+//! The cost limit of a transaction, whose commands together can process one large key many times.
+//!
+//! Work is estimated from the sizes of the keys, in steps of about a nanosecond. A command that
+//! costs only the size of its arguments and of its reply needs no estimate.
+
+use crate::{
+    content::List,
+    families::cost::{ReplyBudget, stored_bytes},
+    frame::Frame,
+    run::{Run, Stop},
+    table,
+};
+use bytes::Bytes;
+
+/// Steps of one transaction for each byte of the largest value: about a second by default.
+const STEPS_PER_VALUE_BYTE: usize = 1_024;
+/// Bytes by which a transaction may extend strings, for each byte of the largest value.
+const GROWTH_PER_VALUE_BYTE: usize = 64;
+/// The limits do not shrink below those for values of this size, bytes.
+const VALUE_BYTES_MIN: usize = 1024 * 1024;
+
+/// What a transaction may still spend.
+pub(super) struct TransactionBudget {
+    steps: usize,
+    growth: usize,
+    reply: ReplyBudget,
+}
+
+impl TransactionBudget {
+    pub(super) fn new(run: &Run) -> TransactionBudget {
+        let scale = run.value_bytes_max().max(VALUE_BYTES_MIN);
+        TransactionBudget {
+            steps: scale.saturating_mul(STEPS_PER_VALUE_BYTE),
+            growth: scale.saturating_mul(GROWTH_PER_VALUE_BYTE),
+            reply: ReplyBudget::new(scale),
+        }
+    }
+
+    /// Executes a command of the transaction. The command's own error is its reply, as in Redis.
+    /// An error of the budget ends the whole transaction.
+    pub(super) fn execute(&mut self, run: &mut Run, args: &[Bytes]) -> Result<Frame, Stop> {
+        const TOO_COSTLY: &str = "ERR the transaction would process too much data, and nothing of it has taken effect: split it";
+        let spec = args.first().and_then(|name| table::find(name));
+        let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
+        let name = spec.map_or("", |spec| spec.name);
+        self.steps = self.steps.checked_sub(steps(run, name, keys)?).ok_or(TOO_COSTLY)?;
+        // These commands make a long string from short arguments.
+        let extended = match name {
+            "setrange" | "setbit" | "bitfield" => args.get(1),
+            "bitop" => args.get(2),
+            _ => None,
+        };
+        let length = |run: &mut Run| extended.map_or(Ok(0), |key| stored_bytes(run, key));
+        let before = length(run)?;
+        let reply = match run.execute(args) {
+            Err(Stop::Error(text)) => Frame::Error(text),
+            done => done?,
+        };
+        let growth = length(run)?.saturating_sub(before);
+        self.growth = self.growth.checked_sub(growth).ok_or(TOO_COSTLY)?;
+        self.reply.take(reply.size())?;
+        Ok(reply)
+    }
+}
+
+/// The estimated work of a command on its keys.
+fn steps(run: &mut Run, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
+    let mut sizes =
+        || keys().iter().map(|key| stored_bytes(run, key)).collect::<Result<Vec<_>, _>>();
+    let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();
+    Ok(match name {
+        "append" | "setrange" | "setbit" | "bitfield" | "bitfield_ro" | "bitcount" | "bitpos"
+        | "bitop" => sum(sizes()?) / 16,
+        "pfadd" | "pfcount" | "pfmerge" => keys().len() * 32 * 1024,
+        "lcs" => sizes()?.into_iter().fold(2, usize::saturating_mul),
+        "sort" | "sort_ro" => sum(sizes()?) * 64,
+        "lrem" | "lpos" | "linsert" => match keys().first().map(|key| run.read::<List>(key)) {
+            Some(Ok(Some(list))) => list.len() * 4,
+            _ => 0,
+        },
+        "memory" | "object" | "xinfo" | "xautoclaim" | "xpending" => sum(sizes()?) * 2,
+        "copy"
+        | "dump"
+        | "hscan"
+        | "sscan"
+        | "zscan"
+        | "zrangestore"
+        | "georadius"
+        | "georadius_ro"
+        | "georadiusbymember"
+        | "georadiusbymember_ro"
+        | "geosearch"
+        | "geosearchstore"
+        | "sunion"
+        | "sunionstore"
+        | "sinter"
+        | "sinterstore"
+        | "sintercard"
+        | "sdiff"
+        | "sdiffstore"
+        | "zunion"
+        | "zunionstore"
+        | "zinter"
+        | "zinterstore"
+        | "zintercard"
+        | "zdiff"
+        | "zdiffstore" => sum(sizes()?) * 16,
+        _ => 0,
+    })
+}
