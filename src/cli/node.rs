@@ -51,7 +51,7 @@ pub(super) fn run(
     arguments: &NodeArguments,
 ) -> Result<(), Failure> {
     let cluster = cluster.clone().for_node(arguments.id)?;
-    let notice = place.check_data_dir(&cluster)?;
+    let notice = place.check_data_dir(&[arguments.id])?;
     logger::init(cluster.level, arguments.id, &place.log(arguments.id));
     if let Some(notice) = notice {
         log::warn!("{notice}");

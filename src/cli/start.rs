@@ -23,7 +23,7 @@ const NOTICE_TIME: Duration = Duration::from_secs(3);
 pub(super) async fn run(cluster: &Cluster, place: &Place, id: NodeId) -> Result<(), Failure> {
     let node = *cluster.node(id)?;
     cluster.users()?;
-    place.check_data_dir(cluster)?.into_iter().for_each(out::note);
+    place.check_data_dir(&[id])?.into_iter().for_each(out::note);
     free(place, &node)?;
     let mut ended = signal(SignalKind::child())?;
     let mut launched = launch(place, &node, Tie::Detached)?;

@@ -52,7 +52,8 @@ const LOOK_AFTER: Duration = Duration::from_secs(1);
 pub(super) async fn run(cluster: &Cluster, place: &Place) -> Result<(), Failure> {
     // What a node would not start with is found before the first one is started.
     cluster.users()?;
-    place.check_data_dir(cluster)?.into_iter().for_each(out::note);
+    let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
+    place.check_data_dir(&ids)?.into_iter().for_each(out::note);
     let _only = claim(place)?;
     for node in &cluster.nodes {
         free(place, node)?;

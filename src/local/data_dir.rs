@@ -4,7 +4,8 @@
 //! file, named from another directory, would therefore start its nodes without their data.
 
 use super::{DATA_DIR, Place, quoted};
-use crate::{config::Cluster, failure::Failure};
+use crate::failure::Failure;
+use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 
 impl Place {
@@ -22,20 +23,20 @@ impl Place {
         format!("--data-dir {}", quoted(&self.data_dir.to_string_lossy()))
     }
 
-    /// Checks the data directory before nodes start in it. Returns a notice where it is new and
+    /// Checks the data directory before these nodes start in it. Returns a notice where it is new and
     /// not beside the configuration.
     ///
     /// # Errors
-    /// The cluster has data beside the configuration, and none here.
-    pub(crate) fn check_data_dir(&self, cluster: &Cluster) -> Result<Option<String>, Failure> {
-        let has_data = |place: &Place| cluster.nodes.iter().any(|node| place.of(node.id).exists());
+    /// The nodes have data beside the configuration, and none here.
+    pub(crate) fn check_data_dir(&self, ids: &[NodeId]) -> Result<Option<String>, Failure> {
+        let has_data = |place: &Place| ids.iter().any(|id| place.of(*id).exists());
         let Some(beside) = self.beside_config().filter(|_| !has_data(self)) else {
             return Ok(None);
         };
         let here = std::path::absolute(&self.data_dir)?;
         if has_data(&beside) {
             return Err(Failure::usage(format!(
-                "the data of this cluster is in {}, and {} has none: add {}, or add --data-dir \
+                "the data to start with is in {}, and {} has none: add {}, or add --data-dir \
                  ./{DATA_DIR} to start empty here",
                 beside.data_dir.display(),
                 here.display(),

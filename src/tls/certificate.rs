@@ -90,22 +90,23 @@ impl Certificate {
     }
 
     /// Checks the certificate in use, apart from its names.
-    pub(super) fn check(&self) -> Result<(), String> {
-        self.check_chain(&self.current())
+    pub(super) fn check(&self, both_ends: bool) -> Result<(), String> {
+        self.check_chain(&self.current(), both_ends)
     }
 
-    fn check_chain(&self, key: &CertifiedKey) -> Result<(), String> {
-        verify::check_chain(&key.cert, &self.roots, provider())
+    fn check_chain(&self, key: &CertifiedKey, both_ends: bool) -> Result<(), String> {
+        verify::check_chain(&key.cert, &self.roots, provider(), both_ends)
             .map_err(|why| format!("{}: {why}", self.files.certificate.display()))
     }
 
     /// Reads the files, and checks that they can take the place of `old`.
     ///
     /// Only the hosts that `old` names are required: behind NAT a node is reached under other
-    /// names than those in its own file.
+    /// names than those in its own file. The same holds for client usage, which a single node
+    /// does not need.
     fn read_renewed(&self, old: &CertifiedKey) -> Result<(CertifiedKey, Validity), String> {
         let (new, lasts) = read(&self.files)?;
-        self.check_chain(&new)?;
+        self.check_chain(&new, verify::has_client_usage(&old.cert))?;
         let is_lost =
             |host: &&Host| verify::names(&old.cert, **host) && !verify::names(&new.cert, **host);
         match self.files.hosts.iter().find(is_lost) {
@@ -182,7 +183,7 @@ pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<S
         }
     }
     let own = Certificate::load(files)?;
-    own.check()?;
+    own.check(nodes.len() > 1 || files.client_certificates)?;
     let chain = &own.current().cert;
     let fits = |hosts: &Vec<Host>| hosts.iter().all(|host| verify::names(chain, *host));
     let unnamed = (!nodes.iter().any(fits))
@@ -326,12 +327,21 @@ mod tests {
             reload();
             assert!(Arc::ptr_eq(&own.current(), &first), "fault {at}");
             assert!(own.expiry().1.unwrap().contains("the certificate in use stays"));
-            assert_ne!(check_files(&files, &[vec![named]]), Ok(Vec::new()), "fault {at}");
+            assert_ne!(
+                check_files(&files, &[vec![named], vec![named]]),
+                Ok(Vec::new()),
+                "fault {at}"
+            );
         }
         issue(&files, &ours, "db-1", |_| {});
         reload();
         assert!(!Arc::ptr_eq(&own.current(), &first));
         assert_eq!(own.expiry().1, None);
+
+        // A single node may have a certificate for servers only, and renew it.
+        issue(&files, &ours, "db-1", |it| it.extended_key_usages = vec![ServerAuth]);
+        let single = Certificate::load(&files).unwrap();
+        assert!(single.read_renewed(&single.current()).is_ok());
         assert_eq!(check_files(&files, &[vec![named]]), Ok(Vec::new()));
     }
 

@@ -207,7 +207,7 @@ impl TlsPorts {
     /// What is wrong with one, and the mend.
     pub fn load(files: &TlsFiles) -> Result<TlsPorts, String> {
         let own = Arc::new(Certificate::load(files)?);
-        if let Err(why) = own.check() {
+        if let Err(why) = own.check(true) {
             log::warn!("other nodes will refuse {why}");
         }
         let trusted = Arc::new(trusted(&files.authority)?);

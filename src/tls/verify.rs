@@ -18,11 +18,13 @@ use std::{
 /// Failed handshakes that are logged at once, before the rate limit applies.
 const LINES_AT_ONCE: u32 = 5;
 
-/// Checks that a chain is valid now, leads to the authority, and serves both ends of a connection.
+/// Checks that a chain is valid now, leads to the authority, and serves the server's end of a
+/// connection; with `both_ends`, the client's as well.
 pub(super) fn check_chain(
     chain: &[CertificateDer<'_>],
     roots: &Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
+    both_ends: bool,
 ) -> Result<(), String> {
     let (own, rest) = chain.split_first().ok_or("there is no certificate")?;
     let (now, algorithms) = (UnixTime::now(), provider.signature_verification_algorithms.all);
@@ -32,8 +34,18 @@ pub(super) fn check_chain(
         .and_then(|own| {
             verify_server_cert_signed_by_trust_anchor(&own, roots, rest, now, algorithms)
         })
-        .and_then(|()| as_client.verify_client_cert(own, rest, now).map(drop))
+        .and_then(|()| {
+            if both_ends { as_client.verify_client_cert(own, rest, now).map(drop) } else { Ok(()) }
+        })
         .map_err(|error| explain(&error))
+}
+
+/// Whether the first certificate of a chain permits its use by a client.
+pub(super) fn has_client_usage(chain: &[CertificateDer<'_>]) -> bool {
+    let own = chain.first().and_then(|own| x509_parser::parse_x509_certificate(own).ok());
+    own.is_none_or(|(_, own)| {
+        own.extended_key_usage().ok().flatten().is_none_or(|usage| usage.value.client_auth)
+    })
 }
 
 /// Whether the first certificate of a chain is valid for this host.

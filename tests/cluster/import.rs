@@ -91,7 +91,7 @@ fn serve_shard(listener: TcpListener, slots: String, keys: &'static [(&str, i64)
     let answer = move |words: &[&str]| match words {
         ["INFO", ..] => bulk("cluster_enabled:1\r\ndb0:keys=1,expires=0\r\n"),
         ["CLUSTER", "SLOTS"] => slots.clone(),
-        ["CLUSTER", "NODES"] => bulk(""),
+        ["CLUSTER", "NODES"] => bulk("one 127.0.0.1:1@2 myself,master - 0 0 1 connected"),
         ["SELECT", "0"] => "+OK\r\n".to_owned(),
         ["SCAN", ..] => {
             let names: String = keys.iter().map(|(key, _)| bulk(key)).collect();
@@ -133,9 +133,11 @@ fn an_import_reads_every_primary_of_a_cluster() {
     let node = OneNode::configure("").start();
     let [one, two] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [first, second] = [&one, &two].map(|listener| listener.local_addr().unwrap().port());
-    let range =
-        |from, to, host, port| format!("*3\r\n:{from}\r\n:{to}\r\n*2\r\n{}:{port}\r\n", bulk(host));
-    let ranges = [range(0, 8_000, "", first), range(8_001, 16_000, "127.0.0.1", second)];
+    let range = |from, to, id, port| {
+        format!("*3\r\n:{from}\r\n:{to}\r\n*3\r\n{}:{port}\r\n{}", bulk(""), bulk(id))
+    };
+    // The first is reached as through a tunnel: the port that it announces is not its own.
+    let ranges = [range(0, 8_000, "one", second), range(8_001, 16_000, "two", second)];
     let slots = format!("*2\r\n{}", ranges.concat());
     serve_shard(one, slots.clone(), &[("plain", -1), ("expired", -2)]);
     serve_shard(two, slots, &[("session", 3_600_000), ("secret", -1)]);

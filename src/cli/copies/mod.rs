@@ -88,10 +88,15 @@ impl Found {
         mut content: KeyContent,
         counts: &CopyCounts,
     ) -> bool {
+        const TOO_LARGE: &str = "the value is larger than limits.value_bytes can be";
+        if shared_bytes(&content) > VALUE_BYTES_MAX {
+            counts.fail(&key, TOO_LARGE);
+            return true;
+        }
         let dump = Bytes::from(rdb::dump_within(&mut content, self.value_bytes));
         // A node would take such a length for a protocol error and close the connection.
         if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
-            counts.fail(&key, "the value is larger than limits.value_bytes can be");
+            counts.fail(&key, TOO_LARGE);
             return true;
         }
         // RESTORE takes 0 for "never".
@@ -108,6 +113,14 @@ impl Found {
             Err(_) => false,
         }
     }
+}
+
+/// Bytes of a stream's fields and of the owners of its pending entries. A decoded stream shares
+/// these names, and its stored form repeats them.
+fn shared_bytes(content: &KeyContent) -> usize {
+    let KeyContent::Stream(stream) = content else { return 0 };
+    let pending = stream.groups.values().flat_map(|group| group.pending.values());
+    stream.entries.values().flatten().chain(pending.map(|it| &it.consumer)).map(Bytes::len).sum()
 }
 
 impl ToStore {

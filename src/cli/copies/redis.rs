@@ -121,6 +121,8 @@ impl<'a> RedisServer<'a> {
         for (host, port) in slots.values().cloned().collect::<BTreeSet<_>>() {
             let primary = RedisServer { host, port, login: self.login };
             let fetched = async {
+                // Behind a tunnel, another server may have the announced address.
+                primary.ask_text("CLUSTER NODES").await?;
                 fetch_all(&Servers::Redis(&primary), keys, counts).await?;
                 primary.ask_text("CLUSTER NODES").await
             };
@@ -128,7 +130,12 @@ impl<'a> RedisServer<'a> {
                 Ok(nodes) => migrating |= nodes.contains("->-") || nodes.contains("-<-"),
                 Err(why) => {
                     let what = format!("the shard of the Redis Cluster at {primary}");
-                    counts.leave_out(&what, &why.to_string());
+                    counts.leave_out(
+                        &what,
+                        &format!(
+                            "{why}; if it has another address from here, import from that one too"
+                        ),
+                    );
                 }
             }
         }
@@ -141,13 +148,17 @@ impl<'a> RedisServer<'a> {
     }
 
     async fn slots(&self) -> Result<SlotMap, Failure> {
-        let slots = slot_map(&self.ask("CLUSTER SLOTS").await?, &self.host);
+        let nodes = self.ask_text("CLUSTER NODES").await?;
+        let own_id = nodes.lines().find(|line| line.contains(" myself,"));
+        let own_id = own_id.and_then(|line| line.split(' ').next());
+        let slots = slot_map(&self.ask("CLUSTER SLOTS").await?, self, own_id);
         slots.ok_or_else(|| Failure::new(format!("{self} answered CLUSTER SLOTS with no slot map")))
     }
 }
 
 /// Reads the reply to `CLUSTER SLOTS`. A primary without a host is on the host that was `asked`.
-fn slot_map(reply: &Reply, asked: &str) -> Option<SlotMap> {
+/// That server, with the id `own_id`, keeps its address, which may be a tunnel.
+fn slot_map(reply: &Reply, asked: &RedisServer<'_>, own_id: Option<&str>) -> Option<SlotMap> {
     let Reply::Array(ranges) = reply else { return None };
     let range = |range: &Reply| {
         let Reply::Array(range) = range else { return None };
@@ -161,8 +172,12 @@ fn slot_map(reply: &Reply, asked: &str) -> Option<SlotMap> {
             return None;
         };
         let [Reply::Bulk(host), Reply::Integer(port), ..] = &primary[..] else { return None };
+        if matches!((primary.get(2), own_id), (Some(Reply::Bulk(Some(id))), Some(own)) if id == own.as_bytes())
+        {
+            return Some(((*first, *last), (asked.host.clone(), asked.port)));
+        }
         let host = host.as_deref().filter(|host| !host.is_empty());
-        let host = host.map_or(asked.into(), String::from_utf8_lossy).into_owned();
+        let host = host.map_or(asked.host.as_str().into(), String::from_utf8_lossy).into_owned();
         Some(((*first, *last), (host, u16::try_from(*port).ok()?)))
     };
     ranges.iter().map(range).collect()
