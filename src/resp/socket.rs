@@ -3,7 +3,7 @@
 //! Nothing here waits. Bytes are read and written as far as they are there or fit, and the connection waits for the
 //! socket to become ready.
 
-use crate::tls::{FIRST_BYTE, TlsPort};
+use crate::tls::{FIRST_BYTE, TlsPort, log_failed_handshake};
 use rustls::ServerConnection;
 use socket2::SockRef;
 use std::{
@@ -104,7 +104,11 @@ impl Socket {
             if let Err(error) = session.tls.process_new_packets() {
                 // Best effort: the client is told why.
                 let _ = session.tls.write_tls(&mut EncryptedBytes(&self.stream));
-                return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+                let error = io::Error::new(io::ErrorKind::InvalidData, error);
+                if session.tls.is_handshaking() {
+                    log_failed_handshake(self.stream.peer_addr().ok(), &error);
+                }
+                return Err(error);
             }
         }
     }

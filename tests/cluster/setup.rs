@@ -57,7 +57,10 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
         let log = fs::read_to_string(node.path().join("log")).unwrap();
         log.matches("failed: peer sent no certificates").count()
     };
-    let ports = [(config.nodes[0].http, "GET /health HTTP/1.0\r\n\r\n")];
+    let ports = [
+        (config.nodes[0].http, "GET /health HTTP/1.0\r\n\r\n"),
+        (config.nodes[0].client, "PING\r\n"),
+    ];
     for (address, request) in ports {
         until("an answer", || answers(&with, address, request));
         let before = refusals();
