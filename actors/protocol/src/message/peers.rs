@@ -65,7 +65,7 @@ pub struct News {
     pub topic: Topic,
     /// The channel or the key.
     pub name: Value,
-    /// What was published; empty for keys.
+    /// What was published. For `Awaited`: the sender's wait queue and the age of its oldest waiter, or empty.
     pub body: Value,
 }
 
