@@ -7,6 +7,7 @@ use simpledynamo_data::{
     exec_arguments,
     frame::Frame,
     held::{HeldKey, Intention, RunName, RunStep, RunWord, is_of_tombstone},
+    run::STEPS_ALONE,
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
@@ -118,7 +119,7 @@ impl Registers for Scene {
     }
 
     async fn compute(&self, work: RunWork) -> Done {
-        work.carry_out(1_000)
+        work.carry_out(STEPS_ALONE)
     }
 
     fn name(&self) -> RunName {
