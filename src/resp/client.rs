@@ -24,6 +24,7 @@ use super::{
     pipeline::Pipeline,
     session::Session,
     socket::Socket,
+    transactions,
     waiting::Blocked,
 };
 use bytes::BytesMut;
@@ -355,9 +356,9 @@ impl Client {
         self.session.replies.begin();
         let (action, begun) = match &request {
             Request::Command(args) => dispatch::dispatch(&self.shared, &mut self.session, args),
-            Request::TooLarge(text) => {
-                self.session.refuse_command();
-                (Action::Reply(Frame::error(text.clone())), None)
+            Request::TooLarge { name, error } => {
+                transactions::refused_as_too_large(&self.session, name);
+                (Action::Reply(Frame::error(error.clone())), None)
             }
         };
         if matches!(action, Action::Close(_) | Action::Hang) {

@@ -20,8 +20,6 @@ const PAGE_ROWS: u32 = 1_000;
 const SCAN_ROWS_MAX: u32 = 10_000;
 /// Keys a SCAN looks at without COUNT, as in Redis.
 const SCAN_ROWS: u32 = 10;
-/// Longest pattern, bytes: matching costs its length times the key's.
-const PATTERN_BYTES_MAX: usize = 4 * 1024;
 
 const READ: &[&str] = &["readonly"];
 
@@ -59,9 +57,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 fn pattern(bytes: &Bytes) -> Result<Bytes, Failure> {
-    if bytes.len() > PATTERN_BYTES_MAX {
-        return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
-    }
+    glob::check_length(bytes.len())?;
     // Not a slice, which would keep the whole input buffer alive.
     Ok(Bytes::copy_from_slice(bytes))
 }
@@ -99,10 +95,11 @@ async fn all_keys(
 ) -> Result<Frame, Failure> {
     let mut found = Vec::new();
     let (mut from, mut bytes) = (Some(0), 0);
+    let mut matcher = glob::Matcher::new(wanted, false);
     while let Some(at) = from {
         let page = page(node, at, PAGE_ROWS).await?;
         let names = page.keys.iter().filter_map(|key| name_in(database, key));
-        for name in names.filter(|name| glob::matches(wanted, name, false)) {
+        for name in names.filter(|name| matcher.matches(name)) {
             bytes += name.len();
             if bytes > most {
                 return Ok(execute::too_long(most, "use SCAN, or a narrower pattern"));
@@ -205,7 +202,8 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
         let database = hands.database;
         let (next, mut keys) = scan_page(&hands.shared.node, database, from, rows).await?;
         if let Some(wanted) = wanted {
-            keys.retain(|key| glob::matches(&wanted, Database::of(key).1, false));
+            let mut matcher = glob::Matcher::new(&wanted, false);
+            keys.retain(|key| matcher.matches(Database::of(key).1));
         }
         if let Some(kind) = kind {
             keys = of_type(&hands, keys, &kind).await?;

@@ -42,8 +42,13 @@ pub(super) struct Bounds {
 pub(super) enum Request {
     /// A command's name and arguments; never empty.
     Command(Vec<Bytes>),
-    /// A command that was read to its end but is too large to keep, with the text for the client.
-    TooLarge(String),
+    /// A command that was read to its end but is too large to keep.
+    TooLarge {
+        /// Its name; empty where that is too large itself.
+        name: Bytes,
+        /// The text for the client.
+        error: String,
+    },
 }
 
 impl Request {
@@ -51,7 +56,7 @@ impl Request {
     pub(super) fn size(&self) -> usize {
         match self {
             Request::Command(args) => args.iter().map(Bytes::len).sum(),
-            Request::TooLarge(text) => text.len(),
+            Request::TooLarge { name, error } => name.len() + error.len(),
         }
     }
 }
@@ -227,8 +232,9 @@ impl Parser {
             ));
         }
         if self.too_large.is_some() {
-            self.arguments = Vec::new();
-            self.kept = 0;
+            self.arguments.truncate(1);
+            self.arguments.shrink_to_fit();
+            self.kept = self.arguments.first().map_or(0, Bytes::len);
         }
         self.too_large.is_none()
     }
@@ -244,7 +250,12 @@ impl Parser {
         self.state = State::Start;
         self.kept = 0;
         let arguments = std::mem::take(&mut self.arguments);
-        self.too_large.take().map_or(Request::Command(arguments), Request::TooLarge)
+        match self.too_large.take() {
+            None => Request::Command(arguments),
+            Some(error) => {
+                Request::TooLarge { name: arguments.into_iter().next().unwrap_or_default(), error }
+            }
+        }
     }
 }
 
@@ -431,9 +442,10 @@ mod tests {
                 command(&["PING"]),
                 command(&["set", "a b", "A\n"]),
                 command(&["ECHO", ""]),
-                Request::TooLarge(
-                    "ERR argument of 101 bytes: the largest value is 100 bytes".into()
-                ),
+                Request::TooLarge {
+                    name: "GET".into(),
+                    error: "ERR argument of 101 bytes: the largest value is 100 bytes".into()
+                },
                 command(&["PING"]),
             ]
         );
@@ -491,9 +503,10 @@ mod tests {
         assert_eq!(
             requests,
             [
-                Request::TooLarge(
-                    "ERR command of more than 1000 bytes: send fewer keys at a time".into()
-                ),
+                Request::TooLarge {
+                    name: "0123456789".into(),
+                    error: "ERR command of more than 1000 bytes: send fewer keys at a time".into()
+                },
                 command(&["PING"])
             ]
         );

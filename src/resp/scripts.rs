@@ -204,11 +204,12 @@ async fn execute_with_listings(hands: Hands, mut args: Vec<Bytes>) -> Result<Fra
         if listings > LISTINGS_MAX {
             return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; nothing of it has taken effect").into());
         }
+        let mut matcher = glob::Matcher::new(&request.pattern, false);
         let (mut names, mut from) = (Vec::new(), Some(0));
         while let Some(at) = from {
             let page = keys::page(&hands.shared.node, at, PAGE_ROWS).await?;
             let all = page.keys.iter().filter_map(|key| keys::name_in(request.database, key));
-            for name in all.filter(|name| glob::matches(&request.pattern, name, false)) {
+            for name in all.filter(|name| matcher.matches(name)) {
                 bytes += name.len() + size_of::<Bytes>();
                 names.push(Bytes::copy_from_slice(name));
             }

@@ -126,6 +126,14 @@ pub(super) fn acts_at_once(name: &str) -> bool {
     matches!(name, "multi" | "exec" | "discard" | "reset" | "quit" | "watch")
 }
 
+/// Notes that a command was too large to be read.
+pub(super) fn refused_as_too_large(session: &Session, name: &Bytes) {
+    session.refuse_command();
+    if args::is(name, "WATCH") && !session.in_transaction() {
+        session.transaction.watched.borrow().refused.set(true);
+    }
+}
+
 /// Notes that a command was not admitted, and returns the error for the client.
 pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: Failure) -> Failure {
     session.refuse_command();

@@ -67,6 +67,18 @@ async fn a_command_that_is_too_large_aborts_its_transaction() {
 }
 
 #[actix::test]
+async fn exec_after_a_watch_that_is_too_large_executes_nothing() {
+    let limits = Limits { value_bytes: 1_000, ..Limits::default() };
+    let front = Front::start(ClientSettings { limits, ..settings() }).await;
+    let mut wire = front.connect().await;
+    wire.send(request(&[b"WATCH", b"a", &[b'k'; 70_000]])).await;
+    assert_starts(&wire.reply().await, "-ERR ");
+    let replies = pipeline(&mut wire, &["MULTI", "SET a 1", "EXEC", "GET a"]).await;
+    assert_starts(&replies[2], "-EXECABORT ");
+    assert_eq!(replies[3], NIL);
+}
+
+#[actix::test]
 async fn a_refused_exec_ends_its_transaction() {
     let front = Front::start(settings()).await;
     let mut wire = front.connect().await;
