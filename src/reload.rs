@@ -9,7 +9,7 @@ use crate::{
     logger,
     users::Users,
 };
-use simpledynamo_actors::{bridge::BridgeHandle, gate::Gate};
+use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::Gate};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::{signal::unix::Signal, sync::watch};
 

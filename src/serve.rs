@@ -26,14 +26,16 @@ use nix::sys::{
 };
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
+    common::{
+        open_files::{self, Shares},
+        threads,
+    },
     entity::{EntityTypes, is_handling},
-    files::{self, Shares},
     flow::Reader,
     messages::NodeHandle,
     node::{self, StartError, Stopper},
     settings::Settings,
     storage::START_BYTES,
-    threads,
 };
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -278,7 +280,7 @@ fn admit(clients: usize) -> Result<usize, ServeError> {
     if let Err(error) = raised {
         log::warn!("cannot raise the number of open files: {error}");
     }
-    let Some(files) = files::allowed() else { return Ok(clients) };
+    let Some(files) = open_files::allowed() else { return Ok(clients) };
     let left = Shares::of(files).map_err(|least| {
         let what = format!("the system allows this process {files} open files");
         ServeError::Other(format!("{what}, a node needs {least}: raise `ulimit -Hn`"))

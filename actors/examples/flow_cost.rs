@@ -4,11 +4,10 @@
 //! most requests), and written to files as well; of the last, the time of the node's thread.
 
 use simpledynamo_actors::{
-    clock::Clock,
+    common::clock::Clock,
     flow::{Cause, Recorder},
     settings::{Flow, FlowMode},
-    space::Space,
-    storage::VolatileStore,
+    storage::{VolatileStore, space::Space},
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

@@ -4,7 +4,7 @@
 
 #![allow(clippy::print_stdout, reason = "its result")]
 
-use simpledynamo_actors::metrics::{CommandKind, Metrics};
+use simpledynamo_actors::common::metrics::{CommandKind, Metrics};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     routing::Verdict,

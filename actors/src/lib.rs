@@ -40,40 +40,21 @@
 //! The modules are layers: an actor imports those that it starts or steers, and speaks to those above it through
 //! recipients of single messages. `tests/tidy.rs` fails where two import each other.
 
-pub mod address;
-pub mod awaited;
 pub mod bridge;
 #[cfg(feature = "broken-rules")]
 pub mod broken;
-pub mod clock;
-pub mod conditions;
+pub mod common;
 pub mod coordinator;
 pub mod detector;
-pub mod due;
 pub mod entity;
-pub mod fatal;
-pub mod files;
 pub mod flow;
-pub mod gate;
 #[cfg(feature = "harness")]
 pub mod harness;
-pub mod hidden;
-mod known;
-mod letters;
-mod maps;
 pub mod membership;
 pub mod messages;
-pub mod metrics;
 pub mod node;
-pub mod preload;
 pub mod replica;
 pub mod router;
-pub mod scan;
 pub mod settings;
-pub mod shards;
-pub mod space;
 pub mod storage;
-pub mod sync;
-pub mod threads;
-pub mod transactions;
-pub mod words;
+pub mod transaction;

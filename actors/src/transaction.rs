@@ -4,10 +4,8 @@
 //! other's way; then one of them is refused at a key and runs again after a moment that grows.
 
 use crate::{
-    clock::Clock,
-    messages::{Completed, Execute, Verdict},
-    shards::Shards,
-    words,
+    common::{clock::Clock, shards::Shards},
+    messages::{Completed, Execute, Verdict, errors},
 };
 use actix::Recipient;
 use bytes::Bytes;
@@ -177,7 +175,7 @@ impl Registers for KeyWay {
     async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let ends = asks.into_iter().map(|(key, command)| {
             let read = command.is_read();
-            let end = words::check_key(&key).map(|()| self.start(key, command));
+            let end = errors::check_key(&key).map(|()| self.start(key, command));
             async move {
                 match end {
                     Ok(end) => answer(end.await.ok(), read),
@@ -269,7 +267,7 @@ impl KeyWay {
 }
 
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
-    let told = |end| words::told(end, read).err().unwrap_or_default();
+    let told = |end| errors::told(end, read).err().unwrap_or_default();
     match end {
         Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
             KeyAnswer::Word(*word)
@@ -398,7 +396,7 @@ impl Transactions {
     ) -> Result<Whole, Failure> {
         let read = command.is_read();
         let end = self.0.way(keep, PATIENCE).start(key.clone(), command.clone()).await.ok();
-        match words::told(end, read)? {
+        match errors::told(end, read)? {
             Reply::Word(word) => self.go_on(key, &command, *word, (context, keep), known).await,
             reply => Ok(Whole { reply: reply.into(), committed: None, published: Vec::new() }),
         }

@@ -8,7 +8,7 @@ use crate::{
     config::{Cluster, Node, size, time},
     tls,
 };
-use simpledynamo_actors::{settings::Replication, storage::Durability};
+use simpledynamo_actors::settings::{Durability, Replication};
 
 /// Prints what the file describes.
 pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {

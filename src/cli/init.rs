@@ -6,7 +6,7 @@ use crate::{
     tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, found},
 };
 use clap::Args;
-use simpledynamo_actors::address::{Address, Host};
+use simpledynamo_actors::settings::address::{Address, Host};
 use simpledynamo_protocol::ring::Position;
 use std::{
     collections::BTreeSet,

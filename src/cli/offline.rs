@@ -12,7 +12,7 @@ use super::{
     out,
 };
 use crate::config::Cluster;
-use simpledynamo_actors::{preload::Preload, settings::Settings};
+use simpledynamo_actors::{node::preload::Preload, settings::Settings};
 use simpledynamo_data::rdb::{self, FileEntry};
 use simpledynamo_protocol::{
     record::{Datum, Key},

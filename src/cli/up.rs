@@ -26,7 +26,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo_actors::address::Host;
+use simpledynamo_actors::settings::address::Host;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},

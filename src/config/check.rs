@@ -7,10 +7,9 @@ use super::{
     units::{SizeText, TimeText, size, time},
 };
 use log::LevelFilter;
-use simpledynamo_actors::{
+use simpledynamo_actors::settings::{
+    Durability, Flow, FlowMode, KEY_BYTES_MAX, Limits, SyncMethod,
     address::{Address, Host},
-    settings::{Durability, Flow, FlowMode, Limits, SyncMethod},
-    storage::KEY_BYTES_MAX,
 };
 use simpledynamo_protocol::{recent::RESULTS_BYTES_MAX, ring::NodeId, routing::DEADLINE_MAX};
 use std::{

@@ -24,11 +24,10 @@ pub use units::{parse_size, parse_time, size, time};
 pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
-pub use simpledynamo_actors::{address::Address, hidden::Hidden, settings::Replication};
+pub use simpledynamo_actors::settings::{Replication, address::Address, secret::Hidden};
 
-use simpledynamo_actors::{
-    address::Host,
-    settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod},
+use simpledynamo_actors::settings::{
+    Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
 };
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::ring::{NodeId, Position, Ring};

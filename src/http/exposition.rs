@@ -1,11 +1,11 @@
 //! The text that Prometheus reads, format 0.0.4: families of samples, each with its help and type.
 //!
 //! Own, because the format is a page and what a library adds are counters of its own: ours are counted
-//! by the actors ([`simpledynamo_actors::metrics`]) and shown by `/status`, the page and `top` as well.
+//! by the actors ([`simpledynamo_actors::common::metrics`]) and shown by `/status`, the page and `top` as well.
 //!
 //! Caveat: label values come from fixed lists and numbers; they are escaped all the same.
 
-use simpledynamo_actors::metrics::Reading;
+use simpledynamo_actors::common::metrics::Reading;
 use std::fmt::{Display, Write};
 
 /// What the numbers of a histogram are, and so how they are written.
@@ -133,7 +133,7 @@ impl MetricFamily<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::metrics::Histogram;
+    use simpledynamo_actors::common::metrics::Histogram;
 
     #[test]
     fn it_is_the_text_that_prometheus_reads() {

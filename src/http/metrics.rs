@@ -10,9 +10,9 @@ use super::{
     ready,
 };
 use simpledynamo_actors::{
+    common::metrics::{Metrics, OUTCOMES},
     flow::Counts,
     messages::{Phase, Standing, Status, Table, Traffic},
-    metrics::{Metrics, OUTCOMES},
 };
 use simpledynamo_data::entity::MessageType;
 use simpledynamo_protocol::{condition::ClockOffset, message::Family, ring::NodeId};
@@ -284,8 +284,10 @@ fn flow(out: &mut Exposition, figures: &Figures<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::address::Address;
-    use simpledynamo_actors::{bridge::LinkFigures, messages::Member, metrics::CommandKind};
+    use simpledynamo_actors::{
+        bridge::LinkFigures, common::metrics::CommandKind, messages::Member,
+        settings::address::Address,
+    };
     use simpledynamo_data::entity::{EntityType, EntityTypes, Handled};
     use simpledynamo_protocol::{
         command::{Command, Reply},

@@ -40,10 +40,12 @@ use axum::{
 };
 use guard::Shows;
 use simpledynamo_actors::{
-    conditions::{ASK_EVERY, PeerConditions},
+    common::{
+        metrics::Metrics,
+        peer_status::{ASK_EVERY, PeerConditions},
+    },
     flow::Reader,
     messages::{AskStatus, AskTable, AskTraffic, LocalGet, NodeHandle, Status, Table, Traffic},
-    metrics::Metrics,
     storage::damaged_stores,
 };
 use simpledynamo_data::entity::EntityTypes;

@@ -5,7 +5,7 @@
 
 use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
-    space::DiskSight,
+    storage::space::DiskSight,
 };
 use simpledynamo_protocol::{headroom::Headroom, ring::NodeId};
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ fn absence(node: NodeId, me: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::{address::Address, messages::Standing};
+    use simpledynamo_actors::{messages::Standing, settings::address::Address};
     use simpledynamo_protocol::{headroom::DiskFigures, service::Unserved};
 
     #[test]

@@ -5,7 +5,7 @@
 //! figures already; a reading costs some microseconds.
 
 use serde::{Deserialize, Serialize};
-use simpledynamo_actors::metrics::{Metrics, Reading};
+use simpledynamo_actors::common::metrics::{Metrics, Reading};
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, PoisonError},
@@ -121,7 +121,7 @@ pub(super) async fn run(metrics: Arc<Metrics>, load: LoadHandle) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::metrics::CommandKind;
+    use simpledynamo_actors::common::metrics::CommandKind;
     use simpledynamo_protocol::{
         command::{Command, Reply},
         message::Reason,

@@ -5,8 +5,8 @@ use crate::config::{self, Hidden};
 use actix::{Actor, Addr, Context, Handler, MessageResult};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use simpledynamo_actors::{
-    address::Address,
     messages::{Member, Phase, Standing},
+    settings::address::Address,
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

@@ -6,7 +6,7 @@
 
 use super::{Shared, dispatch::Spec, frame::Frame};
 use bytes::Bytes;
-use simpledynamo_actors::metrics::{Histogram, Reading};
+use simpledynamo_actors::common::metrics::{Histogram, Reading};
 use simpledynamo_data::command::Command;
 use std::{
     cell::{Cell, RefCell},

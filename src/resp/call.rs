@@ -8,7 +8,7 @@ use super::{
     session::Session,
 };
 use bytes::Bytes;
-use simpledynamo_actors::storage::KEY_BYTES_MAX;
+use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::{
     command::{Command, Context},
     database::Database,

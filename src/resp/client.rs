@@ -28,7 +28,7 @@ use super::{
     waiting::Blocked,
 };
 use bytes::BytesMut;
-use simpledynamo_actors::storage::KEY_BYTES_MAX;
+use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::{command::Command, database::Database, may_amplify};
 use std::{future::poll_fn, io, rc::Rc, time::Duration};
 use tokio::time::Instant;

@@ -2,11 +2,10 @@
 
 use super::{args::Failure, data::Hands, frame::Frame};
 use futures::{StreamExt, stream};
-pub(super) use simpledynamo_actors::words::{STOPPING, check_key, check_length, not_applied};
-use simpledynamo_actors::{
-    messages::{Completed, Execute, NodeHandle},
-    words,
+pub(super) use simpledynamo_actors::messages::errors::{
+    STOPPING, check_key, check_length, not_applied,
 };
+use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, errors};
 pub(super) use simpledynamo_data::table::Shape;
 use simpledynamo_protocol::{command::Command, recent::OpId, record::Key};
 use std::{cell::Cell, rc::Rc, time::Duration};
@@ -52,7 +51,7 @@ impl Asking {
 
 /// The reply to a command that has ended. `None`: the node is stopping and has dropped the command.
 pub(super) fn ended(completed: Option<Completed>, shape: Shape, read: bool) -> Frame {
-    match words::told(completed, read) {
+    match errors::told(completed, read) {
         Ok(reply) => shape.of(reply.into()),
         Err(text) => Frame::Error(text),
     }

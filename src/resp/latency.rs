@@ -9,7 +9,7 @@ use super::{
     frame::Frame,
     wall_millis,
 };
-use simpledynamo_actors::metrics::Reading;
+use simpledynamo_actors::common::metrics::Reading;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, VecDeque},

@@ -89,11 +89,10 @@ use crate::{tls::TlsPort, users::Users};
 use output::Room;
 use session::{Ends, Session};
 use simpledynamo_actors::{
-    clock::Clock,
-    gate::Gate,
+    common::{clock::Clock, log_limit::Gate},
     messages::{AskStatus, NodeHandle, Phase},
     settings::Limits,
-    transactions::{Maker, Transactions},
+    transaction::{Maker, Transactions},
 };
 use simpledynamo_data::{args, command::Context, entity::EntityTypes, frame, glob, splitmix};
 use simpledynamo_protocol::{

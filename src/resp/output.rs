@@ -13,7 +13,7 @@ use super::{
     socket::Socket,
 };
 use bytes::Bytes;
-use simpledynamo_actors::metrics::Metrics;
+use simpledynamo_actors::common::metrics::Metrics;
 use simpledynamo_data::datum::Value;
 use std::{cell::Cell, collections::VecDeque, io, rc::Rc};
 use tokio::sync::Notify;

@@ -2,7 +2,7 @@
 
 use super::{args::Failure, data::Hands, frame::Frame};
 use bytes::Bytes;
-use simpledynamo_actors::transactions::WholeCommand;
+use simpledynamo_actors::transaction::WholeCommand;
 use simpledynamo_data::{
     WatchedKey,
     command::{Command, Reply},

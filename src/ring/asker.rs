@@ -1,6 +1,6 @@
 //! The way of a node's own program to the keys: whole commands, whatever transactions are there.
 
-use simpledynamo_actors::{clock::Clock, entity::EntityTypes, transactions::Transactions};
+use simpledynamo_actors::{common::clock::Clock, entity::EntityTypes, transaction::Transactions};
 use simpledynamo_data::{args::Failure, command::Context};
 use simpledynamo_protocol::{
     command::{Command, Reply},

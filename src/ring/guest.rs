@@ -10,7 +10,7 @@ use crate::{
     resp::WATCHED_FOR,
 };
 use bytes::Bytes;
-use simpledynamo_actors::words;
+use simpledynamo_actors::messages::errors;
 use simpledynamo_data::args::Failure;
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -89,7 +89,7 @@ impl Guest {
                 Err(_) => {
                     self.idle.borrow_mut().remove(&place);
                     if !command.is_read() {
-                        return words::told(None, false);
+                        return errors::told(None, false);
                     }
                 }
             }

@@ -8,7 +8,7 @@ use super::{JoinError, asker::KeyAsker};
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture};
 use serde::de::DeserializeOwned;
-use simpledynamo_actors::{entity, gate::Gate};
+use simpledynamo_actors::{common::log_limit::Gate, entity};
 use simpledynamo_data::entity::{SeenState, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},

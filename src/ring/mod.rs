@@ -51,12 +51,10 @@ use crate::{
 use log::{error, warn};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{
-    clock::Clock,
+    common::{clock::Clock, shards::Shards},
     entity::{self, Entity, EntityType, EntityTypes, Handle, Look, Takes, Unwritable},
-    messages::{Execute, NodeHandle},
-    shards::Shards,
-    transactions::{Maker, Transactions},
-    words,
+    messages::{Execute, NodeHandle, errors},
+    transaction::{Maker, Transactions},
 };
 use simpledynamo_data::{args::Failure, entity::OFF};
 use simpledynamo_protocol::{
@@ -357,7 +355,7 @@ impl Ring {
             let execute =
                 Execute { key: key.clone(), command: command.clone(), keep: false, reply };
             own.execute.do_send(execute);
-            match words::told(end.await.ok(), read)? {
+            match errors::told(end.await.ok(), read)? {
                 // Nothing was done: a transaction is at the entity.
                 Reply::Word(_) => {}
                 reply => return Ok(reply),
@@ -366,7 +364,7 @@ impl Ring {
         let (reply, end) = oneshot::channel();
         // Err: the node has ended, and drops `reply`.
         let _ = self.0.errands.send(Errand::Ask(Asked { key, command, reply }));
-        end.await.unwrap_or_else(|_| words::told(None, read))
+        end.await.unwrap_or_else(|_| errors::told(None, read))
     }
 }
 

@@ -5,9 +5,9 @@
 
 use super::{Failed, Ring, asker::KeyAsker};
 use simpledynamo_actors::{
-    awaited::AWAITED_FOR,
     entity::{self, Entity},
     messages::{NodeHandle, TellAll},
+    replica::watchers::AWAITED_FOR,
 };
 use simpledynamo_data::entity::{SeenState, state};
 use simpledynamo_protocol::{

@@ -7,7 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use simpledynamo_actors::address::Host;
+use simpledynamo_actors::settings::address::Host;
 use std::{
     fs::{self, DirBuilder},
     io,

@@ -12,7 +12,7 @@ use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
-use simpledynamo_actors::address::Host;
+use simpledynamo_actors::settings::address::Host;
 use std::{
     fs,
     path::Path,

@@ -27,7 +27,7 @@ use rustls::{
     ClientConfig, ServerConfig, pki_types::ServerName, server::WebPkiClientVerifier,
     sign::SingleCertAndKey,
 };
-use simpledynamo_actors::address::{Address, Host};
+use simpledynamo_actors::settings::address::{Address, Host};
 use std::{
     fmt, io,
     path::{Path, PathBuf},

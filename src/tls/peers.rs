@@ -2,8 +2,8 @@
 
 use super::{Dialer, MaybeTlsStream, TlsPort};
 use simpledynamo_actors::{
-    address::Host,
     bridge::net::{Net, Tcp},
+    settings::address::Host,
 };
 use std::{io, net::SocketAddr};
 use tokio::net::TcpListener;

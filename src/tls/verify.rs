@@ -8,7 +8,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{ParsedCertificate, WebPkiClientVerifier},
 };
-use simpledynamo_actors::{address::Host, gate::Gate};
+use simpledynamo_actors::{common::log_limit::Gate, settings::address::Host};
 use std::{
     io,
     net::SocketAddr,

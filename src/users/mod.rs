@@ -22,7 +22,7 @@ mod user;
 pub(crate) use user::{User, UserRules};
 
 use bytes::Bytes;
-use simpledynamo_actors::hidden::Hidden;
+use simpledynamo_actors::settings::secret::Hidden;
 use simpledynamo_data::rights::{self, Rights};
 use std::{
     collections::BTreeMap,

@@ -19,9 +19,9 @@ use super::{
     handshake::{HandshakeError, in_time, who_is_there},
     hello::Credentials,
     net::Net,
-    whereabouts::Whereabouts,
+    peer_addresses::Whereabouts,
 };
-use crate::address::Host;
+use crate::settings::address::Host;
 use futures::future::{Either, select};
 use simpledynamo_protocol::ring::NodeId;
 use std::{

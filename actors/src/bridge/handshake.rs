@@ -11,7 +11,7 @@ use super::{
         PACKET_HEADER_BYTES, Packet, Proof, Refusal, looks_like,
     },
 };
-use crate::address::Address;
+use crate::settings::address::Address;
 use simpledynamo_protocol::{lives::Past, ring::NodeId};
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

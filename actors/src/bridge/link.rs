@@ -26,12 +26,14 @@ use super::{
     handshake::{self, HandshakeError},
     hello::{Credentials, Refusal, VERSION_PAST, VERSION_TRACES},
     net::Net,
-    whereabouts::Whereabouts,
+    peer_addresses::Whereabouts,
 };
 use crate::{
+    common::{
+        log_limit::Gate,
+        metrics::{Histogram, Reading},
+    },
     flow::{Origin, Recorder, Trace},
-    gate::Gate,
-    metrics::{Histogram, Reading},
 };
 use bytes::BytesMut;
 use futures::future::poll_immediate;

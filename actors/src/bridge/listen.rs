@@ -29,7 +29,10 @@ use super::{
     link::{CONNECTIONS_TOLD, NO_END},
     net::Net,
 };
-use crate::{files::UNPROVEN_MAX, flow::Recorder, gate::Gate};
+use crate::{
+    common::{log_limit::Gate, open_files::UNPROVEN_MAX},
+    flow::Recorder,
+};
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{

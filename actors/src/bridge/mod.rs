@@ -38,18 +38,16 @@ pub mod hello;
 pub mod link;
 pub mod listen;
 pub mod net;
+mod peer_addresses;
 #[cfg(test)]
 mod tests;
-mod whereabouts;
 
 pub use link::Sent;
 
 use crate::{
-    address::Address,
+    common::metrics::Reading,
     flow::{Cause, Origin, Recorder},
-    hidden::Hidden,
-    metrics::Reading,
-    settings::{Peer, Settings},
+    settings::{Peer, Settings, address::Address, secret::Hidden},
 };
 use dial_back::Homes;
 use hello::Credentials;
@@ -57,6 +55,7 @@ use link::{Link, Route};
 use listen::Listening;
 use net::Net;
 use parking_lot::Mutex;
+use peer_addresses::Whereabouts;
 use simpledynamo_protocol::{
     lives::Past,
     message::{Family, Message},
@@ -65,7 +64,6 @@ use simpledynamo_protocol::{
 };
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc};
 use tokio::task::{AbortHandle, spawn_local};
-use whereabouts::Whereabouts;
 
 /// Which life of which node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! The type parameter appears only where a node listens, dials and starts; everything above sees a
 //! [`super::BridgeHandle`].
 
-use crate::address::{Address, Host};
+use crate::settings::address::{Address, Host};
 use socket2::{SockRef, TcpKeepalive};
 use std::{future::Future, io, net::SocketAddr, time::Duration};
 use tokio::{

@@ -11,9 +11,9 @@
 //! Caveat: where a peer has moved to is forgotten when this node stops. The peer dials it again and is believed again.
 
 use super::net::Net;
-use crate::{
+use crate::settings::{
+    Peer,
     address::{Address, Host},
-    settings::Peer,
 };
 use simpledynamo_protocol::ring::NodeId;
 use std::{

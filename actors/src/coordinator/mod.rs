@@ -7,12 +7,18 @@
 //! A coordinator has no timer of its own: its door sign tells the router when to wake it. An idle coordinator may get a
 //! request for another key. It then leaves what it knew in a cache, and is the coordinator of that key from then on.
 
+pub(crate) mod cache;
+mod shared;
+mod trace;
+
 use crate::{
     bridge::Outlet,
-    clock::Clock,
+    common::{
+        clock::Clock,
+        metrics::{Metrics, RoundWatch},
+    },
     flow::{Cause, Recorder},
     messages::{Forget, FromNode, Repeat, Retire, Tray, Wake},
-    metrics::{Metrics, RoundWatch},
     replica::Front,
 };
 use actix::{Actor, ActorContext, Context, Handler};
@@ -26,11 +32,8 @@ use simpledynamo_protocol::{
 };
 use std::{rc::Rc, sync::Arc};
 
-mod office;
-mod story;
-
-pub(crate) use office::{DoorSign, Office};
-use story::Story;
+pub(crate) use shared::{DoorSign, Office};
+use trace::Story;
 
 /// Whom a coordinator sends to, and what all coordinators of a node share.
 pub struct CoordinatorWays {
@@ -162,7 +165,7 @@ impl Coordinator {
                 Effect::List { .. } => {}
                 Effect::Note(note) => {
                     let id = recorder.record(|record| {
-                        story::describe(record, note, from, &self.key, cause);
+                        trace::describe(record, note, from, &self.key, cause);
                     });
                     // The effects after a decision are caused by it. A request that joins a round
                     // changes nothing about the round.

@@ -1,6 +1,6 @@
 //! What the coordinators of one router share, and what the router sees of each without asking it.
 
-use crate::{known::KnownCache, settings::Settings, shards::Share};
+use crate::{common::shards::Share, coordinator::cache::KnownCache, settings::Settings};
 use simpledynamo_protocol::{
     message::{Ask, askers},
     recent::Watermarks,

@@ -10,10 +10,9 @@
 use self::lines::Lines;
 use crate::{
     bridge::Outlet,
-    clock::Clock,
+    common::{clock::Clock, metrics::Metrics},
     flow::{Actor as Part, Cause, Event, Name, Recorder},
     messages::{Heard, Probed, Standing, StandingChanged, TimedOut},
-    metrics::Metrics,
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{

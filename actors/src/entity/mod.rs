@@ -42,6 +42,7 @@
 mod bounds;
 mod guard;
 mod handling;
+pub(crate) mod outbox;
 
 pub use guard::is_handling;
 #[doc(hidden)]

@@ -6,11 +6,9 @@
 //! and handled by its receiver in one transaction, and a timer is removed by the write that handles it.
 
 use crate::{
-    awaited::Teller,
-    clock::Clock,
-    due::DueIndex,
-    gate::Gate,
-    transactions::{Transactions, WholeCommand},
+    common::{clock::Clock, log_limit::Gate},
+    replica::{timer_index::DueIndex, watchers::Teller},
+    transaction::{Transactions, WholeCommand},
 };
 use simpledynamo_data::{
     args::Failure,

@@ -16,7 +16,7 @@ use super::{
     record::{Event, Record},
     recorder::Shared,
 };
-use crate::{gate::Gate, space::Space};
+use crate::{common::log_limit::Gate, storage::space::Space};
 use std::{
     fs::{self, File},
     io::{self, Write},

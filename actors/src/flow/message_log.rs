@@ -7,7 +7,7 @@
 //! Caveat: a replica's answer that the network loses has no line.
 
 use super::{Actor, Event, Place, Record, RecordId};
-use crate::maps::QuickMap;
+use crate::common::maps::QuickMap;
 use log::Level;
 use simpledynamo_protocol::{recent::OpId, ring::NodeId};
 use smallvec::{SmallVec, smallvec};

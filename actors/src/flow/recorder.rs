@@ -31,9 +31,9 @@ use super::{
     trace::{Told, Trace},
 };
 use crate::{
-    clock::Clock,
+    common::clock::Clock,
     settings::{Flow, FlowMode},
-    space::Space,
+    storage::space::Space,
 };
 use simpledynamo_protocol::{
     message::Message, recent::OpId, record::Key, ring::NodeId, time::Time,

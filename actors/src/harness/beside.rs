@@ -8,7 +8,7 @@
 //! Caveat: the simulated network carries the bridge's frames only. An actor reaches other nodes
 //! through its node (its [`NodeHandle`]), not through sockets of its own.
 
-use crate::{clock::Clock, messages::NodeHandle, settings::Settings};
+use crate::{common::clock::Clock, messages::NodeHandle, settings::Settings};
 use std::{fmt, sync::Arc};
 
 type Start = dyn Fn(NodeHandle, Clock, &Settings) + Send + Sync;

@@ -19,7 +19,10 @@
 //! whose journal makes it atomic. A write itself is whole: damage within one is the engine's matter.
 
 use super::rng::Rng;
-use crate::storage::{Durability, ListedRow, Mark, Meta, Store, StoreError, VolatileStore};
+use crate::{
+    settings::Durability,
+    storage::{ListedRow, Mark, Meta, Store, StoreError, VolatileStore},
+};
 use simpledynamo_protocol::{
     ballot::Stamp,
     chain,

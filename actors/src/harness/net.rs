@@ -1,7 +1,7 @@
 //! A node's view of the simulated network: the bridge's [`Net`] over [`super::wire`].
 
 use super::wire::{DIALER, LISTENER, Wire};
-use crate::{address::Host, bridge::net::Net};
+use crate::{bridge::net::Net, settings::address::Host};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell,

@@ -5,7 +5,7 @@
 
 use super::{beside::Beside, disk::SimDisk, fault, net::SimNet, rng::Rng, wire::Wire};
 use crate::{
-    clock::Clock,
+    common::clock::Clock,
     messages::NodeHandle,
     node::{Parts, ShardPlace, StartError, expected, wire},
     settings::Settings,

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     bridge::codec::PLAIN_BYTES_MAX,
-    clock::Clock,
+    common::clock::Clock,
     entity::{Entity, EntityTypes},
     messages::{NodeHandle, Phase, Status},
     settings::{Durability, Flow, Limits, Peer, Replication, Settings, SyncMethod},

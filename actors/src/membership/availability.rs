@@ -9,7 +9,7 @@
 
 use super::Membership;
 use crate::{
-    conditions::{ASK_EVERY, PeerCondition},
+    common::peer_status::{ASK_EVERY, PeerCondition},
     messages::{Phase, WasAway},
     settings::Replication,
 };

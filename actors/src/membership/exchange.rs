@@ -2,7 +2,9 @@
 
 use super::Membership;
 use crate::{
-    clock::Clock, conditions::PeerConditions, flow::Cause, gate::Gate, messages::Phase,
+    common::{clock::Clock, log_limit::Gate, peer_status::PeerConditions},
+    flow::Cause,
+    messages::Phase,
     settings::Settings,
 };
 use simpledynamo_protocol::{

@@ -10,32 +10,28 @@
 //!   the largest ceiling of all peers as its floor, and votes when sync says that it is level.
 //! - A peer that is greeted remembers the stranger durably before it answers.
 //!
-//! It also exchanges [`conditions`](crate::conditions) with every peer.
+//! It also exchanges [`conditions`](crate::common::peer_status) with every peer.
 
+mod availability;
 mod exchange;
-mod service;
 
 pub use exchange::Exchange;
 
-use service::Looks;
+use availability::Looks;
 
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
-    conditions::ASK_EVERY,
-    fatal::Fatal,
+    common::{peer_status::ASK_EVERY, shards::Shards},
     flow::Cause,
     messages::{
         AskFigures, AskStatus, AskTable, AskTraffic, Enter, Forget, FromNode, Member, Met, Part,
         Phase, Progress, Reconnected, Repeat, RequestFigures, Restarted, Standing, StandingChanged,
         StartPass, Status, Table, TellAll, Traffic,
     },
-    replica::{Replica, Shared},
+    replica::{Replica, Shared, anti_entropy::Sync},
     router::Router,
     settings::Settings,
-    shards::Shards,
-    space::Space,
-    storage::Identity,
-    sync::Sync,
+    storage::{Identity, fatal::Fatal, space::Space},
 };
 use actix::{
     Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, MessageResult, ResponseFuture,

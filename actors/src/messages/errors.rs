@@ -5,7 +5,7 @@
 
 use crate::{
     messages::{Completed, Verdict},
-    storage::KEY_BYTES_MAX,
+    settings::KEY_BYTES_MAX,
 };
 use simpledynamo_data::{args::Failure, database::Database};
 use simpledynamo_protocol::{

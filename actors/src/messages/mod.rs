@@ -5,21 +5,24 @@
 //! that the front ends (client protocol, http) may ask the node. In `inside` is what the actors of
 //! the node send to each other.
 
+mod batch;
+pub mod errors;
 mod inside;
-mod tray;
 
+pub use batch::{Arrivals, Tray};
 pub use inside::*;
 pub use simpledynamo_protocol::routing::Verdict;
-pub use tray::{Arrivals, Tray};
 
 use crate::{
-    address::Address,
     bridge::{Counters, LinkFigures},
-    conditions::PeerConditions,
+    common::{
+        metrics::{Metrics, Reading},
+        peer_status::PeerConditions,
+        shards::Shards,
+    },
     flow::Reader,
-    metrics::{Metrics, Reading},
-    shards::Shards,
-    space::DiskSight,
+    settings::address::Address,
+    storage::space::DiskSight,
 };
 use actix::{Message, Recipient};
 use simpledynamo_protocol::{

@@ -3,13 +3,11 @@
 use super::Addresses;
 use crate::{
     bridge::{Inbound, PeerIdentity},
-    conditions::PeerConditions,
-    fatal::Fatal,
+    common::{peer_status::PeerConditions, shards::Shards},
     flow::{Cause, Recorder},
     messages::{FromNode, Heard, Met, Probed, Tray},
     replica::Front,
-    shards::Shards,
-    storage::Identity,
+    storage::{Identity, fatal::Fatal},
 };
 use simpledynamo_protocol::{
     lives::Past,

@@ -4,40 +4,47 @@
 //! is looked up in a registry. The system is single-threaded but for the writer thread below the
 //! replica and, where the configuration says so, `workers`.
 
-mod door;
+mod dispatcher;
+pub mod preload;
 mod workers;
 
 pub(crate) use workers::ShardPlace;
 
-use door::Door;
+use dispatcher::Door;
 use workers::{Threads, WaitingShards};
 
 use crate::{
-    awaited::{AwaitedKeys, Teller},
     bridge::{Bridge, BridgeHandle, PeerIdentity, net::Net},
-    clock::Clock,
-    conditions::PeerConditions,
+    common::{
+        clock::Clock,
+        metrics::Metrics,
+        peer_status::PeerConditions,
+        shards::{BEAT, Pulse, Shards},
+        threads::claim_thread,
+    },
     coordinator::CoordinatorWays,
     detector::{Detector, DetectorWays},
-    due::DueIndex,
-    fatal::{End, Fatal},
+    entity::outbox::Letters,
     flow::{self, Recorder},
-    letters::Letters,
     membership::{Exchange, Membership, MembershipWays},
     messages::{Execute, NodeHandle, Tray},
-    metrics::Metrics,
-    replica::{Chains, Close, Front, Locals, Queue, Replica, Shared, Voice, Watch, Writer},
-    router::{Router, RouterPart},
-    scan::{self, Scan, ScanWays},
+    replica::{
+        Chains, Close, Front, Locals, Queue, Replica, Shared, Voice, Watch, Writer,
+        anti_entropy::{Sync, SyncWays},
+        timer_index::DueIndex,
+        watchers::{AwaitedKeys, Teller},
+    },
+    router::{
+        Router, RouterPart,
+        scan::{self, Scan, ScanWays},
+    },
     settings::{Replication, Settings},
-    shards::{BEAT, Pulse, Shards},
-    space::{Shortage, Space},
     storage::{
         CachedStore, Expected, Identity, NodeStore, RecordCache, Store, StoreError, boot_id,
+        fatal::{End, Fatal},
+        space::{Shortage, Space},
     },
-    sync::{Sync, SyncWays},
-    threads::claim_thread,
-    transactions::{Maker, Transactions},
+    transaction::{Maker, Transactions},
 };
 use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{

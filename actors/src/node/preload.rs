@@ -7,7 +7,7 @@
 //! Caveat: with chains a record's ballot names the epoch of its chain. Such directories cannot be filled.
 
 use crate::{
-    clock::Clock,
+    common::clock::Clock,
     node::{StartError, expected},
     settings::{Durability, Replication, Settings},
     storage::{NodeStore, Store, boot_id},

@@ -3,18 +3,18 @@
 use super::{Addresses, Shard};
 use crate::{
     bridge::Links,
-    clock::Clock,
+    common::{
+        clock::Clock,
+        metrics::Metrics,
+        shards::{Pulse, Shards, Share},
+        threads::claim_thread,
+    },
     coordinator::CoordinatorWays,
-    fatal::Fatal,
     flow::Twin,
-    metrics::Metrics,
     replica::{Front, Queue, Replica},
     router::{Router, RouterPart},
     settings::Settings,
-    shards::{Pulse, Shards, Share},
-    space::Shortage,
-    storage::{CachedStore, Store},
-    threads::claim_thread,
+    storage::{CachedStore, Store, fatal::Fatal, space::Shortage},
 };
 use actix::{Arbiter, AsyncContext, Context};
 use std::{io, sync::Arc};

@@ -12,18 +12,15 @@
 
 use crate::{
     bridge::Outlet,
-    clock::Clock,
+    common::{clock::Clock, log_limit::Gate, metrics::Metrics, shards::Shards},
     flow::{Actor as Part, Cause, Event, Recorder},
-    gate::Gate,
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
         WasAway,
     },
-    metrics::Metrics,
     replica::Replica,
-    shards::Shards,
-    space::Space,
-    transactions::{Maker, Transactions},
+    storage::space::Space,
+    transaction::{Maker, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{

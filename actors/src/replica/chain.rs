@@ -7,7 +7,7 @@
 //! in. After a standstill of the process or of the disk, time-outs wait until the messages that lie
 //! here unread have been read: such a silence says nothing about the other nodes.
 
-use super::{overlay::BatchRows, voice::Voice};
+use super::{overlay::BatchRows, protocol::Voice};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},

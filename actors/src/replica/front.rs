@@ -12,10 +12,9 @@ use super::{
 };
 use crate::{
     bridge::Outlet,
-    fatal::Fatal,
     flow::{Cause, Origin},
     messages::FromNode,
-    storage::{Cached, CachedStore, Store},
+    storage::{Cached, CachedStore, Store, fatal::Fatal},
 };
 use simpledynamo_protocol::{
     message::{Actor, Message, NoVote, Query, Reason, Round},

@@ -3,7 +3,7 @@
 //! The node serves nobody meanwhile, so a large store is read with all processors.
 
 use crate::{
-    due::DueIndex,
+    replica::timer_index::DueIndex,
     storage::{ListedRow, Store, StoreError},
 };
 use parking_lot::Mutex;
@@ -86,7 +86,7 @@ fn read_part(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Durability, VolatileStore};
+    use crate::{settings::Durability, storage::VolatileStore};
     use simpledynamo_protocol::{
         effect::Write,
         record::{Datum, Key, Record},

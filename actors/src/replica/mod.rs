@@ -21,27 +21,30 @@
 //! The actor [`Replica`] is for other threads, for the writer's results, and for what must stay in
 //! order.
 
+pub mod anti_entropy;
 mod chain;
 mod front;
 mod inventory;
 mod listing;
 mod overlay;
+mod protocol;
 mod queue;
-mod voice;
+pub mod timer_index;
+pub mod watchers;
 mod writer;
 
 pub use chain::Chains;
 pub use front::Front;
+pub use protocol::Voice;
 pub use queue::{Queue, Shared, Work};
-pub use voice::Voice;
 pub use writer::{Watch, Writer};
 
 use crate::{
+    common::shards::{Pace, Shards},
     flow::{Origin, Recorder},
     messages::{
         Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, Part, Progress, Repeat, Tray,
     },
-    shards::{Pace, Shards},
 };
 use actix::{
     Actor, AsyncContext, Context, Handler, Message, MessageResult, Recipient, ResponseFuture,

@@ -1,7 +1,7 @@
 //! The writes of a batch before their commit, and the rows as the next decision of that batch must see them.
 
 use crate::{
-    maps::QuickMap,
+    common::maps::QuickMap,
     storage::{CachedStore, Store, StoreError},
 };
 use simpledynamo_protocol::{
@@ -133,7 +133,10 @@ impl BatchRows<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Durability, RecordCache, VolatileStore};
+    use crate::{
+        settings::Durability,
+        storage::{RecordCache, VolatileStore},
+    };
     use simpledynamo_protocol::record::Datum;
 
     #[test]

@@ -4,7 +4,7 @@
 //! chains, work carries the time at which it was handed in. All work carries its cause, for flow
 //! records.
 
-use crate::{clock::Clock, flow::Cause, messages::Part};
+use crate::{common::clock::Clock, flow::Cause, messages::Part};
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
     message::{Message, Reason},
@@ -12,10 +12,12 @@ use simpledynamo_protocol::{
     ring::NodeId,
     time::Now,
 };
-use std::collections::VecDeque;
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
 };
 use tokio::sync::{
     mpsc::{Receiver, Sender, channel},

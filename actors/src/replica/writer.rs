@@ -12,21 +12,16 @@
 use super::{
     Committed, Out, Replica, inventory, listing,
     overlay::{BatchRows, Overlay},
+    protocol::Voice,
     queue::{Intake, Queue, Shared, Work},
-    voice::Voice,
     waited,
 };
 use crate::{
-    awaited::AwaitedKeys,
-    clock::Clock,
-    due::DueIndex,
-    fatal::Fatal,
+    common::{clock::Clock, log_limit::Gate, metrics::Metrics, threads::claim_thread},
     flow::{Cause, Origin},
-    gate::Gate,
-    metrics::Metrics,
-    space::Space,
-    storage::{CachedStore, Durability, Store, StoreError},
-    threads::claim_thread,
+    replica::{timer_index::DueIndex, watchers::AwaitedKeys},
+    settings::Durability,
+    storage::{CachedStore, Store, StoreError, fatal::Fatal, space::Space},
 };
 use actix::Addr;
 use simpledynamo_protocol::{

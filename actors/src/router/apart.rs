@@ -2,8 +2,8 @@
 
 use super::{Router, STOOD_STILL};
 use crate::{
-    shards::{Pulse, Share},
-    space::Shortage,
+    common::shards::{Pulse, Share},
+    storage::space::Shortage,
 };
 use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::sync::Arc;

@@ -11,21 +11,23 @@
 //! One interval drives all time-outs: those of the operations and those of the coordinators.
 
 use crate::{
+    common::{
+        maps::QuickMap,
+        metrics::CommandKind,
+        shards::{Pace, Pulse},
+    },
     coordinator::{CoordinatorWays, Office},
     detector::Detector,
     flow::Cause,
-    maps::QuickMap,
     messages::{
         Arrivals, Completed, Enter, Execute, Forget, FromNode, Heard, Phase, Reconnected, Repeat,
         RequestFigures, Restarted, Standing, StandingChanged, TimedOut, Verdict,
     },
-    metrics::CommandKind,
     settings::{Replication, Settings},
-    shards::{Pace, Pulse},
-    space::Shortage,
+    storage::space::Shortage,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
-use roster::Roster;
+use pool::Roster;
 use simpledynamo_protocol::{
     ballot::Stamp,
     command::Command,
@@ -46,11 +48,12 @@ use tokio::sync::oneshot;
 
 mod apart;
 mod coordinators;
-mod figures;
 mod finished;
+mod pool;
 mod reads;
-mod roster;
-mod story;
+pub mod scan;
+mod statistics;
+mod trace;
 
 pub use apart::RouterPart;
 

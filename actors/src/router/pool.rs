@@ -5,8 +5,8 @@
 //! a further one starts, and ends soon after the work has.
 
 use crate::{
+    common::maps::QuickMap,
     coordinator::{Coordinator, CoordinatorWays, DoorSign, Office},
-    maps::QuickMap,
     messages::{FromNode, Retire, Wake},
 };
 use actix::{Actor, Addr};

@@ -1,13 +1,37 @@
 //! What a node must know to start: made by the configuration, checked there, never wrong here.
 
-pub use crate::storage::{Durability, SyncMethod};
-use crate::{address::Address, hidden::Hidden, storage::KEY_BYTES_MAX};
+pub mod address;
+pub mod secret;
+
+use crate::settings::{address::Address, secret::Hidden};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
     ring::{NodeId, Ring},
     routing::{DEADLINE_MAX, request_lifetime},
 };
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+/// Longest key, bytes: 64 KiB, what the client protocol promises.
+pub const KEY_BYTES_MAX: usize = 64 * 1024;
+
+/// When a write counts as kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// Once it is on the disk: survives the machine.
+    Sync,
+    /// Once the operating system has it: survives the process, not the machine.
+    Os,
+}
+
+/// How the commit log puts a commit on the disk. Both methods are equally durable, and each reads the other's log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SyncMethod {
+    /// One write past the page cache (`O_DIRECT`, `O_DSYNC`), where the system has such writes.
+    #[default]
+    Direct,
+    /// A write to the page cache, and an `fdatasync`.
+    Fdatasync,
+}
 
 /// Bounds on memory and work; every one has a default that a laptop bears.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,9 +8,9 @@
 //! it has, where the range's other nodes have no more.
 
 use super::{
-    DataDir, Durability, EngineStore, Mark, Place, Store, StoreError, SyncMethod,
-    end_mark::EndMark, open::STORE, renew,
+    DataDir, EngineStore, Mark, Place, Store, StoreError, end_mark::EndMark, open::STORE, renew,
 };
+use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{chain::config::Seat, effect::Write, ring::RangeId};
 use std::path::Path;
 

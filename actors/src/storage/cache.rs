@@ -10,7 +10,8 @@
 //! eighth of the whole is not cached. What is evicted depends only on the order of calls and the seed. After a failed commit the cache may be
 //! behind the disk: the node stops then.
 
-use super::{Durability, ListedRow, Meta, Store, StoreError};
+use super::{ListedRow, Meta, Store, StoreError};
+use crate::settings::Durability;
 use foldhash::{SharedSeed, quality::SeedableRandomState};
 use quick_cache::{
     OptionsBuilder, Weighter,

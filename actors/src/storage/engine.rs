@@ -12,11 +12,12 @@
 use super::{
     StoreError,
     commit_log::LogStart,
-    directory, journal, manifest, renew,
+    directory, journal, manifest,
+    memtable::RowTable,
+    renew,
     row::{self, Damage, LAST_COMMIT},
-    table::RowTable,
 };
-use crate::files;
+use crate::common::open_files;
 use fjall::{
     AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, OwnedWriteBatch,
     PersistMode, Readable, Snapshot, UserKey, UserValue,
@@ -159,7 +160,7 @@ impl Engine {
     fn open_database(path: &Path) -> Result<Engine, StoreError> {
         let database = Database::builder(path)
             .worker_threads(WORKER_THREADS)
-            .max_cached_files(Some(files::tables()))
+            .max_cached_files(Some(open_files::tables()))
             .cache_size(CACHE_BYTES)
             .max_journaling_size(JOURNAL_BYTES_MAX)
             .open()

@@ -1,6 +1,6 @@
 //! What can go wrong with a node's directory, each with the path and the mend.
 
-use super::row::KEY_BYTES_MAX;
+use crate::settings::KEY_BYTES_MAX;
 use std::{
     fmt, io,
     path::{Path, PathBuf},

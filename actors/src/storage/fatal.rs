@@ -102,7 +102,10 @@ impl Fatal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Durability, Expected, MemoryPlace, Place};
+    use crate::{
+        settings::Durability,
+        storage::{Expected, MemoryPlace, Place},
+    };
     use std::io::ErrorKind;
 
     fn starts_again_after(error: &StoreError) -> bool {

@@ -9,9 +9,9 @@ use super::{
     FailureListener, START_BYTES, StoreError,
     commit_log::{CommitLog, Full, NewSegment, SEGMENT_BYTES, Spare},
     engine::Engine,
-    table::{RowTable, RowTables},
+    memtable::{RowTable, RowTables},
 };
-use crate::threads::claim_thread;
+use crate::common::threads::claim_thread;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use std::{
     path::Path,

@@ -15,9 +15,10 @@
 //! an admission, a peer's start), none belongs in a request's way.
 
 use super::{
-    Durability, Mark, Place, StoreError,
+    Mark, Place, StoreError,
     identity_file::{Content, FORMAT, FORMAT_AT_REST, Hex, Peer},
 };
+use crate::settings::Durability;
 use simpledynamo_protocol::{
     lives::{Lives, Past, PeerLives, next_name},
     ring::NodeId,

@@ -30,18 +30,20 @@ mod durable;
 mod end_mark;
 mod engine;
 mod error;
+pub mod fatal;
+mod flusher;
 mod identity;
 mod identity_file;
 mod journal;
-mod keeper;
 mod manifest;
+mod memtable;
 mod open;
 mod renew;
 mod restore;
 mod row;
 mod salvage;
 mod set_aside;
-mod table;
+pub mod space;
 mod volatile;
 
 pub use accept_loss::accept_loss;
@@ -54,12 +56,13 @@ pub use identity::{Expected, Identity, boot_id};
 pub use identity_file::{MemoryPlace, Place};
 pub use open::NodeStore;
 pub use restore::{Restore, Restored};
-pub use row::{KEY_BYTES_MAX, check_key};
+pub use row::check_key;
 #[doc(hidden)]
 pub use row::{fuzz, fuzz_seed};
 pub use set_aside::damaged_stores;
 pub use volatile::{CommitFault, VolatileStore};
 
+use crate::settings::Durability;
 use simpledynamo_protocol::{
     chain,
     effect::Write,
@@ -69,25 +72,6 @@ use simpledynamo_protocol::{
     time::WallMillis,
 };
 use std::{ops::ControlFlow, sync::Arc};
-
-/// When a write counts as kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Durability {
-    /// Once it is on the disk: survives the machine.
-    Sync,
-    /// Once the operating system has it: survives the process, not the machine.
-    Os,
-}
-
-/// How the commit log puts a commit on the disk. Both methods are equally durable, and each reads the other's log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SyncMethod {
-    /// One write past the page cache (`O_DIRECT`, `O_DSYNC`), where the system has such writes.
-    #[default]
-    Direct,
-    /// A write to the page cache, and an `fdatasync`.
-    Fdatasync,
-}
 
 /// What the replica keeps beside its records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

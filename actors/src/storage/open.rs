@@ -9,9 +9,10 @@
 //! (`renew`). Before anybody may commit, the store's end is compared with its end mark (`end_mark`).
 
 use super::{
-    DataDir, Durability, EngineStore, Expected, Identity, Mark, Place, Store, StoreError,
-    SyncMethod, end_mark::EndMark, renew, set_aside::move_aside,
+    DataDir, EngineStore, Expected, Identity, Mark, Place, Store, StoreError, end_mark::EndMark,
+    renew, set_aside::move_aside,
 };
+use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::effect::Write;
 use std::path::Path;
 

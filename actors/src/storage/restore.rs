@@ -12,9 +12,10 @@
 //! Caveat: once the node has voted again, tombstones may have been collected. Their keys come back.
 
 use super::{
-    DataDir, Durability, EngineStore, Mark, Place, Store, StoreError, SyncMethod, identity::lost,
-    identity_file::Content, open::STORE, renew, salvage,
+    DataDir, EngineStore, Mark, Place, Store, StoreError, identity::lost, identity_file::Content,
+    open::STORE, renew, salvage,
 };
+use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{effect::Write, record::Record};
 use std::path::Path;
 

@@ -15,6 +15,7 @@
 //! [`Record`] is a new format byte beside the old ones.
 
 use super::{ListedRow, StoreError};
+use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{content::entity, held::HeldKey};
@@ -27,9 +28,6 @@ use simpledynamo_protocol::{
     ring::Position,
     time::WallMillis,
 };
-
-/// Longest key, bytes: 64 KiB, what the client protocol promises.
-pub const KEY_BYTES_MAX: usize = 64 * 1024;
 
 /// Longest key of the engine, bytes: it stores lengths in 16 bits and panics above.
 const ENGINE_KEY_BYTES_MAX: usize = 65_535;

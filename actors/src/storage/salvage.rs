@@ -9,9 +9,9 @@
 use super::{
     StoreError, chain_row, commit_log,
     engine::Engine,
+    memtable::RowTable,
     row::{self, ABSENT_FLOOR, CEILING, DATA_TABLE},
     set_aside::log_of_damaged,
-    table::RowTable,
 };
 use simpledynamo_protocol::{chain::Kept, effect::Write};
 use std::{fs, io, path::Path};

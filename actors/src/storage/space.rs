@@ -13,8 +13,7 @@
 //! refuse it; it ends as one that found no quorum.
 
 use crate::{
-    conditions::PeerConditions,
-    gate::Gate,
+    common::{log_limit::Gate, peer_status::PeerConditions},
     settings::{Replication, Settings},
     storage::Store,
 };
@@ -216,7 +215,10 @@ impl Shortage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Durability, Meta, StoreError};
+    use crate::{
+        settings::Durability,
+        storage::{Meta, StoreError},
+    };
     use simpledynamo_protocol::{chain::Kept, effect::Write, record::Record};
     use std::ops::ControlFlow;
 

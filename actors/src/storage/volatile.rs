@@ -5,7 +5,8 @@
 //!
 //! Caveat: like a real disk after a failed sync, it refuses every commit until [`VolatileStore::crash`].
 
-use super::{Durability, ListedRow, Meta, Store, StoreError, row};
+use super::{ListedRow, Meta, Store, StoreError, row};
+use crate::settings::Durability;
 use simpledynamo_protocol::{
     chain::{self, config::Seat},
     effect::Write,

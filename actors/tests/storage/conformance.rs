@@ -1,8 +1,10 @@
 //! One suite over both stores, so that what holds in tests with the volatile one holds on disk.
 
-use simpledynamo_actors::storage::{
-    CachedStore, Durability, EngineStore, KEY_BYTES_MAX, ListedRow, Meta, RecordCache, Store,
-    StoreError, VolatileStore,
+use simpledynamo_actors::{
+    settings::{Durability, KEY_BYTES_MAX},
+    storage::{
+        CachedStore, EngineStore, ListedRow, Meta, RecordCache, Store, StoreError, VolatileStore,
+    },
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

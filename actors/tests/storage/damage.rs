@@ -1,8 +1,9 @@
 //! What a node's directory suffers while no process has it: the next start knows whether anything that
 //! was acknowledged is gone.
 
-use simpledynamo_actors::storage::{
-    Durability, Expected, NodeStore, Store, StoreError, accept_loss,
+use simpledynamo_actors::{
+    settings::Durability,
+    storage::{Expected, NodeStore, Store, StoreError, accept_loss},
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

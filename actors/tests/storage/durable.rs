@@ -1,7 +1,10 @@
 //! The durable store: what was acknowledged is there after any end of the process, and damage is
 //! reported, never served and never skipped.
 
-use simpledynamo_actors::storage::{DataDir, Durability, EngineStore, Store, StoreError};
+use simpledynamo_actors::{
+    settings::Durability,
+    storage::{DataDir, EngineStore, Store, StoreError},
+};
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},
     effect::Write,

@@ -1,9 +1,11 @@
 //! Whose directory it is, how often it was started, and when a node must say that it may have
 //! forgotten something.
 
-use simpledynamo_actors::storage::{
-    Durability, Expected, Identity, MemoryPlace, NodeStore, Place, Store, StoreError, accept_loss,
-    boot_id,
+use simpledynamo_actors::{
+    settings::Durability,
+    storage::{
+        Expected, Identity, MemoryPlace, NodeStore, Place, Store, StoreError, accept_loss, boot_id,
+    },
 };
 use simpledynamo_protocol::{
     effect::Write,

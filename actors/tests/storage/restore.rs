@@ -1,8 +1,9 @@
 //! Restoring a set-aside store.
 
 use crate::damage::{edit, files, open};
-use simpledynamo_actors::storage::{
-    Durability, NodeStore, Restore, Restored, Store, accept_loss, damaged_stores,
+use simpledynamo_actors::{
+    settings::Durability,
+    storage::{NodeStore, Restore, Restored, Store, accept_loss, damaged_stores},
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

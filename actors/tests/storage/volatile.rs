@@ -1,7 +1,8 @@
 //! The volatile store's faults, and the cache's agreement with the store behind it.
 
-use simpledynamo_actors::storage::{
-    CachedStore, CommitFault, Durability, RecordCache, Store, StoreError, VolatileStore,
+use simpledynamo_actors::{
+    settings::Durability,
+    storage::{CachedStore, CommitFault, RecordCache, Store, StoreError, VolatileStore},
 };
 use simpledynamo_protocol::{
     ballot::{Ballot, Stamp},

@@ -1,7 +1,7 @@
 //! Numbered databases: what a client does in one is not seen in another.
 
 use super::{Fake, Front, Wire, bounds::until, request, settings};
-use simpledynamo_actors::{conditions::PeerConditions, storage::KEY_BYTES_MAX};
+use simpledynamo_actors::{common::peer_status::PeerConditions, settings::KEY_BYTES_MAX};
 use simpledynamo_data::database::{Database, PREFIX_BYTES};
 
 /// A front end with two clients: one stays in database 0, the other is in 3.

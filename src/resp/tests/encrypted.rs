@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::tls::{self, Dialer, MaybeTlsStream, TlsFiles, TlsPorts, authority};
-use simpledynamo_actors::address::{Address, Host};
+use simpledynamo_actors::settings::address::{Address, Host};
 use std::path::Path;
 
 /// The files of a new authority.

@@ -2,12 +2,14 @@
 
 use crate::resp::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
-use simpledynamo_actors::conditions::PeerConditions;
-use simpledynamo_actors::flow::Reader;
-use simpledynamo_actors::messages::{
-    AskChosen, AskStatus, AskTable, AskTraffic, ChosenPage, Completed, CountKeys, Execute,
-    LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, RequestFigures, ScanPage,
-    Standing, Status, Table, TellAll, Traffic, Verdict,
+use simpledynamo_actors::{
+    common::peer_status::PeerConditions,
+    flow::Reader,
+    messages::{
+        AskChosen, AskStatus, AskTable, AskTraffic, ChosenPage, Completed, CountKeys, Execute,
+        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, RequestFigures, ScanPage,
+        Standing, Status, Table, TellAll, Traffic, Verdict,
+    },
 };
 use simpledynamo_data::database::Database;
 use simpledynamo_protocol::{
@@ -213,7 +215,7 @@ impl Handler<AskTable> for Fake {
         let me = NodeId(5554);
         let member = |id: NodeId| Member {
             id,
-            peer: simpledynamo_actors::address::Address::read("127.0.0.1:12108").unwrap(),
+            peer: simpledynamo_actors::settings::address::Address::read("127.0.0.1:12108").unwrap(),
             position: format!("{:?}", self.ring.position(id).unwrap()),
             share: self.ring.share(id),
             standing: if id == me { Standing::Me } else { Standing::Trusted },

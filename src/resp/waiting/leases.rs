@@ -17,7 +17,7 @@ use super::{
     queues::{Demand, QueueId},
 };
 use bytes::Bytes;
-use simpledynamo_actors::awaited::AWAITED_FOR;
+use simpledynamo_actors::replica::watchers::AWAITED_FOR;
 use simpledynamo_data::datum::{Key, Value};
 use simpledynamo_protocol::ring::NodeId;
 use std::{collections::BTreeMap, time::Duration};

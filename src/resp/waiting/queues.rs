@@ -13,7 +13,7 @@ use super::{
 };
 use crate::resp::args::Failure;
 use bytes::Bytes;
-use simpledynamo_actors::awaited::AWAITED_FOR;
+use simpledynamo_actors::replica::watchers::AWAITED_FOR;
 use simpledynamo_data::{
     content::stream::EntryId,
     datum::{Key, Value},

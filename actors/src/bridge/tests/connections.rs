@@ -9,7 +9,7 @@ use super::{
     },
     support::*,
 };
-use crate::{clock::Clock, flow::Cause, settings::Settings};
+use crate::{common::clock::Clock, flow::Cause, settings::Settings};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
     command::Command,

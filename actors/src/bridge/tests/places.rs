@@ -5,9 +5,8 @@ use super::{
     support::*,
 };
 use crate::{
-    address::Address,
     flow::Cause,
-    settings::{Peer, Settings},
+    settings::{Peer, Settings, address::Address},
 };
 use simpledynamo_protocol::{lives::Past, ring::NodeId};
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@ use super::{
     },
     support::*,
 };
-use crate::{files::UNPROVEN_MAX, flow::Cause};
+use crate::{common::open_files::UNPROVEN_MAX, flow::Cause};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 

@@ -8,10 +8,12 @@ use super::super::{
     net::{Net, Tcp},
 };
 use crate::{
-    address::{Address, Host},
-    clock::Clock,
+    common::clock::Clock,
     flow::{Cause, Recorder},
-    settings::{Durability, Flow, Limits, Peer, Settings, SyncMethod},
+    settings::{
+        Durability, Flow, Limits, Peer, Settings, SyncMethod,
+        address::{Address, Host},
+    },
 };
 use simpledynamo_protocol::{
     lives::Past,

@@ -5,7 +5,7 @@
 //! beat lets its own time stand still, too. What one shard hears of a peer counts for all, as it does
 //! where there is one router: they look at it before they look for time-outs.
 
-use crate::clock::Clock;
+use crate::common::clock::Clock;
 use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::{
     collections::BTreeMap,

@@ -11,7 +11,7 @@
 
 mod watch;
 
-use crate::gate::Gate;
+use crate::common::log_limit::Gate;
 use simpledynamo_data::entity::{
     BodyForm, Handled, Handler, Handling, HandlingError, MessageType, Waiter,
 };

@@ -12,12 +12,11 @@
 
 use crate::{
     bridge::Outlet,
-    clock::Clock,
+    common::{clock::Clock, shards::Shards},
     flow::Cause,
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
-    shards::Shards,
-    transactions::{Maker, Transactions},
+    transaction::{Maker, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};

@@ -28,7 +28,8 @@ mod tests;
 
 pub(super) use frame::Frame;
 
-use super::{Durability, StoreError, SyncMethod, directory};
+use super::{StoreError, directory};
+use crate::settings::{Durability, SyncMethod};
 use disk::remove;
 use segment::{BLOCK_BYTES, Blocks, Frames, Head, Segment, TEMPORARY};
 use std::{

@@ -16,7 +16,10 @@ use super::{
     disk::{self, SegmentFile},
     frame::{self, ALIGNMENT},
 };
-use crate::storage::{Durability, StoreError, SyncMethod};
+use crate::{
+    settings::{Durability, SyncMethod},
+    storage::StoreError,
+};
 use std::{io, path::Path};
 
 /// A write past the page cache begins at a multiple of it, in memory and in the file.

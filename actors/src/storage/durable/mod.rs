@@ -1,21 +1,21 @@
 //! The durable store: a commit log, the newest rows in memory, and the engine behind them.
 //!
 //! A commit is one write to the [log](super::commit_log), and returns once that is durable. The rows wait in
-//! [memory](super::table) until the [keeper](super::keeper) hands them over to the [engine](super::engine).
+//! [memory](super::memtable) until the [keeper](super::flusher) hands them over to the [engine](super::engine).
 //!
 //! Caveats: a commit waits while the keeper is far behind, so it belongs on a thread of its own. In a store without
 //! syncs, a loss of power can leave any part of the last commits: that node is a learner anyway.
 
 use super::{
-    DataDir, Durability, FailureListener, ListedRow, Meta, Store, StoreError, SyncMethod,
-    chain_row,
+    DataDir, FailureListener, ListedRow, Meta, Store, StoreError, chain_row,
     commit_log::{self, CommitLog, Frame},
     end_mark::EndMark,
     engine::Engine,
-    keeper::Keeper,
+    flusher::Keeper,
+    memtable::{self, RowTable},
     row::{self, ABSENT_FLOOR, CEILING, Damage},
-    table::{self, RowTable},
 };
+use crate::settings::{Durability, SyncMethod};
 use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
@@ -193,7 +193,7 @@ impl EngineStore {
             let snapshot = self.engine().snapshot();
             drop(tables);
             let until = rest.as_ref().map_or_else(|| end.clone(), |rest| rest.to_vec());
-            for row in table::merge(newer, self.engine().range(&snapshot, (first, until))) {
+            for row in memtable::merge(newer, self.engine().range(&snapshot, (first, until))) {
                 let (row_key, value) = row?;
                 let decoded = decode(&row_key, &value);
                 let row = decoded.map_err(|damage| self.engine().damage(&row_key, damage))?;
