@@ -2,26 +2,19 @@
 //!
 //! For programs of one's own: [`Ring`], and the entities that live on it.
 
+mod api;
+mod backup;
 pub mod cli;
+pub mod common;
 pub mod config;
-pub mod failure;
 pub mod flow;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod http;
 mod local;
-pub mod log_file;
-pub mod logger;
-mod notify;
-mod out;
-pub mod pidfile;
-pub mod printable;
-pub mod private;
 pub mod processes;
-mod reload;
 pub mod resp;
-mod ring;
-pub mod serve;
+pub mod server;
 pub mod tls;
 pub mod users;
 
@@ -30,7 +23,7 @@ pub mod users;
 #[doc = include_str!("../docs/actors.md")]
 struct Page;
 
-pub use ring::{EntityRef, EntityWatch, Failed, JoinError, Joining, Ring};
+pub use api::{EntityRef, EntityWatch, Failed, JoinError, Joining, Ring};
 pub use simpledynamo_actors::{
     entity,
     entity::{Cx, Entity, Handle, Look},

@@ -36,7 +36,7 @@
 //! A program that keeps nothing of the ring [visits](Joining::visit) it in place of joining.
 
 mod asker;
-mod guest;
+mod client;
 mod jobs;
 mod watch;
 
@@ -46,7 +46,7 @@ use self::{asker::KeyAsker, watch::Watching};
 use crate::{
     config::ConfigError,
     local::{DATA_DIR, Place},
-    serve::{self, Broken, ServeError, Serving},
+    server::{self, Broken, ServeError, Serving},
 };
 use log::{error, warn};
 use serde::{Serialize, de::DeserializeOwned};
@@ -189,8 +189,8 @@ impl Joining {
         let (errands, to_run) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
         let life = move || {
-            let life = serve::block_on(async move {
-                let started = serve::start(&cluster, NodeId(id), &place.data_dir, entities).await;
+            let life = server::block_on(async move {
+                let started = server::start(&cluster, NodeId(id), &place.data_dir, entities).await;
                 let serving = match started {
                     Ok(serving) => serving,
                     // Err: nobody waits.
@@ -245,7 +245,7 @@ impl Joining {
             LocalSet::new().block_on(&runtime, async move {
                 tokio::select! {
                     _ = stopped.wait_for(|stop| *stop) => {}
-                    () = guest::run_errands(cluster, to_run) => {}
+                    () = client::run_errands(cluster, to_run) => {}
                 }
             });
         };

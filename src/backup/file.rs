@@ -24,17 +24,17 @@ const PART_BYTES: usize = 1024 * 1024;
 const PART_BYTES_MAX: u64 = 1 << 31;
 
 /// Writes a backup.
-pub(in crate::cli) struct BackupWriter<W> {
+pub(crate) struct BackupWriter<W> {
     to: W,
     sum: Sum,
     part: Vec<u8>,
     keys: u64,
     /// Bytes written.
-    pub(in crate::cli) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl<W: Write> BackupWriter<W> {
-    pub(in crate::cli) fn new(to: W) -> io::Result<BackupWriter<W>> {
+    pub(crate) fn new(to: W) -> io::Result<BackupWriter<W>> {
         let (sum, part) = (Sum::default(), Vec::with_capacity(PART_BYTES));
         let mut writer = BackupWriter { to, sum, part, keys: 0, bytes: 0 };
         writer.write(HEADING)?;
@@ -48,7 +48,7 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Adds keys. They name their database themselves.
-    pub(in crate::cli) fn add(&mut self, page: &KeysPage) -> io::Result<()> {
+    pub(crate) fn add(&mut self, page: &KeysPage) -> io::Result<()> {
         self.part.extend_from_slice(&page.bytes);
         self.keys += page.keys;
         if self.part.len() >= PART_BYTES { self.close_part() } else { Ok(()) }
@@ -69,7 +69,7 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Closes the file.
-    pub(in crate::cli) fn end(mut self) -> io::Result<W> {
+    pub(crate) fn end(mut self) -> io::Result<W> {
         if self.keys > 0 {
             self.close_part()?;
         }
@@ -86,14 +86,14 @@ fn sum(bytes: &[u8]) -> u64 {
 }
 
 /// A part that is as it was written.
-pub(in crate::cli) struct BackupPart {
+pub(crate) struct BackupPart {
     /// As [`simpledynamo_data::rdb::File::part`] reads it.
-    pub(in crate::cli) bytes: Bytes,
-    pub(in crate::cli) keys: u64,
+    pub(crate) bytes: Bytes,
+    pub(crate) keys: u64,
 }
 
 /// Reads a backup part by part.
-pub(in crate::cli) struct BackupReader<R> {
+pub(crate) struct BackupReader<R> {
     from: R,
     sum: Sum,
     /// Where in the file it is.
@@ -104,7 +104,7 @@ pub(in crate::cli) struct BackupReader<R> {
 
 impl<R: Read> BackupReader<R> {
     /// Begins to read. An error where it is no backup.
-    pub(in crate::cli) fn new(from: R) -> Result<BackupReader<R>, String> {
+    pub(crate) fn new(from: R) -> Result<BackupReader<R>, String> {
         let mut reader = BackupReader { from, sum: Sum::default(), at: 0, parts: 0 };
         match reader.read(HEADING.len() as u64) {
             Ok(heading) if heading == HEADING => Ok(reader),
@@ -126,7 +126,7 @@ impl<R: Read> BackupReader<R> {
     }
 
     /// The next part; none at the end. An error names the first part that is damaged.
-    pub(in crate::cli) fn next_part(&mut self) -> Result<Option<BackupPart>, String> {
+    pub(crate) fn next_part(&mut self) -> Result<Option<BackupPart>, String> {
         let (begun, number) = (self.at, self.parts + 1);
         let told = |error: io::Error| format!("byte {begun} cannot be read: {error}");
         let first = self.read(1).map_err(told)?;

@@ -3,20 +3,21 @@
 //! Each key is copied as a whole, with its expiry, in the form of DUMP. Many are on their way at a time, so what a key costs
 //! is not a way there and back. What is read and not yet stored has a bound: a fast source waits for a slow target.
 
-pub(super) mod file;
+pub(crate) mod file;
 mod pages;
-pub(super) mod redis;
+pub(crate) mod redis;
 mod server;
 mod store;
 
-pub(super) use pages::{KeysPage, read_ring, way_of_pages};
-pub(super) use server::{Servers, fetch_all};
-pub(super) use store::store_all;
+pub(crate) use pages::{KeysPage, read_ring, way_of_pages};
+pub(crate) use server::{Servers, fetch_all};
+pub(crate) use store::store_all;
 
-use super::{Failure, out};
 use crate::{
+    common::out,
+    common::printable::{printable, quoted},
     config::VALUE_BYTES_MAX,
-    printable::{printable, quoted},
+    local::failure::Failure,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -50,19 +51,19 @@ const PAUSE: Duration = Duration::from_millis(200);
 const TOGETHER: usize = 64;
 
 /// What is copied of one key.
-pub(super) struct Copied {
-    pub(super) database: Database,
-    pub(super) key: Bytes,
+pub(crate) struct Copied {
+    pub(crate) database: Database,
+    pub(crate) key: Bytes,
     /// Unix milliseconds.
-    pub(super) expires_at: Option<u64>,
-    pub(super) dump: Bytes,
+    pub(crate) expires_at: Option<u64>,
+    pub(crate) dump: Bytes,
 }
 
 /// A key that waits, with its share of the room.
-pub(super) type CopyWithRoom = (Copied, OwnedSemaphorePermit);
+pub(crate) type CopyWithRoom = (Copied, OwnedSemaphorePermit);
 
 /// Where those who read keys put them.
-pub(super) struct Found {
+pub(crate) struct Found {
     keys: mpsc::Sender<CopyWithRoom>,
     room: Arc<Semaphore>,
     /// The largest value that the cluster takes.
@@ -70,10 +71,10 @@ pub(super) struct Found {
 }
 
 /// Where those who store keys take them.
-pub(super) struct ToStore(Mutex<mpsc::Receiver<CopyWithRoom>>);
+pub(crate) struct ToStore(Mutex<mpsc::Receiver<CopyWithRoom>>);
 
 /// The way between them.
-pub(super) fn way(value_bytes: usize) -> (Found, ToStore) {
+pub(crate) fn way(value_bytes: usize) -> (Found, ToStore) {
     let (keys, waiting) = mpsc::channel(WAITING);
     let room = Arc::new(Semaphore::new(WAITING_BYTES as usize));
     (Found { keys, room, value_bytes }, ToStore(Mutex::new(waiting)))
@@ -81,7 +82,7 @@ pub(super) fn way(value_bytes: usize) -> (Found, ToStore) {
 
 impl Found {
     /// As [`Found::put`], for a decoded value.
-    pub(super) async fn put_content(
+    pub(crate) async fn put_content(
         &self,
         (database, key): (Database, Bytes),
         expires_at: Option<u64>,
@@ -105,7 +106,7 @@ impl Found {
     }
 
     /// Waits for room. False where nobody takes the keys any more.
-    pub(super) async fn put(&self, copied: Copied) -> bool {
+    pub(crate) async fn put(&self, copied: Copied) -> bool {
         let bytes = u32::try_from(copied.key.len() + copied.dump.len()).unwrap_or(u32::MAX);
         let room = Arc::clone(&self.room).acquire_many_owned(bytes.min(WAITING_BYTES)).await;
         match room {
@@ -125,31 +126,31 @@ fn shared_bytes(content: &KeyContent) -> usize {
 
 impl ToStore {
     /// Takes some keys. False where no more will come.
-    pub(super) async fn take(&self, into: &mut Vec<CopyWithRoom>) -> bool {
+    pub(crate) async fn take(&self, into: &mut Vec<CopyWithRoom>) -> bool {
         self.0.lock().await.recv_many(into, TOGETHER).await > 0
     }
 }
 
 /// What became of the keys so far.
 #[derive(Default)]
-pub(super) struct CopyCounts {
-    pub(super) copied: AtomicU64,
+pub(crate) struct CopyCounts {
+    pub(crate) copied: AtomicU64,
     /// Were there already.
-    pub(super) kept: AtomicU64,
+    pub(crate) kept: AtomicU64,
     /// Keys and other parts of the source that were left out.
-    pub(super) failed: AtomicU64,
+    pub(crate) failed: AtomicU64,
     /// An estimate of all keys; 0 where there is none.
-    pub(super) expected: AtomicU64,
+    pub(crate) expected: AtomicU64,
 }
 
 impl CopyCounts {
     /// A key is not copied.
-    pub(super) fn fail(&self, key: &[u8], why: &str) {
+    pub(crate) fn fail(&self, key: &[u8], why: &str) {
         self.leave_out(&quoted(key), why);
     }
 
     /// Names a part of the source that is not copied. The command then ends with exit code 1.
-    pub(super) fn leave_out(&self, what: &str, why: &str) {
+    pub(crate) fn leave_out(&self, what: &str, why: &str) {
         self.failed.fetch_add(1, Relaxed);
         out::progress("");
         out::note(printable(&format!("{what} is not copied: {why}")));
@@ -168,7 +169,7 @@ impl CopyCounts {
     }
 
     /// Says how far it is: every second on a terminal, more and more seldom elsewhere. Never returns.
-    pub(super) async fn tell(&self) {
+    pub(crate) async fn tell(&self) {
         let mut next = 1;
         for second in 1_u64.. {
             sleep(Duration::from_secs(1)).await;
@@ -182,7 +183,7 @@ impl CopyCounts {
     }
 
     /// Says how it ended. An error where keys were not copied.
-    pub(super) fn conclude(&self, begun: Instant) -> Result<(), Failure> {
+    pub(crate) fn conclude(&self, begun: Instant) -> Result<(), Failure> {
         out::progress("");
         let [copied, kept, failed] =
             [&self.copied, &self.kept, &self.failed].map(|count| count.load(Relaxed));
@@ -205,7 +206,7 @@ fn passes(error: &str) -> bool {
 }
 
 /// The database of this number.
-pub(super) fn database(number: u64) -> Result<Database, String> {
+pub(crate) fn database(number: u64) -> Result<Database, String> {
     let database = usize::try_from(number).ok().and_then(Database::new);
     database.ok_or_else(|| {
         format!("it is in database {number}, and the ring has databases 0 to {}", DATABASES - 1)

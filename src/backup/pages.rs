@@ -8,11 +8,11 @@ use super::{
     CopyCounts, CopyWithRoom, PATIENCE, PAUSE, Servers, TRIES, ToStore, fetch_all, passes, way,
 };
 use crate::{
-    cli::{
-        Failure,
-        client::{Client, Reply},
-    },
     config::{Cluster, Node},
+    local::{
+        client::{Client, Reply},
+        failure::Failure,
+    },
 };
 use futures::future::{join_all, try_join_all};
 use simpledynamo_data::rdb::KeysInFile;
@@ -32,18 +32,18 @@ const SLICE_BITS: u32 = 7;
 const PAGES_WAITING: usize = 2 * READERS;
 
 /// Keys as they stand in a file.
-pub(in crate::cli) struct KeysPage {
-    pub(in crate::cli) bytes: Vec<u8>,
-    pub(in crate::cli) keys: u64,
+pub(crate) struct KeysPage {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) keys: u64,
 }
 
 /// Where pages go until they are written.
-pub(in crate::cli) fn way_of_pages() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>) {
+pub(crate) fn way_of_pages() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>) {
     mpsc::channel(PAGES_WAITING)
 }
 
 /// Sends every key of a ring to `pages`.
-pub(in crate::cli) async fn read_ring(
+pub(crate) async fn read_ring(
     cluster: &Cluster,
     pages: mpsc::Sender<KeysPage>,
 ) -> Result<(), Failure> {

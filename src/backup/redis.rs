@@ -2,9 +2,9 @@
 
 use super::{CopyCounts, Found, PATIENCE, Servers, fetch_all};
 use crate::{
-    cli::{
-        Failure,
+    local::{
         client::{Client, Reply},
+        failure::Failure,
     },
     tls::{Dialer, MaybeTlsStream},
 };
@@ -18,17 +18,17 @@ use tokio::net::TcpStream;
 const SLOTS: i64 = 16_384;
 
 /// How to log in at the servers of a source.
-pub(in crate::cli) struct RedisLogin<'a> {
-    pub(in crate::cli) user: Option<&'a str>,
-    pub(in crate::cli) password: Option<&'a str>,
-    pub(in crate::cli) tls: Option<Dialer>,
+pub(crate) struct RedisLogin<'a> {
+    pub(crate) user: Option<&'a str>,
+    pub(crate) password: Option<&'a str>,
+    pub(crate) tls: Option<Dialer>,
     /// The name that certificates must have, in place of the host.
-    pub(in crate::cli) server_name: Option<&'a str>,
+    pub(crate) server_name: Option<&'a str>,
 }
 
 /// One server. `Display`: its address.
 #[derive(Clone)]
-pub(in crate::cli) struct RedisServer<'a> {
+pub(crate) struct RedisServer<'a> {
     host: String,
     port: u16,
     login: &'a RedisLogin<'a>,
@@ -46,7 +46,7 @@ impl fmt::Display for RedisServer<'_> {
 
 impl<'a> RedisServer<'a> {
     /// The server at `HOST:PORT`; none where the text is no such address.
-    pub(in crate::cli) fn at(address: &str, login: &'a RedisLogin<'a>) -> Option<RedisServer<'a>> {
+    pub(crate) fn at(address: &str, login: &'a RedisLogin<'a>) -> Option<RedisServer<'a>> {
         let (host, port) = address.rsplit_once(':').filter(|(host, _)| !host.contains('/'))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Some(RedisServer { host, port: port.parse().ok()?, login })
@@ -85,11 +85,7 @@ impl<'a> RedisServer<'a> {
     }
 
     /// Reads every key of this server, or of all primaries where it belongs to a cluster.
-    pub(in crate::cli) async fn fetch(
-        &self,
-        keys: &Found,
-        counts: &CopyCounts,
-    ) -> Result<(), Failure> {
+    pub(crate) async fn fetch(&self, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
         let info = self.ask_text("INFO").await?;
         let field =
             |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));

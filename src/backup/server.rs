@@ -7,11 +7,11 @@ use super::{
     Copied, CopyCounts, Found, PATIENCE, PAUSE, TOGETHER, TRIES, database, redis::RedisServer,
 };
 use crate::{
-    cli::{
-        Failure,
-        client::{Client, Reply},
-    },
     config::Cluster,
+    local::{
+        client::{Client, Reply},
+        failure::Failure,
+    },
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -36,7 +36,7 @@ const GREETING: Duration = Duration::from_secs(2);
 const READS_MAX: u8 = 4;
 
 /// Servers that have the same keys.
-pub(in crate::cli) enum Servers<'a> {
+pub(crate) enum Servers<'a> {
     Ring(&'a Cluster),
     Redis(&'a RedisServer<'a>),
 }
@@ -122,7 +122,7 @@ fn strange(reply: &Reply) -> FetchEnd {
 
 impl Servers<'_> {
     /// A connection to the first that answers, from this place on.
-    pub(in crate::cli) async fn connect(&self, from: usize) -> Result<Client, Failure> {
+    pub(crate) async fn connect(&self, from: usize) -> Result<Client, Failure> {
         let mut why = String::new();
         match self {
             Servers::Ring(cluster) => {
@@ -167,7 +167,7 @@ impl Servers<'_> {
 }
 
 /// Puts every key where `keys` leads to. Keys that cannot be read are named in `counts`.
-pub(in crate::cli) async fn fetch_all(
+pub(crate) async fn fetch_all(
     servers: &Servers<'_>,
     keys: &Found,
     counts: &CopyCounts,

@@ -2,11 +2,11 @@
 
 use super::{Copied, CopyCounts, PATIENCE, PAUSE, Servers, TRIES, ToStore, passes};
 use crate::{
-    cli::{
-        Failure,
-        client::{Client, Reply},
-    },
     config::Cluster,
+    local::{
+        client::{Client, Reply},
+        failure::Failure,
+    },
 };
 use futures::future::join_all;
 use simpledynamo_data::database::Database;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 const WORKERS: usize = 16;
 
 /// Stores keys until no more come. `replace`: also those that are there already.
-pub(in crate::cli) async fn store_all(
+pub(crate) async fn store_all(
     cluster: &Cluster,
     waiting: ToStore,
     counts: &CopyCounts,

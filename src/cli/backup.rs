@@ -4,18 +4,13 @@
 //! different moments: it is no picture of the whole ring at one time. The file takes its name once it is complete and on
 //! the disk.
 
-use super::{
-    Failure, Place,
-    copies::{
+use super::{Failure, Place, import::put_entry, offline, out, up::StopSignals};
+use crate::{
+    backup::{
         CopyCounts, KeysPage, Servers,
         file::{BackupPart, BackupReader, BackupWriter},
         read_ring, store_all, way, way_of_pages,
     },
-    import::put_entry,
-    offline, out,
-    up::StopSignals,
-};
-use crate::{
     cli::client::Reply,
     config::{Cluster, parse_size},
     http::ask,

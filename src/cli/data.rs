@@ -9,7 +9,7 @@ use super::{
     client::{Client, GREETING_TIME, Reply},
     out,
 };
-use crate::{config::Cluster, printable::quoted};
+use crate::{common::printable::quoted, config::Cluster};
 use clap::Args;
 use simpledynamo_data::database::Database;
 use std::{

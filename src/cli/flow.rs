@@ -276,7 +276,7 @@ fn summary_line(summary: &Summary) -> String {
         (true, true) => "records gone",
     };
     let tries = if *attempts > 1 { format!(", {attempts} attempts") } else { String::new() };
-    let (began, request, key) = (text::utc(*began), request.to_string(), named(key));
+    let (began, request, key) = (crate::common::date::utc(*began), request.to_string(), named(key));
     let began = began.trim_end_matches(" UTC");
     format!(
         "{began:<28} {request:<26} {command:<12} {key:<20} {took:>9}  {begin}{outcome}{end}{tries}"

@@ -4,16 +4,16 @@
 //! changes while it is copied has the content of one moment. Every part of the source that is not
 //! copied is named, and the exit code is 1 then.
 
-use super::{
-    Failure,
-    copies::{
+use super::{Failure, out};
+use crate::{
+    backup::{
         CopyCounts, Found, database,
         redis::{RedisLogin, RedisServer},
         store_all, way,
     },
-    out,
+    config::Cluster,
+    tls::Dialer,
 };
-use crate::{config::Cluster, tls::Dialer};
 use clap::Args;
 use simpledynamo_data::rdb::{File, FileEntry, FileItem};
 use std::{

@@ -10,7 +10,6 @@ mod accept_loss;
 mod backup;
 mod check;
 mod check_config;
-mod copies;
 mod data;
 mod flow;
 mod import;
@@ -28,10 +27,9 @@ mod torture;
 mod up;
 
 use crate::{
+    common::{out, permissions},
     config::Cluster,
-    failure::Failure,
-    local::{CONFIG, DATA_DIR, Place, client, launch, quoted},
-    out, private,
+    local::{CONFIG, DATA_DIR, Place, client, failure::Failure, launch, quoted},
 };
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use simpledynamo_actors::settings::Replication;
@@ -208,7 +206,7 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
 /// The commands that need the configuration.
 fn with_cluster(cluster: &Cluster, place: &Place, command: Command) -> Result<(), Failure> {
     // All that these write are the nodes' directories.
-    private::files_are_private();
+    permissions::files_are_private();
     match command {
         Command::Init(_)
         | Command::Check(_)

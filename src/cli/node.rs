@@ -6,9 +6,9 @@
 
 use super::{Failure, Place};
 use crate::{
+    common::logger,
     config::Cluster,
-    logger,
-    serve::{self, ServeError},
+    server::{self, ServeError},
 };
 use clap::Args;
 use nix::{
@@ -67,8 +67,8 @@ pub(super) fn run(
         await_room(&place.of(arguments.id), bytes);
     }
     let (id, data_dir) = (arguments.id, place.data_dir.clone());
-    let life = async move { serve::run(&cluster, id, &data_dir).await };
-    match serve::block_on(life).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
+    let life = async move { server::run(&cluster, id, &data_dir).await };
+    match server::block_on(life).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
         Err(ServeError::NoRoom { what, bytes }) => {
             log::error!("{what}");
             Err(begin_again(Some(bytes)))
@@ -81,7 +81,7 @@ pub(super) fn run(
 /// Returns when the disk has room. A signal ends the process as it ends any other.
 fn await_room(dir: &Path, bytes: u64) {
     for look in 0_u32.. {
-        let free = serve::free_bytes(dir);
+        let free = server::free_bytes(dir);
         if look > 0 && free.is_none_or(|free| free >= bytes) {
             return;
         }

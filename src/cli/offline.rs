@@ -3,15 +3,14 @@
 //! The ring is asked nothing, so a key costs as much as storing it. Each node's directory is filled by a thread of its own,
 //! under another name. The directories get their names once all of them are complete.
 
-use super::{
-    Failure, Place,
-    copies::{
+use super::{Failure, Place, out};
+use crate::{
+    backup::{
         CopyCounts, database,
         file::{BackupPart, BackupReader},
     },
-    out,
+    config::Cluster,
 };
-use crate::config::Cluster;
 use simpledynamo_actors::{node::preload::Preload, settings::Settings};
 use simpledynamo_data::rdb::{self, FileEntry};
 use simpledynamo_protocol::{

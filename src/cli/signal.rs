@@ -2,8 +2,8 @@
 
 use super::{Failure, Place, out};
 use crate::{
+    common::pidfile::{gone, holder, paused},
     config::Cluster,
-    pidfile::{gone, holder, paused},
 };
 use nix::{
     sys::signal::{self, Signal},

@@ -11,10 +11,12 @@ use super::{
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
 };
 use crate::{
+    common::{
+        pidfile::{holder, paused},
+        printable::printable,
+    },
     config::{Cluster, Node, parse_time, time},
     http::{StatusPage, ask},
-    pidfile::{holder, paused},
-    printable::printable,
 };
 use clap::Args;
 use futures::future::join_all;

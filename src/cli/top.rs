@@ -12,10 +12,10 @@ use super::{
     status::{LOAD_COLUMNS, Seen, all},
 };
 use crate::{
+    common::printable::printable,
     config::{Cluster, Node},
     flow::diagram::micros,
     http::{StatusPage, ask},
-    printable::printable,
 };
 use ratatui::{
     DefaultTerminal, Frame,

@@ -16,10 +16,12 @@ use super::{
     quoted,
 };
 use crate::{
+    common::{
+        logger,
+        pidfile::{Claimed, PidFile, holder},
+    },
     config::Cluster,
     local::merged_log::MergedLog,
-    logger,
-    pidfile::{Claimed, PidFile, holder},
 };
 use futures::{StreamExt, stream::FuturesUnordered};
 use nix::{

@@ -1,6 +1,6 @@
 //! The log for people: one line an event, with time, level and node.
 //!
-//! `2026-01-31T12:00:00.123Z INFO  5554 simpledynamo::serve: clients on 127.0.0.1:11108`, to
+//! `2026-01-31T12:00:00.123Z INFO  5554 crate::server: clients on 127.0.0.1:11108`, to
 //! standard error; colours only on a terminal. A record costs 6 to 7 µs, so nothing is logged per
 //! request at level info. Libraries log from level warn on; `RUST_LOG` can ask for more.
 //!
@@ -8,7 +8,7 @@
 //!
 //! A record is one line whatever strangers put into it: control characters are escaped.
 
-use crate::{flow::text::utc, log_file::LogFile, printable::printable};
+use crate::common::{date::utc, log_file::LogFile, printable::printable};
 use env_logger::Target;
 use log::LevelFilter;
 use simpledynamo_actors::flow::LOG_TARGET;

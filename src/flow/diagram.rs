@@ -5,8 +5,8 @@
 //! The terminal, mermaid, the page and the HTML file draw this same model.
 
 use super::{
-    book::Story,
     line::{Line, named},
+    trace_index::Story,
 };
 use serde::Serialize;
 use simpledynamo_actors::flow::{Event, RecordId};

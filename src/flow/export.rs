@@ -9,9 +9,9 @@
 //! - **JSON**: the records as they are, in the diagram's order, a line each.
 
 use super::{
-    book::Story,
     diagram::{Arrow, Diagram, Note, Row, micros},
     line::{Line, named},
+    trace_index::Story,
 };
 use serde_json::{Value, json};
 use simpledynamo_actors::flow::{Actor, Event, RecordId};

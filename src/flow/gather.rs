@@ -3,7 +3,7 @@
 //! Files are read line by line, and only lines that may matter are parsed. A node that does not answer
 //! is no error: its files say what it wrote. The http client is a GET, read to the end, bounded.
 
-use super::book::Book;
+use super::trace_index::Book;
 use crate::{
     config::{Cluster, Node, node_dir},
     tls,

@@ -15,7 +15,6 @@
 //!
 //! How records come about, and which are there at all, says `simpledynamo_actors::flow`.
 
-pub mod book;
 pub mod diagram;
 pub mod export;
 pub mod gather;
@@ -23,7 +22,8 @@ pub mod html;
 mod implied;
 pub mod line;
 pub mod text;
+pub mod trace_index;
 
-pub use book::{Book, Story, Summary};
 pub use diagram::{Diagram, diagram};
 pub use line::{Line, named};
+pub use trace_index::{Book, Story, Summary};

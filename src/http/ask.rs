@@ -7,8 +7,8 @@
 
 use super::StatusPage;
 use crate::{
+    common::printable::printable,
     config::{Hidden, Node},
-    printable::printable,
     tls,
 };
 use std::io;

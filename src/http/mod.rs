@@ -15,10 +15,10 @@
 //! Connections are bounded by `CONNECTIONS_MAX`; idle ones give way to new ones (`door`).
 
 pub(crate) mod ask;
-mod door;
 mod exposition;
 mod flow;
 mod guard;
+mod listener;
 mod metrics;
 mod page;
 mod ready;
@@ -145,7 +145,7 @@ pub async fn serve(
         stop: stop.clone(),
         started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
     };
-    let door = door::Door::new(listener, site.settings.tls.clone(), CONNECTIONS_MAX);
+    let door = listener::Door::new(listener, site.settings.tls.clone(), CONNECTIONS_MAX);
     let sampling = sample::run(site.node.metrics.clone(), site.load.clone());
     let watching = view::run(site.clone());
     let server = axum::serve(door, routes(site)).into_future();

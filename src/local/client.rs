@@ -4,8 +4,8 @@
 //! nobody asked for is what must not happen here.
 
 use crate::{
+    common::printable::printable,
     config::Node,
-    printable::printable,
     tls::{self, MaybeTlsStream},
     users::RING,
 };

@@ -4,7 +4,7 @@
 //! file, named from another directory, would therefore start its nodes without their data.
 
 use super::{DATA_DIR, Place, quoted};
-use crate::failure::Failure;
+use crate::local::failure::Failure;
 use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 

@@ -1,6 +1,10 @@
 //! Why a command failed, for the person who called it.
 
-use crate::{config::ConfigError, out, printable::printable_lines, serve::ServeError};
+use crate::{
+    common::{out, printable::printable_lines},
+    config::ConfigError,
+    server::ServeError,
+};
 use std::{fmt, io, process::ExitCode};
 
 /// Why a subcommand failed, for the person who called it.

@@ -1,18 +1,20 @@
 //! Node processes: started, waited for, described. Shared by `up` and `start`.
 //!
-//! A node's output goes to `DIR/ID/log`, appended; the node keeps that file bounded ([`crate::log_file`]).
+//! A node's output goes to `DIR/ID/log`, appended; the node keeps that file bounded ([`crate::common::log_file`]).
 
 use super::{
     Place,
     client::{Client, Reply},
 };
 use crate::{
+    common::{
+        log_file,
+        out::{BOLD, PLAIN},
+        pidfile::{holder, paused},
+    },
     config::{Cluster, Node},
-    failure::Failure,
-    log_file,
-    out::{BOLD, PLAIN},
-    pidfile::{holder, paused},
-    serve::cannot_bind,
+    local::failure::Failure,
+    server::cannot_bind,
 };
 use std::{
     fs::File,

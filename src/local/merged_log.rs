@@ -4,7 +4,7 @@
 //!
 //! Caveat: a node keeps two log files. Lines that it has rotated away before they were read are reported as skipped.
 
-use crate::{logger::is_message_line, out};
+use crate::common::{logger::is_message_line, out};
 use std::{
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom},

@@ -4,6 +4,7 @@
 
 pub(crate) mod client;
 mod data_dir;
+pub mod failure;
 pub(crate) mod launch;
 pub(crate) mod merged_log;
 

@@ -8,7 +8,7 @@ use super::{
     fleet::{Fleet, PATIENCE},
     proxy::Flow,
 };
-use crate::{failure::Failure, local::launch::serves};
+use crate::local::{failure::Failure, launch::serves};
 use nix::sys::signal::Signal;
 use simpledynamo_actors::harness::{Disk, Faults, Id};
 use simpledynamo_protocol::ring::NodeId;

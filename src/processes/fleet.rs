@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{
     config::{Cluster, Environment},
-    failure::Failure,
     http::{StatusPage, ask},
     local::{
         Place,
+        failure::Failure,
         launch::{Launched, Tie, how, launch_program, serves},
     },
 };

@@ -46,7 +46,7 @@ pub(crate) mod proxy;
 pub(crate) mod stalls;
 pub(crate) mod words;
 
-use crate::out;
+use crate::common::out;
 use clients::{Batch, Connections, work};
 pub use faults::Ring;
 use fleet::{Fleet, IDS, LOOK, PATIENCE, Plan};

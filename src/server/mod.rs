@@ -10,12 +10,18 @@
 //! Caveat: a client that connects while the node starts waits in the listener's queue for the few
 //! milliseconds until the front end is there, and then may be answered `-LOADING`.
 
+pub(crate) mod notify;
+pub(crate) mod reload;
+
+use reload::Reload;
+
 use crate::{
+    common::{
+        permissions,
+        pidfile::{Claimed, PidFile},
+    },
     config::{Cluster, ConfigError, Node, node_dir},
-    http, notify,
-    pidfile::{Claimed, PidFile},
-    private,
-    reload::Reload,
+    http,
     resp::{self, ClientSettings},
     tls::{EncryptedNet, TlsPorts},
     users::Users,
@@ -124,7 +130,7 @@ pub async fn start(
     settings.limits.clients = admit(settings.limits.clients)?;
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;
-    if let Err(error) = private::close(&dir) {
+    if let Err(error) = permissions::close(&dir) {
         log::warn!("other users of this machine may read {}: {error}", dir.display());
     }
     let clients = bind(me.client.listened(), "client", id)?;

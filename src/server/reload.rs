@@ -5,8 +5,8 @@
 //! nothing.
 
 use crate::{
+    common::logger,
     config::{Cluster, Environment, Node},
-    logger,
     users::Users,
 };
 use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::Gate};

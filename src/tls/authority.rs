@@ -2,7 +2,7 @@
 //!
 //! Its key stays in the folder, so that it can sign others later. Nodes do not need it.
 
-use crate::private;
+use crate::common::permissions;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -40,7 +40,7 @@ pub fn found(folder: &Path, hosts: &[Host]) -> io::Result<()> {
     for (name, text) in files {
         fs::write(folder.join(name), text)?;
     }
-    private::close(folder)
+    permissions::close(folder)
 }
 
 /// The authority, its key, the certificate and its key, as PEM.

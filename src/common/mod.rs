@@ -1,0 +1,9 @@
+//! Process utilities: logger, log file, pid file, file permissions and terminal output.
+
+pub mod date;
+pub mod log_file;
+pub mod logger;
+pub(crate) mod out;
+pub mod permissions;
+pub mod pidfile;
+pub mod printable;
