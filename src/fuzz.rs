@@ -97,8 +97,8 @@ mod tests {
     use super::*;
     use proptest::{collection::vec, prelude::*, sample::Index};
     use simpledynamo_protocol::{
-        ballot::Ballot,
         message::{Message, Missed, Prepare},
+        record::ballot::Ballot,
     };
 
     type Body = fn(&[u8]);

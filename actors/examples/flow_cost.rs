@@ -10,8 +10,8 @@ use simpledynamo_actors::{
     storage::{VolatileStore, space::Space},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     message::{Accepted, Message},
+    record::ballot::{Ballot, Stamp},
     ring::NodeId,
 };
 use std::{error::Error, hint::black_box, sync::Arc, time::Instant};

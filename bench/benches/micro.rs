@@ -11,14 +11,7 @@ use bytes::BytesMut;
 use divan::{Bencher, black_box, counter::ItemsCount};
 use simpledynamo::fuzz::requests;
 use simpledynamo_actors::bridge::codec::{Decoder, encode};
-use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    message::{Accept, Ask, Message, Prepare, Query},
-    recent::Recent,
-    record::{Datum, Key, Record},
-    register::acceptor::{Acceptor, Durable, Standing},
-    ring::NodeId,
-};
+use simpledynamo_protocol::{record::{ballot::{Ballot, Stamp}, dedup::Recent, Datum, Key, Record}, message::{Accept, Ask, Message, Prepare, Query}, register::acceptor::{Acceptor, Durable, Standing}, ring::NodeId};
 
 const ME: NodeId = NodeId(5554);
 const PEER: NodeId = NodeId(5556);

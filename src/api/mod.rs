@@ -59,7 +59,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::{args::Failure, entity::OFF};
 use simpledynamo_protocol::{
     command::{Command, Reply},
-    condition::ENTITIES,
+    message::status::ENTITIES,
     record::Key,
     ring::NodeId,
 };

@@ -6,8 +6,8 @@
 
 use super::{Failure, out};
 use clap::Args;
-use simpledynamo_protocol::{
-    checker,
+use simpledynamo_protocol::checker::{
+    self,
     history::{History, Operation},
 };
 use std::{

@@ -14,7 +14,7 @@ use crate::{
 };
 use clap::{Args, ValueEnum};
 use simpledynamo_actors::flow::{ShortKey, request_id};
-use simpledynamo_protocol::{recent::OpId, ring::NodeId};
+use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{
     collections::BTreeSet,
     time::{Duration, SystemTime, UNIX_EPOCH},

@@ -11,7 +11,9 @@ use simpledynamo_actors::settings::{
     Durability, Flow, FlowMode, KEY_BYTES_MAX, Limits, SyncMethod,
     address::{Address, Host},
 };
-use simpledynamo_protocol::{recent::RESULTS_BYTES_MAX, ring::NodeId, routing::DEADLINE_MAX};
+use simpledynamo_protocol::{
+    record::dedup::RESULTS_BYTES_MAX, ring::NodeId, routing::DEADLINE_MAX,
+};
 use std::{
     net::Ipv4Addr,
     ops::{Range, RangeInclusive},

@@ -11,7 +11,7 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::join_all;
 use simpledynamo_actors::flow::files;
-use simpledynamo_protocol::recent::OpId;
+use simpledynamo_protocol::record::dedup::OpId;
 use std::{
     fs::File,
     io::{self, BufRead, BufReader},

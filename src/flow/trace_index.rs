@@ -7,10 +7,12 @@
 
 use super::{implied, line::Line};
 use simpledynamo_actors::flow::{Event, RecordId};
-use simpledynamo_protocol::recent::OpId;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::ops::RangeInclusive;
+use simpledynamo_protocol::record::dedup::OpId;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    ops::RangeInclusive,
+};
 
 /// Records of many nodes, each once.
 #[derive(Clone, Debug, Default)]

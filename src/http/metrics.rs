@@ -15,7 +15,10 @@ use simpledynamo_actors::{
     messages::{Phase, Standing, Status, Table, Traffic},
 };
 use simpledynamo_data::entity::MessageType;
-use simpledynamo_protocol::{condition::ClockOffset, message::Family, ring::NodeId};
+use simpledynamo_protocol::{
+    message::{Family, status::ClockOffset},
+    ring::NodeId,
+};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// What is shown.

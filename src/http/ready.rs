@@ -7,7 +7,7 @@ use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
     storage::space::DiskSight,
 };
-use simpledynamo_protocol::{headroom::Headroom, ring::NodeId};
+use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::collections::BTreeSet;
 
 /// None: it is ready.
@@ -82,7 +82,7 @@ fn absence(node: NodeId, me: NodeId) -> String {
 mod tests {
     use super::*;
     use simpledynamo_actors::{messages::Standing, settings::address::Address};
-    use simpledynamo_protocol::{headroom::DiskFigures, service::Unserved};
+    use simpledynamo_protocol::{node::headroom::DiskFigures, ring::availability::Unserved};
 
     #[test]
     fn a_person_reads_which_part_lacks_whom() {

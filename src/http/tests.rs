@@ -8,10 +8,10 @@ use simpledynamo_actors::{
     messages::{Member, Phase, Standing},
     settings::address::Address,
 };
-use simpledynamo_protocol::{
+use simpledynamo_protocol::record::{
+    Datum, Record,
     ballot::{Ballot, Stamp},
-    recent::Recent,
-    record::{Datum, Record},
+    dedup::Recent,
 };
 use std::net::SocketAddr;
 use tokio::{

@@ -15,8 +15,8 @@ use crate::{
 };
 use simpledynamo_actors::harness::{Asker, Mix, Rng};
 use simpledynamo_protocol::{
+    checker::history::{Operation, Outcome},
     command::{Command, Reply},
-    history::{Operation, Outcome},
     record::Key,
 };
 use std::{

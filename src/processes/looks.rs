@@ -9,8 +9,10 @@ use super::{
 use crate::{config::Replication, http::StatusPage, local::client::Reply as Answer};
 use simpledynamo_actors::harness::{Failure, Faults, Held, Pairs};
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    record::{Key, Value},
+    record::{
+        Key, Value,
+        ballot::{Ballot, Stamp},
+    },
     ring::NodeId,
 };
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};

@@ -55,9 +55,11 @@ use simpledynamo_actors::harness::{
     Asker, Cluster, Disk, Failure, Faults, Held, Id, Mix, Pairs, Rng, seed_or,
 };
 use simpledynamo_protocol::{
-    checker,
+    checker::{
+        self,
+        history::{History, Outcome},
+    },
     command::Command,
-    history::{History, Outcome},
     record::Key,
     ring::NodeId,
 };

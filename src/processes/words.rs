@@ -3,8 +3,8 @@
 use crate::local::client::Reply as Answer;
 use simpledynamo_data::frame::Frame;
 use simpledynamo_protocol::{
+    checker::history::Outcome,
     command::{Command, Condition, Reply},
-    history::Outcome,
     record::Key,
 };
 use std::io;

@@ -159,7 +159,7 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
     let database = Database::parse(index)?;
     // Older nodes would take its keys for keys of database 0.
     if database != Database::ZERO
-        && !call.shared.node.peers.all_read(simpledynamo_protocol::condition::COLLECTIONS)
+        && !call.shared.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
     {
         return Err(OLD_NODES);
     }

@@ -20,7 +20,7 @@ use simpledynamo_data::{
     run::{Run, Stop},
     table::{self, CommandSpec, How},
 };
-use simpledynamo_protocol::condition::COLLECTIONS;
+use simpledynamo_protocol::message::status::COLLECTIONS;
 use std::rc::Rc;
 
 pub(super) const OLD_NODES: Failure = Failure::Borrowed(

@@ -20,7 +20,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     command::Command,
-    condition::ENTITIES,
+    message::status::ENTITIES,
     record::{Key, Record},
 };
 use std::rc::Rc;

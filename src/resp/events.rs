@@ -80,7 +80,7 @@ impl Shared {
     /// Whether commands have to tell what they do. Nodes that know no transactions could not.
     pub(super) fn watches_commands(&self) -> bool {
         self.notifications.watches.get()
-            && self.node.peers.all_read(simpledynamo_protocol::condition::COLLECTIONS)
+            && self.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
     }
 
     /// Publishes these events from now on.

@@ -7,7 +7,10 @@ pub(super) use simpledynamo_actors::messages::errors::{
 };
 use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, errors};
 pub(super) use simpledynamo_data::table::Shape;
-use simpledynamo_protocol::{command::Command, recent::OpId, record::Key};
+use simpledynamo_protocol::{
+    command::Command,
+    record::{Key, dedup::OpId},
+};
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::sync::oneshot;
 

@@ -16,7 +16,7 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{WatchedKey, args, database::Database, table};
-use simpledynamo_protocol::{condition::COLLECTIONS, time::WallMillis};
+use simpledynamo_protocol::{message::status::COLLECTIONS, time::WallMillis};
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,

@@ -6,8 +6,8 @@
 use simpledynamo::processes::{Config, processes};
 use simpledynamo_actors::harness::{Cluster, Failure, Faults, Mix, ms, play, sim};
 use simpledynamo_protocol::{
+    checker::history::Outcome,
     command::{Command, Reply},
-    history::Outcome,
     ring::NodeId,
 };
 use std::{fmt::Debug, fs, path::PathBuf};

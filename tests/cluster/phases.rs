@@ -10,8 +10,8 @@ use simpledynamo_actors::{
     settings::Replication,
 };
 use simpledynamo_protocol::{
+    checker::history::Outcome,
     command::{Command, Condition, Reply},
-    history::Outcome,
     ring::{NodeId, Ring},
 };
 use std::{

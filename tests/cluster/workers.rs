@@ -5,7 +5,7 @@ use simpledynamo_actors::{
     harness::{self, Cluster, Failure, Faults, Mix, ms, play},
     settings::Replication,
 };
-use simpledynamo_protocol::{command::Reply, history::Outcome, ring::NodeId};
+use simpledynamo_protocol::{checker::history::Outcome, command::Reply, ring::NodeId};
 
 /// More keys than shards, so that each has several.
 fn load() -> Mix {

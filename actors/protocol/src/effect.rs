@@ -1,12 +1,13 @@
 //! What a state machine wants done, in the order in which it must happen.
 
 use crate::{
-    ballot::{Ballot, Stamp},
-    chain::config::Seat,
     message::Message,
-    recent::OpId,
-    record::{Key, Record},
-    ring::{NodeId, RangeId},
+    record::{
+        Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::OpId,
+    },
+    ring::{NodeId, RangeId, chain_config::Seat},
 };
 use std::time::Duration;
 

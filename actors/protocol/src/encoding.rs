@@ -2,20 +2,22 @@
 //!
 //! The format is postcard's: numbers have seven bits a byte, and a struct is its fields in a row. What every write needs is
 //! written and read here directly, because serde has no way to pass on bytes that are encoded already, as those of
-//! [`Recent`](crate::recent::Recent) are. Everything else goes through serde.
+//! [`Recent`](crate::record::dedup::Recent) are. Everything else goes through serde.
 //!
 //! Caveat: the derived `Serialize` of a type defines its bytes. [`fuzz`] holds this module to that.
 
 use crate::{
-    ballot::{Ballot, Stamp},
-    chain::{config::Config, wire::Forward},
     command::{Command, Reply},
     message::{
-        Accept, Accepted, Answer, Ask, Held, Kind, Message, Outcome, Promise, Query, Request, State,
+        Accept, Accepted, Answer, Ask, Held, Kind, Message, Outcome, Promise, Query, Request,
+        State, chain::Forward,
     },
-    recent::OpId,
-    record::{Datum, Key, Record, Value},
-    ring::{NodeId, RangeId},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::OpId,
+    },
+    ring::{NodeId, RangeId, chain_config::Config},
 };
 use postcard::ser_flavors::Flavor;
 use serde::{Serialize, Serializer, de::DeserializeOwned};

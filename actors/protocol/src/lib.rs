@@ -25,26 +25,17 @@
 //! | [`transaction`] | commands on several keys as a whole |
 //! | [`history`], [`checker`] | what clients saw, and whether one register could have shown it |
 
-pub mod ballot;
 pub mod chain;
 pub mod checker;
-pub mod condition;
-pub mod differences;
 pub mod effect;
 pub mod encoding;
-pub mod headroom;
-pub mod hedge;
-pub mod history;
-pub mod lives;
 pub mod message;
 pub mod names;
-pub mod recent;
+pub mod node;
 pub mod record;
 pub mod register;
 pub mod ring;
 pub mod routing;
-pub mod service;
-pub mod suspicion;
 pub mod time;
 pub mod transaction;
 

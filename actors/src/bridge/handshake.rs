@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::settings::address::Address;
-use simpledynamo_protocol::{lives::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 

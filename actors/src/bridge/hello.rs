@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The `past` is what the listener remembers of the dialer's former lives. A dialer whose data directory has forgotten
-//! one of them refuses to go on ([`simpledynamo_protocol::lives`]).
+//! one of them refuses to go on ([`simpledynamo_protocol::node::incarnation`]).
 //!
 //! A proof is the HMAC-SHA256 (RFC 2104), keyed with the cluster's secret, of a label for the role
 //! and of everything both have said. So the secret is never sent; a proof of another conversation
@@ -30,7 +30,7 @@ use super::PeerIdentity;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
-use simpledynamo_protocol::{lives::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::{cell::RefCell, fmt};
 
 /// The first four bytes of every packet; no other protocol that might ring here begins so.

@@ -36,8 +36,8 @@ use crate::{
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
-    lives::Past,
     message::Message,
+    node::incarnation::Past,
     ring::NodeId,
     time::{Now, WallMillis},
 };

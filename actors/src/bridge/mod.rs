@@ -24,7 +24,7 @@
 //!
 //! **A connection is no sign of life.** Whether one opens, breaks or refuses to open is counted and
 //! logged and reaches no decision: a process that hangs keeps its connections, and one that works may
-//! lose them. Only answers and their absence count ([`simpledynamo_protocol::suspicion`]).
+//! lose them. Only answers and their absence count ([`simpledynamo_protocol::node::suspicion`]).
 //!
 //! Connections are served by one thread, inside a `LocalSet` (an actix `System` has one). Any thread
 //! sends, through an [`Outlet`] of its own.
@@ -57,8 +57,8 @@ use net::Net;
 use parking_lot::Mutex;
 use peer_addresses::Whereabouts;
 use simpledynamo_protocol::{
-    lives::Past,
     message::{Family, Message},
+    node::incarnation::Past,
     ring::NodeId,
     time::WallMillis,
 };

@@ -3,15 +3,14 @@
 
 use super::{Rule, hide_values, is_broken};
 use simpledynamo_protocol::{
-    chain::{
-        Chain, Rows,
-        config::Config,
-        wire::{Announce, Confirmed, Forward},
-    },
+    chain::{Chain, Rows},
     effect::{Effect, Effects, Write},
-    message::Message,
+    message::{
+        Message,
+        chain::{Announce, Confirmed, Forward},
+    },
     record::{Key, Record, stamp_of},
-    ring::{NodeId, RangeId},
+    ring::{NodeId, RangeId, chain_config::Config},
     time::{Now, Time},
 };
 use std::{

@@ -13,10 +13,9 @@ pub(crate) use chain::ChainTamper;
 
 use crate::settings::Replication;
 use simpledynamo_protocol::{
-    ballot::Ballot,
     effect::{Effect, Effects},
     message::{Ask, Listed, Message, Outcome, Request, Row, State},
-    record::Key,
+    record::{Key, ballot::Ballot},
     register::proposer::{Config, Known, Proposer},
     ring::NodeId,
     time::Now,

@@ -8,7 +8,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Monotonic time since the node's start, wall time, and the steady clock, which is both: see
-/// [`condition`](simpledynamo_protocol::condition). Cheap to clone, for any thread.
+/// [`condition`](simpledynamo_protocol::message::status). Cheap to clone, for any thread.
 #[derive(Clone)]
 pub struct Clock {
     origin: Instant,

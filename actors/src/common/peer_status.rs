@@ -8,8 +8,8 @@
 
 use parking_lot::RwLock;
 use simpledynamo_protocol::{
-    condition::{ClockOffset, Condition, Disk},
-    differences::{Differences, NodeLimits},
+    message::status::{ClockOffset, Condition, Disk},
+    node::mismatch::{Differences, NodeLimits},
     ring::NodeId,
 };
 use std::{

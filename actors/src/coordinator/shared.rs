@@ -3,8 +3,7 @@
 use crate::{common::shards::Share, coordinator::cache::KnownCache, settings::Settings};
 use simpledynamo_protocol::{
     message::{Ask, askers},
-    recent::Watermarks,
-    record::Key,
+    record::{Key, dedup::Watermarks},
     register::proposer::{Config, Known},
     ring::Ring,
     time::Time,

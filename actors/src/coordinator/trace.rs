@@ -4,8 +4,7 @@ use crate::flow::{Actor, Cause, Draft, Event, Name, Origin};
 use simpledynamo_protocol::{
     effect::Note,
     message::{Message, Request},
-    recent::OpId,
-    record::Key,
+    record::{Key, dedup::OpId},
     ring::NodeId,
 };
 use smallvec::SmallVec;

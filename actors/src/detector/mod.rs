@@ -17,16 +17,16 @@ use crate::{
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
     message::{Alive, Ask, Missed, Probe},
-    recent::OpId,
+    node::suspicion::{Change, Suspicion},
+    record::dedup::OpId,
     ring::NodeId,
-    suspicion::{Change, Suspicion},
 };
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 mod lines;
 
 /// How often due probes are looked for; probes themselves go out every
-/// [`PROBE_EVERY`](simpledynamo_protocol::suspicion::PROBE_EVERY).
+/// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).
 const TICK: Duration = Duration::from_millis(25);
 
 /// To whom the detector speaks.

@@ -18,7 +18,7 @@
 //! | `reason` | why |
 
 use super::record::{Place, Record, RecordId};
-use simpledynamo_protocol::{ballot::Ballot, recent::OpId};
+use simpledynamo_protocol::record::{ballot::Ballot, dedup::OpId};
 
 /// The version of the format.
 pub const VERSION: u32 = 1;

@@ -13,7 +13,7 @@ use super::{
     record::{Event, Record, ShortKey},
     tables::{Name, Tables},
 };
-use simpledynamo_protocol::{recent::OpId, ring::NodeId};
+use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Records that are put down before they are moved together: few enough to stay in the near caches,

@@ -9,7 +9,7 @@
 use super::{Actor, Event, Place, Record, RecordId};
 use crate::common::maps::QuickMap;
 use log::Level;
-use simpledynamo_protocol::{recent::OpId, ring::NodeId};
+use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use smallvec::{SmallVec, smallvec};
 use std::{collections::VecDeque, fmt};
 

@@ -9,8 +9,10 @@ use super::{
     tables::{Name, Tables},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    recent::OpId,
+    record::{
+        ballot::{Ballot, Stamp},
+        dedup::OpId,
+    },
     ring::NodeId,
 };
 

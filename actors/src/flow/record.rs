@@ -9,7 +9,11 @@
 use super::tables::Name;
 use serde::{Deserialize, Serialize};
 pub use simpledynamo_protocol::message::Actor;
-use simpledynamo_protocol::{ballot::Ballot, names, recent::OpId, ring::NodeId};
+use simpledynamo_protocol::{
+    names,
+    record::{ballot::Ballot, dedup::OpId},
+    ring::NodeId,
+};
 use std::{fmt, str::FromStr};
 
 /// Bytes of a key that a record keeps: keys of most programs are shorter.

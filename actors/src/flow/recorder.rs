@@ -36,7 +36,10 @@ use crate::{
     storage::space::Space,
 };
 use simpledynamo_protocol::{
-    message::Message, recent::OpId, record::Key, ring::NodeId, time::Time,
+    message::Message,
+    record::{Key, dedup::OpId},
+    ring::NodeId,
+    time::Time,
 };
 use std::{
     cell::Cell,

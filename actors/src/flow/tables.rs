@@ -5,7 +5,7 @@
 //! theirs that are still in memory bear a wrong name. Texts are the program's own and fit.
 
 use super::{Told, record::RecordId};
-use simpledynamo_protocol::{recent::OpId, ring::NodeId};
+use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 
 /// Lives of nodes that are told apart: each node of a large ring in some of its lives.
 const LIVES_MAX: usize = 1 << 10;

@@ -7,8 +7,8 @@
 use super::{WALL_START, collections, fault::micros_of, ms, node::SimNode, rng::Rng};
 use crate::messages::{Completed, Execute, Verdict};
 use simpledynamo_protocol::{
+    checker::history::{Operation, Outcome},
     command::{Command, Condition, Expiry, Reply},
-    history::{Operation, Outcome},
     record::{Key, Value},
     ring::NodeId,
 };

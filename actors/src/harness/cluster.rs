@@ -36,10 +36,9 @@
 
 use super::{Failure, Id, Mix};
 use simpledynamo_protocol::{
-    ballot::Stamp,
+    checker::history::{History, Outcome},
     command::{Command, Condition, Expiry},
-    history::{History, Outcome},
-    record::Value,
+    record::{Value, ballot::Stamp},
     ring::NodeId,
 };
 use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};

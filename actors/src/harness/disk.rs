@@ -24,11 +24,10 @@ use crate::{
     storage::{ListedRow, Mark, Meta, Store, StoreError, VolatileStore},
 };
 use simpledynamo_protocol::{
-    ballot::Stamp,
     chain,
     effect::Write,
-    headroom::{DiskFigures, Headroom},
-    record::{Key, Record},
+    node::headroom::{DiskFigures, Headroom},
+    record::{Key, Record, ballot::Stamp},
     ring::{NodeId, RangeId},
 };
 use std::{

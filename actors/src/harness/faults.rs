@@ -9,7 +9,7 @@ use super::{
 };
 use crate::storage::MemoryPlace;
 use actix::Actor;
-use simpledynamo_protocol::{headroom::Headroom, ring::NodeId};
+use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
 /// A node's disk; from [`World::disk`].

@@ -8,8 +8,8 @@ use crate::messages::{
     AskStatus, Completed, Execute, LocalPage, NodeHandle, ScanPage, Status, Verdict,
 };
 use simpledynamo_protocol::{
+    checker::history::{History, Operation, Outcome},
     command::{Command, Reply},
-    history::{History, Operation, Outcome},
     record::{Key, Record},
     ring::NodeId,
 };

@@ -3,8 +3,7 @@
 use super::{Failure, Sim, ms, node::SimNode};
 use crate::messages::Status;
 use simpledynamo_protocol::{
-    ballot::Stamp,
-    record::{Datum, Key},
+    record::{Datum, Key, ballot::Stamp},
     ring::NodeId,
 };
 use std::{collections::BTreeMap, time::Duration};

@@ -2,7 +2,9 @@
 
 use super::{Cluster, Config, Failure, Sim, ms, seed_or};
 use crate::settings::Replication;
-use simpledynamo_protocol::{command::Reply, history::Outcome::Reply as Answered, ring::NodeId};
+use simpledynamo_protocol::{
+    checker::history::Outcome::Reply as Answered, command::Reply, ring::NodeId,
+};
 
 const OLDER: NodeId = NodeId(5556);
 

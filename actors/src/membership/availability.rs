@@ -14,9 +14,11 @@ use crate::{
     settings::Replication,
 };
 use simpledynamo_protocol::{
-    condition::Condition,
-    ring::NodeId,
-    service::{Unserved, unserved},
+    message::status::Condition,
+    ring::{
+        NodeId,
+        availability::{Unserved, unserved},
+    },
 };
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;

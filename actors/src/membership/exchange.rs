@@ -8,9 +8,11 @@ use crate::{
     settings::Settings,
 };
 use simpledynamo_protocol::{
-    condition::{AskCondition, CONTENTS, ClockOffset, Condition, ROUND_TRIP_MAX},
-    differences::NodeLimits,
-    message::Ask,
+    message::{
+        Ask,
+        status::{AskCondition, CONTENTS, ClockOffset, Condition, ROUND_TRIP_MAX},
+    },
+    node::mismatch::NodeLimits,
     ring::NodeId,
 };
 use std::sync::atomic::Ordering;

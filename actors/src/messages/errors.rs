@@ -9,7 +9,10 @@ use crate::{
 };
 use simpledynamo_data::{args::Failure, database::Database};
 use simpledynamo_protocol::{
-    command::Reply, message::Reason, recent::OpId, record::Key, ring::NodeId,
+    command::Reply,
+    message::Reason,
+    record::{Key, dedup::OpId},
+    ring::NodeId,
 };
 
 /// The error for a question that the node no longer answers.

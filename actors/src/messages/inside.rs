@@ -16,8 +16,7 @@ use crate::{
 use actix::Message;
 use simpledynamo_protocol::{
     message::{self, Probe},
-    recent::OpId,
-    record::{Key, Record},
+    record::{Key, Record, dedup::OpId},
     ring::NodeId,
     time::Time,
 };

@@ -29,11 +29,9 @@ use simpledynamo_protocol::{
     command::Command,
     message::{News, Reason},
     names,
-    recent::OpId,
-    record::{Datum, Key, Record},
+    record::{Datum, Key, Record, dedup::OpId},
     register::counts::KeyCounts,
-    ring::NodeId,
-    service::Unserved,
+    ring::{NodeId, availability::Unserved},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{broadcast, oneshot};

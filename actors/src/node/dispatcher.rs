@@ -10,8 +10,8 @@ use crate::{
     storage::{Identity, fatal::Fatal},
 };
 use simpledynamo_protocol::{
-    lives::Past,
     message::{Actor, Message, News},
+    node::incarnation::Past,
     ring::NodeId,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -13,10 +13,12 @@ use crate::{
     storage::{NodeStore, Store, boot_id},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record},
+    record::{
+        Datum, Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
     ring::{NodeId, RangeId, Ring},
 };
 use std::{collections::BTreeMap, io};

@@ -11,8 +11,8 @@ use super::{overlay::BatchRows, protocol::Voice};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
-    headroom::Headroom,
     message::{Actor, Ask, AskDigests, AskList, Message, askers},
+    node::headroom::Headroom,
     record::Key,
     register::acceptor::Standing,
     ring::{NodeId, RangeId},
@@ -171,7 +171,7 @@ impl Voice for Chains {
             return false;
         }
         let seat = self.chain.seat(range).filter(|seat| seat.is_level(self.chain.me()));
-        let tail = |seat: &&simpledynamo_protocol::chain::config::Seat| {
+        let tail = |seat: &&simpledynamo_protocol::ring::chain_config::Seat| {
             ask.asker != askers::SCAN || seat.config.tail() == Some(self.chain.me())
         };
         seat.filter(tail).is_some()

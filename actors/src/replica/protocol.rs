@@ -6,8 +6,8 @@ use super::overlay::BatchRows;
 use crate::messages::Part;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
-    headroom::Headroom,
     message::{Ask, Message},
+    node::headroom::Headroom,
     record::{Key, Record},
     register::acceptor::{Acceptor, Standing},
     ring::{NodeId, RangeId},

@@ -29,11 +29,9 @@ use crate::{
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::Roster;
 use simpledynamo_protocol::{
-    ballot::Stamp,
     command::Command,
     message::{self, Reason, Request},
-    recent::OpId,
-    record::Key,
+    record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     routing::{self, Routing, Step},
     time::{Now, Time},

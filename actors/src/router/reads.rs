@@ -5,7 +5,7 @@ use super::Router;
 use crate::flow::Cause;
 use simpledynamo_protocol::{
     message::{Message, Query},
-    recent::OpId,
+    record::dedup::OpId,
     ring::NodeId,
 };
 

@@ -4,11 +4,9 @@
 use super::{Client, Router};
 use crate::flow::{Actor, Cause, Draft, Event};
 use simpledynamo_protocol::{
-    ballot::Stamp,
     effect::RoundKind,
     message::{Keep, Request},
-    recent::OpId,
-    record::Key,
+    record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     routing::{Asked, Verdict},
     time::Time,

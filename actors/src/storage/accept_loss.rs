@@ -11,7 +11,10 @@ use super::{
     DataDir, EngineStore, Mark, Place, Store, StoreError, end_mark::EndMark, open::STORE, renew,
 };
 use crate::settings::{Durability, SyncMethod};
-use simpledynamo_protocol::{chain::config::Seat, effect::Write, ring::RangeId};
+use simpledynamo_protocol::{
+    effect::Write,
+    ring::{RangeId, chain_config::Seat},
+};
 use std::path::Path;
 
 /// Rounds that may have been used and forgotten: at a million prepares a second, two weeks' worth.

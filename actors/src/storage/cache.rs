@@ -20,7 +20,7 @@ use quick_cache::{
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    headroom::DiskFigures,
+    node::headroom::DiskFigures,
     record::{Key, Record},
 };
 use std::{
@@ -263,10 +263,10 @@ impl<S: Store> Store for CachedStore<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_protocol::{
+    use simpledynamo_protocol::record::{
+        Datum, Value,
         ballot::{Ballot, Stamp},
-        recent::Recent,
-        record::{Datum, Value},
+        dedup::Recent,
     };
     use std::convert::Infallible;
 

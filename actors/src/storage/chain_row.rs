@@ -8,9 +8,9 @@
 use super::row::{Damage, checked, seal};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::{
-    chain::{Kept, config::Seat},
+    chain::Kept,
     record::Record,
-    ring::RangeId,
+    ring::{RangeId, chain_config::Seat},
 };
 
 /// Row keys of what was accepted as a range's configuration.
@@ -61,7 +61,7 @@ pub(super) fn add(kept: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(), D
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_protocol::{chain::config::Config, ring::NodeId};
+    use simpledynamo_protocol::ring::{NodeId, chain_config::Config};
 
     #[test]
     fn seats_have_the_bytes_they_always_had() {

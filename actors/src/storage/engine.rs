@@ -24,7 +24,7 @@ use fjall::{
 };
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
-use simpledynamo_protocol::headroom::{DiskFigures, Headroom};
+use simpledynamo_protocol::node::headroom::{DiskFigures, Headroom};
 use std::{
     fs, io,
     path::{Path, PathBuf},

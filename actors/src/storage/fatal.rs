@@ -2,7 +2,7 @@
 //! is acknowledged after it.
 
 use crate::storage::{Identity, StoreError};
-use simpledynamo_protocol::{lives::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 

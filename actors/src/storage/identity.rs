@@ -6,7 +6,7 @@
 //! - its store ends before its end mark, or the mark is gone,
 //! - it ran with unsynced commits, did not stop in order, and the machine has been started since,
 //! - its directory is new although its peers know it under another store id (they tell it),
-//! - its directory is an older copy: a peer remembers [more](simpledynamo_protocol::lives) than it does.
+//! - its directory is an older copy: a peer remembers [more](simpledynamo_protocol::node::incarnation) than it does.
 //!
 //! The name of this life, `incarnation`, is durable before it is used. A directory of another node, cluster or strategy
 //! is refused.
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
-    lives::{Lives, Past, PeerLives, next_name},
+    node::incarnation::{Lives, Past, PeerLives, next_name},
     ring::NodeId,
 };
 use std::{collections::BTreeMap, fs};

@@ -7,7 +7,7 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::{
-    lives::{Lives, PeerLives},
+    node::incarnation::{Lives, PeerLives},
     ring::NodeId,
 };
 use std::{

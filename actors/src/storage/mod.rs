@@ -66,8 +66,8 @@ use crate::settings::Durability;
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    headroom::DiskFigures,
     message::Row,
+    node::headroom::DiskFigures,
     record::{Key, Record},
     time::WallMillis,
 };

@@ -20,11 +20,9 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{content::entity, held::HeldKey};
 use simpledynamo_protocol::{
-    ballot::Stamp,
     encoding::Encoded,
     message::Row,
-    recent::Recent,
-    record::{CollectionType, Datum, Key, Record, Value},
+    record::{CollectionType, Datum, Key, Record, Value, ballot::Stamp, dedup::Recent},
     ring::Position,
     time::WallMillis,
 };
@@ -307,10 +305,12 @@ pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
 mod tests {
     use super::*;
     use simpledynamo_protocol::{
-        ballot::Ballot,
         command::Reply,
-        recent::{OpId, Recent},
-        record::{Datum, Value},
+        record::{
+            Datum, Value,
+            ballot::Ballot,
+            dedup::{OpId, Recent},
+        },
         ring::NodeId,
     };
 

@@ -19,10 +19,9 @@ use crate::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
-    chain::config::Config,
-    headroom::{DiskFigures, Headroom},
+    node::headroom::{DiskFigures, Headroom},
     record::Key,
-    ring::NodeId,
+    ring::{NodeId, chain_config::Config},
 };
 use std::{
     sync::{

@@ -8,11 +8,11 @@
 use super::{ListedRow, Meta, Store, StoreError, row};
 use crate::settings::Durability;
 use simpledynamo_protocol::{
-    chain::{self, config::Seat},
+    chain,
     effect::Write,
     message::Row,
     record::{Key, Record},
-    ring::RangeId,
+    ring::{RangeId, chain_config::Seat},
 };
 use std::{
     collections::{BTreeMap, VecDeque},

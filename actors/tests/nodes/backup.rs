@@ -5,8 +5,8 @@ use simpledynamo_actors::{
     messages::{AskChosen, ChosenPage, LocalPage, NodeHandle},
 };
 use simpledynamo_protocol::{
+    checker::history::{History, Operation, Outcome},
     command::{Command, Reply},
-    history::{History, Operation, Outcome},
     message::Accept,
     record::{Datum, Key},
     ring::Position,

@@ -5,9 +5,9 @@ use simpledynamo_actors::{
     settings::Replication,
 };
 use simpledynamo_protocol::{
-    chain::wire::Forward,
+    checker::history::{History, Operation, Outcome},
     command::Reply,
-    history::{History, Operation, Outcome},
+    message::chain::Forward,
 };
 use std::time::Duration;
 

@@ -16,8 +16,8 @@ use simpledynamo_data::{
     run::{Run, Stop},
 };
 use simpledynamo_protocol::{
+    checker::history::Outcome,
     command::{Command, Reply},
-    history::Outcome,
     message::Accepted,
     record::Key,
 };

@@ -11,8 +11,8 @@ use simpledynamo_actors::{
     settings::Replication,
 };
 use simpledynamo_protocol::{
+    checker::history::{Operation, Outcome},
     command::{Command, Condition, Expiry, Reply},
-    history::{Operation, Outcome},
     message::{Accept, Accepted, Digests, Listed, Query, Request},
     record::Key,
     ring::NodeId,

@@ -7,12 +7,14 @@ use simpledynamo_actors::{
     },
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    chain::{self, config::Seat},
+    chain,
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
-    ring::{NodeId, Position, RangeId},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
+    ring::{NodeId, Position, RangeId, chain_config::Seat},
 };
 use std::{collections::BTreeMap, ops::ControlFlow};
 

@@ -6,10 +6,12 @@ use simpledynamo_actors::{
     storage::{Expected, NodeStore, Store, StoreError, accept_loss},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
     ring::NodeId,
 };
 use std::{

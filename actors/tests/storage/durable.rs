@@ -6,10 +6,12 @@ use simpledynamo_actors::{
     storage::{DataDir, EngineStore, Store, StoreError},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
 };
 use std::{
     fs,

@@ -9,7 +9,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     effect::Write,
-    lives::{Past, PeerLives},
+    node::incarnation::{Past, PeerLives},
     ring::NodeId,
 };
 use std::{fs, path::Path};

@@ -6,12 +6,13 @@ use simpledynamo_actors::{
     storage::{NodeStore, Restore, Restored, Store, accept_loss, damaged_stores},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    chain::config::Seat,
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
-    ring::{NodeId, RangeId},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
+    ring::{NodeId, RangeId, chain_config::Seat},
 };
 use std::{fs, path::Path};
 

@@ -5,10 +5,12 @@ use simpledynamo_actors::{
     storage::{CachedStore, CommitFault, RecordCache, Store, StoreError, VolatileStore},
 };
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::Write,
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
 };
 
 fn put(key: &str, version: u64) -> Write {

@@ -8,7 +8,7 @@
 
 use super::{super::client::Reply as Answer, Shared, load::Worker};
 use crate::processes::words::understand;
-use simpledynamo_protocol::{command::Reply, history::Outcome};
+use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{
     cell::{Cell, RefCell},
     io,

@@ -9,7 +9,7 @@ use super::{
     SLICE_OPERATIONS,
     judge::{Judged, SLICES_COMPARED},
 };
-use simpledynamo_protocol::{command::Reply, history::Outcome};
+use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::Instant;
 

@@ -15,9 +15,11 @@ use super::{
 };
 use simpledynamo_actors::harness::collections;
 use simpledynamo_protocol::{
-    checker,
+    checker::{
+        self,
+        history::{History, Outcome},
+    },
     command::Command,
-    history::{History, Outcome},
 };
 use std::{collections::BTreeMap, io, rc::Rc, time::Duration};
 use tokio::{

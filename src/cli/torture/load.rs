@@ -18,8 +18,8 @@ use super::{
 use crate::processes::words::{spell, understand};
 use simpledynamo_actors::harness::{Asker, Mix, Rng};
 use simpledynamo_protocol::{
+    checker::history::{Operation, Outcome},
     command::{Command, Condition, Reply},
-    history::{Operation, Outcome},
     record::Key,
 };
 use std::{io, rc::Rc, time::Duration};

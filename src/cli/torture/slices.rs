@@ -7,7 +7,7 @@
 
 use super::super::Failure;
 use simpledynamo_actors::harness::collections::LETTERS;
-use simpledynamo_protocol::{history::Operation, record::Key};
+use simpledynamo_protocol::{checker::history::Operation, record::Key};
 use std::{
     collections::BTreeMap,
     fs::File,

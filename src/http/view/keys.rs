@@ -231,7 +231,7 @@ mod tests {
     use super::*;
     use simpledynamo_actors::entity::{Cx, Entity, Handle};
     use simpledynamo_data::content::{KeyContent, StoredEntity};
-    use simpledynamo_protocol::{ballot::Stamp, recent::Recent};
+    use simpledynamo_protocol::record::{ballot::Stamp, dedup::Recent};
     use std::rc::Rc;
 
     #[derive(Default, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use axum::{
 use futures::future::join_all;
 use serde::Serialize;
 use simpledynamo_actors::flow::{Filter, request_id};
-use simpledynamo_protocol::recent::OpId;
+use simpledynamo_protocol::record::dedup::OpId;
 use std::{fmt::Write, time::Duration};
 use tokio::{
     task::{JoinError, spawn_blocking},

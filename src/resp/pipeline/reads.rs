@@ -14,7 +14,7 @@ use simpledynamo_data::{
     command::{Applied, Command, Context, Reply, apply},
     datum::Key,
 };
-use simpledynamo_protocol::condition::COLLECTIONS;
+use simpledynamo_protocol::message::status::COLLECTIONS;
 use tokio::sync::oneshot;
 
 /// One future for the reply of each read. The first future does the work of all.

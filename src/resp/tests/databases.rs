@@ -67,7 +67,7 @@ async fn there_is_one_database_until_all_nodes_know_more() {
     wire.expect("SELECT 0", "+OK\r\n").await;
     assert!(wire.ask("SELECT 1").await.contains("databases 1 to 15 are off until"));
     assert!(wire.ask("CLIENT INFO").await.contains(" db=0 "));
-    peers.allow(simpledynamo_protocol::condition::COLLECTIONS);
+    peers.allow(simpledynamo_protocol::message::status::COLLECTIONS);
     wire.expect("SELECT 1", "+OK\r\n").await;
 }
 

@@ -13,11 +13,13 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::database::Database;
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     command::{Applied, Context as At, apply},
     message::Reason,
-    recent::{OpId, Recent},
-    record::{Datum, Key, Record},
+    record::{
+        Datum, Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::{OpId, Recent},
+    },
     register::counts::KeyCounts,
     ring::{NodeId, Position, Ring},
 };
@@ -100,7 +102,7 @@ impl Fake {
         let shelf = Rc::new(RefCell::new(shelf));
         let address = Actor::start(Fake { shelf: Rc::clone(&shelf), ring });
         let peers = PeerConditions::default();
-        peers.allow(simpledynamo_protocol::condition::CONTENTS);
+        peers.allow(simpledynamo_protocol::message::status::CONTENTS);
         let handle = NodeHandle {
             execute: address.clone().recipient().into(),
             scan: address.clone().recipient(),

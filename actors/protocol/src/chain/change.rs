@@ -10,13 +10,16 @@
 //! new chain keeps the order, drops who was silent and who has lost its data, and begins with a
 //! member that is level. So every member holds all that was ever committed, whoever is left.
 
-use super::{
-    Core, Range, Step,
-    config::Config,
-    register::Purpose,
-    wire::{Fitness, Present},
+use super::{Core, Range, Step, register::Purpose};
+use crate::{
+    effect::Write,
+    message::{
+        Ask,
+        chain::{Fitness, Present},
+    },
+    ring::{NodeId, chain_config::Config},
+    time::Time,
 };
-use crate::{effect::Write, message::Ask, ring::NodeId, time::Time};
 use std::{collections::BTreeMap, time::Duration};
 
 /// How long members may be silent, in request time-outs: each of the three that go by, the router's,
@@ -77,7 +80,7 @@ impl Range {
                 present.insert(core.me, self.fitness(core));
             } else {
                 let config = self.seat.config.clone();
-                step.send(*node, super::wire::Survey { range: self.id, config, ask });
+                step.send(*node, crate::message::chain::Survey { range: self.id, config, ask });
             }
         }
         self.survey = Survey::Asking { ask, until, present };
@@ -89,7 +92,7 @@ impl Range {
         &mut self,
         core: &mut Core,
         from: NodeId,
-        survey: &super::wire::Survey,
+        survey: &crate::message::chain::Survey,
         step: &mut Step<'_>,
     ) {
         if !core.votes() || !self.meets(core, from, &survey.config, step) {
@@ -123,7 +126,7 @@ impl Range {
             && !present.contains_key(&node)
         {
             let (config, ask) = (self.seat.config.clone(), *ask);
-            step.send(node, super::wire::Survey { range: self.id, config, ask });
+            step.send(node, crate::message::chain::Survey { range: self.id, config, ask });
         }
     }
 

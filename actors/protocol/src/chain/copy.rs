@@ -17,15 +17,14 @@
 //! source that is level when it lists, and every record must be as new as listed: a source may lose
 //! its store in between.
 
-use super::{
-    Core, Range, Step,
-    wire::{Attach, Attached},
-};
+use super::{Core, Range, Step};
 use crate::{
-    ballot::Stamp,
     effect::Write,
-    message::{Ask, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row},
-    record::{Key, Record, stamp_of},
+    message::{
+        Ask, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row,
+        chain::{Attach, Attached},
+    },
+    record::{Key, Record, ballot::Stamp, stamp_of},
     register::{
         catchup::{ASK_TIMEOUT, LIST_ROWS, SPARING_RETRY_EVERY},
         digest,

@@ -6,18 +6,19 @@
 //!
 //! Its rows prove nothing either: it is no member of any chain until it has joined anew.
 
-use super::{
-    Chain, Core, Range, Step,
-    config::{Config, Seat},
-    wire::{ConfigRound, RegisterMessage},
-};
+use super::{Chain, Core, Range, Step};
 use crate::{
-    ballot::Stamp,
     effect::{Effect, Effects, Write},
-    message::{Ask, Held, Query},
-    record::{Record, stamp_of},
+    message::{
+        Ask, Held, Query,
+        chain::{ConfigRound, RegisterMessage},
+    },
+    record::{Record, ballot::Stamp, stamp_of},
     register::acceptor::Standing,
-    ring::NodeId,
+    ring::{
+        NodeId,
+        chain_config::{Config, Seat},
+    },
     time::Time,
 };
 use std::collections::BTreeMap;

@@ -35,26 +35,25 @@
 //! key never depend on the order of frames: records are whole states, the larger stamp wins.
 
 mod change;
-pub mod config;
 mod copy;
 mod learn;
 mod read;
 mod register;
-pub mod wire;
 mod write;
 
 use crate::{
-    ballot::Stamp,
     command::Context,
     effect::{Effect, Effects, Write},
-    headroom::Headroom,
     message::{self, Ask, Collect, Message, askers},
-    record::{Key, Record},
+    node::headroom::Headroom,
+    record::{Key, Record, ballot::Stamp},
     register::acceptor::{Acceptor, Durable, Standing},
-    ring::{NodeId, RangeId, Ring},
+    ring::{
+        NodeId, RangeId, Ring,
+        chain_config::{Config, Seat},
+    },
     time::{Now, Time},
 };
-use config::{Config, Seat};
 use simpledynamo_data::entity::EntityTypes;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -279,9 +278,11 @@ impl Chain {
 
     /// The promise in force on a range's configuration.
     #[must_use]
-    pub fn promised(&self, range: RangeId) -> crate::ballot::Ballot {
+    pub fn promised(&self, range: RangeId) -> crate::record::ballot::Ballot {
         let range = self.ranges.get(&range);
-        range.map_or(crate::ballot::Ballot::ZERO, |range| range.register.promised(&self.core))
+        range.map_or(crate::record::ballot::Ballot::ZERO, |range| {
+            range.register.promised(&self.core)
+        })
     }
 
     /// The peers have welcomed the node as new: it votes, and is a member of its ranges' first
@@ -538,6 +539,6 @@ impl Range {
     /// Tells somebody what the chain is.
     fn tell(&self, to: NodeId, step: &mut Step<'_>) {
         let config = self.seat.config.clone();
-        step.send(to, wire::Announce { range: self.id, config });
+        step.send(to, crate::message::chain::Announce { range: self.id, config });
     }
 }

@@ -20,16 +20,14 @@
 //!
 //! A tail that is the only member lets answers to writes out by the same rule.
 
-use super::{
-    Core, Range, Step,
-    register::Purpose,
-    wire::{Confirm, Confirmed},
-    write::Parked,
-};
+use super::{Core, Range, Step, register::Purpose, write::Parked};
 use crate::{
     command::{Context, apply},
     effect::Effect,
-    message::{Answer, Ask, Message, Outcome, Reason},
+    message::{
+        Answer, Ask, Message, Outcome, Reason,
+        chain::{Confirm, Confirmed},
+    },
     ring::NodeId,
     time::Time,
 };

@@ -4,20 +4,17 @@
 //! Whoever wants to know what is chosen where it fears that a change is half done has the register
 //! written once more (`Settle`), and then reads it.
 
-use super::{
-    Core, Range, Step,
-    config::Config,
-    wire::{Announce, ConfigRound, RegisterMessage},
-};
+use super::{Core, Range, Step};
 use crate::{
-    ballot::Ballot,
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects, Write},
-    message::{Ask, Message, Outcome, Request},
-    recent::OpId,
-    record::{Key, Record},
+    message::{
+        Ask, Message, Outcome, Request,
+        chain::{Announce, ConfigRound, RegisterMessage},
+    },
+    record::{Key, Record, ballot::Ballot, dedup::OpId},
     register::proposer::{self, Known, Proposer},
-    ring::{NodeId, RangeId},
+    ring::{NodeId, RangeId, chain_config::Config},
     time::Time,
 };
 use simpledynamo_data::entity::EntityTypes;

@@ -8,14 +8,17 @@
 //! Records are whole states, so only the larger stamp counts, whatever the order of frames, and what
 //! is lost is sent again until the tail has it.
 
-use super::{
-    Core, Range, Step,
-    wire::{Acked, Forward},
-};
+use super::{Core, Range, Step};
 use crate::{
-    ballot::{Ballot, Stamp},
-    message::{Answer, Outcome, Reason, Request},
-    record::{Key, Record, stamp_of},
+    message::{
+        Answer, Outcome, Reason, Request,
+        chain::{Acked, Forward},
+    },
+    record::{
+        Key, Record,
+        ballot::{Ballot, Stamp},
+        stamp_of,
+    },
     register::proposer::Fold,
     ring::NodeId,
     time::Time,

@@ -16,7 +16,7 @@
 //!
 //! Caveat: with more operations than fit, several share a column; the legend has the exact times.
 
-use crate::history::{Operation, Outcome};
+use crate::checker::history::{Operation, Outcome};
 use std::fmt::Write;
 
 /// Columns of the widest line.

@@ -10,8 +10,8 @@ use super::{
     search::{Answer, End, Makes, Model, Timed, search},
 };
 use crate::{
+    checker::history::{Operation, Outcome},
     command::{Command, Context, Expiry, Reply, apply},
-    history::{Operation, Outcome},
     record::{Datum, Value},
     time::WallMillis,
 };

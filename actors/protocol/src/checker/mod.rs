@@ -18,16 +18,17 @@
 //! with such an operation is listed as unchecked ([`expiring`] judges it where the clocks are known).
 //! Deciding is NP-complete: a search stops after [`STEPS_MAX`] and the key is listed as undecided. Neither counts as linearizable.
 
+mod command_groups;
 pub mod draw;
 pub mod expiring;
-mod families;
+pub mod history;
 mod needs;
 pub mod register;
 pub mod search;
 pub mod shrink;
 
 use crate::{
-    history::{History, Operation, Outcome},
+    checker::history::{History, Operation, Outcome},
     record::Key,
 };
 use register::{Asked, Register, has_time};

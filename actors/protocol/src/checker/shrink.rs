@@ -18,12 +18,12 @@
 //! anything.
 
 use super::{
-    draw, families,
+    command_groups, draw,
     register::{Asked, Register},
     search::{Answer, End, Model, Timed, search},
     timed,
 };
-use crate::{history::Operation, record::Key};
+use crate::{checker::history::Operation, record::Key};
 use std::{cell::Cell, fmt};
 
 /// Steps a single question may cost while shrinking: a fraction of a second.
@@ -74,7 +74,7 @@ pub(super) fn shrink(register: Register, operations: &[&Operation]) -> Violation
         .collect();
     let judge = Judge { register, questions: Cell::new(0) };
     let (at, items) = shortest_prefix(&judge, &items);
-    let items = families::leave_out(&judge, items);
+    let items = command_groups::leave_out(&judge, items);
     let (standing, optional) =
         items.into_iter().partition::<Vec<Item>, _>(|(_, op)| op.end != End::Optional);
     let (standing, optional) = set_aside(&judge, standing, optional);

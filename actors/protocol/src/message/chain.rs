@@ -1,14 +1,12 @@
 //! What members of a chain, and those who want to be, say to each other. Every message carries the
 //! epoch; those that a node may get before it knows of the epoch carry the whole configuration.
 
-use super::config::Config;
 use crate::{
-    ballot::Stamp,
     message::{
         Accept, Accepted, Answer, Ask, Message, NoVote, Prepare, Promise, Query, Refused, State,
     },
-    record::{Key, Record},
-    ring::RangeId,
+    record::{Key, Record, ballot::Stamp},
+    ring::{RangeId, chain_config::Config},
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -2,8 +2,7 @@
 
 use super::Ask;
 use crate::{
-    ballot::Stamp,
-    record::{Key, Record},
+    record::{Key, Record, ballot::Stamp},
     ring::RangeId,
 };
 use serde::{Deserialize, Serialize};

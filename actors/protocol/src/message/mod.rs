@@ -6,11 +6,13 @@
 //! share: `5554 → 5558 Prepare key=x ballot=3.5554`.
 
 mod actor;
+pub mod chain;
 mod copying;
 mod peers;
 mod request;
 mod rounds;
 mod shown;
+pub mod status;
 mod table;
 
 pub use actor::{Actor, askers};

@@ -1,11 +1,8 @@
 //! What nodes tell each other of themselves and for their clients. How a node is, is in
-//! [`condition`](crate::condition).
+//! [`condition`](crate::message::status).
 
 use super::Ask;
-use crate::{
-    recent::OpId,
-    record::{Key, Value},
-};
+use crate::record::{Key, Value, dedup::OpId};
 use serde::{Deserialize, Serialize};
 
 /// Are you there?

@@ -2,8 +2,7 @@
 
 use crate::{
     command::{Command, Reply},
-    recent::OpId,
-    record::Key,
+    record::{Key, dedup::OpId},
     time::WallMillis,
 };
 use serde::{Deserialize, Serialize};

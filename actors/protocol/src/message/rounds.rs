@@ -1,9 +1,9 @@
 //! The rounds of a register: what coordinators and routers ask of replicas, and what they are answered.
 
 use super::{Ask, Reason};
-use crate::{
+use crate::record::{
+    Key, Record,
     ballot::{Ballot, Stamp},
-    record::{Key, Record},
 };
 use serde::{Deserialize, Serialize};
 

@@ -9,11 +9,13 @@ use super::{
     rounds::*,
 };
 use crate::{
-    chain::wire::{
-        Acked, Announce, Attach, Attached, ConfigRound, Confirm, Confirmed, Forward, Present,
-        Survey,
+    message::{
+        chain::{
+            Acked, Announce, Attach, Attached, ConfigRound, Confirm, Confirmed, Forward, Present,
+            Survey,
+        },
+        status::{AskCondition, Condition},
     },
-    condition::{AskCondition, Condition},
     names,
     record::Key,
 };

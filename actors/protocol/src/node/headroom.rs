@@ -16,7 +16,7 @@
 //! Caveat: the figures are of the moment in which they were taken. Other programs write to the same disk.
 
 use crate::{
-    condition::Disk,
+    message::status::Disk,
     record::{Datum, Record},
 };
 

@@ -2,7 +2,7 @@
 //! they were configured with. Both work on all the same.
 
 use crate::{
-    condition::{ClockOffset, Condition},
+    message::status::{ClockOffset, Condition},
     ring::NodeId,
 };
 

@@ -1,6 +1,9 @@
 //! What a replica stores of a key.
 
-use crate::{ballot::Stamp, recent::Recent};
+pub mod ballot;
+pub mod dedup;
+
+use crate::record::{ballot::Stamp, dedup::Recent};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

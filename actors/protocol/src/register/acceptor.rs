@@ -15,21 +15,20 @@
 //! gives no votes until it has caught up. Its floor is the largest ceiling of its peers, so no
 //! promise that it has forgotten is above it.
 //!
-//! While the disk is nearly full ([`crate::headroom`]), the acceptor does not store a record that
+//! While the disk is nearly full ([`crate::node::headroom`]), the acceptor does not store a record that
 //! needs room, and gives no vote for it.
 //!
 //! The caller hands in the stored record and executes the effects in order. It lets no message out
 //! before the writes are durable.
 
 use crate::{
-    ballot::Ballot,
     effect::{Effect, Effects, Write},
-    headroom::Headroom,
     message::{
         Accept, Accepted, Collect, Held, Message, NoVote, Prepare, Promise, Query, Reason, Refused,
         Round, State,
     },
-    record::{Key, Record},
+    node::headroom::Headroom,
+    record::{Key, Record, ballot::Ballot},
     ring::NodeId,
 };
 use std::collections::BTreeMap;

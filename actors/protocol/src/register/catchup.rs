@@ -36,9 +36,8 @@
 
 use super::digest;
 use crate::{
-    ballot::Stamp,
     message::{Ask, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row},
-    record::{Key, Record},
+    record::{Key, Record, ballot::Stamp},
     ring::{NodeId, RangeId, Ring},
     time::Time,
 };

@@ -10,9 +10,8 @@
 
 use super::counts::{KeyCounts, LiveRows};
 use crate::{
-    ballot::Stamp,
     message::Row,
-    record::{Key, Record},
+    record::{Key, Record, ballot::Stamp},
     ring::{RangeId, Ring},
     time::WallMillis,
 };
@@ -187,8 +186,7 @@ fn stretch(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u
 mod tests {
     use super::*;
     use crate::{
-        ballot::Ballot,
-        record::{Datum, Value},
+        record::{Datum, Value, ballot::Ballot},
         register::counts::KeyCount,
         ring::NodeId,
     };
@@ -201,7 +199,7 @@ mod tests {
         Record {
             stamp: Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version },
             datum: Datum::Live { value: Value::from("v"), expires_at: None },
-            recent: crate::recent::Recent::default(),
+            recent: crate::record::dedup::Recent::default(),
         }
     }
 

@@ -2,7 +2,7 @@
 //! register on the N nodes of its preference list.
 //!
 //! The register is CASPaxos (Rystsov, 2018), where each ballot has one owner. It keeps the
-//! exactly-once records of RIFL (Lee et al., SOSP '15) in the register itself ([`crate::recent`]),
+//! exactly-once records of RIFL (Lee et al., SOSP '15) in the register itself ([`crate::record::dedup`]),
 //! and a durable ceiling of ballots in place of durable promises. Any replica may coordinate any
 //! operation at any time. There is no leader to elect, so nothing pauses when a node dies.
 //! `docs/protocol.md` explains it for newcomers.

@@ -25,9 +25,8 @@
 //! and it must not stay until the clocks have caught up.
 
 use crate::{
-    ballot::Stamp,
     message::{Ask, AskList, Collect, Listed, Message, Row},
-    record::Key,
+    record::{Key, ballot::Stamp},
     ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };

@@ -171,7 +171,7 @@ impl Seat {
 
     /// The seat in a newer chain.
     #[must_use]
-    pub(super) fn moved_to(&self, config: Config, me: NodeId) -> Seat {
+    pub(crate) fn moved_to(&self, config: Config, me: NodeId) -> MemberState {
         if self.is_loss_accepted() {
             return self.begins(config, me);
         }

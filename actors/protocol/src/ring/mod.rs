@@ -6,6 +6,9 @@
 //!
 //! The ring is static: every node knows every node from `cluster.toml`.
 
+pub mod availability;
+pub mod chain_config;
+
 use crate::record::Key;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};

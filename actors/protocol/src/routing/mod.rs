@@ -1,7 +1,7 @@
 //! The router's decisions: which coordinator is asked, and what the client may be told.
 //!
 //! The router names an operation once, and may try it at several coordinators, one after another.
-//! The exactly-once records ([`crate::recent`]) make the second attempt harmless, under two rules:
+//! The exactly-once records ([`crate::record::dedup`]) make the second attempt harmless, under two rules:
 //! - From the second attempt on, a command that can write is *recorded* even if it changes nothing.
 //!   A failed condition that left no trace would count only as long as no other coordinator can
 //!   still apply the operation. Otherwise a slow first attempt could succeed after the client was
@@ -10,12 +10,13 @@
 //!   never proposed the operation and never will. Everything else that ends without a result is
 //!   "unknown".
 //!
-//! A first attempt is *hedged* ([`crate::hedge`]) if it takes unusually long at a node that answers
+//! A first attempt is *hedged* ([`crate::routing::hedge`]) if it takes unusually long at a node that answers
 //! nothing else either: the next replica is asked as well, before the time-out.
 //!
 //! With quorums the router first asks the replicas for a read itself, without a coordinator
 //! (`reading`).
 
+pub mod hedge;
 mod pending;
 mod reading;
 mod step;
@@ -25,14 +26,11 @@ pub use reading::answers_router;
 pub use step::{Asked, Step, Verdict};
 
 use crate::{
-    ballot::Stamp,
-    chain::config::Config as Chain,
     command::Command,
-    hedge::Hedge,
     message::{Answer, Finished, Outcome, Reason, Request},
-    recent::OpId,
-    record::Key,
-    ring::{NodeId, RangeId, Ring},
+    record::{Key, ballot::Stamp, dedup::OpId},
+    ring::{NodeId, RangeId, Ring, chain_config::Config as Chain},
+    routing::hedge::Hedge,
     time::{Now, Time},
 };
 use pending::{Attempt, End, Pending};

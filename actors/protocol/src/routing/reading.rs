@@ -17,10 +17,9 @@
 
 use super::{Asked, Debt, Routing, Step, Verdict, pending::Pending};
 use crate::{
-    ballot::Stamp,
     command::{Context, apply},
     message::{Ask, Held, Message, NoVote, Query, Round, State, askers},
-    record::{Record, stamp_of},
+    record::{Record, ballot::Stamp, stamp_of},
     register::proposer::LAST_REPLICA_WAIT,
     ring::NodeId,
     time::{Now, Time},

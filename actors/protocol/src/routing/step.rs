@@ -1,10 +1,9 @@
 //! What a router wants done, and what a client may be told.
 
 use crate::{
-    ballot::Stamp,
     command::Reply,
     message::{Query, Reason, Request},
-    recent::OpId,
+    record::{ballot::Stamp, dedup::OpId},
     ring::NodeId,
     time::Time,
 };

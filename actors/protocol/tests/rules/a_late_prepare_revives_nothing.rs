@@ -11,8 +11,7 @@ use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::{Effect, Effects},
     message::{Ask, Message, Outcome, Request},
-    recent::OpId,
-    record::{Key, Record},
+    record::{Key, Record, dedup::OpId},
     register::{
         acceptor::{Acceptor, Durable, Standing},
         proposer::{Config, Known, Proposer},

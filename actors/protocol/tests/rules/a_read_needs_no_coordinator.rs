@@ -2,11 +2,13 @@
 //! `routing/reading.rs`.
 
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     command::{Command, Reply},
     message::{Answer, Held, Message, NoVote, Outcome, Query, Reason, Round, State},
-    recent::OpId,
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::OpId,
+    },
     ring::{NodeId, Ring},
     routing::{Asked, Config, Routing, Step, Verdict},
     time::{Now, Time},

@@ -3,15 +3,17 @@
 //! what it knows.
 
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects},
     message::{
         Accept, Accepted, Ask, Held, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused,
         Request, Round, State,
     },
-    recent::{OpId, Recent},
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::{OpId, Recent},
+    },
     register::proposer::{Config, Known, LAST_REPLICA_WAIT, Proposer},
     ring::{NodeId, Ring},
     routing::{self, Routing, Step, Verdict},

@@ -1,12 +1,14 @@
 //! The replica's rules, one test each: it fails when the rule is taken out of `acceptor.rs`.
 
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Write},
-    headroom::Headroom,
     message::{Accept, Ask, Collect, Held, Message, Prepare, Promise, Query, Refused},
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
+    node::headroom::Headroom,
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
     register::acceptor::{Acceptor, CEILING_STEP, Durable, PROMISES_MAX, Standing},
     ring::NodeId,
 };

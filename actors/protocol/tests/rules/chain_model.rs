@@ -21,19 +21,16 @@
 
 use crate::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
-    ballot::Stamp,
-    chain::{
-        self, Chain,
-        config::Config,
-        wire::{ConfigRound, Confirmed, RegisterMessage},
-    },
+    chain::{self, Chain},
     command::{Command, Condition, Context, Expiry, Reply, apply},
     effect::{Effect, Effects, Write},
-    message::{Envelope, Message, Outcome, Request},
-    recent::OpId,
-    record::{Datum, Key, Record, Value, stamp_of},
+    message::{
+        Envelope, Message, Outcome, Request,
+        chain::{ConfigRound, Confirmed, RegisterMessage},
+    },
+    record::{Datum, Key, Record, Value, ballot::Stamp, dedup::OpId, stamp_of},
     register::acceptor::{Durable, Standing},
-    ring::{NodeId, RangeId, Ring},
+    ring::{NodeId, RangeId, Ring, chain_config::Config},
     time::{Now, Time},
 };
 use stateright::{Checker, Model, Property};

@@ -3,9 +3,11 @@
 use crate::histories::*;
 use proptest::prelude::*;
 use simpledynamo_protocol::{
-    checker::{self, Report, Violation},
+    checker::{
+        self, Report, Violation,
+        history::{History, Operation, Outcome},
+    },
     command::{Command, Condition, ExpireIf, Reply, TypedCommand},
-    history::{History, Operation, Outcome},
 };
 
 fn check(operations: impl IntoIterator<Item = Operation>) -> Report {

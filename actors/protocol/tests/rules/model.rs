@@ -20,12 +20,15 @@
 
 use crate::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     command::{Command, Condition, Context, Expiry, Reply, apply},
     effect::{Effect, Effects, Write},
     message::{Ask, Envelope, Message, Outcome, Promise, Request},
-    recent::OpId,
-    record::{Datum, Key, Record, Value, stamp_of},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::OpId,
+        stamp_of,
+    },
     register::{
         acceptor::{Acceptor, Durable, Standing},
         proposer::{Config, Known, Proposer},

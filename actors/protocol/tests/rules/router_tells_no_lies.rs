@@ -3,8 +3,7 @@
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},
-    recent::OpId,
-    record::{Key, Value},
+    record::{Key, Value, dedup::OpId},
     ring::{NodeId, Ring},
     routing::{Asked, Config, RETRY_PAUSE, Routing, Step, Verdict},
     time::{Now, Time},

@@ -24,8 +24,7 @@ use simpledynamo_protocol::{
     command::{self, Condition, Expiry},
     effect::{Effect, Effects, Write},
     message::{Digests, Envelope, Listed, Message, Records, Request, Row},
-    recent::OpId,
-    record::{Key, Record, Value},
+    record::{Key, Record, Value, dedup::OpId},
     register::{
         acceptor::{Durable, Standing},
         digest,

@@ -25,8 +25,7 @@ use simpledynamo_protocol::{
     command::{self, Condition, Expiry},
     effect::{Effect, Effects, Write},
     message::{Ask, Collect, Envelope, Message, Request},
-    recent::OpId,
-    record::{Key, Record, Value},
+    record::{Key, Record, Value, dedup::OpId},
     register::{
         acceptor::{Acceptor, Durable, Standing},
         proposer::{Config, Known, Proposer},

@@ -6,9 +6,11 @@ use super::{
     node::{Around, Node},
 };
 use simpledynamo_protocol::{
-    chain::wire::{Announce, Confirmed, Forward},
     effect::{Effect, Effects, Write},
-    message::Message,
+    message::{
+        Message,
+        chain::{Announce, Confirmed, Forward},
+    },
     record::{Key, Record, stamp_of},
     ring::NodeId,
 };

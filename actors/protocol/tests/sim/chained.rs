@@ -8,9 +8,12 @@ use super::{
     node::{Around, Node, Out, Strategy},
 };
 use simpledynamo_protocol::{
-    chain::{self, Chain, wire::RegisterMessage},
+    chain::{self, Chain},
     effect::{Effects, Write},
-    message::{self, Actor, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row},
+    message::{
+        self, Actor, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row,
+        chain::RegisterMessage,
+    },
     record::{Key, Record},
     register::{
         acceptor::{Durable, Standing},

@@ -7,11 +7,13 @@ use super::{
     world::{Event, WALL_START, World},
 };
 use simpledynamo_protocol::{
-    checker::{self, expiring, register::Register},
+    checker::{
+        self, expiring,
+        history::{History, Operation, Outcome},
+        register::Register,
+    },
     command::{Command, Condition, Expiry, Reply},
-    history::{History, Operation, Outcome},
-    recent::OpId,
-    record::{Key, Value},
+    record::{Key, Value, dedup::OpId},
     ring::NodeId,
     routing::Verdict,
 };

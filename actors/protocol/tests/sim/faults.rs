@@ -10,14 +10,13 @@ use super::{
     world::{Event, World},
 };
 use simpledynamo_protocol::{
-    chain::{
-        config::{Config, Seat},
-        wire::RegisterMessage,
-    },
-    message::Message,
+    message::{Message, chain::RegisterMessage},
     record::stamp_of,
     register::acceptor::Standing,
-    ring::{NodeId, RangeId},
+    ring::{
+        NodeId, RangeId,
+        chain_config::{Config, Seat},
+    },
 };
 
 impl World {

@@ -14,7 +14,7 @@
 //! | [`mutant`], [`chain_mutant`] | rules broken on purpose |
 //!
 //! [`routing`]: simpledynamo_protocol::routing
-//! [`suspicion`]: simpledynamo_protocol::suspicion
+//! [`suspicion`]: simpledynamo_protocol::node::suspicion
 //! [`proposer`]: simpledynamo_protocol::register::proposer
 //! [`acceptor`]: simpledynamo_protocol::register::acceptor
 

@@ -2,10 +2,9 @@
 //! node around it lies, forgets or hurries.
 
 use simpledynamo_protocol::{
-    ballot::Ballot,
     effect::Effect,
     message::{Ask, Held, Message, Outcome, Reason, Request, State},
-    record::Key,
+    record::{Key, ballot::Ballot},
     register::proposer::{Known, Proposer},
     ring::NodeId,
     routing::Verdict,

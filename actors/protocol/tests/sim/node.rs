@@ -11,15 +11,17 @@ use simpledynamo_protocol::{
     command::Command,
     effect::{Effect, Effects, Write},
     message::{Alive, Ask, Fetch, Message, Probe, Query, Records, Welcome, askers},
-    recent::{OpId, Watermarks},
-    record::Key,
+    node::suspicion::Suspicion,
+    record::{
+        Key,
+        dedup::{OpId, Watermarks},
+    },
     register::{
         acceptor::{Acceptor, Durable, Standing},
         proposer::{self, Known, Proposer},
     },
     ring::{NodeId, Ring},
     routing::{self, Routing, Step, Verdict},
-    suspicion::Suspicion,
     time::{Now, Time},
 };
 use std::{collections::BTreeMap, time::Duration};

@@ -10,7 +10,7 @@ use super::{
     rng::Rng,
 };
 use simpledynamo_protocol::{
-    history::History,
+    checker::history::History,
     message::{Envelope, Message},
     record::{Key, stamp_of},
     register::acceptor::Standing,

@@ -13,9 +13,9 @@ use crate::{common::clock::Clock, flow::Cause, settings::Settings};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
     command::Command,
-    lives::Past,
     message::{Message, Prepare, Request},
-    recent::OpId,
+    node::incarnation::Past,
+    record::dedup::OpId,
     ring::NodeId,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -5,14 +5,18 @@ use super::super::codec::{Decoded, Decoder, HEADER_BYTES, encode};
 use crate::flow::{RecordId, Told, Trace};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
-    chain::{config::Config, wire::*},
     command::{self, Command, Expiry, Reply},
-    condition::{AskCondition, Condition, Disk},
-    message::*,
-    recent::{OpId, Recent},
-    record::{Datum, Key, Record},
-    ring::{NodeId, RangeId},
+    message::{
+        chain::*,
+        status::{AskCondition, Condition, Disk},
+        *,
+    },
+    record::{
+        Datum, Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::{OpId, Recent},
+    },
+    ring::{NodeId, RangeId, chain_config::Config},
 };
 
 /// An example of every message, in order of the tags.

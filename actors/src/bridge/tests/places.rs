@@ -8,7 +8,7 @@ use crate::{
     flow::Cause,
     settings::{Peer, Settings, address::Address},
 };
-use simpledynamo_protocol::{lives::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::net::SocketAddr;
 
 const ONE: NodeId = NodeId(1);

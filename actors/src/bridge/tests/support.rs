@@ -16,8 +16,8 @@ use crate::{
     },
 };
 use simpledynamo_protocol::{
-    lives::Past,
     message::{Alive, Ask, Message, Probe},
+    node::incarnation::Past,
     ring::{NodeId, Ring},
 };
 use std::{

@@ -5,7 +5,11 @@
 //! prepared before and no peer took in. Under such a ballot nothing can have been proposed: a quorum's
 //! promise has a peer in it, whose ceiling was durable first. What was proposed under stays used.
 
-use simpledynamo_protocol::{ballot::Ballot, message::Message, record::Key, ring::NodeId};
+use simpledynamo_protocol::{
+    message::Message,
+    record::{Key, ballot::Ballot},
+    ring::NodeId,
+};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -42,9 +46,8 @@ impl Ballots {
 mod tests {
     use super::*;
     use simpledynamo_protocol::{
-        ballot::Stamp,
         message::{Accept, Prepare},
-        record::{Datum, Record},
+        record::{Datum, Record, ballot::Stamp},
     };
 
     const NODE: NodeId = NodeId(5558);

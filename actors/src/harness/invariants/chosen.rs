@@ -4,10 +4,12 @@
 //! change. Source: CASPaxos (Rystsov, 2018), appendix A; RIFL (Lee et al., SOSP '15), §3.
 
 use simpledynamo_protocol::{
-    ballot::Stamp,
     message::Message,
-    recent::{OpId, Seen},
-    record::{Key, Record},
+    record::{
+        Key, Record,
+        ballot::Stamp,
+        dedup::{OpId, Seen},
+    },
     ring::NodeId,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -4,9 +4,8 @@
 
 use crate::{harness::disk::SimDisk, storage::Store};
 use simpledynamo_protocol::{
-    ballot::Stamp,
     message::{Held, Message},
-    record::Key,
+    record::{Key, ballot::Stamp},
     ring::NodeId,
 };
 

@@ -1,6 +1,9 @@
 //! One epoch of a range names one chain: only a compare-and-set changes a chain.
 
-use simpledynamo_protocol::{chain::config::Config, message::Message, ring::RangeId};
+use simpledynamo_protocol::{
+    message::Message,
+    ring::{RangeId, chain_config::Config},
+};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

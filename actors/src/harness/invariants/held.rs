@@ -3,7 +3,11 @@
 //! Otherwise two replicas could show a state that no quorum chose, and a read that trusts two would
 //! return it.
 
-use simpledynamo_protocol::{ballot::Stamp, message::Message, record::Key, ring::NodeId};
+use simpledynamo_protocol::{
+    message::Message,
+    record::{Key, ballot::Stamp},
+    ring::NodeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How a record came to be stored, as far as one can tell: one that both others hold may have been

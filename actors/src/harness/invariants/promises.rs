@@ -6,9 +6,11 @@
 //! are compared with one another for each peer, and with what becomes durable for all.
 
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     message::Message,
-    record::Key,
+    record::{
+        Key,
+        ballot::{Ballot, Stamp},
+    },
     ring::NodeId,
 };
 use std::collections::BTreeMap;

@@ -1,9 +1,8 @@
 //! A stamp names one state: a (ballot, version) is never used for another value.
 
 use simpledynamo_protocol::{
-    ballot::Stamp,
     message::{Held, Message},
-    record::{Key, Record},
+    record::{Key, Record, ballot::Stamp},
 };
 use std::collections::BTreeMap;
 

@@ -22,8 +22,10 @@ use crate::{
     settings::Replication,
 };
 use simpledynamo_protocol::{
-    chain::wire::{Acked, Announce, ConfigRound, Confirm, Confirmed, Forward},
-    message::{Accept, Accepted, Answer, Kind, Prepare, Promise, Query, Records, Request, State},
+    message::{
+        Accept, Accepted, Answer, Kind, Prepare, Promise, Query, Records, Request, State,
+        chain::{Acked, Announce, ConfigRound, Confirm, Confirmed, Forward},
+    },
     ring::NodeId,
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};

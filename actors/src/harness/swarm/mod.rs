@@ -38,9 +38,11 @@ use crate::settings::Replication;
 use super::{Failure, Rng, Sim, Traffic, clients::expires, ms, node::WALL_START};
 use inject::Injector;
 use simpledynamo_protocol::{
-    checker::{self, expiring},
+    checker::{
+        self, expiring,
+        history::{History, Operation, Outcome as End},
+    },
     command::Command,
-    history::{History, Operation, Outcome as End},
     record::Key,
     ring::NodeId,
 };

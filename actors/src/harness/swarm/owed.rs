@@ -21,7 +21,7 @@ use crate::harness::{
     ms,
 };
 use simpledynamo_protocol::{
-    history::{Operation, Outcome},
+    checker::history::{Operation, Outcome},
     ring::NodeId,
 };
 use std::time::Duration;

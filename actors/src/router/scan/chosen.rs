@@ -10,7 +10,11 @@
 use super::{Merged, Scan};
 use crate::messages::{AskChosen, ChosenPage, LocalPage};
 use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, WrapFuture};
-use simpledynamo_protocol::{ballot::Stamp, message::Reason, record::Key, ring::Position};
+use simpledynamo_protocol::{
+    message::Reason,
+    record::{Key, ballot::Stamp},
+    ring::Position,
+};
 use std::collections::BTreeMap;
 
 /// Records that are read at once. The node does nothing else meanwhile, for about a millisecond.

@@ -22,10 +22,9 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFutu
 use futures::{StreamExt, TryStreamExt, stream};
 use simpledynamo_data::{frame::Frame, held::ASK_PRESENT};
 use simpledynamo_protocol::{
-    ballot::Stamp,
     command::{self, Command, Reply},
     message::{self, Ask, AskDigests, AskList, Digests, Listed, Reason, Row},
-    record::Key,
+    record::{Key, ballot::Stamp},
     register::counts::{self, KeyCounts},
     ring::{NodeId, Position, RangeId, Ring},
     time::{Time, WallMillis},

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    headroom::DiskFigures,
+    node::headroom::DiskFigures,
     record::{Key, Record},
     ring::RangeId,
 };

@@ -1,10 +1,10 @@
 //! The durable store across compactions and restarts.
 
 use super::*;
-use simpledynamo_protocol::{
+use simpledynamo_protocol::record::{
+    Datum, Value,
     ballot::{Ballot, Stamp},
-    recent::Recent,
-    record::{Datum, Value},
+    dedup::Recent,
 };
 use std::fs;
 

@@ -2,12 +2,14 @@
 
 use super::{Proposer, Waiting, answer};
 use crate::{
-    ballot::{Ballot, Stamp},
     command::{Command, Context, apply},
     effect::Effects,
     message::{Outcome, Reason, Request},
-    recent::{Ledger, Recent, Seen},
-    record::{Datum, Record},
+    record::{
+        Datum, Record,
+        ballot::{Ballot, Stamp},
+        dedup::{Ledger, Recent, Seen},
+    },
     time::Now,
 };
 
@@ -143,8 +145,10 @@ mod tests {
     use super::*;
     use crate::{
         command::Reply,
-        recent::{OpId, RESULTS_MAX},
-        record::Key,
+        record::{
+            Key,
+            dedup::{OpId, RESULTS_MAX},
+        },
         ring::NodeId,
     };
 

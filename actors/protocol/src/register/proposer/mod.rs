@@ -33,11 +33,13 @@ mod rounds;
 mod tally;
 
 use crate::{
-    ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Note, RoundKind},
     message::{Answer, Ask, Message, Outcome, Reason, Request},
-    recent::Watermarks,
-    record::{Key, Record},
+    record::{
+        Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::Watermarks,
+    },
     ring::NodeId,
     time::{Now, Time},
 };

@@ -6,10 +6,13 @@ use super::{
     tally::Tally,
 };
 use crate::{
-    ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Note, RoundKind},
     message::{Accept, Ask, Held, Message, NoVote, Prepare, Promise, Query, Refused, Round, State},
-    record::{Record, stamp_of},
+    record::{
+        Record,
+        ballot::{Ballot, Stamp},
+        stamp_of,
+    },
     ring::NodeId,
     time::Now,
 };

@@ -3,8 +3,8 @@
 
 use simpledynamo_data::splitmix;
 use simpledynamo_protocol::{
+    checker::history::{History, Operation, Outcome},
     command::{Command, Condition, Context, Expiry, Reply, apply},
-    history::{History, Operation, Outcome},
     record::Datum,
 };
 use std::collections::BTreeMap;

@@ -2,11 +2,13 @@
 //! acceptor and digests around a map in order of position.
 
 use simpledynamo_protocol::{
-    ballot::{Ballot, Stamp},
     effect::{Effect, Effects, Write},
     message::{self, Listed, Message, Records, Row},
-    recent::Recent,
-    record::{Datum, Key, Record, Value},
+    record::{
+        Datum, Key, Record, Value,
+        ballot::{Ballot, Stamp},
+        dedup::Recent,
+    },
     register::{
         acceptor::{Acceptor, Durable, Standing},
         digest::Digests,

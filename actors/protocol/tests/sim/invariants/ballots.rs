@@ -2,7 +2,7 @@
 //! (CASPaxos; Rystsov, 2018, §2.2).
 
 use super::{Fact, Violation, object};
-use simpledynamo_protocol::ballot::Ballot;
+use simpledynamo_protocol::record::ballot::Ballot;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]

@@ -5,9 +5,11 @@
 
 use super::{Fact, Violation, known, object};
 use simpledynamo_protocol::{
-    ballot::Stamp,
-    recent::{OpId, Seen},
-    record::{Key, Record},
+    record::{
+        Key, Record,
+        ballot::Stamp,
+        dedup::{OpId, Seen},
+    },
     ring::NodeId,
 };
 use std::collections::{BTreeMap, BTreeSet};

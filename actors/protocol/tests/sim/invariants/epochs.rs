@@ -2,10 +2,7 @@
 //! compare-and-set of the configuration changes a chain.
 
 use super::{Fact, Violation, object};
-use simpledynamo_protocol::{
-    chain::config::Config,
-    ring::{NodeId, RangeId},
-};
+use simpledynamo_protocol::ring::{NodeId, RangeId, chain_config::Config};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]

@@ -9,11 +9,8 @@ mod promises;
 mod stamps;
 
 use simpledynamo_protocol::{
-    ballot::Ballot,
-    chain::config::Config,
-    recent::OpId,
-    record::{Key, Record},
-    ring::{NodeId, RangeId},
+    record::{Key, Record, ballot::Ballot, dedup::OpId},
+    ring::{NodeId, RangeId, chain_config::Config},
 };
 use std::collections::BTreeSet;
 
@@ -99,6 +96,6 @@ impl Invariants {
 
 /// The operations of a set that a state remembers or has finished with.
 fn known<'a>(record: &Record, ops: &'a BTreeSet<OpId>) -> Vec<&'a OpId> {
-    use simpledynamo_protocol::recent::Seen;
+    use simpledynamo_protocol::record::dedup::Seen;
     ops.iter().filter(|op| record.recent.seen(**op) != Seen::New).collect()
 }

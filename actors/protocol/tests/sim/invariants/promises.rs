@@ -2,7 +2,10 @@
 //! the loss of its store (Paxos, P1a).
 
 use super::{Fact, Violation, object};
-use simpledynamo_protocol::{ballot::Ballot, record::Key, ring::NodeId};
+use simpledynamo_protocol::{
+    record::{Key, ballot::Ballot},
+    ring::NodeId,
+};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]

@@ -2,10 +2,7 @@
 //! state (P2 of Paxos; Lamport, "Paxos Made Simple", 2001).
 
 use super::{Fact, Violation, object};
-use simpledynamo_protocol::{
-    ballot::Stamp,
-    record::{Key, Record},
-};
+use simpledynamo_protocol::record::{Key, Record, ballot::Stamp};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
