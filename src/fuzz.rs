@@ -65,7 +65,7 @@ pub fn stored_records(bytes: &[u8]) {
 
 /// The bytes of a collection, of a dump, and of a reply that came from another node.
 pub fn contents(bytes: &[u8]) {
-    data::content::fuzz(bytes);
+    data::types::fuzz(bytes);
     data::rdb::fuzz(bytes);
     data::frame::fuzz(bytes);
 }

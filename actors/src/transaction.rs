@@ -11,14 +11,16 @@ use actix::Recipient;
 use bytes::Bytes;
 use futures::future::join_all;
 use simpledynamo_data::{
-    args::Failure,
-    command::{Command, Context, Reply},
-    database::Database,
-    datum::Key,
+    commands::execution::{STEPS_ALONE, STEPS_BETWEEN},
+    common::{args::Failure, splitmix},
+    dispatch::table,
     frame::Frame,
-    held::{HeldKey, RunName, RunWord},
-    run::{STEPS_ALONE, STEPS_BETWEEN},
-    splitmix, table,
+    operation::{Command, Context, Reply},
+    value::{
+        Key,
+        database::Database,
+        intent::{HeldKey, RunName, RunWord},
+    },
 };
 use simpledynamo_protocol::{
     ring::NodeId,

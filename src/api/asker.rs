@@ -1,7 +1,7 @@
 //! The way of a node's own program to the keys: whole commands, whatever transactions are there.
 
 use simpledynamo_actors::{common::clock::Clock, entity::EntityTypes, transaction::Transactions};
-use simpledynamo_data::{args::Failure, command::Context};
+use simpledynamo_data::{common::args::Failure, operation::Context};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,

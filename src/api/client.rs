@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::messages::errors;
-use simpledynamo_data::args::Failure;
+use simpledynamo_data::common::args::Failure;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,

@@ -56,7 +56,7 @@ use simpledynamo_actors::{
     messages::{Execute, NodeHandle, errors},
     transaction::{Maker, Transactions},
 };
-use simpledynamo_data::{args::Failure, entity::OFF};
+use simpledynamo_data::{common::args::Failure, entity::OFF};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::status::ENTITIES,

@@ -184,10 +184,10 @@ impl<R: Read> BackupReader<R> {
 mod tests {
     use super::*;
     use simpledynamo_data::{
-        content::KeyContent,
-        database::Database,
+        commands::execution::LiveKey,
         rdb::{self, KeysInFile},
-        run::LiveKey,
+        types::KeyContent,
+        value::database::Database,
     };
 
     fn backup() -> Vec<u8> {

@@ -21,9 +21,9 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    content::KeyContent,
-    database::{DATABASES, Database},
     rdb,
+    types::KeyContent,
+    value::database::{DATABASES, Database},
 };
 use std::{
     sync::{

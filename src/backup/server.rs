@@ -15,7 +15,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
-use simpledynamo_data::{database::Database, rdb};
+use simpledynamo_data::{rdb, value::database::Database};
 use std::{
     io,
     sync::atomic::Ordering::Relaxed,

@@ -9,7 +9,7 @@ use crate::{
     },
 };
 use futures::future::join_all;
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use std::{io, sync::atomic::Ordering::Relaxed};
 use tokio::time::sleep;
 

@@ -17,7 +17,7 @@ use crate::{
 };
 use clap::Args;
 use futures::future::join_all;
-use simpledynamo_data::{database::Database, rdb};
+use simpledynamo_data::{rdb, value::database::Database};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     fs::{self, File},

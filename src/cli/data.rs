@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{common::printable::quoted, config::Cluster};
 use clap::Args;
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use std::{
     io::{self, IsTerminal, Write},
     time::Duration,

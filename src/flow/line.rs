@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use simpledynamo_actors::flow::{Event, RecordId, VERSION, request_id};
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{borrow::Cow, fmt, str::FromStr};
 

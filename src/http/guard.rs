@@ -14,7 +14,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use simpledynamo_data::rights::{AnyKey, Categories, Touched};
+use simpledynamo_data::acl::{AnyKey, Categories, Touched};
 use std::{net::IpAddr, sync::Arc};
 
 /// Nothing but what this node serves itself: no script or style within the page, none from elsewhere,

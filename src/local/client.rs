@@ -9,7 +9,7 @@ use crate::{
     tls::{self, MaybeTlsStream},
     users::RING,
 };
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use std::{io, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},

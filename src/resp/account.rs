@@ -7,7 +7,7 @@
 use super::{Shared, dispatch::Spec, frame::Frame};
 use bytes::Bytes;
 use simpledynamo_actors::common::metrics::{Histogram, Reading};
-use simpledynamo_data::command::Command;
+use simpledynamo_data::operation::Command;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

@@ -11,7 +11,7 @@ use super::{
     permission,
 };
 use crate::users::{User, UserRules};
-use simpledynamo_data::rights::{Categories, Selector};
+use simpledynamo_data::acl::{Categories, Selector};
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -10,10 +10,9 @@ use super::{
 use bytes::Bytes;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::{
-    command::{Command, Context},
-    database::Database,
-    datum::Key,
-    table::Shape,
+    dispatch::table::Shape,
+    operation::{Command, Context},
+    value::{Key, database::Database},
 };
 use std::rc::Rc;
 

@@ -29,7 +29,7 @@ use super::{
 };
 use bytes::BytesMut;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
-use simpledynamo_data::{command::Command, database::Database, may_amplify};
+use simpledynamo_data::{may_amplify, operation::Command, value::database::Database};
 use std::{future::poll_fn, io, rc::Rc, time::Duration};
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::bridge::net::KEEPALIVE;
-use simpledynamo_data::{database::DATABASES, number};
+use simpledynamo_data::{common::number, value::database::DATABASES};
 
 const GROUP: &str = "server";
 

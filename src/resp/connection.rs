@@ -10,7 +10,7 @@ use super::{
     frame::{Frame, Protocol},
 };
 use crate::users::DEFAULT;
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 
 const OPEN: &[&str] = &["noscript", "loading", "stale", "fast", "no_auth"];
 const WRONG_PASSWORD: Failure =

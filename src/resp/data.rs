@@ -13,12 +13,10 @@ use super::{
 use bytes::Bytes;
 use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
-    command::{self, Command, Context, Reply},
-    database::Database,
-    datum::Key,
-    held::RunWord,
-    run::{Run, Stop},
-    table::{self, CommandSpec, How},
+    commands::execution::{Run, Stop},
+    dispatch::table::{self, CommandSpec, How},
+    operation::{self, Command, Context, Reply},
+    value::{Key, database::Database, intent::RunWord},
 };
 use simpledynamo_protocol::message::status::COLLECTIONS;
 use std::rc::Rc;
@@ -61,7 +59,7 @@ pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Actio
     let spec = args.first().and_then(|name| table::find(name))?;
     let [key] = &distinct(spec, args)[..] else { return None };
     call.shared.node.peers.all_read(COLLECTIONS).then(|| {
-        let whole = command::TypedCommand::new(args, call.shared.roll());
+        let whole = operation::TypedCommand::new(args, call.shared.roll());
         call.single(key, Command::Call(whole), Shape::Plain)
     })
 }
@@ -129,7 +127,7 @@ impl Hands {
             [] => self.alone(args).await,
             // A coordinator takes the names in a command for keys of its own key's database.
             [key] if Database::of(key).0 == self.database => {
-                let whole = command::TypedCommand::new(args, self.shared.roll());
+                let whole = operation::TypedCommand::new(args, self.shared.roll());
                 Ok(self.ask(key.clone(), Command::Call(whole), Shape::Plain).await)
             }
             _ => self.as_a_whole(args, keys).await,

@@ -1,7 +1,7 @@
 //! `ACL LOG`: what users were not allowed to do, the last first. Equal denials within a minute are one entry.
 
 use super::{Shared, args, count, frame::Frame, session::Session, wall_millis};
-use simpledynamo_data::rights::{self, Denial};
+use simpledynamo_data::acl::{self, Denial};
 use simpledynamo_protocol::time::WallMillis;
 use std::{
     cell::{Cell, RefCell},
@@ -196,7 +196,7 @@ impl Shared {
     /// channel is not.
     pub(super) fn script_ended(&self, client: u64, reply: &Frame) {
         let Frame::Error(text) = reply else { return };
-        let Some(why) = text.strip_prefix(rights::IN_SCRIPT) else { return };
+        let Some(why) = text.strip_prefix(acl::IN_SCRIPT) else { return };
         let clients = self.clients.borrow();
         let Some(session) = clients.get(&client) else { return };
         let reason = match why.split('\'').nth(1) {

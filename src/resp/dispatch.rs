@@ -17,9 +17,9 @@ use super::{
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_data::{
-    command::Command,
-    datum::Key,
-    table::{self, CommandSpec, How, Shape},
+    dispatch::table::{self, CommandSpec, How, Shape},
+    operation::Command,
+    value::Key,
 };
 use std::{fmt, rc::Rc, sync::LazyLock};
 

@@ -10,7 +10,11 @@ use super::{
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use simpledynamo_actors::messages::{AskChosen, ChosenPage};
-use simpledynamo_data::{database::Database, datum::Key, rdb::KeysInFile, run::LiveKey};
+use simpledynamo_data::{
+    commands::execution::LiveKey,
+    rdb::KeysInFile,
+    value::{Key, database::Database},
+};
 
 /// Reads content and expiry of one moment.
 const READ: &str = "return {redis.call('DUMP', KEYS[1]), redis.call('PEXPIRETIME', KEYS[1])}";

@@ -14,9 +14,9 @@ use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status,
 };
 use simpledynamo_data::{
-    database::Database,
+    dispatch::table::Shape,
     entity::{self, MessageWay},
-    table::Shape,
+    value::database::Database,
 };
 use simpledynamo_protocol::{
     command::Command,

@@ -8,7 +8,12 @@
 
 use super::{Shared, args, data::Hands, frame::Frame};
 use bytes::Bytes;
-use simpledynamo_data::{WatchedKey, command::Command, database::Database, datum::Key, table};
+use simpledynamo_data::{
+    WatchedKey,
+    dispatch::table,
+    operation::Command,
+    value::{Key, database::Database},
+};
 use simpledynamo_protocol::message::Topic;
 use std::{
     borrow::Cow,

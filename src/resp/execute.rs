@@ -6,7 +6,7 @@ pub(super) use simpledynamo_actors::messages::errors::{
     STOPPING, check_key, check_length, not_applied,
 };
 use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, errors};
-pub(super) use simpledynamo_data::table::Shape;
+pub(super) use simpledynamo_data::dispatch::table::Shape;
 use simpledynamo_protocol::{
     command::Command,
     record::{Key, dedup::OpId},

@@ -7,8 +7,8 @@ use super::{
     glob, permission,
 };
 use simpledynamo_data::{
-    rights::{Categories, Touched},
-    table,
+    acl::{Categories, Touched},
+    dispatch::table,
 };
 
 const GROUP: &str = "server";

@@ -12,7 +12,10 @@ use super::{
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage};
-use simpledynamo_data::{command::Command, database::Database, datum::Key};
+use simpledynamo_data::{
+    operation::Command,
+    value::{Key, database::Database},
+};
 
 /// Keys asked for at once where all are wanted.
 const PAGE_ROWS: u32 = 1_000;

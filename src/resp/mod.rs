@@ -94,7 +94,12 @@ use simpledynamo_actors::{
     settings::Limits,
     transaction::{Maker, Transactions},
 };
-use simpledynamo_data::{args, command::Context, entity::EntityTypes, frame, glob, splitmix};
+use simpledynamo_data::{
+    common::{args, glob, splitmix},
+    entity::EntityTypes,
+    frame,
+    operation::Context,
+};
 use simpledynamo_protocol::{
     register::counts::KeyCounts,
     ring::{NodeId, Ring},

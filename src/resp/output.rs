@@ -14,7 +14,7 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::common::metrics::Metrics;
-use simpledynamo_data::datum::Value;
+use simpledynamo_data::value::Value;
 use std::{cell::Cell, collections::VecDeque, io, rc::Rc};
 use tokio::sync::Notify;
 

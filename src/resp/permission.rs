@@ -16,9 +16,9 @@ use super::{
 use crate::users::User;
 use bytes::Bytes;
 use simpledynamo_data::{
+    acl::{AnyKey, Categories, Denial, KeyUse, Touched},
+    dispatch::{script, table},
     refused_in_exec,
-    rights::{AnyKey, Categories, Denial, KeyUse, Touched},
-    script, table,
 };
 use std::sync::Arc;
 

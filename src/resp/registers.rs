@@ -5,12 +5,14 @@ use bytes::Bytes;
 use simpledynamo_actors::transaction::WholeCommand;
 use simpledynamo_data::{
     WatchedKey,
-    command::{Command, Reply},
-    datum::{Datum, Key},
+    commands::execution::Publication,
+    dispatch::table::{self, Shape},
     exec_arguments,
-    held::{self, RunWord},
-    run::Publication,
-    table::{self, Shape},
+    operation::{Command, Reply},
+    value::{
+        Datum, Key,
+        intent::{self, RunWord},
+    },
 };
 use simpledynamo_protocol::{message::Topic, transaction::Whole};
 
@@ -46,7 +48,7 @@ impl Hands {
         read.extend(transactions.read(expired, keep).await?);
         let watched = |(name, key): (&Bytes, Key)| {
             let (datum, version) = read.remove(&key).unwrap_or_default();
-            let version = held::fingerprint(datum.as_ref(), version);
+            let version = intent::fingerprint(datum.as_ref(), version);
             WatchedKey { database: Some(self.database), key: name.clone(), version }
         };
         Ok(names.iter().zip(keys).map(watched).collect())
@@ -56,7 +58,7 @@ impl Hands {
     pub(super) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         let args = exec_arguments(watched, commands);
         // A key's coordinator compares plain versions, which do not identify a tombstone.
-        let has_tombstone = watched.iter().any(|watched| held::is_of_tombstone(watched.version));
+        let has_tombstone = watched.iter().any(|watched| intent::is_of_tombstone(watched.version));
         let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))
         else {
             return self.execute_untold(&args).await;

@@ -12,9 +12,9 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    glob,
-    run::{Run, STEPS_ALONE, Stop},
-    script::{self, ListingRequest},
+    commands::execution::{Run, STEPS_ALONE, Stop},
+    common::glob,
+    dispatch::script::{self, ListingRequest},
 };
 use std::{
     cell::RefCell,

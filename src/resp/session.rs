@@ -6,7 +6,7 @@ use super::{
 };
 use crate::users::User;
 use bytes::Bytes;
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc};
 use tokio::time::Instant;
 

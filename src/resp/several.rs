@@ -9,8 +9,8 @@ use super::{
 };
 use futures::StreamExt;
 use simpledynamo_data::{
-    command::{Command, Condition, Expiry},
-    datum::Key,
+    operation::{Command, Condition, Expiry},
+    value::Key,
 };
 use std::collections::BTreeMap;
 

@@ -14,10 +14,10 @@ use super::{
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_data::{
-    Sorting, Sought, Weighed,
-    command::{Command, TypedCommand},
-    datum::Value,
-    exec_arguments, sought,
+    Sorting, Sought, Weighed, exec_arguments,
+    operation::{Command, TypedCommand},
+    sought,
+    value::Value,
 };
 use simpledynamo_protocol::transaction::TOO_MANY_KEYS;
 use std::pin::pin;

@@ -15,7 +15,7 @@ use super::{
     session::Session,
 };
 use bytes::Bytes;
-use simpledynamo_data::{WatchedKey, args, database::Database, table};
+use simpledynamo_data::{WatchedKey, common::args, dispatch::table, value::database::Database};
 use simpledynamo_protocol::{message::status::COLLECTIONS, time::WallMillis};
 use std::{
     cell::{Cell, RefCell},

@@ -6,7 +6,7 @@ use super::{
     user::{PasswordHash, UserRuleError, UserRules, is_name},
 };
 use bytes::Bytes;
-use simpledynamo_data::{args, rights};
+use simpledynamo_data::{acl, common::args};
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
@@ -85,7 +85,7 @@ pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, 
         if users.contains_key(name) {
             return Err(wrong(format!("user '{shown}' is there twice: keep one of the two lines")));
         }
-        let words = rights::merged(words).map_err(|_| {
+        let words = acl::merged(words).map_err(|_| {
             wrong(format!("a parenthesis of user '{shown}' is not closed: add `)`"))
         })?;
         let mut rules = UserRules::default();

@@ -23,7 +23,7 @@ pub(crate) use user::{User, UserRules};
 
 use bytes::Bytes;
 use simpledynamo_actors::settings::secret::Hidden;
-use simpledynamo_data::rights::{self, Rights};
+use simpledynamo_data::acl::{self, Rights};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -162,8 +162,8 @@ impl Users {
             return Err("The name '(ring)' is that of the ring's own commands: choose another one"
                 .to_owned());
         }
-        let words = rights::merged(words).map_err(|at| {
-            let start = words.get(at).map(|word| simpledynamo_data::args::text(word));
+        let words = acl::merged(words).map_err(|at| {
+            let start = words.get(at).map(|word| simpledynamo_data::common::args::text(word));
             let start = start.unwrap_or_default();
             format!("Unmatched parenthesis in acl selector starting at '{start}'.")
         })?;

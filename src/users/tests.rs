@@ -1,7 +1,7 @@
 //! Users in memory and in their file.
 
 use super::*;
-use simpledynamo_data::{args, rights::Touched, table};
+use simpledynamo_data::{acl::Touched, common::args, dispatch::table};
 use std::{fs, os::unix::fs::PermissionsExt};
 
 fn words(line: &str) -> Vec<Bytes> {

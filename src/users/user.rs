@@ -4,8 +4,8 @@ use super::MOST_BYTES;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{
-    args,
-    rights::{self, Denial, Rights, RuleError, Touched},
+    acl::{self, Denial, Rights, RuleError, Touched},
+    common::args,
 };
 use std::{
     fmt::Write,
@@ -235,5 +235,5 @@ impl User {
 
 /// Whether a user may have this name.
 pub(super) fn is_name(name: &[u8]) -> bool {
-    !rights::has_blanks(name)
+    !acl::has_blanks(name)
 }

@@ -7,7 +7,7 @@
 //! RESP3 that still tells a nil array from nil, and pairs from arrays. `unpack` makes either protocol of it
 //! in one pass, without recursion, whatever the bytes are.
 
-use crate::{command::Reply, datum::Value, number};
+use crate::{common::number, operation::Reply, value::Value};
 use std::{borrow::Cow, io::Write};
 
 /// The protocol a connection speaks.

@@ -1,13 +1,13 @@
 //! What must hold for any commands at all: the body of a fuzz target, and a property test.
 
 use crate::{
-    command::Context,
-    content::KeyContent,
-    datum::{Datum, Key},
+    commands::execution::{Run, Stop},
+    dispatch::table::{self, TABLE},
     frame::Protocol,
+    operation::Context,
     rdb,
-    run::{Run, Stop},
-    table::{self, TABLE},
+    types::KeyContent,
+    value::{Datum, Key},
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;

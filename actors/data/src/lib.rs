@@ -11,7 +11,7 @@
 //! | [`content`] | the types of Redis: how each is kept in memory and in bytes |
 //! | [`command`] | operations on one key that have a form of their own on the wire |
 //! | [`held`] | what transactions over several keys leave in each of them |
-//! | [`run`] | any command on any keys: a command finds its keys in a [`run::Run`] and leaves them there |
+//! | [`run`] | any command on any keys: a command finds its keys in a [`commands::execution::Run`] and leaves them there |
 //! | [`entity`] | actors with a key: what a node knows of their types |
 //! | [`script`] | Lua, as Redis has it: a command that gives commands |
 //! | [`table`] | all commands with their arity, flags and keys |
@@ -21,32 +21,20 @@
 //! | [`splitmix`] | dice |
 //! | [`frame`] | what a client is told, and its bytes in RESP2 and RESP3 |
 
-pub mod args;
-pub mod command;
-pub mod content;
-pub mod database;
-pub mod datum;
+pub mod acl;
+mod commands;
+pub mod common;
+pub mod dispatch;
 pub mod entity;
-#[cfg(test)]
-mod extremes;
-mod families;
 pub mod frame;
 #[doc(hidden)]
 pub mod fuzz;
-pub mod glob;
-pub mod held;
-mod long_double;
-pub mod number;
-mod placed_bytes;
+pub mod operation;
 pub mod rdb;
-pub mod rights;
-pub mod run;
-pub mod script;
-pub mod short_bytes;
-pub mod splitmix;
-pub mod table;
+pub mod types;
+pub mod value;
 
-pub use families::{
+pub use commands::{
     Sorting, Sought, WatchedKey, Weighed, exec_arguments, keys_of_streams_at, may_amplify,
     refused_in_exec, sought,
 };

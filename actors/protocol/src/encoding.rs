@@ -332,7 +332,7 @@ pub fn fuzz(tag: u16, body: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_data::splitmix;
+    use simpledynamo_data::common::splitmix;
 
     #[test]
     fn numbers_of_every_length_are_postcards() {

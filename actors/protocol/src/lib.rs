@@ -39,4 +39,4 @@ pub mod routing;
 pub mod time;
 pub mod transaction;
 
-pub use simpledynamo_data::command;
+pub use simpledynamo_data::operation as command;

@@ -31,7 +31,7 @@ impl fmt::Display for Time {
     }
 }
 
-pub use simpledynamo_data::datum::WallMillis;
+pub use simpledynamo_data::value::WallMillis;
 
 /// Both times of one node at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -38,7 +38,7 @@ use crate::{
 use bytes::BytesMut;
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     message::{Family, Message, Request},
     ring::NodeId,

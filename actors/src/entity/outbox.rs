@@ -11,11 +11,11 @@ use crate::{
     transaction::{Transactions, WholeCommand},
 };
 use simpledynamo_data::{
-    args::Failure,
-    command::Context,
-    database::Database,
+    common::args::Failure,
     entity::{self, EntityTypes, jobs},
     frame::Frame,
+    operation::Context,
+    value::database::Database,
 };
 use simpledynamo_protocol::{
     record::Key,

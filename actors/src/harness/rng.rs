@@ -1,7 +1,7 @@
 //! The run's only source of chance: [`splitmix`], one stream a purpose.
 
 use super::fault::micros_of;
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 use std::{ops::Range, time::Duration};
 
 /// A stream of pseudo-random numbers.

@@ -7,7 +7,7 @@ use crate::{
     messages::{Completed, Verdict},
     settings::KEY_BYTES_MAX,
 };
-use simpledynamo_data::{args::Failure, database::Database};
+use simpledynamo_data::{common::args::Failure, value::database::Database};
 use simpledynamo_protocol::{
     command::Reply,
     message::Reason,

@@ -281,7 +281,7 @@ mod tests {
         };
         for step in 0..2_000 {
             let [a, b, c, d, e, f, length, most] =
-                simpledynamo_data::splitmix::nth(3, step).to_le_bytes();
+                simpledynamo_data::common::splitmix::nth(3, step).to_le_bytes();
             let (key, other) = (key_of(a, b, c), key_of(d, e, f));
             let value = (length < 200).then(|| vec![most; length.into()]);
             tables.active.set(&key, value.as_deref());

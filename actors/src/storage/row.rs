@@ -18,7 +18,7 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::{content::entity, held::HeldKey};
+use simpledynamo_data::{types::entity, value::intent::HeldKey};
 use simpledynamo_protocol::{
     encoding::Encoded,
     message::Row,

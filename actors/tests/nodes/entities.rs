@@ -8,12 +8,11 @@ use simpledynamo_actors::{
     settings::Replication,
 };
 use simpledynamo_data::{
-    command::Context,
-    database::Database,
-    datum::Datum,
+    commands::execution::{Run, Stop},
     entity::{SeenState, deliver, jobs},
     frame::Frame,
-    run::{Run, Stop},
+    operation::Context,
+    value::{Datum, database::Database},
 };
 use simpledynamo_protocol::{
     checker::history::Outcome,

@@ -5,7 +5,7 @@ use simpledynamo_actors::{
     messages::{Execute, ScanPage, Verdict},
     settings::Replication,
 };
-use simpledynamo_data::held::{Intention, RunName, RunStep, RunWord};
+use simpledynamo_data::value::intent::{Intention, RunName, RunStep, RunWord};
 use simpledynamo_protocol::{
     command::Reply,
     record::{Datum, Key},

@@ -6,8 +6,10 @@
 //! Caveat: what is stored is not a read. A replica may be behind, or hold a write that was not chosen;
 //! that is what this shows.
 
-use super::super::{ANSWER_TIME, Site, ask, unavailable};
-use super::ring::part_of_circle;
+use super::{
+    super::{ANSWER_TIME, Site, ask, unavailable},
+    ring::part_of_circle,
+};
 use axum::{
     Json,
     extract::{Path, Query, State},
@@ -18,8 +20,8 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::{
-    database::{Database, PREFIX_BYTES},
     entity::{EntityTypes, ShownEntity},
+    value::database::{Database, PREFIX_BYTES},
 };
 use simpledynamo_protocol::{
     record::{Key, Record},
@@ -230,7 +232,7 @@ fn from_hex(hex: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use simpledynamo_actors::entity::{Cx, Entity, Handle};
-    use simpledynamo_data::content::{KeyContent, StoredEntity};
+    use simpledynamo_data::types::{KeyContent, StoredEntity};
     use simpledynamo_protocol::record::{ballot::Stamp, dedup::Recent};
     use std::rc::Rc;
 

@@ -7,7 +7,7 @@
 use super::Subscription;
 use crate::resp::frame::Frame;
 use bytes::Bytes;
-use simpledynamo_data::datum::Value;
+use simpledynamo_data::value::Value;
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, VecDeque},

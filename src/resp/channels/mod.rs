@@ -23,7 +23,7 @@ use super::{
 use bytes::Bytes;
 use inbox::SubscriptionCounts;
 use simpledynamo_actors::messages::TellAll;
-use simpledynamo_data::datum::Value;
+use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{
     cell::{Cell, RefCell},

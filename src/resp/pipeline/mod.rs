@@ -26,8 +26,8 @@ use super::{
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
-    command::{Command, Reply},
-    datum::Key,
+    operation::{Command, Reply},
+    value::Key,
 };
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},

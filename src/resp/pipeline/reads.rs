@@ -11,8 +11,8 @@ use crate::resp::{
 };
 use futures::{FutureExt, future::LocalBoxFuture};
 use simpledynamo_data::{
-    command::{Applied, Command, Context, Reply, apply},
-    datum::Key,
+    operation::{Applied, Command, Context, Reply, apply},
+    value::Key,
 };
 use simpledynamo_protocol::message::status::COLLECTIONS;
 use tokio::sync::oneshot;

@@ -2,7 +2,7 @@
 
 use super::{Fake, Front, Wire, bounds::until, request, settings};
 use simpledynamo_actors::{common::peer_status::PeerConditions, settings::KEY_BYTES_MAX};
-use simpledynamo_data::database::{Database, PREFIX_BYTES};
+use simpledynamo_data::value::database::{Database, PREFIX_BYTES};
 
 /// A front end with two clients: one stays in database 0, the other is in 3.
 async fn two() -> (Front, Wire, Wire) {

@@ -1,7 +1,7 @@
 //! Keyspace notifications: what subscribers hear of commands, and of keys that have expired.
 
 use super::{Front, Wire, settings};
-use simpledynamo_data::datum::Key;
+use simpledynamo_data::value::Key;
 
 /// What the subscriber hears until now: `EVENT KEY@DATABASE`, or `KEY EVENT` where it listens to keys.
 async fn heard(subscriber: &mut Wire, wire: &mut Wire) -> String {

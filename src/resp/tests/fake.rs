@@ -11,7 +11,7 @@ use simpledynamo_actors::{
         Standing, Status, Table, TellAll, Traffic, Verdict,
     },
 };
-use simpledynamo_data::database::Database;
+use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
     command::{Applied, Context as At, apply},
     message::Reason,

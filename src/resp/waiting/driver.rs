@@ -9,7 +9,10 @@ use crate::resp::{Shared, args::Failure, data::Hands, execute::Asking, frame::Fr
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::TellAll;
-use simpledynamo_data::{content::stream::EntryId, database::Database, datum::Key};
+use simpledynamo_data::{
+    types::stream::EntryId,
+    value::{Key, database::Database},
+};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

@@ -18,7 +18,7 @@ use super::{
 };
 use bytes::Bytes;
 use simpledynamo_actors::replica::watchers::AWAITED_FOR;
-use simpledynamo_data::datum::{Key, Value};
+use simpledynamo_data::value::{Key, Value};
 use simpledynamo_protocol::ring::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use driver::Registration;
 use plan::{WaitPlan, is_nothing};
 use queues::{BlockedClient, Demand, QueueId};
-use simpledynamo_data::datum::Value;
+use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};

@@ -15,10 +15,11 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    content::stream::EntryId,
-    datum::Key,
-    entity, exec_arguments, keys_of_streams_at, number,
-    run::{Run, Stop},
+    commands::execution::{Run, Stop},
+    common::number,
+    entity, exec_arguments, keys_of_streams_at,
+    types::stream::EntryId,
+    value::Key,
 };
 use simpledynamo_protocol::transaction::KEYS_MAX;
 use std::{ops::Range, time::Duration};

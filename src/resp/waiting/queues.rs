@@ -15,8 +15,8 @@ use crate::resp::args::Failure;
 use bytes::Bytes;
 use simpledynamo_actors::replica::watchers::AWAITED_FOR;
 use simpledynamo_data::{
-    content::stream::EntryId,
-    datum::{Key, Value},
+    types::stream::EntryId,
+    value::{Key, Value},
 };
 use simpledynamo_protocol::{
     message::{News, Topic},

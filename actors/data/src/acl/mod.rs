@@ -20,7 +20,7 @@ pub use names::is_known;
 pub use selector::{Denial, RuleError, Selector, has_blanks};
 pub use touched::{AnyKey, KeyUse, Touched};
 
-use crate::args::Failure;
+use crate::common::args::Failure;
 use bytes::Bytes;
 
 /// A user's rules: his own, and further sets of rules in parentheses. A call is allowed if one set allows it as a whole.
@@ -48,7 +48,7 @@ impl Rights {
     /// It is none; nothing has changed then.
     pub fn set(&mut self, word: &Bytes) -> Result<(), RuleError> {
         let [b'(', words @ .., b')'] = &word[..] else {
-            if crate::args::is(word, "clearselectors") {
+            if crate::common::args::is(word, "clearselectors") {
                 self.others.clear();
                 return Ok(());
             }
@@ -147,7 +147,7 @@ impl Denial {
     #[must_use]
     pub fn text(&self, user: &str, command: &str, names_all: bool) -> String {
         let named = |kind: &str, name: &[u8]| {
-            let name = crate::args::text(name);
+            let name = crate::common::args::text(name);
             format!("User {user} has no permissions to access the '{name}' {kind}")
         };
         match self {

@@ -5,7 +5,7 @@ use super::{
     names,
     touched::{AnyKey, KeyUse, Touched},
 };
-use crate::glob;
+use crate::common::glob;
 use bytes::Bytes;
 
 /// Why a word is no rule, in Redis's words.
@@ -85,7 +85,7 @@ impl CommandRule {
             // `select|0`: a command with its first argument.
             let argument = self.named.strip_prefix(&*call.name).and_then(|it| it.strip_prefix('|'));
             let typed = argument.zip(call.first.as_ref());
-            return typed.is_some_and(|(argument, typed)| crate::args::is(typed, argument));
+            return typed.is_some_and(|(argument, typed)| crate::common::args::is(typed, argument));
         };
         rest.is_empty() || rest.starts_with('|')
     }
@@ -109,7 +109,7 @@ impl Selector {
     /// # Errors
     /// It is none; nothing has changed then.
     pub fn set(&mut self, word: &Bytes) -> Result<(), RuleError> {
-        let is = |names: &[&str]| names.iter().any(|name| crate::args::is(word, name));
+        let is = |names: &[&str]| names.iter().any(|name| crate::common::args::is(word, name));
         match &word[..] {
             _ if is(&["allkeys", "~*"]) => (self.all_keys, self.keys) = (true, Vec::new()),
             _ if is(&["resetkeys"]) => (self.all_keys, self.keys) = (false, Vec::new()),
@@ -182,7 +182,7 @@ impl Selector {
 
     /// The last rule in place of earlier ones that say the same, or less.
     fn add_command(&mut self, allows: bool, named: &[u8], category: Option<Categories>) {
-        let named = crate::args::text(named).to_lowercase();
+        let named = crate::common::args::text(named).to_lowercase();
         let is_in = |other: &str| {
             other.strip_prefix(&*named).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
         };

@@ -1,7 +1,7 @@
 //! What rules allow, and what calls touch.
 
 use super::*;
-use crate::{splitmix, table};
+use crate::{common::splitmix, dispatch::table};
 
 fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
@@ -57,7 +57,7 @@ fn a_command_does_to_its_keys_what_redis_says() {
     ] {
         let keys = touched(call).keys;
         let shown = |(key, does): &(Bytes, KeyUse)| {
-            format!("{}:{}", crate::args::text(key), letters(*does))
+            format!("{}:{}", crate::common::args::text(key), letters(*does))
         };
         assert_eq!(keys.iter().map(shown).collect::<Vec<_>>().join(" "), expected, "{call}");
     }
@@ -169,7 +169,7 @@ fn rights_are_shown_as_they_can_be_typed() {
     ] {
         let rights = rights_of(typed);
         let text = rights.describe();
-        assert_eq!(crate::args::text(&text), shown, "{typed}");
+        assert_eq!(crate::common::args::text(&text), shown, "{typed}");
         assert_eq!(Rights::parse(&text.into()), Ok(rights), "{typed}");
     }
     assert!(Rights::all().allow_all() && !rights_of("~* &* +@all -get").allow_all());

@@ -5,9 +5,9 @@
 
 use super::{category::Categories, names};
 use crate::{
-    args,
-    families::{geo, sort},
-    table::{CommandSpec, How},
+    commands::{geo, sort},
+    common::args,
+    dispatch::table::{CommandSpec, How},
 };
 use bytes::Bytes;
 use std::borrow::Cow;

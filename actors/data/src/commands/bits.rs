@@ -2,12 +2,14 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    args::{self, Failure, SYNTAX},
-    content::KeyContent,
+    commands::execution::{Done, LiveKey, Run},
+    common::{
+        args::{self, Failure, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, LiveKey, Run},
-    table::{CommandSpec, How},
+    types::KeyContent,
 };
 use bytes::Bytes;
 

@@ -8,8 +8,8 @@
 //! cannot use the configured size of values: a router that evaluates a read does not know it.
 
 use crate::{
-    args::{self, Failure},
-    run::{Run, Stop},
+    commands::execution::{Run, Stop},
+    common::args::{self, Failure},
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};

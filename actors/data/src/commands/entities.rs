@@ -2,14 +2,16 @@
 
 use super::wrong;
 use crate::{
-    args::{Failure, SYNTAX},
-    content::entity::{Letter, Settled, StoredEntity, Timer},
-    datum::WallMillis,
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{Failure, SYNTAX},
+        number::integer,
+    },
+    dispatch::table::{CommandSpec, How},
     entity::{self, BodyForm, Handled, Handling, HandlingError, SeenState, Waiter, jobs},
     frame::Frame,
-    number::integer,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::entity::{Letter, Settled, StoredEntity, Timer},
+    value::WallMillis,
 };
 use bytes::Bytes;
 use std::rc::Rc;

@@ -5,16 +5,16 @@
 //! looks that key up and starts again. Afterwards [`Run::changes`] gives what the keys are to hold.
 
 use crate::{
-    args::Failure,
-    command::{self, Command, Context},
-    content::{Collection, KeyContent},
-    database::Database,
-    datum::{Datum, Key, Value, WallMillis},
+    acl::ScriptUser,
+    common::{args::Failure, splitmix},
+    dispatch::{
+        script::KeyListing,
+        table::{self, How},
+    },
     frame::Frame,
-    rights::ScriptUser,
-    script::KeyListing,
-    splitmix,
-    table::{self, How},
+    operation::{self, Command, Context},
+    types::{Collection, KeyContent},
+    value::{Datum, Key, Value, WallMillis, database::Database},
 };
 use bytes::Bytes;
 use std::{borrow::Cow, collections::BTreeMap, rc::Rc};
@@ -373,7 +373,7 @@ impl Run {
         let spec = table::find(name)
             .ok_or_else(|| format!("ERR unknown command '{}'", String::from_utf8_lossy(name)))?;
         if !spec.takes(args.len()) {
-            return Err(crate::args::wrong_arguments(spec.name).into());
+            return Err(crate::common::args::wrong_arguments(spec.name).into());
         }
         match spec.run {
             How::Run(run) => {
@@ -382,7 +382,7 @@ impl Run {
                 self.check_aborted().map(|()| reply)
             }
             How::Alone(parse, shape) => {
-                let key = args.get(1).ok_or(crate::args::SYNTAX)?;
+                let key = args.get(1).ok_or(crate::common::args::SYNTAX)?;
                 let command = parse(args, self.context)?;
                 let reply = self.apply(key, &command)?;
                 Ok(shape.of(reply))
@@ -482,7 +482,7 @@ impl Run {
     /// Where the string is too long.
     pub fn set_text(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), Stop> {
         if value.len() > self.context.value_bytes_max {
-            return Err(command::TOO_LONG.into());
+            return Err(operation::TOO_LONG.into());
         }
         let live = self.get(key)?;
         if matches!(&live, Some(LiveKey { content: KeyContent::Text(old), .. }) if **old == *value)
@@ -556,7 +556,7 @@ impl Run {
                 (other, None) => other.store(expires_at),
             }
         });
-        let applied = command::apply(command, current.as_ref(), context);
+        let applied = operation::apply(command, current.as_ref(), context);
         match applied.next {
             None => {}
             Some(Datum::Tombstone { .. }) => {

@@ -5,10 +5,10 @@
 
 use super::strings::alone;
 use crate::{
-    args::{self, Failure},
-    command::{Command, Context, ExpireIf, Expiry, TtlUnit},
-    datum::WallMillis,
-    table::{CommandSpec, How},
+    common::args::{self, Failure},
+    dispatch::table::{CommandSpec, How},
+    operation::{Command, Context, ExpireIf, Expiry, TtlUnit},
+    value::WallMillis,
 };
 use bytes::Bytes;
 

@@ -10,12 +10,14 @@ use super::{
     wrong,
 };
 use crate::{
-    args::{self, SYNTAX},
-    content::SortedSet,
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::SortedSet,
 };
 use bytes::Bytes;
 

@@ -2,14 +2,16 @@
 
 use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{
-    args::{self, NOT_AN_INTEGER, SYNTAX},
-    command::{NOT_FINITE, OVERFLOW},
-    content::Hash,
+    commands::execution::{Done, Run},
+    common::{
+        args::{self, NOT_AN_INTEGER, SYNTAX},
+        long_double::LongDouble,
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    long_double::LongDouble,
-    number,
-    run::{Done, Run},
-    table::{CommandSpec, How},
+    operation::{NOT_FINITE, OVERFLOW},
+    types::Hash,
 };
 use bytes::Bytes;
 

@@ -8,9 +8,9 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
+    commands::execution::{Done, Run, Stop},
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
 };
 use bytes::Bytes;
 

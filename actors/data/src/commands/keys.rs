@@ -2,15 +2,17 @@
 
 use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
 use crate::{
-    args::{self, SYNTAX},
-    command::Command,
-    content::{Hash, KeyContent, List, Set, SortedSet},
-    database::Database,
-    datum::CollectionType,
+    commands::execution::{Done, LiveKey, Run, Stop},
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number, rdb,
-    run::{Done, LiveKey, Run, Stop},
-    table::{CommandSpec, How},
+    operation::Command,
+    rdb,
+    types::{Hash, KeyContent, List, Set, SortedSet},
+    value::{CollectionType, database::Database},
 };
 use bytes::Bytes;
 

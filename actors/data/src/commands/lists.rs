@@ -4,12 +4,14 @@
 
 use super::{SLOW_READ, SLOW_WRITE, counted, place, places, positive, wrong};
 use crate::{
-    args::{self, SYNTAX},
-    content::{List, ListEnd},
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::{List, ListEnd},
 };
 use bytes::Bytes;
 

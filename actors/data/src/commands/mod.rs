@@ -3,6 +3,7 @@
 mod bits;
 mod cost;
 pub(crate) mod entities;
+pub mod execution;
 mod expiry;
 pub(crate) mod geo;
 mod geohash;
@@ -26,10 +27,10 @@ pub(crate) use transactions::{EXEC, keys as keys_of_exec, stored_keys as stored_
 pub use transactions::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};
 
 use crate::{
-    args::{self, Failure},
+    commands::execution::{Run, Stop},
+    common::args::{self, Failure},
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    run::{Run, Stop},
-    table::{CommandSpec, How},
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -50,7 +51,7 @@ pub(crate) const ALL: &[&[CommandSpec<How>]] = &[
     plain::COMMANDS,
     transactions::COMMANDS,
     entities::COMMANDS,
-    crate::script::COMMANDS,
+    crate::dispatch::script::COMMANDS,
 ];
 
 /// Flags of commands that take longer the more elements there are.

@@ -2,11 +2,11 @@
 
 use super::wrong;
 use crate::{
-    args,
-    database::Database,
+    commands::execution::{Done, Publication, Run},
+    common::args,
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    run::{Done, Publication, Run},
-    table::{CommandSpec, How},
+    value::database::Database,
 };
 use bytes::Bytes;
 

@@ -5,9 +5,11 @@
 //! first step to the last is returned, whatever happens to the others, and no node keeps anything of a scan.
 
 use crate::{
-    args::{self, Failure},
+    common::{
+        args::{self, Failure},
+        glob,
+    },
     frame::Frame,
-    glob,
 };
 use bytes::Bytes;
 

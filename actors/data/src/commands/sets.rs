@@ -5,12 +5,14 @@ use super::{
     wrong,
 };
 use crate::{
-    args::{self, SYNTAX},
-    content::{Collection, KeyContent, Set},
+    commands::execution::{Done, LiveKey, Run, Stop},
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, LiveKey, Run, Stop},
-    table::{CommandSpec, How},
+    types::{Collection, KeyContent, Set},
 };
 use bytes::Bytes;
 use std::{collections::HashSet, rc::Rc};

@@ -2,12 +2,14 @@
 
 use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
-    args::{self, Failure, SYNTAX},
-    content::{Hash, List, Set, SortedSet},
-    datum::Value,
+    commands::execution::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+    common::{
+        args::{self, Failure, SYNTAX},
+        number,
+    },
     frame::Frame,
-    number,
-    run::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+    types::{Hash, List, Set, SortedSet},
+    value::Value,
 };
 use bytes::Bytes;
 use std::{cmp::Ordering, rc::Rc};
@@ -372,7 +374,7 @@ pub(super) fn sort(run: &mut Run, args: &[Bytes]) -> Done {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{command::Context, datum::Key};
+    use crate::{operation::Context, value::Key};
 
     #[test]
     fn the_keys_that_a_pattern_names_are_asked_for_together() {

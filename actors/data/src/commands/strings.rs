@@ -4,12 +4,12 @@
 
 use super::expiry::{self, Span};
 use crate::{
-    args::{self, Failure},
-    command::{Command, Condition, Context, Expiry},
-    content::KeyContent,
+    commands::execution::{Done, LiveKey, Run},
+    common::args::{self, Failure},
+    dispatch::table::{CommandSpec, How, Shape},
     frame::Frame,
-    run::{Done, LiveKey, Run},
-    table::{CommandSpec, How, Shape},
+    operation::{Command, Condition, Context, Expiry},
+    types::KeyContent,
 };
 use bytes::Bytes;
 

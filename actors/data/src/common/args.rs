@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::borrow::Cow;
 
-pub use crate::number::integer;
+pub use crate::common::number::integer;
 
 /// An error text with its code, as the client gets it.
 pub type Failure = Cow<'static, str>;

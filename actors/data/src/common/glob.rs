@@ -5,7 +5,7 @@
 //! compiling the pattern, it changes to a bit-parallel automaton (Shift-And), which needs one step
 //! for each byte of the text and each 64 elements of the pattern.
 
-use crate::args::Failure;
+use crate::common::args::Failure;
 
 /// The longest pattern that a client may send, bytes.
 pub const PATTERN_BYTES_MAX: usize = 4_096;

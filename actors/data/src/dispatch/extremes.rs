@@ -6,12 +6,12 @@
 //! are freed again, so the sum also measures work.
 
 use crate::{
-    command::Context,
-    datum::{Datum, Key},
+    commands::execution::{Run, Stop},
+    common::splitmix,
+    dispatch::table::{self, TABLE},
     frame::Protocol,
-    run::{Run, Stop},
-    splitmix,
-    table::{self, TABLE},
+    operation::Context,
+    value::{Datum, Key},
 };
 use bytes::Bytes;
 use std::{
@@ -115,7 +115,7 @@ fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
     assert!(allocated <= ALLOCATED_MAX, "{what}: {allocated} bytes allocated");
     assert!(reply.len() <= REPLY_MAX, "{what}: a reply of {} bytes", reply.len());
     let Err(Stop::Error(text)) = done else { return None };
-    let is_transaction = args[0] == super::families::EXEC;
+    let is_transaction = args[0] == crate::commands::EXEC;
     assert!(is_transaction || changes.is_ok_and(|changes| changes.is_empty()), "{what}: {text}");
     Some(text.into_owned())
 }

@@ -3,13 +3,15 @@
 //! Each family lists its own commands. What stands there once serves the checks, `COMMAND` and its help alike.
 
 use crate::{
-    args::Failure,
-    command::{Command, Context},
-    database::Database,
-    datum::Key,
-    families::{self, keys_of_streams_at},
+    commands::{
+        self,
+        execution::{Done, Run},
+        keys_of_streams_at,
+    },
+    common::args::Failure,
     frame::Frame,
-    run::{Done, Run},
+    operation::{Command, Context},
+    value::{Key, database::Database},
 };
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::LazyLock};
@@ -177,8 +179,8 @@ impl<R: Copy> CommandSpec<R> {
         let (first, last, step) = self.keys;
         let place = |at: i64| usize::try_from(at).unwrap_or(0);
         let mut keys: Vec<Bytes> = Vec::new();
-        if self.name == families::EXEC {
-            return families::keys_of_exec(args);
+        if self.name == commands::EXEC {
+            return commands::keys_of_exec(args);
         }
         if first > 0 {
             let end = if last < 0 {
@@ -190,7 +192,8 @@ impl<R: Copy> CommandSpec<R> {
             keys.extend(range.iter().step_by(place(step).max(1)).cloned());
         }
         if self.counted > 0 {
-            let count = args.get(self.counted).and_then(|count| crate::number::integer(count));
+            let count =
+                args.get(self.counted).and_then(|count| crate::common::number::integer(count));
             let count = usize::try_from(count.unwrap_or(0)).unwrap_or(0);
             let from = args.get(self.counted + 1..).unwrap_or_default();
             keys.extend_from_slice(from.get(..count).unwrap_or_default());
@@ -206,8 +209,8 @@ impl<R: Copy> CommandSpec<R> {
     /// The stored keys of a call from this database, each once.
     #[must_use]
     pub fn stored_keys(&self, args: &[Bytes], database: Database) -> BTreeSet<Key> {
-        if self.name == families::EXEC {
-            return families::stored_keys_of_exec(args, database);
+        if self.name == commands::EXEC {
+            return commands::stored_keys_of_exec(args, database);
         }
         self.keys_of(args).iter().map(|name| database.key(name)).collect()
     }
@@ -216,7 +219,7 @@ impl<R: Copy> CommandSpec<R> {
 /// All commands on keys, sorted by name.
 pub static TABLE: LazyLock<Vec<CommandSpec<How>>> = LazyLock::new(|| {
     let mut table: Vec<_> =
-        families::ALL.iter().flat_map(|family| family.iter().copied()).collect();
+        commands::ALL.iter().flat_map(|family| family.iter().copied()).collect();
     table.sort_by_key(|spec| spec.name);
     table
 });

@@ -5,9 +5,9 @@
 //! first, so that nobody else begins meanwhile, and deletes the key afterwards.
 
 use crate::{
-    command::{Command, TypedCommand},
-    datum::{Key, WallMillis},
-    families::entities,
+    commands::entities,
+    operation::{Command, TypedCommand},
+    value::{Key, WallMillis},
 };
 
 /// What the keys of jobs begin with. No type of entities has this name.

@@ -7,11 +7,11 @@
 //! The key is the name of the type, a slash, and the entity's own name: `counter/page/home`.
 
 use crate::{
-    args::Failure,
-    command::{Command, TypedCommand},
-    content::{KeyContent, StoredEntity},
-    datum::{Datum, Key, WallMillis},
-    families::entities,
+    commands::entities,
+    common::args::Failure,
+    operation::{Command, TypedCommand},
+    types::{KeyContent, StoredEntity},
+    value::{Datum, Key, WallMillis},
 };
 use bytes::Bytes;
 use std::{
@@ -25,8 +25,8 @@ pub mod jobs;
 mod seen;
 
 pub use crate::{
-    content::entity::{Letter, Timer},
-    families::entities::STATE,
+    commands::entities::STATE,
+    types::entity::{Letter, Timer},
 };
 pub use figures::MessageFigures;
 pub use seen::SeenState;

@@ -1,11 +1,11 @@
 //! What is stored of an entity, on its way to whoever looks at it from outside.
 
 use crate::{
-    content::{
+    types::{
         entity::StoredEntity,
         packed::{Packer, Unpacker},
     },
-    datum::Value,
+    value::Value,
 };
 use bytes::Bytes;
 

@@ -12,11 +12,9 @@
 
 use super::{Applied, Command, Condition, Context, ExpireIf, Expiry, Reply, TtlUnit};
 use crate::{
-    datum::{CollectionType, Datum, Value, WallMillis},
-    held,
-    long_double::LongDouble,
-    number,
-    run::WRONG_TYPE,
+    commands::execution::WRONG_TYPE,
+    common::{long_double::LongDouble, number},
+    value::{CollectionType, Datum, Value, WallMillis, intent},
 };
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -35,8 +33,8 @@ pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (prot
 #[must_use]
 pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
     match (command, current) {
-        (Command::Step(step), _) => return held::apply(step, current, context),
-        (_, Some(Datum::Held(held))) => return held::pass(held, command, context),
+        (Command::Step(step), _) => return intent::apply(step, current, context),
+        (_, Some(Datum::Held(held))) => return intent::pass(held, command, context),
         _ => {}
     }
     let expired = current.is_some_and(|datum| datum.expired(context.wall));

@@ -2,19 +2,20 @@
 
 use super::{Applied, Context, Reply};
 use crate::{
-    content::packed,
-    datum::{Datum, Key, Value},
+    commands::{
+        entities,
+        execution::{Run, Stop},
+    },
+    dispatch::table::{self, CommandSpec, How},
     entity,
-    families::entities,
     frame::Frame,
-    held::RunWord,
-    run::{Run, Stop},
-    table::{self, CommandSpec, How},
+    types::packed,
+    value::{Datum, Key, Value, intent::RunWord},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A command of [`crate::table`] with its arguments.
+/// A command of [`crate::dispatch::table`] with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TypedCommand {
     /// What SPOP and its kin go by, so that a second attempt chooses the same.

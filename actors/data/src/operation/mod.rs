@@ -13,10 +13,12 @@ pub(crate) use apply::{NOT_FINITE, OVERFLOW, TOO_LONG};
 pub use call::TypedCommand;
 
 use crate::{
-    args::Failure,
-    datum::{Datum, Value, WallMillis},
+    common::args::Failure,
     entity::EntityTypes,
-    held::{RunStep, RunWord},
+    value::{
+        Datum, Value, WallMillis,
+        intent::{RunStep, RunWord},
+    },
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -140,7 +142,7 @@ pub enum Command {
     /// replica may hold the rest of a write that failed, above what is chosen; only a write under a
     /// later ballot mends that, a read that finds the other two agreed does not. `OK`.
     Rewrite,
-    /// Any command of [`crate::table`] on one key, as the client typed it.
+    /// Any command of [`crate::dispatch::table`] on one key, as the client typed it.
     Call(TypedCommand),
     /// A step of a transaction over several keys.
     Step(Box<RunStep>),

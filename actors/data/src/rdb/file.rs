@@ -6,7 +6,7 @@ use super::{
     unsupported::{module_name, skip_module},
     write,
 };
-use crate::{content::KeyContent, database::Database, run::LiveKey};
+use crate::{commands::execution::LiveKey, types::KeyContent, value::database::Database};
 use bytes::Bytes;
 use crc::Digest;
 
@@ -297,7 +297,7 @@ fn is_append_only(mut from: Source) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{content::StoredEntity, rdb};
+    use crate::{rdb, types::StoredEntity};
     use std::rc::Rc;
 
     #[test]

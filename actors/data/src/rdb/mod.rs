@@ -17,9 +17,9 @@ pub use file::{File, FileEntry, FileItem, KeysInFile, Sum, put_auxiliary};
 pub use unsupported::UnsupportedValue;
 
 use crate::{
-    content::{Hash, KeyContent, List, Set, SortedSet, StoredEntity, Stream},
-    datum::CollectionType,
-    number,
+    common::number,
+    types::{Hash, KeyContent, List, Set, SortedSet, StoredEntity, Stream},
+    value::CollectionType,
 };
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc};

@@ -6,8 +6,8 @@ use super::{
     put_length, put_text,
 };
 use crate::{
-    content::stream::{Consumer, Delivery, EntryId, Group, Stream},
-    number,
+    common::number,
+    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;

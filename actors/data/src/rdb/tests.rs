@@ -1,7 +1,7 @@
 //! DUMP payloads: round trips, size limits, and the output of real servers.
 
 use super::*;
-use crate::content::{
+use crate::types::{
     entity::Letter,
     stream::{Consumer, Delivery, EntryId, Group},
 };
@@ -12,7 +12,7 @@ fn bytes(hex: &str) -> Bytes {
     (0..hex.len()).step_by(2).map(digit).collect()
 }
 
-fn restored(hex: &str) -> crate::datum::Datum {
+fn restored(hex: &str) -> crate::value::Datum {
     restore(&bytes(hex)).unwrap().store(None)
 }
 

@@ -1,7 +1,7 @@
 //! An entity as it is stored: its state, the letters that it has still to send, and its timers.
 
 use super::packed::{Packer, Unpacker};
-use crate::datum::WallMillis;
+use crate::value::WallMillis;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -123,7 +123,7 @@ impl StoredEntity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datum::Value;
+    use crate::value::Value;
 
     fn bytes(entity: &StoredEntity) -> Value {
         let mut to = Packer::default();

@@ -23,7 +23,7 @@ pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
 
-use crate::datum::{CollectionType, Datum, Value, WallMillis};
+use crate::value::{CollectionType, Datum, Value, WallMillis};
 use packed::{Packer, Unpacker};
 use std::rc::Rc;
 

@@ -3,7 +3,7 @@
 //! A number takes seven bits a byte, the low ones first; a byte string has its length in front. What is read
 //! shares the memory of the whole, so an element costs no copy.
 
-use crate::datum::Value;
+use crate::value::Value;
 use bytes::Bytes;
 
 /// Elements for which a count is believed before they are there.

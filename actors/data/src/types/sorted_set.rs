@@ -206,7 +206,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn bytes(set: &SortedSet) -> crate::datum::Value {
+    fn bytes(set: &SortedSet) -> crate::value::Value {
         let mut to = Packer::default();
         set.write_to(&mut to);
         to.into_value()

@@ -13,8 +13,8 @@
 //! mark; a key of random bytes does once in 2⁴⁴ times.
 
 use crate::{
-    args::{self, Failure},
-    datum::Key,
+    common::args::{self, Failure},
+    value::Key,
 };
 use std::{borrow::Cow, fmt, str::FromStr};
 

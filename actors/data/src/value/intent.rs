@@ -6,8 +6,8 @@
 //! of the run, and finish it: docs/protocol.md has the rules, and why they are right.
 
 use crate::{
-    command::{self, Applied, Command, Context, Reply},
-    datum::{Datum, Key, Value, WallMillis},
+    operation::{self, Applied, Command, Context, Reply},
+    value::{Datum, Key, Value, WallMillis},
 };
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc};
@@ -306,7 +306,7 @@ pub(crate) fn pass(held: &HeldKey, command: &Command, context: Context) -> Appli
         return busy(intention);
     }
     let within = Context { version: held.written, ..context };
-    let applied = command::apply(command, Some(&held.datum), within);
+    let applied = operation::apply(command, Some(&held.datum), within);
     // A read that finds the key expired deletes it, and a run that has read the key counts on what it saw.
     if let Some(intention) = held.obstacle(true).filter(|_| applied.next.is_some()) {
         return busy(intention);
@@ -434,7 +434,7 @@ mod tests {
     fn expired_key_is_not_deleted_while_a_run_has_read_it() {
         let reading = apply(&vote(1, None), Some(&live("a", Some(1_500))), now()).next.unwrap();
         let later = Context { wall: 2_000, ..now() };
-        let read = command::apply(&Command::Get, Some(&reading), later);
+        let read = operation::apply(&Command::Get, Some(&reading), later);
         assert!(matches!(word(&read), RunWord::Busy { .. }) && read.next.is_none());
     }
 
@@ -449,7 +449,7 @@ mod tests {
         let after = apply(&drop, Some(&reading), Context { version: 2, ..now() }).next.unwrap();
         assert_eq!(found(&after, 3), found(&before, 1));
         let set = Command::Append("b".into());
-        let written = command::apply(&set, Some(&after), Context { version: 3, ..now() });
+        let written = operation::apply(&set, Some(&after), Context { version: 3, ..now() });
         assert_eq!(written.next, Some(live("ab", None)), "the next write has the record's version");
     }
 

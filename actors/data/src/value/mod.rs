@@ -1,6 +1,13 @@
 //! Keys, values, and what a key holds.
 
-use crate::{content::entity, held::HeldKey, placed_bytes::PlacedBytes};
+pub mod database;
+pub mod intent;
+pub(crate) mod placed_bytes;
+
+use crate::{
+    types::entity,
+    value::{intent::HeldKey, placed_bytes::PlacedBytes},
+};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -170,7 +177,7 @@ pub enum Datum {
     Packed {
         /// Which type.
         kind: CollectionType,
-        /// All of it, as [`crate::content`] writes it.
+        /// All of it, as [`crate::types`] writes it.
         value: Value,
         /// When it ends, milliseconds since the Unix epoch.
         expires_at: Option<WallMillis>,

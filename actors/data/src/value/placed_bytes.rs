@@ -4,7 +4,7 @@
 //! the key. So the first one that asks leaves the place in the key, and copies carry it along. The place is no part of what
 //! the key is: it is not compared, hashed or sent.
 
-use crate::short_bytes::ShortBytes;
+use crate::common::short_bytes::ShortBytes;
 use sha1::{Digest, Sha1};
 use std::{
     cmp::Ordering,

@@ -6,7 +6,7 @@ use crate::{
     command::{Command, Condition, Context, Expiry, Reply, apply},
     record::{Datum, Value},
 };
-use simpledynamo_data::{datum::CollectionType, entity::EntityTypes};
+use simpledynamo_data::{entity::EntityTypes, value::CollectionType};
 
 /// The register of one key.
 #[derive(Clone, Copy, Debug)]

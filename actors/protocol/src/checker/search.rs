@@ -36,7 +36,7 @@
 )]
 
 use super::needs::{self, Needs};
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 use std::collections::BTreeMap;
 
 /// What is checked: a deterministic state machine.

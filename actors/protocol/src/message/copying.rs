@@ -69,8 +69,8 @@ pub struct Row {
     pub key: Key,
     /// What is held of it.
     pub stamp: Stamp,
-    /// When it expires; none without expiry. [`ASK_ABSENT`](simpledynamo_data::held::ASK_ABSENT) and
-    /// [`ASK_PRESENT`](simpledynamo_data::held::ASK_PRESENT) where a transaction is at the key.
+    /// When it expires; none without expiry. [`ASK_ABSENT`](simpledynamo_data::value::intent::ASK_ABSENT) and
+    /// [`ASK_PRESENT`](simpledynamo_data::value::intent::ASK_PRESENT) where a transaction is at the key.
     pub expires_at: Option<u64>,
     /// When it was deleted; none while it lives.
     pub deleted_at: Option<u64>,

@@ -7,7 +7,7 @@ use crate::record::{ballot::Stamp, dedup::Recent};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-pub use simpledynamo_data::datum::{CollectionType, Datum, Key, Value};
+pub use simpledynamo_data::value::{CollectionType, Datum, Key, Value};
 
 /// One state of one key's register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 //! database that has keys its number, its live keys and those that expire.
 
 use crate::time::WallMillis;
-use simpledynamo_data::database::DATABASES;
+use simpledynamo_data::value::database::DATABASES;
 use std::collections::{BTreeMap, btree_map::Entry};
 
 /// Keys as clients count them.

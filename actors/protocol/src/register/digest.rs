@@ -16,9 +16,11 @@ use crate::{
     time::WallMillis,
 };
 use simpledynamo_data::{
-    database::{DATABASES, Database},
-    held::{ASK_ABSENT, ASK_PRESENT},
-    splitmix,
+    common::splitmix,
+    value::{
+        database::{DATABASES, Database},
+        intent::{ASK_ABSENT, ASK_PRESENT},
+    },
 };
 use std::collections::BTreeMap;
 

@@ -30,7 +30,7 @@ use crate::{
     ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };
-use simpledynamo_data::held::ASK_PRESENT;
+use simpledynamo_data::value::intent::ASK_PRESENT;
 use std::{collections::BTreeMap, time::Duration};
 
 use super::catchup::{ASK_TIMEOUT, LIST_ROWS};

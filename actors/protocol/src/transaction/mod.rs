@@ -23,13 +23,15 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    args::Failure,
-    command::{Command, Context, Reply},
-    database::Database,
-    datum::{Datum, Key},
+    commands::execution::{Publication, Run, Stop},
+    common::args::Failure,
     frame::Frame,
-    held::{ANY_VERSION, Intention, RunName, RunStep, RunWord, fingerprint},
-    run::{Publication, Run, Stop},
+    operation::{Command, Context, Reply},
+    value::{
+        Datum, Key,
+        database::Database,
+        intent::{ANY_VERSION, Intention, RunName, RunStep, RunWord, fingerprint},
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

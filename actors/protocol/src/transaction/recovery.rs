@@ -4,9 +4,9 @@
 //! when it has met the same intent several times. The sweep does so for keys that no request uses.
 
 use super::{KeyAnswer, Registers, Vote, at_each, release};
-use simpledynamo_data::{
-    datum::Key,
-    held::{HeldKey, RunName, RunStep, RunWord},
+use simpledynamo_data::value::{
+    Key,
+    intent::{HeldKey, RunName, RunStep, RunWord},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,11 +7,12 @@
 
 use bytes::Bytes;
 use simpledynamo_data::{
-    WatchedKey,
-    database::Database,
-    exec_arguments,
+    WatchedKey, exec_arguments,
     frame::Frame,
-    held::{ANY_VERSION, RunName, RunStep, RunWord},
+    value::{
+        database::Database,
+        intent::{ANY_VERSION, RunName, RunStep, RunWord},
+    },
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},

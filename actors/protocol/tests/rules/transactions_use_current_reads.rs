@@ -3,11 +3,13 @@
 
 use bytes::Bytes;
 use simpledynamo_data::{
-    database::Database,
+    commands::execution::STEPS_ALONE,
     exec_arguments,
     frame::Frame,
-    held::{HeldKey, Intention, RunName, RunStep, RunWord, is_of_tombstone},
-    run::STEPS_ALONE,
+    value::{
+        database::Database,
+        intent::{HeldKey, Intention, RunName, RunStep, RunWord, is_of_tombstone},
+    },
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},

@@ -2,7 +2,7 @@
 //!
 //! The model: one replica is ahead in some buckets for good. Each answer also differs in a random tenth of the buckets.
 
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     message::{Digests, Listed, Message},
     register::{

@@ -1,6 +1,6 @@
 //! The run's only source of chance: [`splitmix`], a seed a stream.
 
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 
 /// A stream of pseudo-random numbers.
 #[derive(Clone, Debug)]

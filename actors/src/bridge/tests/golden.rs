@@ -282,7 +282,7 @@ fn changed_bodies_are_read_as_postcard_reads_them() {
                 message.put_body(&mut body);
             }
             let [how, at, byte, shift, ..] =
-                simpledynamo_data::splitmix::nth(7, change).to_le_bytes();
+                simpledynamo_data::common::splitmix::nth(7, change).to_le_bytes();
             let (at, byte) = (usize::from(at) % (body.len() + 1), byte >> (shift % 8));
             let removed = at..body.len().min(at + usize::from(how % 2));
             body.splice(removed, (how > 64).then_some(byte));

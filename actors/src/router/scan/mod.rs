@@ -20,7 +20,7 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
-use simpledynamo_data::{frame::Frame, held::ASK_PRESENT};
+use simpledynamo_data::{frame::Frame, value::intent::ASK_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
     message::{self, Ask, AskDigests, AskList, Digests, Listed, Reason, Row},

@@ -2,12 +2,17 @@
 
 use super::replied;
 use crate::{
-    args::{self, SYNTAX},
-    content::{Set, SortedSet},
-    families::{cost, sets::put},
+    commands::{
+        cost,
+        execution::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+        sets::put,
+    },
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
     frame::Frame,
-    number,
-    run::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+    types::{Set, SortedSet},
 };
 use bytes::Bytes;
 use std::{collections::HashMap, rc::Rc};

@@ -8,12 +8,14 @@ use super::{
     scan::ElementScan, wrong,
 };
 use crate::{
-    args::{self, SYNTAX},
-    content::SortedSet,
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::SortedSet,
 };
 use bytes::Bytes;
 use combine::{Combine, combined, stored};
@@ -503,7 +505,7 @@ fn zscan(run: &mut Run, args: &[Bytes]) -> Done {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Context;
+    use crate::operation::Context;
     use proptest::prelude::*;
 
     /// The sum of the replies and the resulting set, with so many members in each command.

@@ -2,12 +2,18 @@
 
 use super::replied;
 use crate::{
-    args::{self, Failure, NOT_AN_INTEGER, SYNTAX},
-    content::{Bound, SortedSet},
-    families::{places, sets::put, wrong},
+    commands::{
+        execution::{Done, Run},
+        places,
+        sets::put,
+        wrong,
+    },
+    common::{
+        args::{self, Failure, NOT_AN_INTEGER, SYNTAX},
+        number,
+    },
     frame::Frame,
-    number,
-    run::{Done, Run},
+    types::{Bound, SortedSet},
 };
 use bytes::Bytes;
 use std::ops::Range;

@@ -2,11 +2,14 @@
 
 use super::{BAD_ID, StreamRead, bound, check_pending, id, no_group, shown, wrong};
 use crate::{
-    args::{self, SYNTAX},
-    content::stream::{Consumer, Delivery, EntryId, Group, Stream},
-    families::{cost, help, no_subcommand},
+    commands::{
+        cost,
+        execution::{Done, Run, Stop},
+        help, no_subcommand,
+    },
+    common::args::{self, SYNTAX},
     frame::Frame,
-    run::{Done, Run, Stop},
+    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
 };
 use bytes::Bytes;
 

@@ -2,11 +2,13 @@
 
 use super::shown;
 use crate::{
-    args::{self, SYNTAX},
-    content::stream::{Consumer, Delivery, EntryId, Group, Stream},
-    families::{help, no_subcommand},
+    commands::{
+        execution::{Done, Run},
+        help, no_subcommand,
+    },
+    common::args::{self, SYNTAX},
     frame::Frame,
-    run::{Done, Run},
+    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -6,12 +6,14 @@ mod pending;
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    args::{self, Failure, SYNTAX},
-    content::stream::{EntryId, Stream},
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, Failure, SYNTAX},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::stream::{EntryId, Stream},
 };
 use bytes::Bytes;
 

@@ -2,12 +2,16 @@
 
 use super::{bound, check_pending, groups::ids, id, no_group, shown, wrong};
 use crate::{
-    args::{self, SYNTAX},
-    content::stream::{Delivery, EntryId, Group, Stream},
-    families::cost,
+    commands::{
+        cost,
+        execution::{Done, Run},
+    },
+    common::{
+        args::{self, SYNTAX},
+        number,
+    },
     frame::Frame,
-    number,
-    run::{Done, Run},
+    types::stream::{Delivery, EntryId, Group, Stream},
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;

@@ -4,11 +4,13 @@
 //! costs only the size of its arguments and of its reply needs no estimate.
 
 use crate::{
-    content::List,
-    families::cost::{ReplyBudget, stored_bytes},
+    commands::{
+        cost::{ReplyBudget, stored_bytes},
+        execution::{Run, Stop},
+    },
+    dispatch::table,
     frame::Frame,
-    run::{Run, Stop},
-    table,
+    types::List,
 };
 use bytes::Bytes;
 

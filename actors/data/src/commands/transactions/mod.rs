@@ -3,14 +3,15 @@
 mod budget;
 
 use crate::{
-    args::{self, Failure},
-    content::packed,
-    database::Database,
-    datum::Key,
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, Failure},
+        number,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    number,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::packed,
+    value::{Key, database::Database},
 };
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -51,7 +52,7 @@ pub struct WatchedKey {
     pub database: Option<Database>,
     /// The client's name of it.
     pub key: Bytes,
-    /// The [fingerprint](crate::held::fingerprint) of the state that was seen.
+    /// The [fingerprint](crate::value::intent::fingerprint) of the state that was seen.
     pub version: u64,
 }
 
@@ -98,7 +99,7 @@ pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     let Some((watched, commands)) = parts(args) else { return Vec::new() };
     let mut keys: Vec<Bytes> = watched.into_iter().map(|watched| watched.key).collect();
     for command in &commands {
-        let spec = command.first().and_then(|name| crate::table::find(name));
+        let spec = command.first().and_then(|name| crate::dispatch::table::find(name));
         keys.extend(spec.map_or_else(Vec::new, |spec| spec.keys_of(command)));
     }
     keys
@@ -111,7 +112,7 @@ pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     let mut keys: BTreeSet<Key> = watched.iter().map(key).collect();
     let mut database = begin;
     for command in &commands {
-        let Some(spec) = command.first().and_then(|name| crate::table::find(name)) else {
+        let Some(spec) = command.first().and_then(|name| crate::dispatch::table::find(name)) else {
             continue;
         };
         keys.extend(spec.stored_keys(command, database));

@@ -6,11 +6,11 @@ use super::{
     listing, values,
 };
 use crate::{
-    args::{self, Failure},
+    acl::{ScriptUser, Touched},
+    commands::execution::{Done, KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
+    common::args::{self, Failure},
+    dispatch::table::{self, CommandSpec, How},
     frame::Frame,
-    rights::{ScriptUser, Touched},
-    run::{Done, KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
-    table::{self, CommandSpec, How},
 };
 use bytes::Bytes;
 use mlua::{Error, MultiValue, Value};

@@ -8,7 +8,7 @@
 //!
 //! Caveat: a chain of keys, each named by the value of the one before, still takes one restart for each key.
 
-use crate::{datum::Key, run::Run};
+use crate::{commands::execution::Run, value::Key};
 
 /// Keys that a run has before guessing starts. Small scripts never lock a key that they do not need.
 const KEYS_MIN: usize = 24;

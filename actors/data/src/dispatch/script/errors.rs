@@ -4,7 +4,7 @@ use super::{
     budget::{Budget, Halt},
     values::ReplyBuilder,
 };
-use crate::{args::Failure, frame::Frame};
+use crate::{common::args::Failure, frame::Frame};
 use mlua::{Error, Function, Lua, LuaString, Value};
 use std::{cell::Cell, rc::Rc};
 

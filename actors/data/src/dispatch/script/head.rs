@@ -1,6 +1,6 @@
 //! The first line of a script, where it begins with `#!`: its language and what it may do.
 
-use crate::args::{self, Failure};
+use crate::common::args::{self, Failure};
 
 /// What a script may say of itself. Only the first has a meaning here: no node is short of memory, stale, or without
 /// some of the keys.

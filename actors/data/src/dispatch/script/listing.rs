@@ -6,13 +6,15 @@
 //! Caveat: a listing is no snapshot, and it is not checked when the script commits. It does reflect the script's own writes.
 
 use crate::{
-    args::{self, Failure},
-    content::packed,
-    database::Database,
+    commands::execution::{Done, Run, Stop},
+    common::{
+        args::{self, Failure},
+        glob,
+    },
+    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    glob,
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    types::packed,
+    value::database::Database,
 };
 use bytes::Bytes;
 use sha1::{Digest, Sha1};
@@ -118,7 +120,7 @@ pub(super) fn eval_listed(run: &mut Run, mut args: &[Bytes]) -> Done {
         }));
         args = rest;
     }
-    if let Some(spec) = args.first().and_then(|name| crate::table::find(name)) {
+    if let Some(spec) = args.first().and_then(|name| crate::dispatch::table::find(name)) {
         run.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
     }
     run.execute(args)

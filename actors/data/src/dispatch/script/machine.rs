@@ -14,9 +14,9 @@ use super::{
     values::{self, ReplyBuilder},
 };
 use crate::{
+    acl::ScriptUser,
+    commands::execution::{Done, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Run, Stop},
     frame::Frame,
-    rights::ScriptUser,
-    run::{Done, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Run, Stop},
 };
 use bytes::Bytes;
 use mlua::{

@@ -32,10 +32,10 @@ pub(crate) use listing::KeyListing;
 pub use listing::{ListingRequest, may_list};
 
 use crate::{
-    args,
-    rights::{Rights, ScriptUser},
-    run::{Done, Run, Stop},
-    table::{CommandSpec, How},
+    acl::{Rights, ScriptUser},
+    commands::execution::{Done, Run, Stop},
+    common::args,
+    dispatch::table::{CommandSpec, How},
 };
 use bytes::Bytes;
 use head::ScriptHead;
@@ -103,7 +103,7 @@ pub fn check(run: &mut Run, script: &Bytes) -> Result<(), Stop> {
 fn eval(run: &mut Run, args: &[Bytes], read_only: bool) -> Done {
     run.check_aborted()?;
     let [_, script, count, rest @ ..] = args else {
-        return Err(super::families::wrong(args).into());
+        return Err(crate::commands::wrong(args).into());
     };
     let count = args::need_integer(count)?;
     let count = usize::try_from(count).map_err(|_| "ERR Number of keys can't be negative")?;

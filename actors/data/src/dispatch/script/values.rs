@@ -1,7 +1,7 @@
 //! Replies as Lua sees them, and what a script returns as a reply.
 
 use super::budget::{Budget, VALUE_STEPS};
-use crate::{datum, frame::Frame, number};
+use crate::{common::number, frame::Frame, value};
 use mlua::{Error, Lua, LuaString, Table, Value};
 
 /// Arrays within arrays that a script may return.
@@ -158,7 +158,7 @@ impl<'a> ReplyBuilder<'a> {
             Value::String(text) => {
                 let text = text.as_bytes();
                 self.reserve(text.len())?;
-                Frame::Bulk(datum::Value::from(&*text))
+                Frame::Bulk(value::Value::from(&*text))
             }
             Value::Integer(number) => Frame::Int(*number),
             // A fraction is cut, as in Redis.

@@ -22,7 +22,7 @@ use crate::{
     ring::NodeId,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use simpledynamo_data::short_bytes::ShortBytes;
+use simpledynamo_data::common::short_bytes::ShortBytes;
 use std::fmt;
 
 /// Bytes of stored results in one record: a frame (2 MiB) less the largest value (1 MiB), the

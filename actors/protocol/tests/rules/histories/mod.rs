@@ -1,7 +1,7 @@
 //! Histories for tests: written by hand, or recorded from a true atomic register that a random
 //! schedule drives.
 
-use simpledynamo_data::splitmix;
+use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
     checker::history::{History, Operation, Outcome},
     command::{Command, Condition, Context, Expiry, Reply, apply},

@@ -2,10 +2,9 @@
 
 use super::eval_in;
 use crate::{
-    command::Context,
-    database::Database,
-    datum::{Datum, Key},
-    run::{Run, STEPS_ALONE, Stop},
+    commands::execution::{Run, STEPS_ALONE, Stop},
+    operation::Context,
+    value::{Datum, Key, database::Database},
 };
 use std::collections::BTreeSet;
 

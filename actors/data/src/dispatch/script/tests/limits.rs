@@ -2,9 +2,9 @@
 
 use super::{eval_as_a_node, eval_in, gives, run};
 use crate::{
-    datum::Key,
+    commands::execution::{Run, STEPS_ALONE, Stop},
     exec_arguments,
-    run::{Run, STEPS_ALONE, Stop},
+    value::Key,
 };
 use bytes::Bytes;
 

@@ -6,10 +6,10 @@ mod listing;
 mod patterns;
 
 use crate::{
-    command::Context,
-    datum::Key,
+    commands::execution::{Run, STEPS_ALONE, Stop},
     frame::{Frame, Protocol},
-    run::{Run, STEPS_ALONE, Stop},
+    operation::Context,
+    value::Key,
 };
 use bytes::Bytes;
 
@@ -74,7 +74,7 @@ fn values_go_both_ways() {
 
 #[test]
 fn errors_are_told_with_their_line() {
-    let sha = crate::script::name_of(b"\nreturn redis.call('incr', 'k', 1)");
+    let sha = crate::dispatch::script::name_of(b"\nreturn redis.call('incr', 'k', 1)");
     gives(
         "\nreturn redis.call('incr', 'k', 1)",
         &["k"],

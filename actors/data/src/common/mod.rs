@@ -1,0 +1,8 @@
+//! Utilities: argument parsing, numbers, glob patterns, small byte strings and an RNG.
+
+pub mod args;
+pub mod glob;
+pub(crate) mod long_double;
+pub mod number;
+pub mod short_bytes;
+pub mod splitmix;
