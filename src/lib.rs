@@ -4,18 +4,27 @@
 
 mod api;
 mod backup;
+#[doc(hidden)]
 pub mod cli;
+#[doc(hidden)]
 pub mod common;
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod flow;
 #[doc(hidden)]
 pub mod fuzz;
+#[doc(hidden)]
 pub mod http;
 mod local;
 pub mod processes;
+#[doc(hidden)]
 pub mod resp;
+#[doc(hidden)]
 pub mod server;
+#[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
 pub mod users;
 
 /// The examples of `docs/actors.md`, compiled and run.

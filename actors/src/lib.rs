@@ -40,21 +40,33 @@
 //! The modules are layers: an actor imports those that it starts or steers, and speaks to those above it through
 //! recipients of single messages. `tests/tidy.rs` fails where two import each other.
 
+#[doc(hidden)]
 pub mod bridge;
 #[cfg(feature = "broken-rules")]
+#[doc(hidden)]
 pub mod broken;
+#[doc(hidden)]
 pub mod common;
+#[doc(hidden)]
 pub mod coordinator;
+#[doc(hidden)]
 pub mod detector;
 pub mod entity;
+#[doc(hidden)]
 pub mod flow;
 #[cfg(feature = "harness")]
 pub mod harness;
+#[doc(hidden)]
 pub mod membership;
 pub mod messages;
+#[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
 pub mod replica;
+#[doc(hidden)]
 pub mod router;
 pub mod settings;
+#[doc(hidden)]
 pub mod storage;
+#[doc(hidden)]
 pub mod transaction;

@@ -19,14 +19,15 @@ use simpledynamo_data::{
     value::{
         Key,
         database::Database,
-        intent::{HeldKey, RunName, RunWord},
+        intent::{LockedKey, TxnId, TxnReply},
     },
 };
 use simpledynamo_protocol::{
     ring::NodeId,
     time::{Now, WallMillis},
     transaction::{
-        self, Done, KeyAnswer, KeyReads, Obstacle, Patience, REMEMBERED, Registers, RunWork, Whole,
+        self, Done, KeyAnswer, KeyReads, Obstacle, Patience, REMEMBERED, Registers, TxnResult,
+        TxnWork,
     },
 };
 use std::{
@@ -86,7 +87,7 @@ pub enum Maker {
     /// The front end, for its clients.
     Clients,
     /// The node itself, for entities.
-    Letters,
+    Outbox,
     /// The program that the node is a part of.
     Program,
     /// The sweep and scans, which only recover the runs of others.
@@ -110,14 +111,14 @@ struct Making {
     turns: Turns,
     long_scripts: Semaphore,
     /// Commit markers and refusals whose removal is scheduled.
-    to_forget: RefCell<BTreeSet<(Key, RunName)>>,
+    to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
     /// Marks of runs that every key has finished, to be removed together.
-    marks: RefCell<Vec<(Key, RunName)>>,
+    marks: RefCell<Vec<(Key, TxnId)>>,
 }
 
 /// A command that is to take effect as a whole.
 #[derive(Clone, Debug)]
-pub struct WholeCommand {
+pub struct AtomicCommand {
     /// Its name first.
     pub args: Vec<Bytes>,
     /// Whose keys it names.
@@ -147,12 +148,12 @@ impl Making {
 
     /// The next name. Its second number is the time, and always more than the last one was; with the node, the maker and
     /// the time of its start that is a name of its own.
-    fn next_name(&self) -> RunName {
+    fn next_name(&self) -> TxnId {
         // 43 bits of milliseconds, and room for a quarter of a million names of each maker in each.
         let time = (self.clock.now().wall & ((1 << 43) - 1)) << 20;
         let number = time.max(self.last.get() + 4);
         self.last.set(number);
-        RunName(u64::from(self.me.0) << 44 ^ self.began, number | self.maker as u64)
+        TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.maker as u64)
     }
 
     fn roll(&self) -> u64 {
@@ -163,7 +164,7 @@ impl Making {
     }
 
     /// Removes marks, for as long as some of their keys do not answer and might.
-    async fn forget(self: Rc<Self>, marks: Vec<(Key, RunName)>) {
+    async fn forget(self: Rc<Self>, marks: Vec<(Key, TxnId)>) {
         let way = self.way(false, REMEMBERED);
         let (mut left, mut tries) = (marks, 0);
         while !left.is_empty() && way.pause(tries).await {
@@ -188,7 +189,7 @@ impl Registers for KeyWay {
         join_all(ends).await
     }
 
-    async fn compute(&self, work: RunWork) -> Done {
+    async fn compute(&self, work: TxnWork) -> Done {
         if self.computed.get() > COMPUTE_MAX {
             // A script fails without steps. Other commands need none.
             return work.carry_out(0);
@@ -211,7 +212,7 @@ impl Registers for KeyWay {
         alone.unwrap_or(done)
     }
 
-    fn name(&self) -> RunName {
+    fn name(&self) -> TxnId {
         self.shared.next_name()
     }
 
@@ -225,7 +226,7 @@ impl Registers for KeyWay {
         self.shared.clock.now()
     }
 
-    fn forget_later(&self, run: RunName, keys: Vec<Key>) {
+    fn forget_later(&self, run: TxnId, keys: Vec<Key>) {
         let mut scheduled = self.shared.to_forget.borrow_mut();
         let mut marks: Vec<_> = keys.into_iter().map(|key| (key, run)).collect();
         marks.retain(|mark| scheduled.len() < TO_FORGET_MAX && scheduled.insert(mark.clone()));
@@ -244,7 +245,7 @@ impl Registers for KeyWay {
         });
     }
 
-    fn forget_soon(&self, run: RunName, keys: &[Key]) {
+    fn forget_soon(&self, run: TxnId, keys: &[Key]) {
         let mut marks = self.shared.marks.borrow_mut();
         let is_first = marks.is_empty();
         marks.extend(keys.iter().map(|key| (key.clone(), run)));
@@ -314,19 +315,19 @@ impl Transactions {
     /// An error for the client. Where it does not begin with `UNKNOWN`, nothing has taken effect.
     pub async fn execute(
         &self,
-        command: WholeCommand,
+        command: AtomicCommand,
         known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<Whole, Failure> {
+    ) -> Result<TxnResult, Failure> {
         let task = tokio::task::spawn_local(self.clone().carry_out(command, known));
         task.await.unwrap_or_else(|_| Err("UNKNOWN - the node gave the transaction up".into()))
     }
 
     async fn carry_out(
         self,
-        command: WholeCommand,
+        command: AtomicCommand,
         known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<Whole, Failure> {
-        let WholeCommand { args, database, mut keys, context, keep } = command;
+    ) -> Result<TxnResult, Failure> {
+        let AtomicCommand { args, database, mut keys, context, keep } = command;
         // A script names its keys in any order, and may repeat them.
         keys.sort_unstable();
         keys.dedup();
@@ -338,7 +339,7 @@ impl Transactions {
                 (turns, PATIENCE.saturating_sub(began.elapsed()))
             }
             // Nobody tries again for an entity. Its turn comes.
-            Maker::Letters | Maker::Program | Maker::Recovery => (turns.await, PATIENCE),
+            Maker::Outbox | Maker::Program | Maker::Recovery => (turns.await, PATIENCE),
         };
         let way = self.0.way(keep, patience);
         let done = transaction::execute(
@@ -350,7 +351,7 @@ impl Transactions {
             self.0.roll(),
         );
         let whole = done.await;
-        if let Ok(Whole { committed: Some(committed), .. }) = &whole {
+        if let Ok(TxnResult { committed: Some(committed), .. }) = &whole {
             let (shared, committed) = (self.0.clone(), committed.clone());
             // The client need not wait until every key knows.
             tokio::task::spawn_local(async move {
@@ -378,7 +379,7 @@ impl Transactions {
     }
 
     /// Recovers a run that `held`, a state of `key`, shows, unless only a scheduled removal is left.
-    pub(crate) async fn recover(&self, key: &Key, held: &HeldKey, run: RunName) {
+    pub(crate) async fn recover(&self, key: &Key, held: &LockedKey, run: TxnId) {
         let is_open = held.intentions.iter().any(|intent| intent.run == run && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), run)) {
             transaction::recover(&self.0.way(false, PATIENCE), key, held, run).await;
@@ -395,12 +396,12 @@ impl Transactions {
         command: Command,
         (context, keep): (Context, bool),
         known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<Whole, Failure> {
+    ) -> Result<TxnResult, Failure> {
         let read = command.is_read();
         let end = self.0.way(keep, PATIENCE).start(key.clone(), command.clone()).await.ok();
         match errors::told(end, read)? {
             Reply::Word(word) => self.go_on(key, &command, *word, (context, keep), known).await,
-            reply => Ok(Whole { reply: reply.into(), committed: None, published: Vec::new() }),
+            reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
         }
     }
 
@@ -412,23 +413,23 @@ impl Transactions {
         &self,
         key: &Key,
         command: &Command,
-        word: RunWord,
+        word: TxnReply,
         (context, keep): (Context, bool),
         known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<Whole, Failure> {
+    ) -> Result<TxnResult, Failure> {
         let way = self.0.way(keep, PATIENCE);
         let (mut word, mut patience) = (word, Patience::default());
         for tries in 1.. {
             let other = match word {
-                RunWord::Busy { run, first } => {
+                TxnReply::Busy { run, first } => {
                     let in_the_way = vec![Obstacle { key: key.clone(), run, first }];
                     if !patience.wait(&way, tries, in_the_way).await {
                         return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
                     }
                     None
                 }
-                RunWord::Needs(other) => Some(Some(other)),
-                RunWord::Alone => Some(None),
+                TxnReply::Needs(other) => Some(Some(other)),
+                TxnReply::Alone => Some(None),
                 _ => return Err("ERR a key told something that nobody asked".into()),
             };
             if let Some(other) = other {
@@ -440,7 +441,7 @@ impl Transactions {
                 Some(KeyAnswer::Word(next)) => word = next,
                 Some(KeyAnswer::Reply(reply)) => {
                     let reply = Frame::from(reply);
-                    return Ok(Whole { reply, committed: None, published: Vec::new() });
+                    return Ok(TxnResult { reply, committed: None, published: Vec::new() });
                 }
                 Some(KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text)) => return Err(text),
                 None => break,
@@ -457,7 +458,7 @@ fn with_more_keys(
     other: Option<Key>,
     context: Context,
     keep: bool,
-) -> Result<WholeCommand, Failure> {
+) -> Result<AtomicCommand, Failure> {
     let Command::Call(call) = command else {
         return Err("ERR the command needs another key".into());
     };
@@ -468,5 +469,5 @@ fn with_more_keys(
     keys.extend(other.map(|name| database.key(&name)));
     keys.sort_unstable();
     keys.dedup();
-    Ok(WholeCommand { args, database, keys, context, keep })
+    Ok(AtomicCommand { args, database, keys, context, keep })
 }

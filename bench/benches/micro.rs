@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use divan::{Bencher, black_box, counter::ItemsCount};
 use simpledynamo::fuzz::requests;
 use simpledynamo_actors::bridge::codec::{Decoder, encode};
-use simpledynamo_protocol::{record::{ballot::{Ballot, Stamp}, dedup::Recent, Datum, Key, Record}, message::{Accept, Ask, Message, Prepare, Query}, register::acceptor::{Acceptor, Durable, Standing}, ring::NodeId};
+use simpledynamo_protocol::{record::{ballot::{Ballot, Stamp}, dedup::DedupTable, Datum, Key, Record}, message::{Accept, Ask, Message, Prepare, Query}, register::acceptor::{Acceptor, Durable, VoterState}, ring::NodeId};
 
 const ME: NodeId = NodeId(5554);
 const PEER: NodeId = NodeId(5556);
@@ -35,7 +35,7 @@ fn stamp(round: u64) -> Stamp {
 /// A key's state with a value of 100 B.
 fn record(round: u64) -> Record {
     let datum = Datum::Live { value: vec![b'v'; 100].into(), expires_at: None };
-    Record { stamp: stamp(round), datum, recent: Recent::default() }
+    Record { stamp: stamp(round), datum, recent: DedupTable::default() }
 }
 
 fn accept() -> Message {
@@ -62,7 +62,7 @@ fn codec_decode_accept(bencher: Bencher) {
 /// Phase two at a replica, of a new version of a key it holds.
 #[divan::bench]
 fn acceptor_accept(bencher: Bencher) {
-    let mut acceptor = Acceptor::new(ME, Durable::default(), Standing::Voter);
+    let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
     let ask = Accept { key: key(), record: record(2) };
     bencher.with_inputs(|| ask.clone()).bench_local_values(|ask| {
@@ -75,7 +75,7 @@ fn acceptor_accept(bencher: Bencher) {
 /// Phase one at a replica, each time of a larger ballot.
 #[divan::bench]
 fn acceptor_prepare(bencher: Bencher) {
-    let mut acceptor = Acceptor::new(ME, Durable::default(), Standing::Voter);
+    let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
     let (stored, mut effects, mut round) = (record(1), Vec::new(), 1);
     let key = key();
     bencher.bench_local(|| {
@@ -90,7 +90,7 @@ fn acceptor_prepare(bencher: Bencher) {
 /// A read at a replica whose state is what the asker believes.
 #[divan::bench]
 fn acceptor_query(bencher: Bencher) {
-    let acceptor = Acceptor::new(ME, Durable::default(), Standing::Voter);
+    let acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
     let ask = Ask { incarnation: 1, asker: 1, n: 1 };
     let query = Query { key: key(), ask, have: Some(stored.stamp) };

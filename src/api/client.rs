@@ -3,7 +3,7 @@
 //! Connections are kept for the next message. A node that does not answer is passed over, and whoever answered last is
 //! asked first.
 
-use super::{Asked, Errand, watch::Watching};
+use super::{ApiRequest, Asked, watch::Watching};
 use crate::{
     config::{Cluster, Node},
     local::client::{Client, Reply as Answer},
@@ -38,13 +38,16 @@ struct Guest {
 }
 
 /// Sees to errands for as long as anybody may have one.
-pub(super) async fn run_errands(cluster: Cluster, mut errands: mpsc::UnboundedReceiver<Errand>) {
+pub(super) async fn run_errands(
+    cluster: Cluster,
+    mut errands: mpsc::UnboundedReceiver<ApiRequest>,
+) {
     let guest = Rc::new(Guest { cluster, idle: RefCell::default(), last: RefCell::default() });
     let room = Arc::new(Semaphore::new(AT_ONCE));
     while let Some(errand) = errands.recv().await {
         let Asked { command, reply, .. } = match errand {
-            Errand::Ask(asked) => asked,
-            Errand::Watch(key, watching) => {
+            ApiRequest::Ask(asked) => asked,
+            ApiRequest::Watch(key, watching) => {
                 tokio::task::spawn_local(guest.clone().watch(key, watching));
                 continue;
             }

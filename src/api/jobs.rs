@@ -8,7 +8,7 @@ use super::{JoinError, asker::KeyAsker};
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture};
 use serde::de::DeserializeOwned;
-use simpledynamo_actors::{common::log_limit::Gate, entity};
+use simpledynamo_actors::{common::log_limit::LogLimiter, entity};
 use simpledynamo_data::entity::{SeenState, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -110,12 +110,12 @@ impl Functions {
 }
 
 /// What a node needs to do jobs.
-struct Doer {
+struct JobWorker {
     asker: KeyAsker,
     hand: mpsc::UnboundedSender<Handed>,
     /// Jobs that it is at.
     busy: RefCell<BTreeSet<Key>>,
-    lines: Gate,
+    lines: LogLimiter,
 }
 
 /// Does jobs from now on, on the node's thread.
@@ -132,7 +132,7 @@ pub(super) fn start(
     }
     let names: BTreeSet<String> = functions.0.keys().cloned().collect();
     let (hand, busy) = (functions.run()?, RefCell::default());
-    let doer = Rc::new(Doer { asker, hand, busy, lines: Gate::of(8) });
+    let doer = Rc::new(JobWorker { asker, hand, busy, lines: LogLimiter::of(8) });
     tokio::task::spawn_local(async move {
         loop {
             let name = match news.recv().await {
@@ -161,7 +161,7 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Doer {
+impl JobWorker {
     /// Does a job, if nobody else is at it.
     async fn take(&self, key: &Key, name: String, id: String) {
         let mut turn = self.asker.now() + millis(TURN);

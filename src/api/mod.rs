@@ -280,7 +280,7 @@ pub struct Ring(Arc<Joined>);
 struct Joined {
     /// None: the program is a guest.
     own: Option<OwnNode>,
-    errands: mpsc::UnboundedSender<Errand>,
+    errands: mpsc::UnboundedSender<ApiRequest>,
     /// Of the node, or of the guest: its timers serve whoever waits.
     runtime: runtime::Handle,
     stop: signal::Sender<bool>,
@@ -363,13 +363,13 @@ impl Ring {
         }
         let (reply, end) = oneshot::channel();
         // Err: the node has ended, and drops `reply`.
-        let _ = self.0.errands.send(Errand::Ask(Asked { key, command, reply }));
+        let _ = self.0.errands.send(ApiRequest::Ask(Asked { key, command, reply }));
         end.await.unwrap_or_else(|_| errors::told(None, read))
     }
 }
 
 /// What the thread of the node does for the program; or that of a guest.
-enum Errand {
+enum ApiRequest {
     Ask(Asked),
     /// Tells what this entity is like, until nobody watches any more.
     Watch(Key, Watching),
@@ -384,7 +384,7 @@ struct Asked {
 
 /// Runs errands for as long as anybody may have one.
 async fn run_errands(
-    mut errands: mpsc::UnboundedReceiver<Errand>,
+    mut errands: mpsc::UnboundedReceiver<ApiRequest>,
     asker: KeyAsker,
     node: NodeHandle,
     serves: Arc<AtomicBool>,
@@ -392,8 +392,8 @@ async fn run_errands(
     while let Some(errand) = errands.recv().await {
         let (asker, peers, serves) = (asker.clone(), node.peers.clone(), serves.clone());
         let Asked { key, command, reply } = match errand {
-            Errand::Ask(asked) => asked,
-            Errand::Watch(key, watching) => {
+            ApiRequest::Ask(asked) => asked,
+            ApiRequest::Watch(key, watching) => {
                 tokio::task::spawn_local(watch::watch(node.clone(), asker, key, watching));
                 continue;
             }
@@ -501,7 +501,7 @@ impl<E: Entity> EntityRef<E> {
         let (watch, watching) = EntityWatch::new(self.ring.clone());
         let key = entity::key::<E>(&self.name);
         // Err: the node has ended, and drops `watching`.
-        let _ = self.ring.0.errands.send(Errand::Watch(key, watching));
+        let _ = self.ring.0.errands.send(ApiRequest::Watch(key, watching));
         watch
     }
 
@@ -515,7 +515,7 @@ impl<E: Entity> EntityRef<E> {
     {
         let (key, command) = self.asked(&message)?;
         let (reply, _) = oneshot::channel();
-        let told = self.ring.0.errands.send(Errand::Ask(Asked { key, command, reply }));
+        let told = self.ring.0.errands.send(ApiRequest::Ask(Asked { key, command, reply }));
         told.map_err(|_| Failed::NotHandled("the node has ended".to_owned()))
     }
 }

@@ -1,7 +1,7 @@
 //! From what was typed to what cannot be wrong: one function a subject, one sentence a rule.
 
 use super::{
-    Cluster, Environment, Hidden, Node, Replication, TlsFiles,
+    Cluster, Environment, Node, Replication, Secret, TlsFiles,
     error::Finding,
     file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, TlsFile, Typed},
     units::{SizeText, TimeText, size, time},
@@ -261,10 +261,10 @@ const PASSWORD: SecretField =
 
 /// The environment's one, or else those of the file.
 fn several(
-    set: Option<&Hidden>,
+    set: Option<&Secret>,
     typed: &Typed<Vec<String>>,
     SecretField { name, variable, whose }: &SecretField,
-) -> Checked<Vec<Hidden>> {
+) -> Checked<Vec<Secret>> {
     if let Some(set) = set {
         let name = format!("{variable} in the environment");
         return usable(&set.0, None, &name).map(|one| vec![one]);
@@ -283,7 +283,7 @@ fn several(
 }
 
 /// A secret or a password that can be typed and compared.
-fn usable(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Hidden> {
+fn usable(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Secret> {
     if text.is_empty() {
         return fail(span, format!("{name} is empty: write a long random text or remove it"));
     }
@@ -294,7 +294,7 @@ fn usable(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Hidden>
     if text.chars().any(char::is_control) {
         return fail(span, format!("{name} has control characters: use printable ones only"));
     }
-    Ok(Hidden(text.to_owned()))
+    Ok(Secret(text.to_owned()))
 }
 
 fn quorums(typed: &ClusterFile, nodes: usize) -> Checked<(u32, u32, u32)> {

@@ -24,7 +24,7 @@ pub use units::{parse_size, parse_time, size, time};
 pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
 use log::LevelFilter;
-pub use simpledynamo_actors::settings::{Replication, address::Address, secret::Hidden};
+pub use simpledynamo_actors::settings::{Replication, address::Address, secret::Secret};
 
 use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
@@ -48,16 +48,16 @@ pub const BUILT_IN: &str = include_str!("../../cluster.toml");
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// `DYNAMO_SECRET`, unless empty.
-    pub secret: Option<Hidden>,
+    pub secret: Option<Secret>,
     /// `DYNAMO_PASSWORD`, unless empty.
-    pub password: Option<Hidden>,
+    pub password: Option<Secret>,
 }
 
 impl Environment {
     /// The environment of this process.
     #[must_use]
     pub fn of_process() -> Environment {
-        let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(Hidden);
+        let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(Secret);
         Environment { secret: read("DYNAMO_SECRET"), password: read("DYNAMO_PASSWORD") }
     }
 }
@@ -122,11 +122,11 @@ pub struct Cluster {
     /// What is taken down of requests.
     pub flow: Flow,
     /// What peers prove to each other, any of these; there is one wherever an address is off the loopback range.
-    pub secrets: Vec<Hidden>,
+    pub secrets: Vec<Secret>,
     /// What clients prove; set wherever an address is off the loopback range.
-    pub password: Option<Hidden>,
+    pub password: Option<Secret>,
     /// Further passwords that are right while the password changes.
-    pub old_passwords: Vec<Hidden>,
+    pub old_passwords: Vec<Secret>,
     /// Where users with rights of their own are described.
     pub users_file: Option<PathBuf>,
     /// Where connections are encrypted: with what.
@@ -224,7 +224,7 @@ impl Cluster {
 
     /// All passwords that are right. The ring's own commands use the first.
     #[must_use]
-    pub fn passwords(&self) -> Vec<Hidden> {
+    pub fn passwords(&self) -> Vec<Secret> {
         self.password.iter().chain(&self.old_passwords).cloned().collect()
     }
 

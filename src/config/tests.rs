@@ -408,7 +408,7 @@ fn closed_by_default() {
     }
     let both = open("10.0.0.2:1202", "secret = \"s\"\npassword = \"p\"");
     let settings = parse(&both).unwrap().settings(NodeId(1), Path::new("data")).unwrap();
-    assert_eq!(settings.secrets, [Hidden::from("s")]);
+    assert_eq!(settings.secrets, [Secret::from("s")]);
 }
 
 #[test]
@@ -417,7 +417,7 @@ fn nodes_may_have_names_and_several_secrets() {
     let cluster = parse(&open("Node-2.example:1202", head)).unwrap();
     assert_eq!(cluster.unreachable().len(), 2, "the others are at 127.0.0.1");
     let one = cluster.settings(NodeId(1), Path::new("data")).unwrap();
-    assert_eq!(one.secrets, ["new", "old"].map(Hidden::from));
+    assert_eq!(one.secrets, ["new", "old"].map(Secret::from));
     assert_eq!(one.peers[0].address.to_string(), "node-2.example:1202");
     let two = cluster.settings(NodeId(2), Path::new("data")).unwrap();
     assert_eq!(two.listen.to_string(), "0.0.0.0:1202");
@@ -427,8 +427,8 @@ fn nodes_may_have_names_and_several_secrets() {
 #[test]
 fn a_password_changes_while_there_are_two() {
     let cluster = parse(&ring_of_three("password = [\"old\", \"new\"]")).unwrap();
-    assert_eq!(cluster.password, Some(Hidden::from("old")));
-    assert_eq!(cluster.passwords(), ["old", "new"].map(Hidden::from));
+    assert_eq!(cluster.password, Some(Secret::from("old")));
+    assert_eq!(cluster.passwords(), ["old", "new"].map(Secret::from));
     let users = cluster.users().unwrap();
     assert!(users.log_in(b"default", b"new").is_some() && users.log_in(b"default", b"x").is_none());
     for none in ["[]", "[\"a\", \"\"]"] {
@@ -444,7 +444,7 @@ fn a_password_changes_while_there_are_two() {
 
 #[test]
 fn environment_wins_over_the_file() {
-    let hidden = |text: &str| Some(Hidden(text.to_owned()));
+    let hidden = |text: &str| Some(Secret(text.to_owned()));
     let environment = Environment { secret: hidden("es"), password: hidden("ep") };
     let load = |text: &str, environment: &Environment| {
         Cluster::parse(Path::new("cluster.toml"), text, environment)

@@ -8,7 +8,7 @@
 use super::StatusPage;
 use crate::{
     common::printable::printable,
-    config::{Hidden, Node},
+    config::{Node, Secret},
     tls,
 };
 use std::io;
@@ -22,7 +22,7 @@ const ANSWER_BYTES_MAX: u64 = 4 * 1024 * 1024;
 ///
 /// # Errors
 /// The connection's; `InvalidData` where the answer is not 200, with what it says.
-pub(crate) async fn get(node: &Node, path: &str, passwords: &[Hidden]) -> io::Result<String> {
+pub(crate) async fn get(node: &Node, path: &str, passwords: &[Secret]) -> io::Result<String> {
     let mut passwords = passwords.iter();
     loop {
         let answer = get_with(node, path, passwords.next()).await?;
@@ -38,7 +38,7 @@ pub(crate) async fn get(node: &Node, path: &str, passwords: &[Hidden]) -> io::Re
 async fn get_with(
     node: &Node,
     path: &str,
-    password: Option<&Hidden>,
+    password: Option<&Secret>,
 ) -> io::Result<io::Result<String>> {
     let strange = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let address = node.http;
@@ -66,7 +66,7 @@ async fn get_with(
 ///
 /// # Errors
 /// As [`get`]; `InvalidData` too where the answer is no status.
-pub(crate) async fn status(node: &Node, passwords: &[Hidden]) -> io::Result<StatusPage> {
+pub(crate) async fn status(node: &Node, passwords: &[Secret]) -> io::Result<StatusPage> {
     let text = get(node, "/status", passwords).await?;
     serde_json::from_str(&text).map_err(io::Error::from)
 }

@@ -12,7 +12,7 @@ use super::{
 use simpledynamo_actors::{
     common::metrics::{Metrics, OUTCOMES},
     flow::Counts,
-    messages::{Phase, Standing, Status, Table, Traffic},
+    messages::{Phase, Status, Table, Traffic, VoterState},
 };
 use simpledynamo_data::entity::MessageType;
 use simpledynamo_protocol::{
@@ -198,8 +198,8 @@ fn peers(out: &mut Exposition, figures: &Figures<'_>) {
     out.counter("dynamo_suspicions_total", help, metrics.suspicions.get());
     let mut suspected =
         out.gauges("dynamo_peer_suspected", "1 while this node believes it silent.");
-    for node in table.nodes.iter().filter(|node| node.standing != Standing::Me) {
-        suspected.sample(&[("peer", &node.id)], u8::from(node.standing == Standing::Suspected));
+    for node in table.nodes.iter().filter(|node| node.standing != VoterState::Me) {
+        suspected.sample(&[("peer", &node.id)], u8::from(node.standing == VoterState::Suspected));
     }
     let help = "Seconds by which its wall clock is ahead of this node's.";
     let mut clocks = out.gauges("dynamo_peer_clock_offset_seconds", help);
@@ -315,7 +315,7 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.5,
-            standing: Standing::Suspected,
+            standing: VoterState::Suspected,
         };
         let link = LinkFigures { peer, connected: true, waiting: 5, sent: [1; Family::ALL.len()] };
         render(&Figures {

@@ -42,7 +42,7 @@ use guard::Shows;
 use simpledynamo_actors::{
     common::{
         metrics::Metrics,
-        peer_status::{ASK_EVERY, PeerConditions},
+        peer_status::{ASK_EVERY, PeerStatuses},
     },
     flow::Reader,
     messages::{AskStatus, AskTable, AskTraffic, LocalGet, NodeHandle, Status, Table, Traffic},
@@ -76,7 +76,7 @@ pub struct Asked {
     /// The replica store.
     pub local_get: Recipient<LocalGet>,
     /// How the other nodes are.
-    pub peers: PeerConditions,
+    pub peers: PeerStatuses,
     /// What the node counts.
     pub metrics: Arc<Metrics>,
     /// What was taken down of recent requests.

@@ -81,7 +81,7 @@ fn absence(node: NodeId, me: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::{messages::Standing, settings::address::Address};
+    use simpledynamo_actors::{messages::VoterState, settings::address::Address};
     use simpledynamo_protocol::{node::headroom::DiskFigures, ring::availability::Unserved};
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.25,
-            standing: Standing::Trusted,
+            standing: VoterState::Trusted,
         };
         let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
         let mut status = Status { phase: Phase::Serving, ..Status::default() };

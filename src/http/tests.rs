@@ -1,17 +1,17 @@
 //! Real sockets in front of a node that is not there.
 
 use super::*;
-use crate::config::{self, Hidden};
+use crate::config::{self, Secret};
 use actix::{Actor, Addr, Context, Handler, MessageResult};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use simpledynamo_actors::{
-    messages::{Member, Phase, Standing},
+    messages::{Member, Phase, VoterState},
     settings::address::Address,
 };
 use simpledynamo_protocol::record::{
     Datum, Record,
     ballot::{Ballot, Stamp},
-    dedup::Recent,
+    dedup::DedupTable,
 };
 use std::net::SocketAddr;
 use tokio::{
@@ -40,7 +40,7 @@ impl Handler<AskTable> for Node {
             peer: Address::read("127.0.0.1:1207").unwrap(),
             position: "00".repeat(20),
             share: 0.25,
-            standing: Standing::Suspected,
+            standing: VoterState::Suspected,
         };
         MessageResult(Table { me: NodeId(5), nodes: vec![member] })
     }
@@ -59,7 +59,7 @@ impl Handler<LocalGet> for Node {
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5) }, version: 8 };
         let datum = Datum::Live { value: key.to_vec().into(), expires_at: None };
-        (*key != *b"none").then(|| Record { stamp, datum, recent: Recent::default() })
+        (*key != *b"none").then(|| Record { stamp, datum, recent: DedupTable::default() })
     }
 }
 
@@ -70,7 +70,7 @@ fn asked(node: &Addr<Node>) -> Asked {
         traffic: node.clone().recipient(),
         local_get: node.clone().recipient(),
         metrics: Arc::default(),
-        peers: PeerConditions::default(),
+        peers: PeerStatuses::default(),
         flow: Reader::default(),
     }
 }
@@ -93,7 +93,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
         dir: std::path::PathBuf::new(),
         ring: Ring::new([5, 6, 7].map(NodeId), 3),
         nodes: watch::channel(nodes).1,
-        users: Users::new(password.map(Hidden::from).into_iter().collect()),
+        users: Users::new(password.map(Secret::from).into_iter().collect()),
         entities: EntityTypes::NONE,
         tls: None,
     }

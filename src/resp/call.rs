@@ -79,7 +79,7 @@ impl Call<'_> {
             );
             return Err(text.into());
         }
-        let key = if command.needs_room() { self.new_key(bytes)? } else { self.key(bytes)? };
+        let key = if command.needs_space() { self.new_key(bytes)? } else { self.key(bytes)? };
         Ok(Action::Single { key, command, shape })
     }
 }

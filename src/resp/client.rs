@@ -15,7 +15,7 @@ use super::{
     STOP_GRACE, Shared,
     account::Ticket,
     control::Unblocking,
-    data::Hands,
+    data::Executor,
     dispatch::{self, Action, Spec},
     execute::Asking,
     frame::Frame,
@@ -95,7 +95,7 @@ impl Client {
         };
         let asking = Asking { node: shared.node.clone(), mark: Rc::clone(&session.mark) };
         Client {
-            pipeline: Pipeline::new(Hands {
+            pipeline: Pipeline::new(Executor {
                 shared: Rc::clone(&shared),
                 asking,
                 database: Database::ZERO,

@@ -13,10 +13,10 @@ use super::{
 use bytes::Bytes;
 use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     dispatch::table::{self, CommandSpec, How},
     operation::{self, Command, Context, Reply},
-    value::{Key, database::Database, intent::RunWord},
+    value::{Key, database::Database, intent::TxnReply},
 };
 use simpledynamo_protocol::message::status::COLLECTIONS;
 use std::rc::Rc;
@@ -49,7 +49,7 @@ pub(super) fn call(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn as_task(call: &Call<'_>) -> Action {
-    let (hands, args) = (Hands::of(call), owned(call.args));
+    let (hands, args) = (Executor::of(call), owned(call.args));
     Action::Task(Box::pin(async move { hands.execute(&args).await }))
 }
 
@@ -79,17 +79,17 @@ pub(super) fn owned(args: &[Bytes]) -> Vec<Bytes> {
 
 /// What a task of a connection needs to execute commands.
 #[derive(Clone)]
-pub(super) struct Hands {
+pub(super) struct Executor {
     pub(super) shared: Rc<Shared>,
     pub(super) asking: Asking,
     /// Whose keys the commands name.
     pub(super) database: Database,
 }
 
-impl Hands {
-    pub(super) fn of(call: &Call<'_>) -> Hands {
+impl Executor {
+    pub(super) fn of(call: &Call<'_>) -> Executor {
         let database = call.database();
-        Hands { shared: Rc::clone(call.shared), asking: call.asking(), database }
+        Executor { shared: Rc::clone(call.shared), asking: call.asking(), database }
     }
 
     pub(super) fn context(&self) -> Context {
@@ -165,7 +165,7 @@ impl Hands {
         self,
         key: Key,
         command: Command,
-        word: RunWord,
+        word: TxnReply,
         shape: Shape,
     ) -> Frame {
         match self.go_on(&key, command, word).await {
@@ -176,7 +176,7 @@ impl Hands {
 
     /// Executes a command that names no key. A script may find that it needs some.
     async fn alone(&self, args: &[Bytes]) -> Result<Frame, Failure> {
-        let run = Run::new(self.context(), self.shared.roll()).publishing();
+        let run = Execution::new(self.context(), self.shared.roll()).publishing();
         let mut run = run.in_database(self.database);
         // `changes` fails if a script inside the command has aborted the run.
         match run.execute(args).and_then(|reply| run.changes().map(|_| reply)) {

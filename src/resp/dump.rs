@@ -2,7 +2,7 @@
 
 use super::{
     args::Failure,
-    data::Hands,
+    data::Executor,
     dispatch::{Action, Call},
     execute::{self, KEYS_IN_FLIGHT},
     frame::Frame,
@@ -27,11 +27,11 @@ pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
         number.ok_or("ERR a position is a number from 0 to 18446744073709551615")
     };
     let ask = AskChosen { from: position(from)?, to: position(to)? };
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move { page(&hands, ask).await.unwrap_or_else(Frame::Error) })))
 }
 
-async fn page(hands: &Hands, ask: AskChosen) -> Result<Frame, Failure> {
+async fn page(hands: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
     let page = hands.shared.node.chosen.send(ask).await.map_err(|_| execute::STOPPING)?;
     let page = page.map_err(|reason| execute::not_applied(None, reason))?;
     let ChosenPage { chosen, doubtful, next } = page;
@@ -63,10 +63,10 @@ async fn page(hands: &Hands, ask: AskChosen) -> Result<Frame, Failure> {
     Ok(Frame::Array(vec![next, Frame::count(keys), Frame::Bulk(bytes.into())]))
 }
 
-async fn read(hands: &Hands, key: Key) -> (Key, Frame) {
+async fn read(hands: &Executor, key: Key) -> (Key, Frame) {
     let (database, name) = Database::of(&key);
     let name = Bytes::copy_from_slice(name);
-    let hands = Hands { database, ..hands.clone() };
+    let hands = Executor { database, ..hands.clone() };
     let args = [Bytes::from("EVAL_RO"), Bytes::from(READ), Bytes::from("1"), name];
     let reply = hands.execute_untold(&args).await;
     (key, reply)

@@ -3,7 +3,7 @@
 use super::{
     Shared,
     args::{self, Failure},
-    data::Hands,
+    data::Executor,
     dispatch::{self, Action, Call, Spec},
     dump, execute,
     frame::Frame,
@@ -124,7 +124,7 @@ fn local(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn all(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(task(async move { all_of_ring(&hands).await }))
 }
 
@@ -235,7 +235,7 @@ async fn one_local(shared: &Shared, key: Key) -> Result<Frame, Failure> {
     Ok(Frame::Array(vec![value, Frame::count(stamp.version), ballot]))
 }
 
-async fn all_of_ring(hands: &Hands) -> Result<Frame, Failure> {
+async fn all_of_ring(hands: &Executor) -> Result<Frame, Failure> {
     let shared = &hands.shared;
     let mut pairs = Pairs::new(shared);
     let mut from = Some(0);

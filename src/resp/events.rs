@@ -6,7 +6,7 @@
 //! That a key has expired is seen where its value is deleted, at each node that keeps the key. The first of them
 //! publishes it.
 
-use super::{Shared, args, data::Hands, frame::Frame};
+use super::{Shared, args, data::Executor, frame::Frame};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -172,7 +172,7 @@ pub(super) fn written_keys(args: &[Bytes]) -> Vec<Bytes> {
     keys
 }
 
-impl Hands {
+impl Executor {
     /// Executes commands as a whole if no watched key has changed, and tells what they did to keys if anybody wants to know.
     pub(super) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         if !self.shared.watches_commands() {

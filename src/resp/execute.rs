@@ -1,6 +1,6 @@
 //! Sends commands to the node's router, and puts its verdicts in words for the client.
 
-use super::{args::Failure, data::Hands, frame::Frame};
+use super::{args::Failure, data::Executor, frame::Frame};
 use futures::{StreamExt, stream};
 pub(super) use simpledynamo_actors::messages::errors::{
     STOPPING, check_key, check_length, not_applied,
@@ -68,7 +68,7 @@ pub(super) fn too_long(most: usize, mend: &str) -> Frame {
 /// The replies of commands on several keys, in the order of the commands. At most
 /// [`KEYS_IN_FLIGHT`] run at a time.
 pub(super) fn each(
-    hands: &Hands,
+    hands: &Executor,
     commands: Vec<(Key, Command)>,
 ) -> impl futures::Stream<Item = Frame> {
     let hands = hands.clone();
@@ -84,7 +84,7 @@ pub(super) fn each(
 /// or one error for all. If some were applied and another failed, the outcome of the whole is
 /// unknown.
 pub(super) async fn write_each(
-    hands: Hands,
+    hands: Executor,
     commands: Vec<(Key, Command)>,
 ) -> Result<i64, Failure> {
     let keys = commands.len();

@@ -3,7 +3,7 @@
 
 use super::{
     args::{self, Failure},
-    data::Hands,
+    data::Executor,
     dispatch::{Action, Call, Spec},
     execute,
     frame::Frame,
@@ -200,7 +200,7 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(args::SYNTAX);
     }
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     let step = async move {
         let database = hands.database;
         let (next, mut keys) = scan_page(&hands.shared.node, database, from, rows).await?;
@@ -218,7 +218,7 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// The keys that hold a value of this type. A listing has no types, so each key is read.
-async fn of_type(hands: &Hands, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
+async fn of_type(hands: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
     let commands = keys.iter().map(|key| (key.clone(), Command::Type)).collect();
     let mut types = std::pin::pin!(execute::each(hands, commands));
     let mut found = Vec::new();
@@ -276,7 +276,7 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
         [_, how] if args::is(how, "ASYNC") || args::is(how, "SYNC") => {}
         _ => return Err(args::SYNTAX),
     }
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         let mut has_deleted = false;
         match delete_all(&hands, only, &mut has_deleted).await {
@@ -289,7 +289,7 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
 
 /// Deletes keys page by page. An error concerns the last page only.
 async fn delete_all(
-    hands: &Hands,
+    hands: &Executor,
     only: Option<Database>,
     has_deleted: &mut bool,
 ) -> Result<(), Failure> {

@@ -89,7 +89,7 @@ use crate::{tls::TlsPort, users::Users};
 use output::Room;
 use session::{Ends, Session};
 use simpledynamo_actors::{
-    common::{clock::Clock, log_limit::Gate},
+    common::{clock::Clock, log_limit::LogLimiter},
     messages::{AskStatus, NodeHandle, Phase},
     settings::Limits,
     transaction::{Maker, Transactions},
@@ -230,10 +230,10 @@ struct NetFigures {
 /// Log lines that anybody who reaches the port can cause, as often as he likes.
 #[derive(Default)]
 struct Lines {
-    accept: Gate,
-    closed: Gate,
-    http: Gate,
-    password: Gate,
+    accept: LogLimiter,
+    closed: LogLimiter,
+    http: LogLimiter,
+    password: LogLimiter,
 }
 
 impl Shared {

@@ -57,7 +57,7 @@ impl Room {
         self.used.set(self.used.get() + bytes);
     }
 
-    fn give_back(&self, bytes: usize) {
+    fn compact(&self, bytes: usize) {
         let was_free = self.is_free();
         self.used.set(self.used.get() - bytes);
         if !was_free && self.is_free() {
@@ -193,7 +193,7 @@ impl Output {
                 Ok(count) => {
                     metrics.client_bytes_out.add(count);
                     self.unsent -= count;
-                    self.room.give_back(count);
+                    self.room.compact(count);
                     self.sent += count;
                     if count == whole {
                         self.sent = 0;
@@ -213,7 +213,7 @@ impl Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        self.room.give_back(self.unsent);
+        self.room.compact(self.unsent);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Commands on several keys: transactions, as a connection makes them.
 
-use super::{args::Failure, data::Hands, frame::Frame};
+use super::{args::Failure, data::Executor, frame::Frame};
 use bytes::Bytes;
-use simpledynamo_actors::transaction::WholeCommand;
+use simpledynamo_actors::transaction::AtomicCommand;
 use simpledynamo_data::{
     WatchedKey,
     commands::execution::Publication,
@@ -11,12 +11,12 @@ use simpledynamo_data::{
     operation::{Command, Reply},
     value::{
         Datum, Key,
-        intent::{self, RunWord},
+        intent::{self, TxnReply},
     },
 };
-use simpledynamo_protocol::{message::Topic, transaction::Whole};
+use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
-impl Hands {
+impl Executor {
     /// Executes a command of the table on several keys as a whole. It ends what it has begun even if its client leaves.
     pub(super) async fn as_a_whole(
         &self,
@@ -25,7 +25,7 @@ impl Hands {
     ) -> Result<Frame, Failure> {
         let (database, context, keep) =
             (self.database, self.context(), self.asking.mark.keep.get());
-        let command = WholeCommand { args: args.to_vec(), database, keys, context, keep };
+        let command = AtomicCommand { args: args.to_vec(), database, keys, context, keep };
         let whole = self.shared.transactions.execute(command, self.told()).await;
         whole.map(|whole| self.publish(whole))
     }
@@ -72,7 +72,7 @@ impl Hands {
         &self,
         key: &Key,
         command: Command,
-        word: RunWord,
+        word: TxnReply,
     ) -> Result<Reply, Failure> {
         let way = (self.context(), self.asking.mark.keep.get());
         let whole = self.shared.transactions.go_on(key, &command, word, way, self.told()).await;
@@ -85,7 +85,7 @@ impl Hands {
         move |keys| keys.iter().for_each(|key| shared.written(key))
     }
 
-    fn publish(&self, whole: Whole) -> Frame {
+    fn publish(&self, whole: TxnResult) -> Frame {
         self.publish_all(&whole.published);
         whole.reply
     }

@@ -5,14 +5,14 @@
 
 use super::{
     args::{self, Failure},
-    data::{self, Hands, owned},
+    data::{self, Executor, owned},
     dispatch::{self, Action, Call, Spec},
     frame::Frame,
     keys, permission,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::execution::{Run, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_ALONE, Stop},
     common::glob,
     dispatch::script::{self, ListingRequest},
 };
@@ -190,12 +190,12 @@ fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, 
     if !may_list && let Some(action) = data::on_one_key(call, &args) {
         return action;
     }
-    let done = execute_with_listings(Hands::of(call), args);
+    let done = execute_with_listings(Executor::of(call), args);
     Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
 }
 
 /// Executes a script, and again for each listing of keys that it asks for.
-async fn execute_with_listings(hands: Hands, mut args: Vec<Bytes>) -> Result<Frame, Failure> {
+async fn execute_with_listings(hands: Executor, mut args: Vec<Bytes>) -> Result<Frame, Failure> {
     let (mut listings, mut bytes) = (0, 0);
     loop {
         let reply = hands.execute(&args).await;
@@ -225,24 +225,24 @@ async fn execute_with_listings(hands: Hands, mut args: Vec<Bytes>) -> Result<Fra
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, text] = call.args else { return Err(call.wrong_arguments()) };
-    match script::check(&mut Run::new(call.context(), 0), text) {
+    match script::check(&mut Execution::new(call.context(), 0), text) {
         Ok(()) => Ok(Action::Reply(Frame::text(call.shared.scripts.load(text)))),
         Err(Stop::Error(text)) => Err(text),
         Err(_) => {
-            let loaded = load_large(Hands::of(call), Bytes::copy_from_slice(text));
+            let loaded = load_large(Executor::of(call), Bytes::copy_from_slice(text));
             Ok(Action::Task(Box::pin(async { loaded.await.unwrap_or_else(Frame::Error) })))
         }
     }
 }
 
 /// Compiles a script on another thread, because it takes too long between other requests.
-async fn load_large(hands: Hands, text: Bytes) -> Result<Frame, Failure> {
+async fn load_large(hands: Executor, text: Bytes) -> Result<Frame, Failure> {
     let scripts = &hands.shared.scripts;
     let turn = Arc::clone(&scripts.compiling).lock_owned().await;
     let (context, copy) = (hands.context(), text.clone());
     let checked = spawn_blocking(move || {
         let _turn = turn;
-        script::check(&mut Run::new(context, 0).with_steps(STEPS_ALONE), &copy)
+        script::check(&mut Execution::new(context, 0).with_steps(STEPS_ALONE), &copy)
     });
     match checked.await {
         Ok(Ok(())) => Ok(Frame::text(scripts.load(&text))),

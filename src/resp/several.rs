@@ -2,7 +2,7 @@
 
 use super::{
     args::Failure,
-    data::Hands,
+    data::Executor,
     dispatch::{Action, Call, Spec},
     execute::{self, Shape},
     frame::Frame,
@@ -51,7 +51,7 @@ fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, keys @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let keys = keys.iter().map(|key| Ok((call.key(key)?, Command::Get)));
     let commands = keys.collect::<Result<Vec<_>, Failure>>()?;
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     let most = call.shared.settings.limits.client_output_bytes;
     Ok(Action::Task(Box::pin(async move {
         let mut values = Vec::new();
@@ -91,7 +91,7 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
         let command = Command::Set { value, condition, expiry, get: false };
         commands.insert(call.new_key(key)?, command);
     }
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         match execute::write_each(hands, commands.into_iter().collect()).await {
             Ok(_) => Frame::Ok,
@@ -111,7 +111,7 @@ fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
         return call.single(key, Command::Del, Shape::Plain);
     }
     let commands = on_each(call, &Command::Del)?;
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         execute::write_each(hands, commands).await.map_or_else(Frame::Error, Frame::Int)
     })))
@@ -122,7 +122,7 @@ fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
         return call.single(key, Command::Exists, Shape::Plain);
     }
     let commands = on_each(call, &Command::Exists)?;
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         let mut sum = 0;
         let mut ends = std::pin::pin!(execute::each(&hands, commands));

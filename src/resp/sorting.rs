@@ -6,7 +6,7 @@
 
 use super::{
     args::Failure,
-    data::{Hands, owned},
+    data::{Executor, owned},
     dispatch::{Action, Call},
     execute::{self, Shape},
     frame::Frame,
@@ -29,7 +29,7 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     if !sorting.looks_up() {
         return None;
     }
-    let (hands, args) = (Hands::of(call), owned(call.args));
+    let (hands, args) = (Executor::of(call), owned(call.args));
     Some(Action::Task(Box::pin(async move {
         match hands.execute(&args).await {
             Frame::Error(text) if text == TOO_MANY_KEYS => {
@@ -40,7 +40,7 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     })))
 }
 
-impl Hands {
+impl Executor {
     async fn sort_key_by_key(&self, args: &[Bytes]) -> Result<Frame, Failure> {
         let sorting = Sorting::parse(args)?;
         let mut elements = self.elements(&sorting).await?;

@@ -7,7 +7,7 @@
 
 use super::{
     args::Failure,
-    data::{Hands, OLD_NODES, owned},
+    data::{Executor, OLD_NODES, owned},
     dispatch::{Action, Call, Spec},
     execute::KEYS_IN_FLIGHT,
     frame::Frame,
@@ -193,7 +193,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let commands = permission::at_exec(call, transaction.commands.take());
     let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
     transaction.clear();
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
@@ -216,7 +216,7 @@ fn selects(command: &[Bytes]) -> Option<Database> {
     }
 }
 
-async fn execute(hands: &Hands, set: &WatchSet, commands: &[Vec<Bytes>], failed: bool) -> Frame {
+async fn execute(hands: &Executor, set: &WatchSet, commands: &[Vec<Bytes>], failed: bool) -> Frame {
     let mut watched = set.keys.take();
     if failed {
         return Frame::Error(DISCARDED);
@@ -257,7 +257,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let names = owned(call.args.get(1..).unwrap_or_default());
     let checked = names.iter().try_for_each(|name| call.key(name).map(drop));
     checked.inspect_err(|_| set.refused.set(true))?;
-    let hands = Hands::of(call);
+    let hands = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         set.add(&hands, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
     })))
@@ -265,7 +265,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 impl WatchSet {
     /// Reads the keys that are not watched yet.
-    async fn add(&self, hands: &Hands, mut names: Vec<Bytes>) -> Result<(), Failure> {
+    async fn add(&self, hands: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
         let database = Some(hands.database);
         names.sort_unstable();
         names.dedup();

@@ -9,7 +9,7 @@ use crate::{
     config::{Cluster, Environment, Node},
     users::Users,
 };
-use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::Gate};
+use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::LogLimiter};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::{signal::unix::Signal, sync::watch};
 
@@ -30,7 +30,7 @@ pub(crate) struct Reload {
 impl Reload {
     /// Answers each signal.
     pub(crate) async fn at_each(mut self, mut hangup: Signal) {
-        let (lines, logs) = (Gate::of(TOLD), Gate::of(TOLD));
+        let (lines, logs) = (LogLimiter::of(TOLD), LogLimiter::of(TOLD));
         while hangup.recv().await.is_some() {
             match logger::reopen() {
                 Ok(()) => {

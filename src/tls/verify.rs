@@ -8,7 +8,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{ParsedCertificate, WebPkiClientVerifier},
 };
-use simpledynamo_actors::{common::log_limit::Gate, settings::address::Host};
+use simpledynamo_actors::{common::log_limit::LogLimiter, settings::address::Host};
 use std::{
     io,
     net::SocketAddr,
@@ -74,7 +74,7 @@ fn explain(error: &Error) -> String {
 /// Logs why the handshake of an accepted connection failed. A connection that merely ended, such
 /// as a port check, is not logged.
 pub(crate) fn log_failed_handshake(peer: Option<SocketAddr>, error: &io::Error) {
-    static LIMITER: LazyLock<Gate> = LazyLock::new(|| Gate::of(LINES_AT_ONCE));
+    static LIMITER: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(LINES_AT_ONCE));
     let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return;
     };

@@ -22,8 +22,8 @@ mod user;
 pub(crate) use user::{User, UserRules};
 
 use bytes::Bytes;
-use simpledynamo_actors::settings::secret::Hidden;
-use simpledynamo_data::acl::{self, Rights};
+use simpledynamo_actors::settings::secret::Secret;
+use simpledynamo_data::acl::{self, Permissions};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -45,7 +45,7 @@ pub struct Users(Arc<UserBook>);
 #[derive(Debug)]
 struct UserBook {
     /// The ring's passwords: they are also those of `default`. The ring's own commands use the first.
-    passwords: Mutex<Vec<Hidden>>,
+    passwords: Mutex<Vec<Secret>>,
     file: Option<PathBuf>,
     /// The file as it was read or written last.
     seen: Mutex<Option<file::FileState>>,
@@ -59,7 +59,7 @@ struct UserBook {
 impl Users {
     /// `default` alone, with these passwords; none: he needs no password.
     #[must_use]
-    pub fn new(passwords: Vec<Hidden>) -> Users {
+    pub fn new(passwords: Vec<Secret>) -> Users {
         Users::with_file(passwords, None)
     }
 
@@ -67,15 +67,15 @@ impl Users {
     ///
     /// # Errors
     /// What is wrong with the file, with its line and the mend.
-    pub fn load(passwords: Vec<Hidden>, file: &Path) -> Result<Users, String> {
+    pub fn load(passwords: Vec<Secret>, file: &Path) -> Result<Users, String> {
         let users = Users::with_file(passwords, Some(file.to_owned()));
         users.read_file()?;
         Ok(users)
     }
 
-    fn with_file(passwords: Vec<Hidden>, file: Option<PathBuf>) -> Users {
+    fn with_file(passwords: Vec<Secret>, file: Option<PathBuf>) -> Users {
         let default = User::new(DEFAULT, usual_default(&passwords));
-        let ring = UserRules { is_on: true, rights: Rights::all(), ..UserRules::default() };
+        let ring = UserRules { is_on: true, rights: Permissions::all(), ..UserRules::default() };
         let known = Mutex::new([(DEFAULT, Arc::clone(&default))].into());
         let ring = User::new(RING, ring);
         let passwords = Mutex::new(passwords);
@@ -83,12 +83,12 @@ impl Users {
     }
 
     /// The ring's passwords.
-    pub(crate) fn passwords(&self) -> Vec<Hidden> {
+    pub(crate) fn passwords(&self) -> Vec<Secret> {
         self.0.passwords.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Lets these passwords be right in place of those before. Open connections stay.
-    pub(crate) fn renew(&self, passwords: Vec<Hidden>) {
+    pub(crate) fn renew(&self, passwords: Vec<Secret>) {
         let before = usual_default(&self.passwords());
         let mut rules = (*self.0.default.rules()).clone();
         if rules == before {
@@ -261,11 +261,11 @@ impl Users {
 }
 
 /// `default` as `cluster.toml` has him.
-fn usual_default(passwords: &[Hidden]) -> UserRules {
+fn usual_default(passwords: &[Secret]) -> UserRules {
     let mut rules = UserRules {
         is_on: true,
         any_password: passwords.is_empty(),
-        rights: Rights::all(),
+        rights: Permissions::all(),
         ..UserRules::default()
     };
     rules.add_passwords(passwords);
@@ -275,13 +275,13 @@ fn usual_default(passwords: &[Hidden]) -> UserRules {
 impl UserRules {
     /// Adds the ring's passwords to those of `default`. Where there are any, it needs one: `nopass` may come from a file that
     /// was written before.
-    fn add_ring_passwords(&mut self, passwords: &[Hidden]) {
+    fn add_ring_passwords(&mut self, passwords: &[Secret]) {
         self.any_password &= passwords.is_empty();
         self.add_passwords(passwords);
     }
 
     /// Adds passwords, unless every password is right.
-    fn add_passwords(&mut self, passwords: &[Hidden]) {
+    fn add_passwords(&mut self, passwords: &[Secret]) {
         if !self.any_password {
             let hashes = passwords.iter().map(|password| PasswordHash::of(password.0.as_bytes()));
             let new: Vec<_> = hashes.filter(|hash| !self.passwords.contains(hash)).collect();

@@ -4,7 +4,7 @@ use super::MOST_BYTES;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{
-    acl::{self, Denial, Rights, RuleError, Touched},
+    acl::{self, Denial, Permissions, RuleError, Touched},
     common::args,
 };
 use std::{
@@ -63,7 +63,7 @@ impl std::fmt::Debug for PasswordHash {
 /// Why a word says nothing about a user, in Redis's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UserRuleError {
-    Rights(RuleError),
+    Permissions(RuleError),
     NoSuchPassword,
     NoHash,
     /// His rules would take more than [`MOST_BYTES`].
@@ -72,14 +72,14 @@ pub(crate) enum UserRuleError {
 
 impl From<RuleError> for UserRuleError {
     fn from(error: RuleError) -> UserRuleError {
-        UserRuleError::Rights(error)
+        UserRuleError::Permissions(error)
     }
 }
 
 impl UserRuleError {
     pub(crate) fn text(self) -> &'static str {
         match self {
-            UserRuleError::Rights(error) => error.text(),
+            UserRuleError::Permissions(error) => error.text(),
             UserRuleError::NoSuchPassword => {
                 "The password you are trying to remove from the user does not exist"
             }
@@ -100,7 +100,7 @@ pub(crate) struct UserRules {
     pub(crate) passwords: Vec<PasswordHash>,
     /// Whether what RESTORE is given is taken unchecked: shown, without effect, as it is always checked.
     pub(crate) unchecked_payload: bool,
-    pub(crate) rights: Rights,
+    pub(crate) rights: Permissions,
 }
 
 impl UserRules {

@@ -1,7 +1,7 @@
 //! What must hold for any commands at all: the body of a fuzz target, and a property test.
 
 use crate::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     dispatch::table::{self, TABLE},
     frame::Protocol,
     operation::Context,
@@ -39,7 +39,7 @@ pub fn commands(bytes: &[u8]) {
 
 fn execute(words: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
     let context = Context::new(1_000_000, VALUE_BYTES_MAX);
-    let mut run = Run::new(context, 7).with_steps(STEPS).publishing();
+    let mut run = Execution::new(context, 7).with_steps(STEPS).publishing();
     for key in KEYS {
         run.found(key.into(), store.get(&Key::from(key)).cloned(), 1);
     }

@@ -11,7 +11,7 @@
 //! | [`content`] | the types of Redis: how each is kept in memory and in bytes |
 //! | [`command`] | operations on one key that have a form of their own on the wire |
 //! | [`held`] | what transactions over several keys leave in each of them |
-//! | [`run`] | any command on any keys: a command finds its keys in a [`commands::execution::Run`] and leaves them there |
+//! | [`run`] | any command on any keys: a command finds its keys in a [`commands::execution::Execution`] and leaves them there |
 //! | [`entity`] | actors with a key: what a node knows of their types |
 //! | [`script`] | Lua, as Redis has it: a command that gives commands |
 //! | [`table`] | all commands with their arity, flags and keys |
@@ -21,16 +21,24 @@
 //! | [`splitmix`] | dice |
 //! | [`frame`] | what a client is told, and its bytes in RESP2 and RESP3 |
 
+#[doc(hidden)]
 pub mod acl;
-mod commands;
+#[doc(hidden)]
+pub mod commands;
+#[doc(hidden)]
 pub mod common;
+#[doc(hidden)]
 pub mod dispatch;
+#[doc(hidden)]
 pub mod entity;
+#[doc(hidden)]
 pub mod frame;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod operation;
+#[doc(hidden)]
 pub mod rdb;
+#[doc(hidden)]
 pub mod types;
 pub mod value;
 

@@ -7,7 +7,7 @@ use crate::{
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
-    ring::{NodeId, RangeId, chain_config::Seat},
+    ring::{NodeId, RangeId, chain_config::MemberState},
 };
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub enum Write {
     /// Chain: what this replica accepted of the register that holds the range's configuration.
     Config(RangeId, Record),
     /// Chain: the newest configuration learned, and the own place in it.
-    Seat(RangeId, Seat),
+    MemberState(RangeId, MemberState),
 }
 
 /// One effect. A list of them is carried out in order: a [`Effect::Send`] that follows a

@@ -2,7 +2,7 @@
 //!
 //! The format is postcard's: numbers have seven bits a byte, and a struct is its fields in a row. What every write needs is
 //! written and read here directly, because serde has no way to pass on bytes that are encoded already, as those of
-//! [`Recent`](crate::record::dedup::Recent) are. Everything else goes through serde.
+//! [`DedupTable`](crate::record::dedup::DedupTable) are. Everything else goes through serde.
 //!
 //! Caveat: the derived `Serialize` of a type defines its bytes. [`fuzz`] holds this module to that.
 

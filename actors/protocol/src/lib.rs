@@ -25,18 +25,29 @@
 //! | [`transaction`] | commands on several keys as a whole |
 //! | [`history`], [`checker`] | what clients saw, and whether one register could have shown it |
 
+#[doc(hidden)]
 pub mod chain;
+#[doc(hidden)]
 pub mod checker;
+#[doc(hidden)]
 pub mod effect;
+#[doc(hidden)]
 pub mod encoding;
 pub mod message;
+#[doc(hidden)]
 pub mod names;
+#[doc(hidden)]
 pub mod node;
 pub mod record;
+#[doc(hidden)]
 pub mod register;
+#[doc(hidden)]
 pub mod ring;
+#[doc(hidden)]
 pub mod routing;
+#[doc(hidden)]
 pub mod time;
+#[doc(hidden)]
 pub mod transaction;
 
 pub use simpledynamo_data::operation as command;

@@ -19,7 +19,7 @@ use super::{
     handshake::{HandshakeError, in_time, who_is_there},
     hello::Credentials,
     net::Net,
-    peer_addresses::Whereabouts,
+    peer_addresses::PeerAddresses,
 };
 use crate::settings::address::Host;
 use futures::future::{Either, select};
@@ -33,9 +33,9 @@ use tokio::{task::spawn_local, time::timeout};
 const WAIT: Duration = Duration::from_millis(500);
 
 /// Who answers at the peers' addresses.
-pub(super) struct Homes {
+pub(super) struct DialBack {
     credentials: Rc<Credentials>,
-    places: Rc<Whereabouts>,
+    places: Rc<PeerAddresses>,
     answered: RefCell<BTreeMap<NodeId, PeerIdentity>>,
 }
 
@@ -50,9 +50,9 @@ pub(super) struct Caller {
     pub(super) has_proved: bool,
 }
 
-impl Homes {
-    pub(super) fn new(credentials: Rc<Credentials>, places: Rc<Whereabouts>) -> Homes {
-        Homes { credentials, places, answered: RefCell::default() }
+impl DialBack {
+    pub(super) fn new(credentials: Rc<Credentials>, places: Rc<PeerAddresses>) -> DialBack {
+        DialBack { credentials, places, answered: RefCell::default() }
     }
 
     /// This life has answered at the peer's address.

@@ -22,15 +22,15 @@
 
 use super::{
     Counters, Inbound, LinkFigures, PeerIdentity, codec,
-    dial_back::Homes,
+    dial_back::DialBack,
     handshake::{self, HandshakeError},
     hello::{Credentials, Refusal, VERSION_PAST, VERSION_TRACES},
     net::Net,
-    peer_addresses::Whereabouts,
+    peer_addresses::PeerAddresses,
 };
 use crate::{
     common::{
-        log_limit::Gate,
+        log_limit::LogLimiter,
         metrics::{Histogram, Reading},
     },
     flow::{Origin, Recorder, Trace},
@@ -124,19 +124,19 @@ struct Shared {
 
 /// What the log says of a link, each bounded.
 struct Lines {
-    connected: Gate,
-    ended: Gate,
-    unreachable: Gate,
-    too_large: Gate,
+    connected: LogLimiter,
+    ended: LogLimiter,
+    unreachable: LogLimiter,
+    too_large: LogLimiter,
 }
 
 impl Default for Lines {
     fn default() -> Lines {
         Lines {
-            connected: Gate::of(CONNECTIONS_TOLD),
-            ended: Gate::of(CONNECTIONS_TOLD),
-            unreachable: Gate::default(),
-            too_large: Gate::default(),
+            connected: LogLimiter::of(CONNECTIONS_TOLD),
+            ended: LogLimiter::of(CONNECTIONS_TOLD),
+            unreachable: LogLimiter::default(),
+            too_large: LogLimiter::default(),
         }
     }
 }
@@ -364,7 +364,7 @@ impl Link {
     pub(super) async fn run<N: Net>(
         self,
         net: N,
-        (credentials, homes, places): (Rc<Credentials>, Rc<Homes>, Rc<Whereabouts>),
+        (credentials, homes, places): (Rc<Credentials>, Rc<DialBack>, Rc<PeerAddresses>),
         inbound: Rc<dyn Inbound>,
         recorder: Recorder,
     ) {
@@ -421,7 +421,7 @@ impl Link {
         &self,
         net: &N,
         credentials: &Credentials,
-        places: &Rc<Whereabouts>,
+        places: &Rc<PeerAddresses>,
         inbound: &dyn Inbound,
     ) -> Result<(N::Stream, PeerIdentity, u16), HandshakeError> {
         let peer = self.0.route.peer;

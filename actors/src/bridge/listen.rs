@@ -23,14 +23,14 @@
 use super::{
     Counters, Inbound, PeerIdentity,
     codec::{CodecError, Decoded, Decoder},
-    dial_back::{Caller, Homes},
+    dial_back::{Caller, DialBack},
     handshake::{self, HandshakeError, ONLY_ASKS, in_time},
     hello::{Credentials, Hello, Refusal, VERSION_PAST},
     link::{CONNECTIONS_TOLD, NO_END},
     net::Net,
 };
 use crate::{
-    common::{log_limit::Gate, open_files::UNPROVEN_MAX},
+    common::{log_limit::LogLimiter, open_files::UNPROVEN_MAX},
     flow::Recorder,
 };
 use bytes::BytesMut;
@@ -71,7 +71,7 @@ pub(super) struct Listening(Rc<Shared>);
 struct Shared {
     credentials: Rc<Credentials>,
     peers: BTreeSet<NodeId>,
-    homes: Rc<Homes>,
+    homes: Rc<DialBack>,
     frame_bytes: usize,
     request_lifetime: Duration,
     inbound: Rc<dyn Inbound>,
@@ -79,21 +79,24 @@ struct Shared {
     recorder: Recorder,
     seats: RefCell<Seats>,
     open: RefCell<Open>,
-    refusals: Gate,
-    strangers: Gate,
-    failures: Gate,
+    refusals: LogLimiter,
+    strangers: LogLimiter,
+    failures: LogLimiter,
     comings: BTreeMap<NodeId, Comings>,
 }
 
 /// What the log says of a peer's connections, each bounded.
 struct Comings {
-    connected: Gate,
-    ended: Gate,
+    connected: LogLimiter,
+    ended: LogLimiter,
 }
 
 impl Default for Comings {
     fn default() -> Comings {
-        Comings { connected: Gate::of(CONNECTIONS_TOLD), ended: Gate::of(CONNECTIONS_TOLD) }
+        Comings {
+            connected: LogLimiter::of(CONNECTIONS_TOLD),
+            ended: LogLimiter::of(CONNECTIONS_TOLD),
+        }
     }
 }
 
@@ -109,7 +112,7 @@ impl Listening {
     pub(super) fn new(
         credentials: Rc<Credentials>,
         peers: BTreeSet<NodeId>,
-        homes: Rc<Homes>,
+        homes: Rc<DialBack>,
         (frame_bytes, request_lifetime): (usize, Duration),
         inbound: Rc<dyn Inbound>,
         counters: Arc<Mutex<Counters>>,
@@ -127,9 +130,9 @@ impl Listening {
             recorder,
             seats: RefCell::default(),
             open: RefCell::default(),
-            refusals: Gate::default(),
-            strangers: Gate::default(),
-            failures: Gate::default(),
+            refusals: LogLimiter::default(),
+            strangers: LogLimiter::default(),
+            failures: LogLimiter::default(),
             comings,
         }))
     }

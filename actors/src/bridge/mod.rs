@@ -27,7 +27,7 @@
 //! lose them. Only answers and their absence count ([`simpledynamo_protocol::node::suspicion`]).
 //!
 //! Connections are served by one thread, inside a `LocalSet` (an actix `System` has one). Any thread
-//! sends, through an [`Outlet`] of its own.
+//! sends, through an [`BridgeSender`] of its own.
 //!
 //! Caveats: see [`hello`] for what the proof does not cover and [`link`] for what is dropped when.
 
@@ -47,15 +47,15 @@ pub use link::Sent;
 use crate::{
     common::metrics::Reading,
     flow::{Cause, Origin, Recorder},
-    settings::{Peer, Settings, address::Address, secret::Hidden},
+    settings::{Peer, Settings, address::Address, secret::Secret},
 };
-use dial_back::Homes;
+use dial_back::DialBack;
 use hello::Credentials;
 use link::{Link, Route};
 use listen::Listening;
 use net::Net;
 use parking_lot::Mutex;
-use peer_addresses::Whereabouts;
+use peer_addresses::PeerAddresses;
 use simpledynamo_protocol::{
     message::{Family, Message},
     node::incarnation::Past,
@@ -190,7 +190,7 @@ impl Bridge {
 
     /// What sends through it from this thread, once it has started.
     #[must_use]
-    pub fn outlet(&self, recorder: &Recorder) -> Outlet {
+    pub fn outlet(&self, recorder: &Recorder) -> BridgeSender {
         self.links.clone().outlet(recorder.clone())
     }
 
@@ -219,8 +219,8 @@ impl Bridge {
         });
         let Bridge { links, counters } = self;
         let mut tasks = Vec::new();
-        let places = Rc::new(Whereabouts::new(&settings.peers));
-        let homes = Rc::new(Homes::new(credentials.clone(), places.clone()));
+        let places = Rc::new(PeerAddresses::new(&settings.peers));
+        let homes = Rc::new(DialBack::new(credentials.clone(), places.clone()));
         let meeting = |dialed_us| {
             Rc::new(Redialing { inbound: inbound.clone(), links: links.clone(), dialed_us })
         };
@@ -254,7 +254,7 @@ impl Bridge {
 }
 
 /// Secrets as keys of proofs.
-fn keys(secrets: &[Hidden]) -> Vec<Vec<u8>> {
+fn keys(secrets: &[Secret]) -> Vec<Vec<u8>> {
     secrets.iter().map(|secret| secret.0.clone().into_bytes()).collect()
 }
 
@@ -308,19 +308,19 @@ pub struct Links(Arc<BTreeMap<NodeId, Link>>);
 impl Links {
     /// What sends through them from one thread: `recorder` is that thread's.
     #[must_use]
-    pub fn outlet(self, recorder: Recorder) -> Outlet {
-        Outlet { links: self, recorder }
+    pub fn outlet(self, recorder: Recorder) -> BridgeSender {
+        BridgeSender { links: self, recorder }
     }
 }
 
 /// What an actor sends to other nodes with; cheap to clone.
 #[derive(Clone)]
-pub struct Outlet {
+pub struct BridgeSender {
     links: Links,
     recorder: Recorder,
 }
 
-impl Outlet {
+impl BridgeSender {
     /// Sends `message` to another node, or drops it; never waits. The message is encoded before this
     /// returns. `origin` is for flow records.
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
@@ -342,17 +342,17 @@ pub struct BridgeHandle(Rc<RunningBridge>);
 
 struct RunningBridge {
     local: SocketAddr,
-    outlet: Outlet,
+    outlet: BridgeSender,
     listening: Listening,
     tasks: Vec<AbortHandle>,
     counters: Arc<Mutex<Counters>>,
     /// What the configuration says of the peers, and may say otherwise later.
-    known: (Rc<Credentials>, Rc<Whereabouts>),
+    known: (Rc<Credentials>, Rc<PeerAddresses>),
 }
 
 impl BridgeHandle {
     /// Takes other addresses and secrets for the connections that are made from now on. Those that are open stay.
-    pub fn renew(&self, peers: &[Peer], secrets: &[Hidden]) {
+    pub fn renew(&self, peers: &[Peer], secrets: &[Secret]) {
         let (credentials, places) = &self.0.known;
         credentials.secrets.replace(keys(secrets));
         places.renew(peers);
@@ -365,14 +365,14 @@ impl BridgeHandle {
         self.0.known.1.address(peer)
     }
 
-    /// Sends as [`Outlet::send`] does.
+    /// Sends as [`BridgeSender::send`] does.
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
         self.0.outlet.send(to, message, origin)
     }
 
     /// What sends through it from this thread.
     #[must_use]
-    pub fn outlet(&self) -> Outlet {
+    pub fn outlet(&self) -> BridgeSender {
         self.0.outlet.clone()
     }
 

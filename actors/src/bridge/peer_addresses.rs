@@ -35,7 +35,7 @@ const LOOK_UP_TIME: Duration = Duration::from_millis(400);
 const LOOK_UP_EVERY: Duration = Duration::from_secs(1);
 
 /// Where each peer is.
-pub(super) struct Whereabouts(RefCell<BTreeMap<NodeId, Place>>);
+pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, Place>>);
 
 struct Place {
     address: Address,
@@ -89,10 +89,10 @@ impl Place {
     }
 }
 
-impl Whereabouts {
-    pub(super) fn new(peers: &[Peer]) -> Whereabouts {
+impl PeerAddresses {
+    pub(super) fn new(peers: &[Peer]) -> PeerAddresses {
         let places = peers.iter().map(|peer| (peer.id, Place::new(peer.address)));
-        Whereabouts(RefCell::new(places.collect()))
+        PeerAddresses(RefCell::new(places.collect()))
     }
 
     /// The configuration has changed.

@@ -147,7 +147,7 @@ impl ChainTamper {
                 Effect::Persist(Write::Put(key, _)) => {
                     self.before.entry(key.clone()).or_insert_with(|| rows(key));
                 }
-                Effect::Persist(Write::Seat(_, seat)) if seat.config.head() == Some(me) => {
+                Effect::Persist(Write::MemberState(_, seat)) if seat.config.head() == Some(me) => {
                     for (key, before) in std::mem::take(&mut self.before) {
                         forgotten.insert(key.clone());
                         tampered.push(Effect::Persist(match before {

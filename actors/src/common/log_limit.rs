@@ -11,7 +11,7 @@ const LINE_EVERY: Duration = Duration::from_secs(10);
 
 /// One kind of line.
 #[derive(Default)]
-pub struct Gate {
+pub struct LogLimiter {
     /// How far the lines that passed may be ahead of that pace.
     ahead: Duration,
     passed: Mutex<Passed>,
@@ -24,11 +24,11 @@ struct Passed {
     left_out: u64,
 }
 
-impl Gate {
+impl LogLimiter {
     /// A gate for events that are news one by one, such as a peer's coming and going: so many lines pass at once.
     #[must_use]
-    pub fn of(lines: u32) -> Gate {
-        Gate { ahead: LINE_EVERY * lines.saturating_sub(1), ..Gate::default() }
+    pub fn of(lines: u32) -> LogLimiter {
+        LogLimiter { ahead: LINE_EVERY * lines.saturating_sub(1), ..LogLimiter::default() }
     }
 
     /// Logs a warning of the calling module unless one was logged a short time ago.
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn one_line_passes_and_the_others_are_counted() {
-        let (gate, start) = (Gate::default(), Instant::now());
+        let (gate, start) = (LogLimiter::default(), Instant::now());
         assert_eq!(gate.pass(start), Some(0));
         assert_eq!(gate.pass(start + LINE_EVERY / 2), None);
         assert_eq!(gate.pass(start + LINE_EVERY / 2), None);
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn some_pass_at_once_and_no_more_in_the_long_run() {
-        let (gate, start) = (Gate::of(3), Instant::now());
+        let (gate, start) = (LogLimiter::of(3), Instant::now());
         let passed = |at| gate.pass(at).is_some();
         assert_eq!([0; 5].map(|_| passed(start)), [true, true, true, false, false]);
         let later = (0..1_000).filter(|n| passed(start + LINE_EVERY * *n / 10)).count();

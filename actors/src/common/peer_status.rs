@@ -4,7 +4,7 @@
 //! connection is new. A peer of an older version never answers and has no row.
 //!
 //! Caveat: a row stays when its peer falls silent. Who needs a fresh one looks at
-//! [`PeerCondition::heard`].
+//! [`PeerStatus::heard`].
 
 use parking_lot::RwLock;
 use simpledynamo_protocol::{
@@ -30,7 +30,7 @@ const DISK_COUNTS: Duration = Duration::from_secs(5);
 
 /// The last word of one peer.
 #[derive(Clone, Debug)]
-pub struct PeerCondition {
+pub struct PeerStatus {
     /// What it said.
     pub condition: Arc<Condition>,
     /// When that came, by the monotonic clock.
@@ -45,25 +45,25 @@ pub struct PeerCondition {
 /// The last word of every peer that has answered in this life of the node. Cheap to clone, for any
 /// thread.
 #[derive(Clone, Debug, Default)]
-pub struct PeerConditions {
-    table: Arc<RwLock<BTreeMap<NodeId, PeerCondition>>>,
+pub struct PeerStatuses {
+    table: Arc<RwLock<BTreeMap<NodeId, PeerStatus>>>,
     /// Whether any of them has said that its disk is full.
     any_full: Arc<AtomicBool>,
     /// The newest form of keys' contents that every node of the ring reads.
     contents: Arc<AtomicU32>,
 }
 
-impl PeerConditions {
+impl PeerStatuses {
     /// Of one peer; none where it has not answered yet.
     #[must_use]
-    pub fn of(&self, peer: NodeId) -> Option<PeerCondition> {
+    pub fn of(&self, peer: NodeId) -> Option<PeerStatus> {
         self.table.read().get(&peer).cloned()
     }
 
     /// Whether a peer has said lately that its disk takes no new values.
     #[must_use]
     pub fn is_full(&self, peer: NodeId) -> bool {
-        let full = |known: &PeerCondition| {
+        let full = |known: &PeerStatus| {
             known.condition.disk == Disk::Full && known.heard.elapsed() < DISK_COUNTS
         };
         self.table.read().get(&peer).is_some_and(full)
@@ -125,7 +125,7 @@ impl PeerConditions {
             bounds: differences.bounds.clone().filter(|now| known.bounds.as_ref() != Some(now)),
         };
         let heard = Instant::now();
-        let known = PeerCondition { condition: Arc::new(condition), heard, clock, differences };
+        let known = PeerStatus { condition: Arc::new(condition), heard, clock, differences };
         table.insert(peer, known);
         let full = table.values().any(|known| known.condition.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);

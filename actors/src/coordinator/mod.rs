@@ -12,13 +12,13 @@ mod shared;
 mod trace;
 
 use crate::{
-    bridge::Outlet,
+    bridge::BridgeSender,
     common::{
         clock::Clock,
         metrics::{Metrics, RoundWatch},
     },
     flow::{Cause, Recorder},
-    messages::{Forget, FromNode, Repeat, Retire, Tray, Wake},
+    messages::{Forget, FromNode, MessageBatcher, Repeat, Retire, Wake},
     replica::Front,
 };
 use actix::{Actor, ActorContext, Context, Handler};
@@ -32,21 +32,21 @@ use simpledynamo_protocol::{
 };
 use std::{rc::Rc, sync::Arc};
 
-pub(crate) use shared::{DoorSign, Office};
+pub(crate) use shared::{CoordinatorShared, DoorSign};
 use trace::Story;
 
 /// Whom a coordinator sends to, and what all coordinators of a node share.
-pub struct CoordinatorWays {
+pub struct CoordinatorDeps {
     /// The node.
     pub me: NodeId,
     /// Its clocks.
     pub clock: Clock,
     /// The own router.
-    pub router: Tray,
+    pub router: MessageBatcher,
     /// The own replica.
     pub replica: Front,
     /// The peers.
-    pub bridge: Outlet,
+    pub bridge: BridgeSender,
     /// What the node counts.
     pub metrics: Arc<Metrics>,
     /// Takes down what is done.
@@ -58,8 +58,8 @@ pub struct Coordinator {
     key: Key,
     /// Shared by all keys, so that it stays in the processor's caches and takes no memory for each
     /// key.
-    ways: Rc<CoordinatorWays>,
-    office: Rc<Office>,
+    ways: Rc<CoordinatorDeps>,
+    office: Rc<CoordinatorShared>,
     sign: Rc<DoorSign>,
     /// `None` before the first request.
     proposer: Option<Proposer>,
@@ -76,8 +76,8 @@ impl Coordinator {
     /// An actor that waits for a request on `key`.
     pub(crate) fn new(
         key: Key,
-        ways: Rc<CoordinatorWays>,
-        office: Rc<Office>,
+        ways: Rc<CoordinatorDeps>,
+        office: Rc<CoordinatorShared>,
         sign: Rc<DoorSign>,
     ) -> Coordinator {
         Coordinator {
@@ -140,7 +140,7 @@ impl Coordinator {
 
     /// Executes the effects of the state machine. `cause` is the message that led to them.
     fn carry_out(&mut self, cause: Cause) {
-        let CoordinatorWays { me, router, replica, bridge, metrics, recorder, .. } = &*self.ways;
+        let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.ways;
         let from = *me;
         let mut cause = Cause { keep: self.story.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {

@@ -16,7 +16,7 @@ use std::cell::{Cell, RefCell};
 const ROUND: u32 = 5;
 
 /// What the coordinators of one router share.
-pub(crate) struct Office {
+pub(crate) struct CoordinatorShared {
     ring: Ring,
     /// Without replicas.
     config: Config,
@@ -31,8 +31,8 @@ pub(crate) struct Office {
     pub(crate) first_wake: Cell<Option<Time>>,
 }
 
-impl Office {
-    pub(crate) fn new(settings: &Settings, incarnation: u64, share: Share) -> Office {
+impl CoordinatorShared {
+    pub(crate) fn new(settings: &Settings, incarnation: u64, share: Share) -> CoordinatorShared {
         let config = Config {
             me: settings.me,
             replicas: Vec::new(),
@@ -44,7 +44,7 @@ impl Office {
             contended: false,
         };
         let asker = askers::FIRST_COORDINATOR + share.index as u64;
-        Office {
+        CoordinatorShared {
             ring: settings.ring.clone(),
             config,
             next_ask: Cell::new(Ask { incarnation, asker, n: 0 }),

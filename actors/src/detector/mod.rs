@@ -9,10 +9,10 @@
 
 use self::lines::Lines;
 use crate::{
-    bridge::Outlet,
+    bridge::BridgeSender,
     common::{clock::Clock, metrics::Metrics},
     flow::{Actor as Part, Cause, Event, Name, Recorder},
-    messages::{Heard, Probed, Standing, StandingChanged, TimedOut},
+    messages::{Heard, Probed, StandingChanged, TimedOut, VoterState},
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
@@ -30,11 +30,11 @@ mod lines;
 const TICK: Duration = Duration::from_millis(25);
 
 /// To whom the detector speaks.
-pub struct DetectorWays {
+pub struct DetectorDeps {
     /// The node's clocks.
     pub clock: Clock,
     /// The peers.
-    pub bridge: Outlet,
+    pub bridge: BridgeSender,
     /// The own routers and the membership table: told of every change.
     pub listeners: Vec<Recipient<StandingChanged>>,
     /// What the node counts.
@@ -45,7 +45,7 @@ pub struct DetectorWays {
 
 /// The failure detector of one node.
 pub struct Detector {
-    ways: DetectorWays,
+    ways: DetectorDeps,
     suspicion: Suspicion,
     ask: Ask,
     lines: HashMap<NodeId, Lines>,
@@ -54,7 +54,7 @@ pub struct Detector {
 impl Detector {
     /// A detector that trusts all `peers`. `ask` names its probes.
     #[must_use]
-    pub fn new(peers: impl IntoIterator<Item = NodeId>, ways: DetectorWays, ask: Ask) -> Detector {
+    pub fn new(peers: impl IntoIterator<Item = NodeId>, ways: DetectorDeps, ask: Ask) -> Detector {
         Detector { ways, suspicion: Suspicion::new(peers), ask, lines: HashMap::new() }
     }
 
@@ -74,7 +74,7 @@ impl Detector {
                         record.cause(cause);
                     }
                 });
-                (node, Standing::Suspected)
+                (node, VoterState::Suspected)
             }
             Change::Trusted(node, after) => {
                 let now = self.ways.clock.mono();
@@ -86,7 +86,7 @@ impl Detector {
                     record.handling(u64::try_from(after.as_micros()).unwrap_or(u64::MAX));
                 });
                 self.ways.bridge.send(node, &Missed {}.into(), Cause::NONE);
-                (node, Standing::Trusted)
+                (node, VoterState::Trusted)
             }
         };
         for listener in &self.ways.listeners {

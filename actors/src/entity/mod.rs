@@ -51,7 +51,7 @@ pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_data::entity::{self, Letter, MessageWay, SeenState, Timer, jobs};
+use simpledynamo_data::entity::{self, MessageWay, OutgoingMessage, SeenState, Timer, jobs};
 use simpledynamo_protocol::{
     command::Command,
     record::{Key, Value},
@@ -104,7 +104,7 @@ pub struct Cx<E: ?Sized> {
     pub key: String,
     /// The time of the node that handles, Unix milliseconds. Another node's clock may be behind it.
     pub now: WallMillis,
-    letters: Vec<Letter>,
+    letters: Vec<OutgoingMessage>,
     timers: Vec<Timer>,
     /// Why a message that the handler gave cannot be written.
     unwritten: Option<String>,
@@ -122,7 +122,7 @@ impl<E: Entity> Cx<E> {
     pub fn send<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M) {
         let Some(body) = self.write(&message) else { return };
         let to = entity::key(T::NAME, key).to_vec().into();
-        self.letters.push(Letter { to, message: T::MESSAGE.into(), body: body.into() });
+        self.letters.push(OutgoingMessage { to, message: T::MESSAGE.into(), body: body.into() });
     }
 
     /// Has something done outside the ring once the state is chosen, such as a mail sent. A node does it whose program knows
@@ -134,7 +134,7 @@ impl<E: Entity> Cx<E> {
                 Some(format!("\"{name}\" cannot name a job: use a word without a slash"));
         }
         let to = jobs::address(name).into();
-        self.letters.push(Letter { to, message: Bytes::new(), body: body.into() });
+        self.letters.push(OutgoingMessage { to, message: Bytes::new(), body: body.into() });
     }
 
     /// Has this entity handle a message after so long, exactly once. The timer is stored with the state, so whichever

@@ -6,9 +6,9 @@
 //! and handled by its receiver in one transaction, and a timer is removed by the write that handles it.
 
 use crate::{
-    common::{clock::Clock, log_limit::Gate},
-    replica::{timer_index::DueIndex, watchers::Teller},
-    transaction::{Transactions, WholeCommand},
+    common::{clock::Clock, log_limit::LogLimiter},
+    replica::{timer_index::TimerIndex, watchers::WatchNotifier},
+    transaction::{AtomicCommand, Transactions},
 };
 use simpledynamo_data::{
     common::args::Failure,
@@ -44,15 +44,15 @@ const JOB_WAITS: WallMillis = 5_000;
 const AT_ONCE: usize = 64;
 
 /// What sees to the letters and timers of one node's entities.
-pub(crate) struct Letters {
+pub(crate) struct Outbox {
     pub(crate) me: NodeId,
     pub(crate) ring: Ring,
     pub(crate) clock: Clock,
-    pub(crate) due: DueIndex,
+    pub(crate) due: TimerIndex,
     pub(crate) transactions: Transactions,
     pub(crate) entities: EntityTypes,
     pub(crate) value_bytes_max: usize,
-    pub(crate) teller: Teller,
+    pub(crate) teller: WatchNotifier,
 }
 
 /// Entities that could not be seen to, or are just now.
@@ -63,7 +63,7 @@ struct Tries {
     failed: BTreeMap<Key, (u32, Instant)>,
 }
 
-impl Letters {
+impl Outbox {
     /// Sees to them for as long as the node lives.
     pub(crate) async fn run(self) {
         if self.entities == EntityTypes::NONE {
@@ -71,7 +71,7 @@ impl Letters {
         }
         let letters = Rc::new(self);
         let tries: Rc<RefCell<Tries>> = Rc::default();
-        let lines = Rc::new(Gate::default());
+        let lines = Rc::new(LogLimiter::default());
         loop {
             let (now, wall) = (Instant::now(), letters.clock.now().wall);
             let mut next = now + SLEEP_MAX;
@@ -118,7 +118,7 @@ impl Letters {
     }
 
     /// Delivers all letters of an entity, or has its timers handled. Whether that succeeded.
-    async fn see_to(&self, key: &Key, at: WallMillis, lines: &Gate) -> bool {
+    async fn see_to(&self, key: &Key, at: WallMillis, lines: &LogLimiter) -> bool {
         if let Some((name, id)) = jobs::names(key) {
             self.offer(key, (name, id), at, lines);
             return false;
@@ -144,7 +144,7 @@ impl Letters {
     }
 
     /// Tells all nodes of a job. It stays due until one of them has put it off.
-    fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, lines: &Gate) {
+    fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, lines: &LogLimiter) {
         self.teller.tell(key);
         if self.clock.now().wall.saturating_sub(at) > JOB_WAITS {
             lines.warn(|| {
@@ -159,7 +159,7 @@ impl Letters {
     }
 
     async fn deliver(&self, key: &Key) -> Result<Frame, Failure> {
-        let command = WholeCommand {
+        let command = AtomicCommand {
             args: entity::deliver(key).to_vec(),
             database: Database::ZERO,
             keys: vec![key.clone()],

@@ -16,7 +16,7 @@ use super::{
     record::{Event, Record},
     recorder::Shared,
 };
-use crate::{common::log_limit::Gate, storage::space::Space};
+use crate::{common::log_limit::LogLimiter, storage::space::Space};
 use std::{
     fs::{self, File},
     io::{self, Write},
@@ -49,7 +49,7 @@ pub(super) fn spawn(
     let mut files = shared.directory.clone().map(open);
     std::thread::Builder::new().name("flow".to_owned()).spawn(move || {
         let (mut batch, mut text) = (Vec::new(), Vec::new());
-        let refusals = Gate::default();
+        let refusals = LogLimiter::default();
         let outgoing = &shared.outgoing;
         while let Some((records, missed)) = outgoing.take(gather, std::mem::take(&mut batch)) {
             if let Some(message_log) = &mut message_log {

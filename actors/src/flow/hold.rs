@@ -25,7 +25,7 @@ thread_local! {
 }
 
 /// Gives back what this thread keeps.
-pub(super) fn give_back() {
+pub(super) fn compact() {
     drop(KEPT.take());
 }
 
@@ -50,7 +50,7 @@ impl Hold {
     /// From now on several threads take records down.
     pub(super) fn share(&self) {
         self.shared.store(true, Ordering::Relaxed);
-        give_back();
+        compact();
     }
 
     /// For a thread that takes records down, which then calls [`Hold::keep`].
@@ -80,7 +80,7 @@ impl Hold {
 
     /// For everybody else.
     pub(super) fn lock(&self) -> MutexGuard<'_, Memory> {
-        give_back();
+        compact();
         self.memory.try_lock().unwrap_or_else(|| {
             self.wanted.fetch_add(1, Ordering::Relaxed);
             let memory = self.memory.lock();
@@ -91,7 +91,7 @@ impl Hold {
 
     /// The same, for one who cannot wait longer than this.
     pub(super) fn try_lock(&self, patience: Duration) -> Option<MutexGuard<'_, Memory>> {
-        give_back();
+        compact();
         let until = Instant::now() + patience;
         self.wanted.fetch_add(1, Ordering::Relaxed);
         let memory = self.memory.try_lock_until(until);
@@ -136,7 +136,7 @@ mod tests {
                 thread::yield_now();
                 has_got.try_recv().is_ok()
             });
-            give_back();
+            compact();
             assert!(gets, "it had to wait for a tick");
         });
     }

@@ -275,7 +275,7 @@ impl Recorder {
     /// occasion.
     pub fn rest(&self) {
         if self.is_on() {
-            hold::give_back();
+            hold::compact();
         }
     }
 

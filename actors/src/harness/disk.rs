@@ -232,7 +232,7 @@ impl SimDisk {
         let mut first = chain::Kept::first(ring, me).seats;
         first.retain(|range, _| kept.seats.contains_key(range));
         let writes: Vec<_> =
-            first.into_iter().map(|(range, seat)| Write::Seat(range, seat)).collect();
+            first.into_iter().map(|(range, seat)| Write::MemberState(range, seat)).collect();
         let _ = self.rows.commit(&writes, Durability::Sync);
     }
 
@@ -260,7 +260,10 @@ impl SimDisk {
     }
 
     /// The node's seat in a chain.
-    pub(super) fn seat(&self, range: RangeId) -> Option<chain::config::Seat> {
+    pub(super) fn seat(
+        &self,
+        range: RangeId,
+    ) -> Option<simpledynamo_protocol::ring::chain_config::MemberState> {
         // Memory does not fail.
         let kept = self.rows.chains().unwrap_or_default();
         kept.seats.get(&range).cloned()

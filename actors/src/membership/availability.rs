@@ -9,7 +9,7 @@
 
 use super::Membership;
 use crate::{
-    common::peer_status::{ASK_EVERY, PeerCondition},
+    common::peer_status::{ASK_EVERY, PeerStatus},
     messages::{Phase, WasAway},
     settings::Replication,
 };
@@ -76,7 +76,7 @@ impl Membership {
     /// To be called before a peer's new condition takes the place of its last one.
     pub(super) fn hear(&mut self, from: NodeId, condition: &Condition) {
         let last = self.exchange.peers().of(from);
-        let same_life = |it: &PeerCondition| it.condition.incarnation == condition.incarnation;
+        let same_life = |it: &PeerStatus| it.condition.incarnation == condition.incarnation;
         if last.filter(same_life).is_some_and(|last| last.heard.elapsed() >= SILENCE) {
             self.note_absence();
         }

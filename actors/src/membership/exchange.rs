@@ -2,7 +2,7 @@
 
 use super::Membership;
 use crate::{
-    common::{clock::Clock, log_limit::Gate, peer_status::PeerConditions},
+    common::{clock::Clock, log_limit::LogLimiter, peer_status::PeerStatuses},
     flow::Cause,
     messages::Phase,
     settings::Settings,
@@ -21,16 +21,16 @@ use std::sync::atomic::Ordering;
 pub struct Exchange {
     clock: Clock,
     ask: Ask,
-    peers: PeerConditions,
+    peers: PeerStatuses,
     own: NodeLimits,
     /// Clocks that wander to and fro must not fill the log.
-    differences: Gate,
+    differences: LogLimiter,
 }
 
 impl Exchange {
     /// Asks with these names, and notes the answers in `peers`.
     #[must_use]
-    pub fn new(settings: &Settings, clock: Clock, ask: Ask, peers: PeerConditions) -> Exchange {
+    pub fn new(settings: &Settings, clock: Clock, ask: Ask, peers: PeerStatuses) -> Exchange {
         let grace = settings.tombstone_grace.as_millis();
         let own = NodeLimits {
             value_bytes: settings.limits.value_bytes as u64,
@@ -39,11 +39,11 @@ impl Exchange {
             tombstone_grace: u64::try_from(grace).unwrap_or(u64::MAX),
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
-        Exchange { clock, ask, peers, own, differences: Gate::of(lines) }
+        Exchange { clock, ask, peers, own, differences: LogLimiter::of(lines) }
     }
 
     /// The table.
-    pub(super) fn peers(&self) -> &PeerConditions {
+    pub(super) fn peers(&self) -> &PeerStatuses {
         &self.peers
     }
 

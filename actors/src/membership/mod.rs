@@ -25,8 +25,8 @@ use crate::{
     flow::Cause,
     messages::{
         AskFigures, AskStatus, AskTable, AskTraffic, Enter, Forget, FromNode, Member, Met, Part,
-        Phase, Progress, Reconnected, Repeat, RequestFigures, Restarted, Standing, StandingChanged,
-        StartPass, Status, Table, TellAll, Traffic,
+        Phase, Progress, Reconnected, Repeat, RequestFigures, Restarted, StandingChanged,
+        StartPass, Status, Table, TellAll, Traffic, VoterState,
     },
     replica::{Replica, Shared, anti_entropy::Sync},
     router::Router,
@@ -54,7 +54,7 @@ const GREET_EVERY: Duration = Duration::from_millis(100);
 const MENTION_EVERY: u32 = 50;
 
 /// To whom the membership table speaks.
-pub struct MembershipWays {
+pub struct MembershipDeps {
     /// The own routers.
     pub routers: Shards<Addr<Router>>,
     /// The own replica.
@@ -73,10 +73,10 @@ pub struct MembershipWays {
 pub struct Membership {
     settings: Settings,
     identity: Arc<Mutex<Identity>>,
-    ways: MembershipWays,
+    ways: MembershipDeps,
     fatal: Fatal,
     phase: Phase,
-    standings: BTreeMap<NodeId, Standing>,
+    standings: BTreeMap<NodeId, VoterState>,
     welcomes: BTreeMap<NodeId, Welcome>,
     met: BTreeMap<NodeId, PeerIdentity>,
     greetings: u32,
@@ -93,11 +93,11 @@ impl Membership {
     pub fn new(
         settings: Settings,
         identity: Arc<Mutex<Identity>>,
-        ways: MembershipWays,
+        ways: MembershipDeps,
         fatal: Fatal,
         exchange: Exchange,
     ) -> Membership {
-        let standing = |id| if id == settings.me { Standing::Me } else { Standing::Trusted };
+        let standing = |id| if id == settings.me { VoterState::Me } else { VoterState::Trusted };
         let standings = settings.ring.nodes().map(|id| (id, standing(id))).collect();
         Membership {
             settings,
@@ -271,7 +271,7 @@ impl Membership {
             peer: self.ways.bridge.address(id).unwrap_or_else(own),
             position: position.map(|position| format!("{position:?}")).unwrap_or_default(),
             share: self.settings.ring.share(id),
-            standing: self.standings.get(&id).copied().unwrap_or(Standing::Trusted),
+            standing: self.standings.get(&id).copied().unwrap_or(VoterState::Trusted),
         }
     }
 }
@@ -429,7 +429,7 @@ impl Handler<AskTraffic> for Membership {
     type Result = MessageResult<AskTraffic>;
 
     fn handle(&mut self, _: AskTraffic, _: &mut Context<Self>) -> Self::Result {
-        let MembershipWays { bridge, shared, space, .. } = &self.ways;
+        let MembershipDeps { bridge, shared, space, .. } = &self.ways;
         MessageResult(Traffic {
             counters: bridge.counters(),
             links: bridge.links(),

@@ -17,9 +17,9 @@ const PORTION: usize = 256;
 /// Bridge, replica, coordinators → router: messages between nodes, in order. More may join them until they are taken.
 #[derive(Message, Clone, Debug, Default)]
 #[rtype(result = "()")]
-pub struct Arrivals(Arc<Mutex<VecDeque<FromNode>>>);
+pub struct MessageBatch(Arc<Mutex<VecDeque<FromNode>>>);
 
-impl Arrivals {
+impl MessageBatch {
     /// Takes the next messages in exchange for an empty list.
     pub(crate) fn take(self, mut emptied: VecDeque<FromNode>) -> VecDeque<FromNode> {
         let mut messages = self.0.lock();
@@ -34,16 +34,16 @@ impl Arrivals {
 
 /// The way to one router. Cheap to clone, for any thread.
 #[derive(Clone)]
-pub struct Tray {
-    arrivals: Arrivals,
-    router: Recipient<Arrivals>,
+pub struct MessageBatcher {
+    arrivals: MessageBatch,
+    router: Recipient<MessageBatch>,
 }
 
-impl Tray {
+impl MessageBatcher {
     /// An empty tray.
     #[must_use]
-    pub fn new(router: Recipient<Arrivals>) -> Tray {
-        Tray { arrivals: Arrivals::default(), router }
+    pub fn new(router: Recipient<MessageBatch>) -> MessageBatcher {
+        MessageBatcher { arrivals: MessageBatch::default(), router }
     }
 
     /// Adds a message.
@@ -72,10 +72,10 @@ mod tests {
         type Context = Context<Self>;
     }
 
-    impl Handler<Arrivals> for Counting {
+    impl Handler<MessageBatch> for Counting {
         type Result = ();
 
-        fn handle(&mut self, arrivals: Arrivals, _: &mut Context<Self>) {
+        fn handle(&mut self, arrivals: MessageBatch, _: &mut Context<Self>) {
             let messages = arrivals.take(VecDeque::new());
             assert!((1..=PORTION).contains(&messages.len()));
             for message in messages {
@@ -97,7 +97,7 @@ mod tests {
     #[actix_rt::test]
     async fn all_on_a_tray_is_handled_in_order_before_what_is_sent_later() {
         let router = Counting(0).start();
-        let (tray, mut next) = (Tray::new(router.clone().recipient()), 0);
+        let (tray, mut next) = (MessageBatcher::new(router.clone().recipient()), 0);
         for count in [1, 2, PORTION, PORTION + 1, 1, 5 * PORTION, 3] {
             for _ in 0..count {
                 tray.put(FromNode {

@@ -8,7 +8,7 @@
 //! An actor knows the type of the actors below it. It reaches those above it through a
 //! [`Recipient`](actix::Recipient) of one message. So no two files import each other.
 
-use super::{Phase, RequestFigures, Standing};
+use super::{Phase, RequestFigures, VoterState};
 use crate::{
     bridge::PeerIdentity,
     flow::{Cause, Name},
@@ -148,7 +148,7 @@ pub struct StandingChanged {
     /// Of this one.
     pub node: NodeId,
     /// To this.
-    pub standing: Standing,
+    pub standing: VoterState,
 }
 
 // --- copying ------------------------------------------------------------------------------------------

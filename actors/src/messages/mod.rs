@@ -9,7 +9,7 @@ mod batch;
 pub mod errors;
 mod inside;
 
-pub use batch::{Arrivals, Tray};
+pub use batch::{MessageBatch, MessageBatcher};
 pub use inside::*;
 pub use simpledynamo_protocol::routing::Verdict;
 
@@ -17,7 +17,7 @@ use crate::{
     bridge::{Counters, LinkFigures},
     common::{
         metrics::{Metrics, Reading},
-        peer_status::PeerConditions,
+        peer_status::PeerStatuses,
         shards::Shards,
     },
     flow::Reader,
@@ -162,12 +162,12 @@ pub struct Member {
     /// The part of the ring it coordinates, 0 to 1.
     pub share: f64,
     /// Believed to be there or not.
-    pub standing: Standing,
+    pub standing: VoterState,
 }
 
 names! {
     /// What this node believes of another.
-    Standing {
+    VoterState {
         /// Itself.
         Me = "me",
         /// Nothing speaks against it.
@@ -321,14 +321,14 @@ pub struct NodeHandle {
     /// Keys that were deleted in this node's store because they had expired. They are looked for while somebody subscribes.
     pub expired: broadcast::Sender<Key>,
     /// How the other nodes are.
-    pub peers: PeerConditions,
+    pub peers: PeerStatuses,
     /// What the node counts.
     pub metrics: Arc<Metrics>,
     /// What was taken down of recent requests.
     pub flow: Reader,
 }
 
-impl Shards<Tray> {
+impl Shards<MessageBatcher> {
     /// Hands a message to the router that it is for, or to all.
     #[inline]
     pub(crate) fn tell(&self, told: FromNode) {

@@ -3,9 +3,9 @@
 use super::Addresses;
 use crate::{
     bridge::{Inbound, PeerIdentity},
-    common::{peer_status::PeerConditions, shards::Shards},
+    common::{peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
-    messages::{FromNode, Heard, Met, Probed, Tray},
+    messages::{FromNode, Heard, MessageBatcher, Met, Probed},
     replica::Front,
     storage::{Identity, fatal::Fatal},
 };
@@ -20,7 +20,7 @@ use tokio::sync::broadcast;
 /// Takes in what peers send and hands it to the actor it is for.
 pub(super) struct Door {
     pub(super) addresses: Addresses,
-    pub(super) routers: Shards<Tray>,
+    pub(super) routers: Shards<MessageBatcher>,
     /// The replica's front for this thread.
     pub(super) replica: Front,
     /// Whether keys are spread over threads. Each thread answers the queries for its own keys then.
@@ -28,7 +28,7 @@ pub(super) struct Door {
     pub(super) identity: Arc<Mutex<Identity>>,
     /// The last commit of the store when this life began.
     pub(super) commits: u64,
-    pub(super) peers: PeerConditions,
+    pub(super) peers: PeerStatuses,
     pub(super) news: broadcast::Sender<News>,
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,

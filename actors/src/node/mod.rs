@@ -18,25 +18,25 @@ use crate::{
     common::{
         clock::Clock,
         metrics::Metrics,
-        peer_status::PeerConditions,
+        peer_status::PeerStatuses,
         shards::{BEAT, Pulse, Shards},
         threads::claim_thread,
     },
-    coordinator::CoordinatorWays,
-    detector::{Detector, DetectorWays},
-    entity::outbox::Letters,
+    coordinator::CoordinatorDeps,
+    detector::{Detector, DetectorDeps},
+    entity::outbox::Outbox,
     flow::{self, Recorder},
-    membership::{Exchange, Membership, MembershipWays},
-    messages::{Execute, NodeHandle, Tray},
+    membership::{Exchange, Membership, MembershipDeps},
+    messages::{Execute, MessageBatcher, NodeHandle},
     replica::{
-        Chains, Close, Front, Locals, Queue, Replica, Shared, Voice, Watch, Writer,
-        anti_entropy::{Sync, SyncWays},
-        timer_index::DueIndex,
-        watchers::{AwaitedKeys, Teller},
+        Chains, Close, Front, Locals, Queue, Replica, ReplicaProtocol, Shared, Watch, Writer,
+        anti_entropy::{AntiEntropyDeps, Sync},
+        timer_index::TimerIndex,
+        watchers::{WatchNotifier, WatchedKeys},
     },
     router::{
         Router, RouterPart,
-        scan::{self, Scan, ScanWays},
+        scan::{self, Scan, ScanDeps},
     },
     settings::{Replication, Settings},
     storage::{
@@ -52,7 +52,7 @@ use simpledynamo_protocol::{
     message::{Ask, News, askers},
     record::Key,
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         catchup::CatchUp,
         sweep::Sweep,
     },
@@ -231,7 +231,7 @@ pub(crate) async fn wire<N: Net>(
     let (me, incarnation) = (settings.me, identity.incarnation());
     let myself = PeerIdentity { id: me, store: identity.store(), incarnation };
     let voter = identity.is_member() && identity.learner().is_none();
-    let standing = if voter { Standing::Voter } else { Standing::Outside };
+    let standing = if voter { VoterState::Voter } else { VoterState::Outside };
     let identity = Arc::new(Mutex::new(identity));
     let (fatal, failed) = Fatal::new(identity.clone());
     let of_store = fatal.clone();
@@ -256,8 +256,8 @@ pub(crate) async fn wire<N: Net>(
     let voice = voice(&settings, incarnation, durable, &kept, standing, &clock);
     let ring = settings.ring.clone();
     let metrics = Arc::new(Metrics::of(settings.entities));
-    let due = DueIndex::default();
-    let awaited = AwaitedKeys::default();
+    let due = TimerIndex::default();
+    let awaited = WatchedKeys::default();
     let (expired, _) = broadcast::channel(NEWS_KEPT);
     let watch = Watch {
         metrics: metrics.clone(),
@@ -280,7 +280,7 @@ pub(crate) async fn wire<N: Net>(
     let (outlet, locals) = (bridge.outlet(&recorder), addresses.locals(&recorder));
     let (its_store, its_queue) = (store.clone(), queue.clone());
     let front = Front::new(me, its_store, its_queue, chains, outlet, locals, fatal.clone());
-    let peers = PeerConditions::default();
+    let peers = PeerStatuses::default();
     let (news, _) = broadcast::channel(NEWS_KEPT);
     let door = Door {
         addresses: addresses.clone(),
@@ -318,7 +318,7 @@ pub(crate) async fn wire<N: Net>(
     actors.run(&node, membership, (voter, has_shards));
 
     let others = node.addresses.membership.clone().recipient();
-    let teller = Teller { awaited, news: news.clone(), others };
+    let teller = WatchNotifier { awaited, news: news.clone(), others };
     let letters = node.letters(due, teller.clone());
     let mut tasks = JoinSet::new();
     tasks.spawn_local(letters.run());
@@ -349,9 +349,9 @@ fn voice(
     incarnation: u64,
     durable: Durable,
     kept: &chain::Kept,
-    standing: Standing,
+    standing: VoterState,
     clock: &Clock,
-) -> Box<dyn Voice> {
+) -> Box<dyn ReplicaProtocol> {
     if settings.replication == Replication::Quorum {
         return Box::new(Acceptor::new(settings.me, durable, standing));
     }
@@ -375,7 +375,7 @@ struct Node {
     settings: Settings,
     incarnation: u64,
     fatal: Fatal,
-    peers: PeerConditions,
+    peers: PeerStatuses,
     shortage: Shortage,
     metrics: Arc<Metrics>,
     recorder: Recorder,
@@ -396,18 +396,18 @@ impl Node {
         let (router, replica) = (shards.of(&[]).tray.clone(), self.front.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder };
+        let ways = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
         let part = RouterPart::all(self.shortage.clone());
         Router::new(self.settings.clone(), self.incarnation, part, ways, detector)
     }
 
     /// What sees to the letters and timers of the node's entities.
-    fn letters(&self, due: DueIndex, teller: Teller) -> Letters {
+    fn letters(&self, due: TimerIndex, teller: WatchNotifier) -> Outbox {
         let Settings { me, ring, entities, limits, .. } = self.settings.clone();
         let (clock, execute) = (self.clock.clone(), self.addresses.doors());
-        let transactions = Transactions::new(me, execute, clock.clone(), Maker::Letters);
+        let transactions = Transactions::new(me, execute, clock.clone(), Maker::Outbox);
         let value_bytes_max = limits.value_bytes;
-        Letters { me, ring, clock, due, transactions, entities, value_bytes_max, teller }
+        Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, teller }
     }
 
     /// Beats from now on.
@@ -455,7 +455,7 @@ impl Node {
         let ask = self.ask(askers::DETECTOR);
         let (clock, bridge) = (self.clock.clone(), self.bridge.outlet());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let ways = DetectorWays { clock, bridge, listeners, metrics, recorder };
+        let ways = DetectorDeps { clock, bridge, listeners, metrics, recorder };
         Detector::new(peers, ways, ask)
     }
 
@@ -463,7 +463,7 @@ impl Node {
         let Addresses { shards, replica, sync, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
         let (bridge, space) = (self.bridge.clone(), self.shortage.own().clone());
-        let ways = MembershipWays { routers, replica, sync, bridge, shared, space };
+        let ways = MembershipDeps { routers, replica, sync, bridge, shared, space };
         let (clock, ask) = (self.clock.clone(), self.ask(askers::CONDITION));
         let exchange = Exchange::new(&self.settings, clock, ask, self.peers.clone());
         Membership::new(self.settings.clone(), identity, ways, self.fatal.clone(), exchange)
@@ -479,15 +479,24 @@ impl Node {
         let sweep = Sweep::new(me, ring, ages, self.ask(askers::SWEEP));
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let space = self.shortage.own().clone();
-        let ways =
-            SyncWays { me, clock, routers, replica, membership, bridge, metrics, recorder, space };
+        let ways = AntiEntropyDeps {
+            me,
+            clock,
+            routers,
+            replica,
+            membership,
+            bridge,
+            metrics,
+            recorder,
+            space,
+        };
         Sync::new(ways, catch_up, sweep, self.has_chains())
     }
 
     fn scan(&self) -> Scan {
         let (routers, replica) = (self.addresses.doors(), self.addresses.replica.clone());
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
-        let ways = ScanWays { me, clock, routers, replica, bridge };
+        let ways = ScanDeps { me, clock, routers, replica, bridge };
         let Settings { ring, mut read_quorum, mut write_quorum, deadline, .. } =
             self.settings.clone();
         if self.has_chains() {
@@ -541,14 +550,14 @@ struct Shard {
     /// Of its operations and coordinators.
     router: Addr<Router>,
     /// Takes messages between nodes for the router.
-    tray: Tray,
+    tray: MessageBatcher,
     /// Answers queries.
     replica: Addr<Replica>,
 }
 
 impl Shard {
     fn new(router: Addr<Router>, replica: Addr<Replica>) -> Shard {
-        Shard { tray: Tray::new(router.clone().recipient()), router, replica }
+        Shard { tray: MessageBatcher::new(router.clone().recipient()), router, replica }
     }
 }
 
@@ -576,7 +585,7 @@ impl Addresses {
     }
 
     /// The routers, for messages between nodes.
-    fn routers(&self) -> Shards<Tray> {
+    fn routers(&self) -> Shards<MessageBatcher> {
         self.shards.map(|shard| shard.tray.clone())
     }
 
@@ -587,7 +596,7 @@ impl Addresses {
 
     fn handle(
         self,
-        (peers, news, expired): (PeerConditions, broadcast::Sender<News>, broadcast::Sender<Key>),
+        (peers, news, expired): (PeerStatuses, broadcast::Sender<News>, broadcast::Sender<Key>),
         metrics: Arc<Metrics>,
         flow: flow::Reader,
         tombstone_grace: std::time::Duration,

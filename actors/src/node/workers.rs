@@ -9,7 +9,7 @@ use crate::{
         shards::{Pulse, Shards, Share},
         threads::claim_thread,
     },
-    coordinator::CoordinatorWays,
+    coordinator::CoordinatorDeps,
     flow::Twin,
     replica::{Front, Queue, Replica},
     router::{Router, RouterPart},
@@ -69,7 +69,7 @@ impl ShardContexts {
         let (me, outlet) = (settings.me, bridge.clone());
         let replica = Front::new(me, store, queue, false, outlet, locals, fatal);
         self.replica.run(Replica::new(replica.clone()).apart());
-        let ways = CoordinatorWays { me, clock, router, replica, bridge, metrics, recorder };
+        let ways = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
         let part = RouterPart { share, pulse: Some(parts.pulse), shortage: parts.shortage };
         let detector = parts.addresses.detector;
         self.router.run(Router::new(settings, incarnation, part, ways, detector));

@@ -11,8 +11,8 @@
 //! Where a range has no quorum, nodes suspect each other many times a second, and none would ever be level.
 
 use crate::{
-    bridge::Outlet,
-    common::{clock::Clock, log_limit::Gate, metrics::Metrics, shards::Shards},
+    bridge::BridgeSender,
+    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, shards::Shards},
     flow::{Actor as Part, Cause, Event, Recorder},
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
@@ -57,7 +57,7 @@ struct Repaired {
 }
 
 /// To whom sync speaks.
-pub struct SyncWays {
+pub struct AntiEntropyDeps {
     /// The node.
     pub me: NodeId,
     /// Its clocks.
@@ -69,7 +69,7 @@ pub struct SyncWays {
     /// The membership table.
     pub membership: Recipient<Progress>,
     /// The peers.
-    pub bridge: Outlet,
+    pub bridge: BridgeSender,
     /// What the node counts.
     pub metrics: Arc<Metrics>,
     /// Takes down what is done.
@@ -81,15 +81,15 @@ pub struct SyncWays {
 /// What the log says while passes go on for ever, as where a range has no quorum.
 #[derive(Default)]
 struct SyncLines {
-    progress: Gate,
-    level: Gate,
-    stood_still: Gate,
-    learning: Gate,
+    progress: LogLimiter,
+    level: LogLimiter,
+    stood_still: LogLimiter,
+    learning: LogLimiter,
 }
 
 /// The anti-entropy of one node.
 pub struct Sync {
-    ways: SyncWays,
+    ways: AntiEntropyDeps,
     catch_up: CatchUp,
     sweep: Option<Sweep>,
     transactions: Transactions,
@@ -117,7 +117,12 @@ pub struct Sync {
 impl Sync {
     /// Sync of one node; it rests until [`StartPass`].
     #[must_use]
-    pub fn new(ways: SyncWays, catch_up: CatchUp, sweep: Option<Sweep>, chains: bool) -> Sync {
+    pub fn new(
+        ways: AntiEntropyDeps,
+        catch_up: CatchUp,
+        sweep: Option<Sweep>,
+        chains: bool,
+    ) -> Sync {
         let now = ways.clock.mono();
         let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
         Sync {

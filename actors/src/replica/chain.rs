@@ -7,14 +7,14 @@
 //! in. After a standstill of the process or of the disk, time-outs wait until the messages that lie
 //! here unread have been read: such a silence says nothing about the other nodes.
 
-use super::{overlay::BatchRows, protocol::Voice};
+use super::{overlay::BatchRows, protocol::ReplicaProtocol};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
     message::{Actor, Ask, AskDigests, AskList, Message, askers},
     node::headroom::Headroom,
     record::Key,
-    register::acceptor::Standing,
+    register::acceptor::VoterState,
     ring::{NodeId, RangeId},
     time::{Now, Time},
 };
@@ -79,7 +79,7 @@ impl Chains {
     }
 }
 
-impl Voice for Chains {
+impl ReplicaProtocol for Chains {
     fn message(
         &mut self,
         now: Now,
@@ -151,7 +151,7 @@ impl Voice for Chains {
         }
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> VoterState {
         self.chain.standing()
     }
 
@@ -167,11 +167,11 @@ impl Voice for Chains {
     /// The node must vote, because before it has learned its seats they may say more than it holds. For a scan it must
     /// be the tail.
     fn votes(&self, range: RangeId, ask: Ask) -> bool {
-        if self.chain.standing() != Standing::Voter {
+        if self.chain.standing() != VoterState::Voter {
             return false;
         }
         let seat = self.chain.seat(range).filter(|seat| seat.is_level(self.chain.me()));
-        let tail = |seat: &&simpledynamo_protocol::ring::chain_config::Seat| {
+        let tail = |seat: &&simpledynamo_protocol::ring::chain_config::MemberState| {
             ask.asker != askers::SCAN || seat.config.tail() == Some(self.chain.me())
         };
         seat.filter(tail).is_some()
@@ -219,7 +219,7 @@ mod tests {
         let ring = Ring::new([me, NodeId(5556), NodeId(5558)], 3);
         let kept = Kept::first(&ring, me);
         let ask = Ask { incarnation: 1, asker: askers::CHAIN, n: 1 };
-        for (standing, counts) in [(Standing::Outside, false), (Standing::Voter, true)] {
+        for (standing, counts) in [(VoterState::Outside, false), (VoterState::Voter, true)] {
             let request_timeout = Duration::from_millis(100);
             let settings = Settings {
                 me,

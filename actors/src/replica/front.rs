@@ -11,7 +11,7 @@ use super::{
     waited,
 };
 use crate::{
-    bridge::Outlet,
+    bridge::BridgeSender,
     flow::{Cause, Origin},
     messages::FromNode,
     storage::{Cached, CachedStore, Store, fatal::Fatal},
@@ -35,7 +35,7 @@ struct Inner {
     queue: RefCell<Option<Queue>>,
     /// Whether the ring has chains.
     chains: bool,
-    bridge: Outlet,
+    bridge: BridgeSender,
     locals: Locals,
     fatal: Fatal,
 }
@@ -48,7 +48,7 @@ impl Front {
         store: Arc<CachedStore<Arc<dyn Store>>>,
         queue: Queue,
         chains: bool,
-        bridge: Outlet,
+        bridge: BridgeSender,
         locals: Locals,
         fatal: Fatal,
     ) -> Front {

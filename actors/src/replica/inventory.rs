@@ -3,7 +3,7 @@
 //! The node serves nobody meanwhile, so a large store is read with all processors.
 
 use crate::{
-    replica::timer_index::DueIndex,
+    replica::timer_index::TimerIndex,
     storage::{ListedRow, Store, StoreError},
 };
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ const THREADS_MAX: usize = 8;
 const GATHERED_ROWS: usize = 256;
 
 /// Reads all rows: returns their digests, and notes entities in `due`.
-pub(super) fn read(store: &dyn Store, ring: Ring, due: &DueIndex) -> Result<Digests, StoreError> {
+pub(super) fn read(store: &dyn Store, ring: Ring, due: &TimerIndex) -> Result<Digests, StoreError> {
     let processors = || thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
     let threads = if store.disk_bytes() < LARGE_BYTES { 1 } else { processors() };
     read_with(threads, store, ring, due)
@@ -35,7 +35,7 @@ fn read_with(
     threads: usize,
     store: &dyn Store,
     ring: Ring,
-    due: &DueIndex,
+    due: &TimerIndex,
 ) -> Result<Digests, StoreError> {
     let (digests, failure, next) =
         (Mutex::new(Digests::new(ring)), Mutex::new(None), AtomicU64::new(0));
@@ -64,7 +64,7 @@ fn read_part(
     store: &dyn Store,
     (from, to): (u64, u64),
     digests: &Mutex<Digests>,
-    due: &DueIndex,
+    due: &TimerIndex,
 ) -> Result<(), StoreError> {
     let mut rows = Vec::with_capacity(GATHERED_ROWS);
     let add = |rows: &mut Vec<Row>| {
@@ -105,7 +105,7 @@ mod tests {
             store.commit(&[Write::Put(key, record)], Durability::Sync).unwrap();
         }
         for threads in [1, 3] {
-            let read = read_with(threads, &store, ring.clone(), &DueIndex::default()).unwrap();
+            let read = read_with(threads, &store, ring.clone(), &TimerIndex::default()).unwrap();
             assert!(ring.ranges().all(|range| read.of(range) == written.of(range)), "{threads}");
         }
     }

@@ -35,7 +35,7 @@ mod writer;
 
 pub use chain::Chains;
 pub use front::Front;
-pub use protocol::Voice;
+pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
 pub use writer::{Watch, Writer};
 
@@ -43,7 +43,8 @@ use crate::{
     common::shards::{Pace, Shards},
     flow::{Origin, Recorder},
     messages::{
-        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, Part, Progress, Repeat, Tray,
+        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, MessageBatcher, Part, Progress,
+        Repeat,
     },
 };
 use actix::{
@@ -84,7 +85,7 @@ pub struct Close;
 #[derive(Clone)]
 pub struct Locals {
     /// Answers to coordinators.
-    pub routers: Shards<Tray>,
+    pub routers: Shards<MessageBatcher>,
     /// Answers to catch-up and sweep.
     pub sync: Recipient<FromNode>,
     /// Answers to scans.

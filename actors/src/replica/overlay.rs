@@ -56,7 +56,9 @@ fn left_by(write: &Write) -> Option<(&Key, Option<&Record>)> {
     match write {
         Write::Put(key, record) => Some((key, Some(record))),
         Write::Remove(key) => Some((key, None)),
-        Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::Seat(..) => None,
+        Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::MemberState(..) => {
+            None
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use simpledynamo_protocol::{
     message::{Ask, Message},
     node::headroom::Headroom,
     record::{Key, Record},
-    register::acceptor::{Acceptor, Standing},
+    register::acceptor::{Acceptor, VoterState},
     ring::{NodeId, RangeId},
     time::Now,
 };
@@ -17,7 +17,7 @@ use simpledynamo_protocol::{
 /// The state machine that decides what this node stores and answers.
 ///
 /// Time-outs, new connections and forgotten peers concern chains only: with quorums the coordinators see to them.
-pub trait Voice: Send {
+pub trait ReplicaProtocol: Send {
     /// A message of another actor, of this node or of a peer.
     fn message(
         &mut self,
@@ -65,7 +65,7 @@ pub trait Voice: Send {
     fn set_headroom(&mut self, headroom: Headroom);
 
     /// The node's part.
-    fn standing(&self) -> Standing;
+    fn standing(&self) -> VoterState;
 
     /// No round above it was promised or used.
     fn ceiling(&self) -> u64;
@@ -82,7 +82,7 @@ pub trait Voice: Send {
     }
 }
 
-impl Voice for Acceptor {
+impl ReplicaProtocol for Acceptor {
     fn message(
         &mut self,
         _: Now,
@@ -129,7 +129,7 @@ impl Voice for Acceptor {
         Acceptor::set_headroom(self, headroom);
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> VoterState {
         Acceptor::standing(self)
     }
 
@@ -142,6 +142,6 @@ impl Voice for Acceptor {
     }
 
     fn votes(&self, _: RangeId, _: Ask) -> bool {
-        Acceptor::standing(self) == Standing::Voter
+        Acceptor::standing(self) == VoterState::Voter
     }
 }

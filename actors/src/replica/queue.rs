@@ -168,11 +168,11 @@ pub struct Queue {
 
 impl Queue {
     /// A queue, its shared state, and its receiving end for the writer. Only chains need the clock.
-    pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, Intake) {
+    pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, QueueReceiver) {
         let shared = Arc::new(Shared::default());
         let (bell, rung) = channel(1);
         let queue = Queue { waiting: Arc::default(), bell, clock, shared: shared.clone() };
-        let intake = Intake {
+        let intake = QueueReceiver {
             waiting: queue.waiting.clone(),
             taken: VecDeque::new(),
             rung,
@@ -228,7 +228,7 @@ impl Queue {
 }
 
 /// The writer's end of the queue. It takes all that waits at once.
-pub(super) struct Intake {
+pub(super) struct QueueReceiver {
     waiting: Arc<Mutex<VecDeque<Queued>>>,
     /// Elder than all that waits.
     taken: VecDeque<Queued>,
@@ -236,7 +236,7 @@ pub(super) struct Intake {
     shared: Arc<Shared>,
 }
 
-impl Intake {
+impl QueueReceiver {
     fn has_work(&mut self) -> bool {
         if self.taken.is_empty() {
             // An emptied ring of places begins at its first place again, which is in the processor's caches.
@@ -256,7 +256,7 @@ impl Intake {
         true
     }
 
-    /// The eldest work. It counts as waiting until [`Intake::release`].
+    /// The eldest work. It counts as waiting until [`QueueReceiver::release`].
     #[inline]
     pub(super) fn pop(&mut self) -> Option<Queued> {
         self.has_work();
@@ -271,7 +271,7 @@ impl Intake {
 }
 
 /// Whoever waits for queued work learns that it will not be done.
-impl Drop for Intake {
+impl Drop for QueueReceiver {
     fn drop(&mut self) {
         self.rung.close();
         self.waiting.lock().clear();

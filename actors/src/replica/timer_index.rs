@@ -10,16 +10,16 @@ use tokio::{sync::Notify, time::Instant};
 
 /// The index; cheap to clone, for any thread.
 #[derive(Clone, Debug, Default)]
-pub struct DueIndex(Arc<DueTable>);
+pub struct TimerIndex(Arc<TimerTable>);
 
 #[derive(Debug, Default)]
-struct DueTable {
+struct TimerTable {
     /// With the time of the last change of each.
     entities: Mutex<BTreeMap<(WallMillis, Key), Instant>>,
     changed: Notify,
 }
 
-impl DueIndex {
+impl TimerIndex {
     /// An entity was written: it had something to do at `old`, and has at `new`.
     pub(crate) fn change(&self, key: &Key, old: Option<WallMillis>, new: Option<WallMillis>) {
         if old.is_none() && new.is_none() {
@@ -48,7 +48,7 @@ impl DueIndex {
         entities.keys().map(|(at, _)| *at).find(|at| *at > now)
     }
 
-    /// Has [`DueIndex::changed`] return: one that could not be seen to may be tried again.
+    /// Has [`TimerIndex::changed`] return: one that could not be seen to may be tried again.
     pub(crate) fn wake(&self) {
         self.0.changed.notify_one();
     }

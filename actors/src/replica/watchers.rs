@@ -36,7 +36,7 @@ const KEYS_MAX: usize = 100_000;
 
 /// Entities that somebody watches; cheap to clone, for any thread.
 #[derive(Clone, Default)]
-pub(crate) struct AwaitedKeys(Arc<Awaited>);
+pub(crate) struct WatchedKeys(Arc<Awaited>);
 
 #[derive(Default)]
 struct Awaited {
@@ -49,13 +49,13 @@ struct Awaited {
 
 /// What tells the watchers of one node, and those of all others.
 #[derive(Clone)]
-pub(crate) struct Teller {
-    pub(crate) awaited: AwaitedKeys,
+pub(crate) struct WatchNotifier {
+    pub(crate) awaited: WatchedKeys,
     pub(crate) news: broadcast::Sender<News>,
     pub(crate) others: Recipient<TellAll>,
 }
 
-impl AwaitedKeys {
+impl WatchedKeys {
     /// This node has stored a key anew.
     pub(crate) fn written(&self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
         if !self.0.any.load(Relaxed) {
@@ -84,7 +84,7 @@ impl AwaitedKeys {
     }
 }
 
-impl Teller {
+impl WatchNotifier {
     /// Tells for as long as the node lives.
     pub(crate) async fn run(self) {
         let mut heard = self.news.subscribe();

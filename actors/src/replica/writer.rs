@@ -12,14 +12,14 @@
 use super::{
     Committed, Out, Replica, inventory, listing,
     overlay::{BatchRows, Overlay},
-    protocol::Voice,
-    queue::{Intake, Queue, Shared, Work},
+    protocol::ReplicaProtocol,
+    queue::{Queue, QueueReceiver, Shared, Work},
     waited,
 };
 use crate::{
-    common::{clock::Clock, log_limit::Gate, metrics::Metrics, threads::claim_thread},
+    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, threads::claim_thread},
     flow::{Cause, Origin},
-    replica::{timer_index::DueIndex, watchers::AwaitedKeys},
+    replica::{timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{CachedStore, Store, StoreError, fatal::Fatal, space::Space},
 };
@@ -28,7 +28,7 @@ use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
     message::Message,
     record::{Datum, Key, Record},
-    register::{acceptor::Standing, digest::Digests},
+    register::{acceptor::VoterState, digest::Digests},
     ring::{NodeId, Ring},
     time::{Now, WallMillis},
 };
@@ -62,22 +62,22 @@ pub struct Watch {
     /// Room on the disk.
     pub space: Arc<Space>,
     /// Entities that have something to do.
-    pub due: DueIndex,
+    pub due: TimerIndex,
     /// Takes keys that were deleted because they had expired.
     pub expired: broadcast::Sender<Key>,
     /// Entities that somebody watches.
-    pub(crate) awaited: AwaitedKeys,
+    pub(crate) awaited: WatchedKeys,
 }
 
 /// The writer before its thread runs.
 pub struct Writer {
-    voice: Box<dyn Voice>,
+    voice: Box<dyn ReplicaProtocol>,
     store: Arc<CachedStore<Arc<dyn Store>>>,
     durability: Durability,
     ring: Ring,
     digests: Digests,
     shared: Arc<Shared>,
-    intake: Intake,
+    intake: QueueReceiver,
     clock: Clock,
     /// With chains: when the present work was handed in.
     now: Now,
@@ -85,13 +85,13 @@ pub struct Writer {
     batch: Batch,
     metrics: Arc<Metrics>,
     weighed: Option<Instant>,
-    changes: Gate,
+    changes: LogLimiter,
     /// What flow records count their time from; none where nothing is taken down.
     time_from: Option<Instant>,
     space: Arc<Space>,
-    due: DueIndex,
+    due: TimerIndex,
     expired: broadcast::Sender<Key>,
-    awaited: AwaitedKeys,
+    awaited: WatchedKeys,
 }
 
 /// What one commit gathers.
@@ -118,7 +118,7 @@ impl Writer {
     /// # Errors
     /// The store's.
     pub fn new(
-        voice: Box<dyn Voice>,
+        voice: Box<dyn ReplicaProtocol>,
         store: Arc<CachedStore<Arc<dyn Store>>>,
         durability: Durability,
         ring: Ring,
@@ -143,7 +143,7 @@ impl Writer {
             batch,
             metrics: watch.metrics,
             weighed: None,
-            changes: Gate::of(CHANGES_TOLD),
+            changes: LogLimiter::of(CHANGES_TOLD),
             time_from: watch.time_from,
             space: watch.space,
             due: watch.due,
@@ -279,7 +279,7 @@ impl Writer {
     fn decide(
         &mut self,
         origin: Origin,
-        step: impl FnOnce(&mut dyn Voice, Now, &mut BatchRows<'_>, &mut Effects),
+        step: impl FnOnce(&mut dyn ReplicaProtocol, Now, &mut BatchRows<'_>, &mut Effects),
     ) -> Result<(), StoreError> {
         let mut effects = std::mem::take(&mut self.batch.effects);
         let mut rows =
@@ -303,7 +303,7 @@ impl Writer {
 
     /// Adds a write to the batch.
     fn persist(&mut self, write: Write) -> Result<(), StoreError> {
-        if let Write::Seat(range, seat) = &write {
+        if let Write::MemberState(range, seat) = &write {
             self.changes.info(|| format!("range {range}: the chain is {}", seat.config));
         }
         self.batch.overlay.add(write, &self.store)
@@ -338,7 +338,7 @@ impl Writer {
     }
 
     fn publish_standing(&self) {
-        let votes = self.voice.standing() == Standing::Voter;
+        let votes = self.voice.standing() == VoterState::Voter;
         self.shared.votes.store(votes, Ordering::SeqCst);
     }
 

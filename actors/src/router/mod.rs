@@ -6,7 +6,7 @@
 //! decides all this, and the actor here executes it.
 //!
 //! The router also gives each key that this node coordinates to a coordinator actor (`roster`). What peers and replicas
-//! answer comes in here, too ([`Arrivals`]), and goes on to the coordinator of its key.
+//! answer comes in here, too ([`MessageBatch`]), and goes on to the coordinator of its key.
 //!
 //! One interval drives all time-outs: those of the operations and those of the coordinators.
 
@@ -16,18 +16,18 @@ use crate::{
         metrics::CommandKind,
         shards::{Pace, Pulse},
     },
-    coordinator::{CoordinatorWays, Office},
+    coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
     flow::Cause,
     messages::{
-        Arrivals, Completed, Enter, Execute, Forget, FromNode, Heard, Phase, Reconnected, Repeat,
-        RequestFigures, Restarted, Standing, StandingChanged, TimedOut, Verdict,
+        Completed, Enter, Execute, Forget, FromNode, Heard, MessageBatch, Phase, Reconnected,
+        Repeat, RequestFigures, Restarted, StandingChanged, TimedOut, Verdict, VoterState,
     },
     settings::{Replication, Settings},
     storage::space::Shortage,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
-use pool::Roster;
+use pool::CoordinatorPool;
 use simpledynamo_protocol::{
     command::Command,
     message::{self, Reason, Request},
@@ -83,14 +83,14 @@ pub struct Router {
     /// Answers of this node's own replica to reads of this router.
     own: Vec<(message::Message, Cause)>,
     clients: QuickMap<u64, Client>,
-    /// An empty list for the next [`Arrivals`].
+    /// An empty list for the next [`MessageBatch`].
     emptied: VecDeque<FromNode>,
     /// Read after the messages that are being handled had arrived.
     now: Now,
     suspected: BTreeSet<NodeId>,
-    ways: Rc<CoordinatorWays>,
+    ways: Rc<CoordinatorDeps>,
     detector: Addr<Detector>,
-    roster: Roster,
+    roster: CoordinatorPool,
     incarnation: u64,
     pulse: Option<Arc<Pulse>>,
     shortage: Shortage,
@@ -111,7 +111,7 @@ impl Router {
         mut settings: Settings,
         incarnation: u64,
         RouterPart { share, pulse, shortage }: RouterPart,
-        ways: CoordinatorWays,
+        ways: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
         let config = routing::Config {
@@ -131,7 +131,7 @@ impl Router {
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(share.of);
         let (ways, coordinators) = (Rc::new(ways), limits.coordinators.div_ceil(share.of));
-        let office = Office::new(&settings, incarnation, share);
+        let office = CoordinatorShared::new(&settings, incarnation, share);
         Router {
             me: settings.me,
             phase: Phase::Starting,
@@ -143,7 +143,7 @@ impl Router {
             emptied: VecDeque::new(),
             now: Now::default(),
             suspected: BTreeSet::new(),
-            roster: Roster::new(ways.clone(), office, coordinators),
+            roster: CoordinatorPool::new(ways.clone(), office, coordinators),
             ways,
             detector,
             incarnation,
@@ -178,7 +178,7 @@ impl Router {
         if self.phase == Phase::Starting {
             return Some(Verdict::NotApplied(Reason::Learning));
         }
-        if !(self.shortage.is_any() && command.needs_room()) {
+        if !(self.shortage.is_any() && command.needs_space()) {
             return None;
         }
         let chain = || self.routing.chain(self.settings.ring.range_of(key));
@@ -384,10 +384,10 @@ impl Handler<Execute> for Router {
     }
 }
 
-impl Handler<Arrivals> for Router {
+impl Handler<MessageBatch> for Router {
     type Result = ();
 
-    fn handle(&mut self, arrivals: Arrivals, ctx: &mut Context<Self>) {
+    fn handle(&mut self, arrivals: MessageBatch, ctx: &mut Context<Self>) {
         let mut messages = arrivals.take(std::mem::take(&mut self.emptied));
         self.now = self.ways.clock.now();
         self.ways.recorder.turn_apart();
@@ -404,8 +404,8 @@ impl Handler<StandingChanged> for Router {
 
     fn handle(&mut self, changed: StandingChanged, _: &mut Context<Self>) {
         match changed.standing {
-            Standing::Suspected => self.suspected.insert(changed.node),
-            Standing::Trusted | Standing::Me => self.suspected.remove(&changed.node),
+            VoterState::Suspected => self.suspected.insert(changed.node),
+            VoterState::Trusted | VoterState::Me => self.suspected.remove(&changed.node),
         };
         self.roster.office.calm.set(self.suspected.is_empty());
     }

@@ -6,7 +6,7 @@
 
 use crate::{
     common::maps::QuickMap,
-    coordinator::{Coordinator, CoordinatorWays, DoorSign, Office},
+    coordinator::{Coordinator, CoordinatorDeps, CoordinatorShared, DoorSign},
     messages::{FromNode, Retire, Wake},
 };
 use actix::{Actor, Addr};
@@ -39,9 +39,9 @@ impl Desk {
     }
 }
 
-pub(super) struct Roster {
-    ways: Rc<CoordinatorWays>,
-    pub(super) office: Rc<Office>,
+pub(super) struct CoordinatorPool {
+    ways: Rc<CoordinatorDeps>,
+    pub(super) office: Rc<CoordinatorShared>,
     limit: usize,
     desks: Vec<Desk>,
     /// Each key's place among the desks.
@@ -52,10 +52,22 @@ pub(super) struct Roster {
     retiring: usize,
 }
 
-impl Roster {
-    pub(super) fn new(ways: Rc<CoordinatorWays>, office: Office, limit: usize) -> Roster {
+impl CoordinatorPool {
+    pub(super) fn new(
+        ways: Rc<CoordinatorDeps>,
+        office: CoordinatorShared,
+        limit: usize,
+    ) -> CoordinatorPool {
         let (desks, places) = Default::default();
-        Roster { ways, office: Rc::new(office), limit, desks, places, reusing: 0, retiring: 0 }
+        CoordinatorPool {
+            ways,
+            office: Rc::new(office),
+            limit,
+            desks,
+            places,
+            reusing: 0,
+            retiring: 0,
+        }
     }
 
     /// Coordinators alive.

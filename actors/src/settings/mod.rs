@@ -3,7 +3,7 @@
 pub mod address;
 pub mod secret;
 
-use crate::settings::{address::Address, secret::Hidden};
+use crate::settings::{address::Address, secret::Secret};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
     ring::{NodeId, Ring},
@@ -183,7 +183,7 @@ pub struct Settings {
     /// Digest of the ids, strategy and quorums: nodes of other clusters are refused.
     pub cluster_id: u64,
     /// What peers prove to each other: any of these. None on the loopback range only.
-    pub secrets: Vec<Hidden>,
+    pub secrets: Vec<Secret>,
     /// This node's own directory.
     pub data_dir: PathBuf,
     /// The types of entities that it knows.

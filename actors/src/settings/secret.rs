@@ -4,9 +4,9 @@ use std::fmt;
 
 /// A text that is not printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Hidden(pub String);
+pub struct Secret(pub String);
 
-impl Hidden {
+impl Secret {
     /// Whether somebody has given this very text. The time it takes depends on the length of `given` only: every byte of
     /// it is compared, against this text repeated.
     #[must_use]
@@ -18,13 +18,13 @@ impl Hidden {
     }
 }
 
-impl From<&str> for Hidden {
-    fn from(text: &str) -> Hidden {
-        Hidden(text.to_owned())
+impl From<&str> for Secret {
+    fn from(text: &str) -> Secret {
+        Secret(text.to_owned())
     }
 }
 
-impl fmt::Debug for Hidden {
+impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hidden)")
     }
@@ -36,12 +36,12 @@ mod tests {
 
     #[test]
     fn only_the_very_text_is_right() {
-        let secret = Hidden::from("secret");
+        let secret = Secret::from("secret");
         assert!(secret.is(b"secret"));
         for wrong in ["", "s", "secre", "secreT", "secretsecret", "secrets"] {
             assert!(!secret.is(wrong.as_bytes()), "{wrong}");
         }
-        assert!(!Hidden::from("").is(b"s"));
+        assert!(!Secret::from("").is(b"s"));
         assert_eq!(format!("{secret:?}"), "(hidden)");
     }
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
     effect::Write,
-    ring::{RangeId, chain_config::Seat},
+    ring::{RangeId, chain_config::MemberState},
 };
 use std::path::Path;
 
@@ -44,7 +44,7 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     // A lost store may have jumped before. The incarnation follows the clock in microseconds, and so
     // grows faster than rounds do.
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(content.incarnation);
-    let seats = chains.iter().map(|range| Write::Seat(*range, Seat::loss_accepted()));
+    let seats = chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));
     let writes: Vec<_> = seats.chain([Write::Ceiling(ceiling)]).collect();
     if let Mark::At(number) = Mark::read(path)? {
         store.number_above(number);

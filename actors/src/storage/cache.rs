@@ -206,8 +206,10 @@ impl<S: Store> Store for CachedStore<S> {
             match write {
                 Write::Put(key, record) => self.cache.put(key, Some(record.clone())),
                 Write::Remove(key) => self.cache.put(key, None),
-                Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::Seat(..) => {
-                }
+                Write::Ceiling(_)
+                | Write::AbsentFloor(_)
+                | Write::Config(..)
+                | Write::MemberState(..) => {}
             }
         }
         Ok(())
@@ -266,7 +268,7 @@ mod tests {
     use simpledynamo_protocol::record::{
         Datum, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     };
     use std::convert::Infallible;
 
@@ -274,7 +276,7 @@ mod tests {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
         let value = Value::from(vec![b'x'; bytes]);
         let datum = Datum::Live { value, expires_at: None };
-        Some(Record { stamp, datum, recent: Recent::default() })
+        Some(Record { stamp, datum, recent: DedupTable::default() })
     }
 
     fn fetch(cache: &RecordCache, key: &Key, cached: Cached) -> Cached {

@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::{
     chain::Kept,
     record::Record,
-    ring::{RangeId, chain_config::Seat},
+    ring::{RangeId, chain_config::MemberState},
 };
 
 /// Row keys of what was accepted as a range's configuration.
@@ -51,7 +51,7 @@ pub(super) fn add(kept: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(), D
     if let Some(range) = range(CONFIG) {
         kept.configs.insert(range, decode::<Record>(row_key, value)?);
     } else if let Some(range) = range(SEAT) {
-        kept.seats.insert(range, decode::<Seat>(row_key, value)?);
+        kept.seats.insert(range, decode::<MemberState>(row_key, value)?);
     } else {
         return Err("the row's name is unknown");
     }
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn seats_have_the_bytes_they_always_had() {
         let config = Config::first(&[5554, 5556, 5558].map(NodeId)).keeping(|id| id.0 != 5556);
-        let seat = Seat { config, level: 1, pure: true };
+        let seat = MemberState { config, level: 1, pure: true };
         let key = row_key(SEAT, RangeId(3));
         assert_eq!(key, b"\x00chain_seat\x00\x03");
         let value = encode(&key, &seat).unwrap();

@@ -37,7 +37,7 @@ const WEIGH_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Shared {
     pub(super) engine: Engine,
     pub(super) tables: RwLock<RowTables>,
-    work: Mutex<Chores>,
+    work: Mutex<FlushWork>,
     changed: Condvar,
     /// Something went wrong: rows may be missing in the engine, and only the next start reads the log.
     failed: AtomicBool,
@@ -45,7 +45,7 @@ pub(super) struct Shared {
 
 /// What the keeper has to do, and what it has done.
 #[derive(Default)]
-struct Chores {
+struct FlushWork {
     /// Rows for the engine, and the segment that holds them until then.
     full: Option<(Arc<RowTable>, Full)>,
     /// Rows are on their way to the engine.
@@ -64,7 +64,7 @@ struct Chores {
     closed: bool,
 }
 
-impl Chores {
+impl FlushWork {
     /// Whether rows are on their way to the engine.
     fn is_behind(&self) -> bool {
         self.handing || self.full.is_some()
@@ -72,20 +72,20 @@ impl Chores {
 }
 
 /// The running keeper. It ends when this is dropped, and touches no file afterwards.
-pub(super) struct Keeper {
+pub(super) struct Flusher {
     pub(super) shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Keeper {
+impl Flusher {
     /// Begins to keep the engine's rows.
     pub(super) fn start(
         path: &Path,
         engine: Engine,
         spare: Option<Spare>,
-    ) -> Result<Keeper, StoreError> {
+    ) -> Result<Flusher, StoreError> {
         engine.weigh();
-        let work = Mutex::new(Chores { spare, ..Chores::default() });
+        let work = Mutex::new(FlushWork { spare, ..FlushWork::default() });
         let (tables, changed, failed) = Default::default();
         let shared = Arc::new(Shared { engine, tables, work, changed, failed });
         let its = shared.clone();
@@ -93,11 +93,11 @@ impl Keeper {
             .name("keeper".to_owned())
             .spawn(move || its.keep())
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
-        Ok(Keeper { shared, thread: Some(thread) })
+        Ok(Flusher { shared, thread: Some(thread) })
     }
 }
 
-impl Drop for Keeper {
+impl Drop for Flusher {
     fn drop(&mut self) {
         self.shared.work.lock().closed = true;
         self.shared.changed.notify_all();
@@ -151,11 +151,11 @@ impl Shared {
     }
 
     /// Calls the listener if the disk has space for a restart, then waits.
-    fn report_failure(&self, work: &mut MutexGuard<'_, Chores>) {
+    fn report_failure(&self, work: &mut MutexGuard<'_, FlushWork>) {
         let disk = MutexGuard::unlocked(work, || self.engine.disk_figures());
         let has_space = disk.size == 0 || disk.free >= START_BYTES;
         if has_space
-            && let Chores { failure: Some(failure), listener, .. } = &mut **work
+            && let FlushWork { failure: Some(failure), listener, .. } = &mut **work
             && let Some(listener) = listener.take()
         {
             listener(failure);
@@ -174,7 +174,7 @@ impl Shared {
     /// not where commits wait for the segment, which is of use as it is.
     fn pause(&self) -> bool {
         let mut work = self.work.lock();
-        let is_urgent = |work: &Chores| work.closed || work.awaited;
+        let is_urgent = |work: &FlushWork| work.closed || work.awaited;
         if !is_urgent(&work) {
             self.changed.wait_for(&mut work, PAUSE);
         }
@@ -243,7 +243,7 @@ impl Shared {
     }
 
     /// Has a segment made where none will be free soon.
-    fn want_spare(&self, work: &mut Chores, log: &mut CommitLog) {
+    fn want_spare(&self, work: &mut FlushWork, log: &mut CommitLog) {
         if work.spare.is_none() && !work.making && !work.is_behind() {
             work.making = true;
             work.wanted = Some(log.next_place());

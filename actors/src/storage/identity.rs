@@ -20,7 +20,7 @@ use super::{
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
-    node::incarnation::{Lives, Past, PeerLives, next_name},
+    node::incarnation::{Incarnations, Past, PeerIncarnations, next_name},
     ring::NodeId,
 };
 use std::{collections::BTreeMap, fs};
@@ -149,13 +149,13 @@ impl Identity {
 
     /// What is remembered of the peers.
     #[must_use]
-    pub fn peers(&self) -> BTreeMap<NodeId, PeerLives> {
+    pub fn peers(&self) -> BTreeMap<NodeId, PeerIncarnations> {
         self.content.peers.iter().map(|peer| (NodeId(peer.node), peer.lives())).collect()
     }
 
     /// What is remembered of one peer.
     #[must_use]
-    pub fn peer(&self, peer: NodeId) -> Option<PeerLives> {
+    pub fn peer(&self, peer: NodeId) -> Option<PeerIncarnations> {
         self.content.peers.iter().find(|known| known.node == peer.0).map(Peer::lives)
     }
 
@@ -312,7 +312,8 @@ impl Identity {
     /// # Errors
     /// See [`Identity::admit`].
     pub fn meet(&mut self, peer: NodeId, store: u64, incarnation: u64) -> Result<(), StoreError> {
-        let mut lives = self.peer(peer).unwrap_or_else(|| PeerLives::new(store, incarnation));
+        let mut lives =
+            self.peer(peer).unwrap_or_else(|| PeerIncarnations::new(store, incarnation));
         lives.meet(store, incarnation);
         self.change(|content| {
             content.peers.retain(|other| other.node != peer.0);
@@ -364,7 +365,7 @@ fn fresh(store: u64, expected: &Expected) -> Content {
         cluster: Hex(expected.cluster),
         strategy: expected.strategy.clone(),
         incarnation: 0,
-        lives: Lives::default(),
+        lives: Incarnations::default(),
         boot: String::new(),
         unsynced: false,
         clean: true,
@@ -383,7 +384,7 @@ pub(super) fn lost(content: &mut Content, why: &str) {
     content.learner = Some(why.to_owned());
     content.begun = false;
     // What peers remember of the lives so far is no longer comparable.
-    content.lives = Lives::default();
+    content.lives = Incarnations::default();
 }
 
 fn check_owner(place: &Place, content: &Content, expected: &Expected) -> Result<(), StoreError> {

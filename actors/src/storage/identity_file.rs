@@ -7,7 +7,7 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::{
-    node::incarnation::{Lives, PeerLives},
+    node::incarnation::{Incarnations, PeerIncarnations},
     ring::NodeId,
 };
 use std::{
@@ -40,8 +40,8 @@ pub(super) struct Content {
     pub(super) strategy: String,
     pub(super) incarnation: u64,
     /// The lives whose memory is in this directory; releases that did not note them leave it empty.
-    #[serde(default, skip_serializing_if = "Lives::is_empty")]
-    pub(super) lives: Lives,
+    #[serde(default, skip_serializing_if = "Incarnations::is_empty")]
+    pub(super) lives: Incarnations,
     /// The machine's boot at the last start.
     pub(super) boot: String,
     /// Whether acknowledged records may be with the operating system only.
@@ -84,7 +84,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(node: NodeId, lives: &PeerLives) -> Peer {
+    pub(super) fn new(node: NodeId, lives: &PeerIncarnations) -> Peer {
         Peer {
             node: node.0,
             store: Hex(lives.store),
@@ -95,11 +95,11 @@ impl Peer {
         }
     }
 
-    pub(super) fn lives(&self) -> PeerLives {
+    pub(super) fn lives(&self) -> PeerIncarnations {
         let (store, incarnation) = (self.store.0, self.incarnation);
-        let Some(latest) = self.latest else { return PeerLives::new(store, incarnation) };
+        let Some(latest) = self.latest else { return PeerIncarnations::new(store, incarnation) };
         let former = self.former.iter().map(|store| store.0).collect();
-        PeerLives { store, incarnation, latest: latest.0, life: self.life, former }
+        PeerIncarnations { store, incarnation, latest: latest.0, life: self.life, former }
     }
 }
 

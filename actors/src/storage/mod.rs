@@ -176,7 +176,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Gives back what deleted rows still take of the disk, on a thread of its own, where that is a good part of it and
     /// there is room for a copy of the others. Does nothing while that is under way, or where there is no disk.
-    fn give_back(self: Arc<Self>) {}
+    fn compact(self: Arc<Self>) {}
 
     /// Sets the listener for a failure of background work, after which every commit fails. It is called
     /// on another thread, once the disk has space for a restart. Until then reads go on.
@@ -238,8 +238,8 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).disk_figures()
     }
 
-    fn give_back(self: Arc<Self>) {
-        S::give_back((*self).clone());
+    fn compact(self: Arc<Self>) {
+        S::compact((*self).clone());
     }
 
     fn on_failure(&self, listener: FailureListener) {

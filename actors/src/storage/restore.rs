@@ -134,7 +134,7 @@ fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored,
             }
             Write::AbsentFloor(round) => *round > meta.absent_floor,
             Write::Config(range, record) => wins(record, chains.configs.get(range)),
-            Write::Remove(_) | Write::Seat(..) => false,
+            Write::Remove(_) | Write::MemberState(..) => false,
         };
         batch.extend(wanted.then_some(write));
         if bytes >= BATCH_BYTES {

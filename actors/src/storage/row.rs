@@ -18,11 +18,11 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::{types::entity, value::intent::HeldKey};
+use simpledynamo_data::{types::entity, value::intent::LockedKey};
 use simpledynamo_protocol::{
     encoding::Encoded,
     message::Row,
-    record::{CollectionType, Datum, Key, Record, Value, ballot::Stamp, dedup::Recent},
+    record::{CollectionType, Datum, Key, Record, Value, ballot::Stamp, dedup::DedupTable},
     ring::Position,
     time::WallMillis,
 };
@@ -220,7 +220,7 @@ enum ListedDatum<'a> {
     Live { _value: &'a [u8], expires_at: Option<WallMillis> },
     Tombstone { at: WallMillis },
     Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
-    Held(Box<HeldKey>),
+    Held(Box<LockedKey>),
 }
 
 /// The value with its checksum.
@@ -295,7 +295,7 @@ pub fn fuzz(row_key: &[u8], value: &[u8]) {
 #[must_use]
 pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
     let datum = Datum::Live { value: Value::from("hello"), expires_at: Some(1_700_000_000_000) };
-    let record = Record { stamp: Stamp::default(), datum, recent: Recent::default() };
+    let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
     let key = row_key(b"greeting");
     let value = encode(&key, b"greeting", &record).unwrap_or_default();
     (key, value)
@@ -309,13 +309,13 @@ mod tests {
         record::{
             Datum, Value,
             ballot::Ballot,
-            dedup::{OpId, Recent},
+            dedup::{DedupTable, OpId},
         },
         ring::NodeId,
     };
 
     fn record(datum: Datum) -> Record {
-        let mut recent = Recent::default();
+        let mut recent = DedupTable::default();
         let op = OpId { router: NodeId(5554), incarnation: 2, seq: 300 };
         recent.note(op, 299, &Reply::Int(-1));
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5556) }, version: 7 };

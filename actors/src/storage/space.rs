@@ -13,7 +13,7 @@
 //! refuse it; it ends as one that found no quorum.
 
 use crate::{
-    common::{log_limit::Gate, peer_status::PeerConditions},
+    common::{log_limit::LogLimiter, peer_status::PeerStatuses},
     settings::{Replication, Settings},
     storage::Store,
 };
@@ -68,7 +68,7 @@ pub struct Space {
     /// Bytes of values that were deleted since the store was merged last.
     deleted: AtomicU64,
     merged: Mutex<Option<Instant>>,
-    changes: Gate,
+    changes: LogLimiter,
 }
 
 impl Space {
@@ -76,7 +76,7 @@ impl Space {
     #[must_use]
     pub fn new(store: Arc<dyn Store>) -> Space {
         let (last, short, deleted, merged) = Default::default();
-        Space { store, last, short, deleted, merged, changes: Gate::of(CHANGES_TOLD) }
+        Space { store, last, short, deleted, merged, changes: LogLimiter::of(CHANGES_TOLD) }
     }
 
     /// Looks at the disk, unless that was done just now.
@@ -99,7 +99,7 @@ impl Space {
         if now.headroom != before.headroom {
             self.tell(now, before.headroom);
         }
-        self.give_back(now, now.headroom.is_short() && !before.headroom.is_short());
+        self.compact(now, now.headroom.is_short() && !before.headroom.is_short());
         now
     }
 
@@ -110,7 +110,7 @@ impl Space {
 
     /// Has the store give back what was deleted, where that may be worth it. Nobody knows what was deleted before the start,
     /// and what the engine still keeps of its own: a small store looks for both when it becomes short of room.
-    fn give_back(&self, DiskSight { figures, headroom }: DiskSight, becomes_short: bool) {
+    fn compact(&self, DiskSight { figures, headroom }: DiskSight, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
         let mut merged = self.merged.lock();
         let since = |span| merged.is_none_or(|merged| merged.elapsed() >= span);
@@ -121,7 +121,7 @@ impl Space {
         if (worth || unknown) && bears && figures.bears_flush() {
             *merged = Some(Instant::now());
             self.deleted.fetch_sub(deleted, Ordering::Relaxed);
-            self.store.clone().give_back();
+            self.store.clone().compact();
         }
     }
 
@@ -163,13 +163,13 @@ impl Space {
 pub struct Shortage {
     me: NodeId,
     space: Arc<Space>,
-    peers: PeerConditions,
+    peers: PeerStatuses,
 }
 
 impl Shortage {
     /// By what this node sees and its peers say.
     #[must_use]
-    pub fn new(me: NodeId, space: Arc<Space>, peers: PeerConditions) -> Shortage {
+    pub fn new(me: NodeId, space: Arc<Space>, peers: PeerStatuses) -> Shortage {
         Shortage { me, space, peers }
     }
 
@@ -258,7 +258,7 @@ mod tests {
         fn chains(&self) -> Result<Kept, StoreError> {
             Ok(Kept::default())
         }
-        fn give_back(self: Arc<Self>) {
+        fn compact(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -12,7 +12,7 @@ use simpledynamo_protocol::{
     effect::Write,
     message::Row,
     record::{Key, Record},
-    ring::{RangeId, chain_config::Seat},
+    ring::{RangeId, chain_config::MemberState},
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -42,7 +42,7 @@ enum Undo {
     Meta(Meta),
     LastCommit(u64),
     Config(RangeId, Option<Record>),
-    Seat(RangeId, Option<Seat>),
+    MemberState(RangeId, Option<MemberState>),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -169,8 +169,8 @@ impl Disk {
             Write::Config(range, record) => {
                 Undo::Config(*range, self.chains.configs.insert(*range, record.clone()))
             }
-            Write::Seat(range, seat) => {
-                Undo::Seat(*range, self.chains.seats.insert(*range, seat.clone()))
+            Write::MemberState(range, seat) => {
+                Undo::MemberState(*range, self.chains.seats.insert(*range, seat.clone()))
             }
         };
         self.unsynced.push(undo);
@@ -192,10 +192,10 @@ impl Disk {
             Undo::Config(range, None) => {
                 self.chains.configs.remove(&range);
             }
-            Undo::Seat(range, Some(seat)) => {
+            Undo::MemberState(range, Some(seat)) => {
                 self.chains.seats.insert(range, seat);
             }
-            Undo::Seat(range, None) => {
+            Undo::MemberState(range, None) => {
                 self.chains.seats.remove(&range);
             }
         }
@@ -220,8 +220,10 @@ impl Store for VolatileStore {
         for write in batch {
             match write {
                 Write::Put(key, _) | Write::Remove(key) => row::check_key(key)?,
-                Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::Seat(..) => {
-                }
+                Write::Ceiling(_)
+                | Write::AbsentFloor(_)
+                | Write::Config(..)
+                | Write::MemberState(..) => {}
             }
         }
         let mut disk = self.disk();

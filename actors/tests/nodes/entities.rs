@@ -8,7 +8,7 @@ use simpledynamo_actors::{
     settings::Replication,
 };
 use simpledynamo_data::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     entity::{SeenState, deliver, jobs},
     frame::Frame,
     operation::Context,
@@ -365,7 +365,7 @@ fn execute(stored: &mut BTreeMap<Key, Datum>, wall: u64, args: &[Bytes]) -> Fram
     let context = Context { entities, ..Context::new(wall, 1_000) };
     let mut wanted = vec![Key::from(&args[1][..])];
     loop {
-        let mut run = Run::new(context, 1).in_database(Database::ZERO);
+        let mut run = Execution::new(context, 1).in_database(Database::ZERO);
         for key in &wanted {
             run.found(key.clone(), stored.get(key).cloned(), 7);
         }

@@ -5,7 +5,7 @@ use simpledynamo_actors::{
     messages::{Execute, ScanPage, Verdict},
     settings::Replication,
 };
-use simpledynamo_data::value::intent::{Intention, RunName, RunStep, RunWord};
+use simpledynamo_data::value::intent::{Intent, TxnId, TxnReply, TxnStep};
 use simpledynamo_protocol::{
     command::Reply,
     record::{Datum, Key},
@@ -21,7 +21,7 @@ fn three_nodes(replication: Replication) -> Sim {
 }
 
 /// Not through a client of the harness, which repeats a command until its reply is an ordinary one.
-fn step(t: &mut Sim, key: &str, step: RunStep) -> Result<RunWord, Failure> {
+fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
     let (key, command) = (Key::from(key), step.into());
     t.inside(NodeId(NODE), |node| async move {
         let (reply, end) = tokio::sync::oneshot::channel();
@@ -37,20 +37,20 @@ fn step(t: &mut Sim, key: &str, step: RunStep) -> Result<RunWord, Failure> {
 fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     let (old, new) = (format!("old{writes}"), format!("new{writes}"));
     t.client(NODE).set(&old, "v")?;
-    let run = RunName(1, writes as u64);
+    let run = TxnId(1, writes as u64);
     let vote = |keys: Vec<Key>, write, seen| {
         let (first, write) = (old.as_str().into(), Some(write));
-        RunStep::Vote { intention: Intention { run, first, keys, write, finished: false }, seen }
+        TxnStep::Vote { intention: Intent { run, first, keys, write, finished: false }, seen }
     };
     let keys = vec![old.as_str().into(), new.as_str().into()];
     let steps = [
         (&new, vote(Vec::new(), Datum::Live { value: "v".into(), expires_at: None }, 0)),
         (&old, vote(keys, Datum::Tombstone { at: 1 }, 1)),
-        (&new, RunStep::Finish { run, committed: true }),
-        (&old, RunStep::Finish { run, committed: true }),
+        (&new, TxnStep::Finish { run, committed: true }),
+        (&old, TxnStep::Finish { run, committed: true }),
     ];
     for (key, write) in steps.into_iter().take(writes) {
-        assert!(matches!(step(t, key, write)?, RunWord::Yes { .. }));
+        assert!(matches!(step(t, key, write)?, TxnReply::Yes { .. }));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn a_scan_recovers_the_transactions_that_it_meets() -> Result<(), Failure> {
 fn the_sweep_removes_what_a_dead_router_left() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Quorum);
     (1..=4).try_for_each(|writes| abandon_rename(&mut t, writes))?;
-    assert_eq!(step(&mut t, "refusing", RunStep::Settle(RunName(1, 9)))?, RunWord::No);
+    assert_eq!(step(&mut t, "refusing", TxnStep::Settle(TxnId(1, 9)))?, TxnReply::No);
     let mut keys: Vec<_> = (1..=4).flat_map(|n| [format!("new{n}"), format!("old{n}")]).collect();
     keys.push("refusing".into());
     keys.sort();

@@ -12,16 +12,16 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
-    ring::{NodeId, Position, RangeId, chain_config::Seat},
+    ring::{NodeId, Position, RangeId, chain_config::MemberState},
 };
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 fn record(version: u64, text: &str) -> Record {
     let stamp = Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version };
     let datum = Datum::Live { value: Value::from(text), expires_at: None };
-    Record { stamp, datum, recent: Recent::default() }
+    Record { stamp, datum, recent: DedupTable::default() }
 }
 
 fn put(key: &[u8], version: u64) -> Write {
@@ -125,13 +125,13 @@ fn each_commit_that_writes_has_a_number_above_all_before() {
 fn places_in_chains_are_kept_apart_from_records_and_the_last_holds() {
     every_store(|store| {
         assert_eq!(store.chains().unwrap(), chain::Kept::default());
-        let first = Seat::first(&[5554, 5556, 5558].map(NodeId));
+        let first = MemberState::first(&[5554, 5556, 5558].map(NodeId));
         let config = first.config.keeping(|node| node != NodeId(5556));
-        let later = Seat { config, ..first.clone() };
+        let later = MemberState { config, ..first.clone() };
         let batch = [
-            Write::Seat(RangeId(0), first.clone()),
-            Write::Seat(RangeId(300), first.clone()),
-            Write::Seat(RangeId(0), later.clone()),
+            Write::MemberState(RangeId(0), first.clone()),
+            Write::MemberState(RangeId(300), first.clone()),
+            Write::MemberState(RangeId(0), later.clone()),
             Write::Config(RangeId(0), record(1, "1 5554@1")),
             put(b"chain_seat", 1),
         ];

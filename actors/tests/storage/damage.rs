@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
     ring::NodeId,
 };
@@ -45,7 +45,7 @@ pub(crate) fn open(path: &Path) -> NodeStore {
 fn commit(node: &NodeStore, version: u64) {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("v".repeat(50).as_str()), expires_at: None };
-    let record = Record { stamp, datum, recent: Recent::default() };
+    let record = Record { stamp, datum, recent: DedupTable::default() };
     let keys = ["same".to_owned(), format!("key {version}")];
     let batch = keys.map(|key| Write::Put(Key::from(&*key), record.clone()));
     node.store.commit(&batch, Durability::Sync).unwrap();

@@ -9,7 +9,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     effect::Write,
-    node::incarnation::{Past, PeerLives},
+    node::incarnation::{Past, PeerIncarnations},
     ring::NodeId,
 };
 use std::{fs, path::Path};
@@ -77,9 +77,9 @@ fn changes_are_found_by_the_next_life() {
     let next = open(&place, &expected());
     assert!(next.is_member());
     assert_eq!(next.store(), 77);
-    let mut emptied = PeerLives::new(3, 4);
+    let mut emptied = PeerIncarnations::new(3, 4);
     emptied.meet(5, 6);
-    let known = [(NodeId(5556), emptied), (NodeId(5558), PeerLives::new(u64::MAX, 2))];
+    let known = [(NodeId(5556), emptied), (NodeId(5558), PeerIncarnations::new(u64::MAX, 2))];
     assert_eq!(next.peers().into_iter().collect::<Vec<_>>(), known);
 }
 

@@ -10,16 +10,16 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
-    ring::{NodeId, RangeId, chain_config::Seat},
+    ring::{NodeId, RangeId, chain_config::MemberState},
 };
 use std::{fs, path::Path};
 
 fn put(key: u64, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
-    let record = Record { stamp, datum, recent: Recent::default() };
+    let record = Record { stamp, datum, recent: DedupTable::default() };
     Write::Put(Key::from(format!("key {key}").as_str()), record)
 }
 
@@ -185,7 +185,7 @@ fn a_learner_that_has_joined_a_chain_counts_as_voting() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = set_aside(dir.path(), member(dir.path()));
     node.identity.begin_learning().unwrap();
-    let seat = Write::Seat(RangeId(0), Seat::first(&[NodeId(5554)]));
+    let seat = Write::MemberState(RangeId(0), MemberState::first(&[NodeId(5554)]));
     node.store.commit(&[seat], Durability::Sync).unwrap();
     drop(node);
     let restore = Restore::open(dir.path()).unwrap();

@@ -9,14 +9,14 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
 };
 
 fn put(key: &str, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Write::Put(Key::from(key), Record { stamp, datum, recent: Recent::default() })
+    Write::Put(Key::from(key), Record { stamp, datum, recent: DedupTable::default() })
 }
 
 fn version(store: &dyn Store, key: &str) -> Option<u64> {

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
     use simpledynamo_actors::entity::{Cx, Entity, Handle};
     use simpledynamo_data::types::{KeyContent, StoredEntity};
-    use simpledynamo_protocol::record::{ballot::Stamp, dedup::Recent};
+    use simpledynamo_protocol::record::{ballot::Stamp, dedup::DedupTable};
     use std::rc::Rc;
 
     #[derive(Default, Serialize, Deserialize)]
@@ -256,7 +256,7 @@ mod tests {
     fn the_state_of_an_actor_is_readable_where_its_type_is_known() {
         let entity = StoredEntity { version: 1, state: vec![7].into(), ..StoredEntity::default() };
         let datum = KeyContent::Entity(Rc::new(entity)).store(None);
-        let record = Record { stamp: Stamp::default(), datum, recent: Recent::default() };
+        let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
         let shown = |types| Stored::new(b"stock/shelf", &record, types).entity.unwrap();
         let known = EntityTypes::new([Stock::entity_type()]).unwrap();
         assert_eq!(shown(known).state.as_deref(), Some("{\n  \"cups\": 7\n}"));

@@ -10,7 +10,7 @@
 //! here although the ring works: pages are no part of the protocol.
 
 use super::super::{Site, ask, page::StatusPage};
-use crate::config::{Hidden, Node};
+use crate::config::{Node, Secret};
 use axum::{
     extract::State,
     http::{StatusCode, header},
@@ -227,7 +227,7 @@ async fn look(site: &Site, at: usize, node: Node) -> RingLook {
     RingLook { at, took: began.elapsed(), answer }
 }
 
-async fn ask_peer(node: Node, passwords: &[Hidden]) -> io::Result<StatusPage> {
+async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
     if node.http.is_unspecified() {
         let what = "its http address in this node's cluster.toml is none to connect to";
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, what));

@@ -18,7 +18,7 @@ mod reads;
 use super::{
     WINDOW,
     account::Ticket,
-    data::Hands,
+    data::Executor,
     dispatch::Action,
     execute::{self, Shape},
     frame::{Frame, Protocol},
@@ -105,7 +105,7 @@ struct Held {
 
 /// The commands of one connection in flight.
 pub(super) struct Pipeline {
-    hands: Hands,
+    hands: Executor,
     slots: VecDeque<Slot>,
     keys: BTreeMap<Key, Use>,
     /// Bytes of values on their way to the node.
@@ -119,7 +119,7 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     /// Nothing in flight.
-    pub(super) fn new(hands: Hands) -> Pipeline {
+    pub(super) fn new(hands: Executor) -> Pipeline {
         Pipeline {
             hands,
             slots: VecDeque::new(),

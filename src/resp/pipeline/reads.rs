@@ -5,7 +5,7 @@
 //! on one copy of the key's content.
 
 use crate::resp::{
-    data::Hands,
+    data::Executor,
     execute::{STOPPING, Shape},
     frame::Frame,
 };
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 /// One future for the reply of each read. The first future does the work of all.
 pub(super) fn batch(
-    hands: &Hands,
+    hands: &Executor,
     key: &Key,
     reads: Vec<(Command, Shape)>,
 ) -> impl Iterator<Item = LocalBoxFuture<'static, Frame>> + use<> {
@@ -43,7 +43,7 @@ pub(super) fn batch(
     })
 }
 
-async fn replies(hands: &Hands, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+async fn replies(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
     let all_equal = reads.windows(2).all(|pair| pair.first() == pair.last());
     let mut replies = Vec::with_capacity(reads.len());
     if !all_equal && hands.shared.node.peers.all_read(COLLECTIONS) {
@@ -64,7 +64,7 @@ async fn replies(hands: &Hands, key: &Key, reads: &[(Command, Shape)]) -> Vec<Fr
 
 /// The replies to the first reads, up to one that only the key's nodes can answer: a script, a
 /// message to an entity, or a read that finds the value expired.
-async fn from_one_copy(hands: &Hands, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+async fn from_one_copy(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
     let keep = hands.asking.mark.keep.get();
     let (datum, version) = match hands.shared.transactions.read(vec![key.clone()], keep).await {
         Ok(mut read) => read.remove(key).unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! Numbered databases: what a client does in one is not seen in another.
 
 use super::{Fake, Front, Wire, bounds::until, request, settings};
-use simpledynamo_actors::{common::peer_status::PeerConditions, settings::KEY_BYTES_MAX};
+use simpledynamo_actors::{common::peer_status::PeerStatuses, settings::KEY_BYTES_MAX};
 use simpledynamo_data::value::database::{Database, PREFIX_BYTES};
 
 /// A front end with two clients: one stays in database 0, the other is in 3.
@@ -60,7 +60,7 @@ async fn a_key_is_in_one_database() {
 #[actix::test]
 async fn there_is_one_database_until_all_nodes_know_more() {
     let (mut node, shelf) = Fake::start(settings().ring);
-    let peers = PeerConditions::default();
+    let peers = PeerStatuses::default();
     node.peers = peers.clone();
     let front = Front::of(node, shelf, settings()).await;
     let mut wire = front.connect().await;

@@ -3,12 +3,12 @@
 use crate::resp::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
 use simpledynamo_actors::{
-    common::peer_status::PeerConditions,
+    common::peer_status::PeerStatuses,
     flow::Reader,
     messages::{
         AskChosen, AskStatus, AskTable, AskTraffic, ChosenPage, Completed, CountKeys, Execute,
         LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, RequestFigures, ScanPage,
-        Standing, Status, Table, TellAll, Traffic, Verdict,
+        Status, Table, TellAll, Traffic, Verdict, VoterState,
     },
 };
 use simpledynamo_data::value::database::Database;
@@ -18,7 +18,7 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
-        dedup::{OpId, Recent},
+        dedup::{DedupTable, OpId},
     },
     register::counts::KeyCounts,
     ring::{NodeId, Position, Ring},
@@ -70,7 +70,7 @@ impl Shelf {
         if let Some(datum) = next {
             let version = current.map_or(0, |record| record.stamp.version) + 1;
             let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version };
-            self.rows.insert(row, Record { stamp, datum, recent: Recent::default() });
+            self.rows.insert(row, Record { stamp, datum, recent: DedupTable::default() });
         }
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(said), took: self.takes });
     }
@@ -101,7 +101,7 @@ impl Fake {
             Shelf { phase: Phase::Serving, expired: Some(expired.clone()), ..Shelf::default() };
         let shelf = Rc::new(RefCell::new(shelf));
         let address = Actor::start(Fake { shelf: Rc::clone(&shelf), ring });
-        let peers = PeerConditions::default();
+        let peers = PeerStatuses::default();
         peers.allow(simpledynamo_protocol::message::status::CONTENTS);
         let handle = NodeHandle {
             execute: address.clone().recipient().into(),
@@ -220,7 +220,7 @@ impl Handler<AskTable> for Fake {
             peer: simpledynamo_actors::settings::address::Address::read("127.0.0.1:12108").unwrap(),
             position: format!("{:?}", self.ring.position(id).unwrap()),
             share: self.ring.share(id),
-            standing: if id == me { Standing::Me } else { Standing::Trusted },
+            standing: if id == me { VoterState::Me } else { VoterState::Trusted },
         };
         MessageResult(Table { me, nodes: self.ring.nodes().map(member).collect() })
     }

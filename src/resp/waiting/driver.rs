@@ -5,7 +5,7 @@ use super::{
     plan::{bulk, entry_id, probe},
     queues::{BlockedClient, Demand, ProbeResult, QueueId, WaitQueues},
 };
-use crate::resp::{Shared, args::Failure, data::Hands, execute::Asking, frame::Frame};
+use crate::resp::{Shared, args::Failure, data::Executor, execute::Asking, frame::Frame};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::TellAll;
@@ -202,7 +202,7 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
     let (key, demand) = &id;
     let (database, name) = Database::of(key);
     let asking = Asking { node: shared.node.clone(), mark: Rc::default() };
-    let hands = Hands { shared: Rc::clone(shared), asking, database };
+    let hands = Executor { shared: Rc::clone(shared), asking, database };
     let result = match hands.execute_untold(&probe(demand, &Bytes::copy_from_slice(name))).await {
         Frame::Int(elements) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
         // As in Redis, only a group's consumers are unblocked when their key changes its type.

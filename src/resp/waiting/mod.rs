@@ -23,7 +23,7 @@ use super::{
     Shared,
     args::Failure,
     control::{Unblocker, Unblocking},
-    data::{Hands, owned},
+    data::{Executor, owned},
     dispatch::{Action, Call},
     frame::Frame,
     permission,
@@ -61,7 +61,7 @@ pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 /// The action for a command that has the flag `blocking`.
 pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (args, hands) = (owned(call.args), Hands::of(call));
+    let (args, hands) = (owned(call.args), Executor::of(call));
     Ok(match WaitPlan::parse(&args)? {
         None => Action::Task(Box::pin(async move { hands.execute(&args).await })),
         Some(plan) if plan.timeout == Some(Duration::ZERO) => {
@@ -75,7 +75,7 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
     let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
     let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
     let command = BlockingCommand {
-        hands: Hands::of(call),
+        hands: Executor::of(call),
         plan,
         connection: call.session.id,
         argument_bytes: args.iter().map(|arg| arg.len() + 2 * size_of::<Bytes>()).sum(),
@@ -91,7 +91,7 @@ fn is_busy(error: &str) -> bool {
 }
 
 struct BlockingCommand {
-    hands: Hands,
+    hands: Executor,
     plan: WaitPlan,
     connection: u64,
     argument_bytes: usize,

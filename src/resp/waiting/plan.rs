@@ -9,13 +9,13 @@
 use super::queues::Demand;
 use crate::resp::{
     args::{self, Failure, SYNTAX},
-    data::Hands,
+    data::Executor,
     execute,
     frame::{self, Frame},
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     common::number,
     entity, exec_arguments, keys_of_streams_at,
     types::stream::EntryId,
@@ -181,7 +181,7 @@ impl WaitPlan {
     }
 
     /// Replaces each `$` of XREAD by the stream's last id, so that all attempts mean the same id.
-    pub(super) async fn resolve_ids(&mut self, hands: &Hands) -> Result<(), Failure> {
+    pub(super) async fn resolve_ids(&mut self, hands: &Executor) -> Result<(), Failure> {
         if self.demand != Demand::Entries {
             return Ok(());
         }
@@ -209,13 +209,13 @@ impl WaitPlan {
     }
 
     /// Pops from the key at `position` alone.
-    pub(super) async fn pop_from(&self, hands: &Hands, position: usize) -> Frame {
+    pub(super) async fn pop_from(&self, hands: &Executor, position: usize) -> Frame {
         hands.execute(&self.command(position..position + 1)).await
     }
 
     /// Executes the command without waiting. A pop uses its first `keys` keys; a read of streams
     /// always uses all.
-    pub(super) async fn attempt(&self, hands: &Hands, keys: usize) -> Frame {
+    pub(super) async fn attempt(&self, hands: &Executor, keys: usize) -> Frame {
         let is_pop = self.ids.is_empty();
         let most = hands.shared.settings.limits.client_output_bytes;
         let mut parts = Vec::new();
@@ -246,7 +246,7 @@ impl WaitPlan {
 
     /// Replaces the first attempt of a command that must queue behind other waiters: finds the
     /// command's errors, takes nothing, and returns whether all keys were empty.
-    pub(super) async fn dry_run(&self, hands: &Hands) -> Result<bool, Failure> {
+    pub(super) async fn dry_run(&self, hands: &Executor) -> Result<bool, Failure> {
         if self.ids.is_empty() {
             self.check_syntax(hands)?;
         } else {
@@ -263,8 +263,8 @@ impl WaitPlan {
     }
 
     /// Executes a pop on an empty key of its own.
-    fn check_syntax(&self, hands: &Hands) -> Result<(), Failure> {
-        let mut run = Run::new(hands.context(), 0);
+    fn check_syntax(&self, hands: &Executor) -> Result<(), Failure> {
+        let mut run = Execution::new(hands.context(), 0);
         run.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
         match run.execute(&self.command(0..1)) {
             Err(Stop::Error(text)) => Err(text),
@@ -274,7 +274,7 @@ impl WaitPlan {
 
     /// Reads the consumer's history behind the largest id. The read returns no entry, but it checks
     /// the group and creates the consumer, as each XREADGROUP does.
-    async fn register_consumer(&self, hands: &Hands) -> Result<(), Failure> {
+    async fn register_consumer(&self, hands: &Executor) -> Result<(), Failure> {
         let largest = Bytes::from(EntryId::LAST.to_string());
         for keys in self.keys.chunks(KEYS_MAX) {
             let args = [&self.head, keys, &vec![largest.clone(); keys.len()]].concat();
@@ -307,7 +307,11 @@ pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
 }
 
 /// Probes keys atomically. Returns a reply for each key.
-async fn probe_all(hands: &Hands, demand: &Demand, keys: &[Bytes]) -> Result<Vec<Frame>, Failure> {
+async fn probe_all(
+    hands: &Executor,
+    demand: &Demand,
+    keys: &[Bytes],
+) -> Result<Vec<Frame>, Failure> {
     if let [key] = keys {
         return Ok(vec![hands.execute_untold(&probe(demand, key)).await]);
     }

@@ -25,16 +25,16 @@ use bytes::Bytes;
 
 /// A user's rules: his own, and further sets of rules in parentheses. A call is allowed if one set allows it as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     own: Selector,
     others: Vec<Selector>,
 }
 
-impl Rights {
+impl Permissions {
     /// Everything.
     #[must_use]
-    pub fn all() -> Rights {
-        let mut rights = Rights::default();
+    pub fn all() -> Permissions {
+        let mut rights = Permissions::default();
         for word in ["~*", "&*", "+@all"] {
             // None of the three is wrong.
             let _ = rights.set(&word.into());
@@ -67,14 +67,14 @@ impl Rights {
         Ok(())
     }
 
-    /// Rules as [`Rights::describe`] gives them.
+    /// Rules as [`Permissions::describe`] gives them.
     ///
     /// # Errors
     /// One of them is none.
-    pub fn parse(text: &Bytes) -> Result<Rights, RuleError> {
+    pub fn parse(text: &Bytes) -> Result<Permissions, RuleError> {
         let words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         let words: Vec<Bytes> = words.map(|word| text.slice_ref(word)).collect();
-        let mut rights = Rights::default();
+        let mut rights = Permissions::default();
         for word in merged(&words).map_err(|_| RuleError::Syntax)? {
             rights.set(&word)?;
         }
@@ -197,7 +197,7 @@ pub struct ScriptUser {
     /// His name.
     pub name: String,
     /// What he may do.
-    pub rights: Rights,
+    pub rights: Permissions,
 }
 
 impl ScriptUser {

@@ -7,8 +7,8 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-fn rights_of(line: &str) -> Rights {
-    Rights::parse(&Bytes::copy_from_slice(line.as_bytes())).unwrap()
+fn rights_of(line: &str) -> Permissions {
+    Permissions::parse(&Bytes::copy_from_slice(line.as_bytes())).unwrap()
 }
 
 fn touched(line: &str) -> Touched {
@@ -170,9 +170,9 @@ fn rights_are_shown_as_they_can_be_typed() {
         let rights = rights_of(typed);
         let text = rights.describe();
         assert_eq!(crate::common::args::text(&text), shown, "{typed}");
-        assert_eq!(Rights::parse(&text.into()), Ok(rights), "{typed}");
+        assert_eq!(Permissions::parse(&text.into()), Ok(rights), "{typed}");
     }
-    assert!(Rights::all().allow_all() && !rights_of("~* &* +@all -get").allow_all());
+    assert!(Permissions::all().allow_all() && !rights_of("~* &* +@all -get").allow_all());
 }
 
 /// Rules by chance, also broken ones: whatever is taken in can be shown and read again, and allows the same.
@@ -187,13 +187,13 @@ fn whatever_is_taken_in_can_be_read_again() {
     let calls = ["GET a", "SET a 1", "SELECT 0", "XGROUP CREATE a g 0", "PUBLISH a m"].map(touched);
     let mut taken = 0;
     for _ in 0..20_000 {
-        let mut rights = Rights::default();
+        let mut rights = Permissions::default();
         for _ in 0..roll(8) {
             let word: String = (0..=roll(3)).map(|_| parts[roll(parts.len())]).collect();
             let word = if roll(4) == 0 { format!("({word} +get)") } else { word };
             taken += usize::from(rights.set(&word.into()).is_ok());
         }
-        let again = Rights::parse(&rights.describe().into()).unwrap();
+        let again = Permissions::parse(&rights.describe().into()).unwrap();
         assert_eq!(again, rights);
         for call in &calls {
             assert!(!rights.allow_all() || rights.check(call).is_ok(), "{rights:?} {call:?}");

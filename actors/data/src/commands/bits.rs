@@ -2,7 +2,7 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, LiveKey, Run},
+    commands::execution::{Done, Execution, LiveKey},
     common::{
         args::{self, Failure, SYNTAX},
         number,
@@ -16,38 +16,37 @@ use bytes::Bytes;
 const GROUP: &str = "bitmap";
 const BAD_OFFSET: Failure = Failure::Borrowed("ERR bit offset is not an integer or out of range");
 
-pub(super) const COMMANDS: &[CommandSpec<How>] =
-    &[
-        CommandSpec::write("setbit", 4, How::Run(setbit)).about(
-            GROUP,
-            "2.2.0",
-            "Sets or clears a bit.",
-        ),
-        CommandSpec::read("getbit", 3, How::Run(getbit)).about(GROUP, "2.2.0", "Returns a bit."),
-        CommandSpec::read("bitcount", -2, How::Run(bitcount)).flags(SLOW_READ).about(
-            GROUP,
-            "2.6.0",
-            "Counts the bits that are set.",
-        ),
-        CommandSpec::read("bitpos", -3, How::Run(bitpos)).flags(SLOW_READ).about(
-            GROUP,
-            "2.8.7",
-            "Finds the first bit that is set or clear.",
-        ),
-        CommandSpec::write("bitop", -4, How::Run(bitop)).keys(2, -1, 1).flags(SLOW_WRITE).about(
-            GROUP,
-            "2.6.0",
-            "Combines strings bit by bit, and stores the result.",
-        ),
-        CommandSpec::write("bitfield", -2, How::Run(|run, args| bitfield(run, args, true)))
-            .flags(SLOW_WRITE)
-            .about(GROUP, "3.2.0", "Reads and writes integers of any width within a string."),
-        CommandSpec::read("bitfield_ro", -2, How::Run(|run, args| bitfield(run, args, false)))
-            .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
-    ];
+pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+    CommandSpec::write("setbit", 4, How::Function(setbit)).about(
+        GROUP,
+        "2.2.0",
+        "Sets or clears a bit.",
+    ),
+    CommandSpec::read("getbit", 3, How::Function(getbit)).about(GROUP, "2.2.0", "Returns a bit."),
+    CommandSpec::read("bitcount", -2, How::Function(bitcount)).flags(SLOW_READ).about(
+        GROUP,
+        "2.6.0",
+        "Counts the bits that are set.",
+    ),
+    CommandSpec::read("bitpos", -3, How::Function(bitpos)).flags(SLOW_READ).about(
+        GROUP,
+        "2.8.7",
+        "Finds the first bit that is set or clear.",
+    ),
+    CommandSpec::write("bitop", -4, How::Function(bitop)).keys(2, -1, 1).flags(SLOW_WRITE).about(
+        GROUP,
+        "2.6.0",
+        "Combines strings bit by bit, and stores the result.",
+    ),
+    CommandSpec::write("bitfield", -2, How::Function(|run, args| bitfield(run, args, true)))
+        .flags(SLOW_WRITE)
+        .about(GROUP, "3.2.0", "Reads and writes integers of any width within a string."),
+    CommandSpec::read("bitfield_ro", -2, How::Function(|run, args| bitfield(run, args, false)))
+        .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
+];
 
 /// A bit's place that a string within the bound can have.
-fn offset(run: &Run, typed: &[u8]) -> Result<usize, Failure> {
+fn offset(run: &Execution, typed: &[u8]) -> Result<usize, Failure> {
     let offset = number::integer(typed).and_then(|offset| usize::try_from(offset).ok());
     offset.filter(|offset| offset / 8 < run.value_bytes_max()).ok_or(BAD_OFFSET)
 }
@@ -66,7 +65,7 @@ fn set(bytes: &mut Vec<u8>, at: usize, on: bool) {
     }
 }
 
-fn setbit(run: &mut Run, args: &[Bytes]) -> Done {
+fn setbit(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, at, on] = args else { return Err(wrong(args).into()) };
     let at = offset(run, at)?;
     let on = match &on[..] {
@@ -81,7 +80,7 @@ fn setbit(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::flag(before))
 }
 
-fn getbit(run: &mut Run, args: &[Bytes]) -> Done {
+fn getbit(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, at] = args else { return Err(wrong(args).into()) };
     let at = number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?;
     if at >= 1 << 32 {
@@ -101,7 +100,7 @@ fn unit(typed: &Bytes) -> Result<bool, Failure> {
     }
 }
 
-fn bitcount(run: &mut Run, args: &[Bytes]) -> Done {
+fn bitcount(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let range = match options {
         [] => None,
@@ -127,7 +126,7 @@ fn bitcount(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(count))
 }
 
-fn bitpos(run: &mut Run, args: &[Bytes]) -> Done {
+fn bitpos(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, wanted, options @ ..] = args else { return Err(wrong(args).into()) };
     let wanted = match args::need_integer(wanted)? {
         0 => false,
@@ -157,7 +156,7 @@ fn bitpos(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(after) })
 }
 
-fn bitop(run: &mut Run, args: &[Bytes]) -> Done {
+fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, how, into, keys @ ..] = args else { return Err(wrong(args).into()) };
     type OfBytes = fn(u8, u8) -> u8;
     let all: [(&str, OfBytes); 4] =
@@ -212,7 +211,7 @@ struct Field {
 }
 
 impl Field {
-    fn parse(run: &Run, typed: &[u8], at: &[u8]) -> Result<Field, Failure> {
+    fn parse(run: &Execution, typed: &[u8], at: &[u8]) -> Result<Field, Failure> {
         const BAD_TYPE: Failure = Failure::Borrowed(
             "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
         );
@@ -286,7 +285,7 @@ enum FieldOperation {
     Add(Field, i64, Overflow),
 }
 
-fn bitfield(run: &mut Run, args: &[Bytes], may_write: bool) -> Done {
+fn bitfield(run: &mut Execution, args: &[Bytes], may_write: bool) -> Done {
     let [_, key, typed @ ..] = args else { return Err(wrong(args).into()) };
     let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, typed);
     while let [word, after @ ..] = rest {

@@ -8,7 +8,7 @@
 //! cannot use the configured size of values: a router that evaluates a read does not know it.
 
 use crate::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     common::args::{self, Failure},
 };
 use bytes::Bytes;
@@ -52,7 +52,7 @@ impl ReplyBudget {
 
 /// Refuses a reply whose elements have these lengths if it would be much larger than its key.
 pub(super) fn check_reply(
-    run: &mut Run,
+    run: &mut Execution,
     key: &[u8],
     lengths: impl Iterator<Item = usize>,
 ) -> Result<(), Stop> {
@@ -64,14 +64,14 @@ pub(super) fn check_reply(
 }
 
 /// Bytes of a key's value as it is stored.
-pub(super) fn stored_bytes(run: &mut Run, key: &[u8]) -> Result<usize, Stop> {
+pub(super) fn stored_bytes(run: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     let stored = run.get(key)?.map(|live| live.content.store(None));
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
 }
 
 /// Refuses a command that processes the whole value of each key if it repeats large keys too often.
 pub(super) fn check_repeats<'a>(
-    run: &mut Run,
+    run: &mut Execution,
     keys: impl IntoIterator<Item = &'a Bytes>,
 ) -> Result<(), Stop> {
     let mut counts: BTreeMap<&Bytes, usize> = BTreeMap::new();

@@ -2,7 +2,7 @@
 
 use super::wrong;
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{Failure, SYNTAX},
         number::integer,
@@ -10,7 +10,7 @@ use crate::{
     dispatch::table::{CommandSpec, How},
     entity::{self, BodyForm, Handled, Handling, HandlingError, SeenState, Waiter, jobs},
     frame::Frame,
-    types::entity::{Letter, Settled, StoredEntity, Timer},
+    types::entity::{OutgoingMessage, Settled, StoredEntity, Timer},
     value::WallMillis,
 };
 use bytes::Bytes;
@@ -44,20 +44,20 @@ const SETTLED_FOR: WallMillis = 3_600_000;
 const SETTLED_MAX: usize = 4_096;
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write(ASK, -4, How::Run(ask)).about(GROUP, "-", "Asks an entity."),
-    CommandSpec::read(LOOK, 4, How::Run(ask)).about(GROUP, "-", "Looks at an entity."),
-    CommandSpec::write(CALL, 4, How::Run(ask)).about(GROUP, "-", "Asks an entity, in JSON."),
-    CommandSpec::write(WAKE, 2, How::Run(wake)).about(GROUP, "-", "Has due timers handled."),
-    CommandSpec::read(STATE, -2, How::Run(state)).about(GROUP, "-", "Reads what is stored."),
-    CommandSpec::write(PUT_OFF, 4, How::Run(put_off)).about(GROUP, "-", "Puts a job off."),
-    CommandSpec::write(DELIVER, 2, How::Run(deliver)).flags(&["write", "movablekeys"]).about(
+    CommandSpec::write(ASK, -4, How::Function(ask)).about(GROUP, "-", "Asks an entity."),
+    CommandSpec::read(LOOK, 4, How::Function(ask)).about(GROUP, "-", "Looks at an entity."),
+    CommandSpec::write(CALL, 4, How::Function(ask)).about(GROUP, "-", "Asks an entity, in JSON."),
+    CommandSpec::write(WAKE, 2, How::Function(wake)).about(GROUP, "-", "Has due timers handled."),
+    CommandSpec::read(STATE, -2, How::Function(state)).about(GROUP, "-", "Reads what is stored."),
+    CommandSpec::write(PUT_OFF, 4, How::Function(put_off)).about(GROUP, "-", "Puts a job off."),
+    CommandSpec::write(DELIVER, 2, How::Function(deliver)).flags(&["write", "movablekeys"]).about(
         GROUP,
         "-",
         "Delivers the first letter.",
     ),
 ];
 
-fn ask(run: &mut Run, args: &[Bytes]) -> Done {
+fn ask(run: &mut Execution, args: &[Bytes]) -> Done {
     let [command, key, message, body, id @ ..] = args else { return Err(wrong(args).into()) };
     let form = if command == CALL { BodyForm::Json } else { BodyForm::Binary };
     let Some(id) = id.first() else {
@@ -85,7 +85,7 @@ fn ask(run: &mut Run, args: &[Bytes]) -> Done {
 
 /// Has an entity handle a message, and returns the reply.
 fn handle(
-    run: &mut Run,
+    run: &mut Execution,
     key: &Bytes,
     message: &[u8],
     body: &[u8],
@@ -149,7 +149,7 @@ fn told(refused: Option<Failure>, handled: usize) -> Frame {
     refused.map_or_else(|| Frame::count(handled as u64), Frame::text)
 }
 
-fn wake(run: &mut Run, args: &[Bytes]) -> Done {
+fn wake(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     let now = run.wall();
     let is_due = |timer: &Timer| timer.at <= now;
@@ -170,10 +170,10 @@ fn wake(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(told(refused, due.len()))
 }
 
-fn deliver(run: &mut Run, args: &[Bytes]) -> Done {
+fn deliver(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     let stored: Rc<StoredEntity> = run.read_any(key)?;
-    let Some(Letter { to, message, body }) = stored.letters.front() else {
+    let Some(OutgoingMessage { to, message, body }) = stored.letters.front() else {
         return Ok(Frame::Int(0));
     };
     if jobs::is_job(to) {
@@ -188,7 +188,7 @@ fn deliver(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(told(refused, 1))
 }
 
-fn state(run: &mut Run, args: &[Bytes]) -> Done {
+fn state(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, seen @ ..] = args else { return Err(wrong(args).into()) };
     let version = run.version(key)?;
     if seen.first().is_some_and(|seen| *seen == version.to_string()) {
@@ -198,7 +198,7 @@ fn state(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Bulk(SeenState::of(version, &stored).pack()))
 }
 
-fn put_off(run: &mut Run, args: &[Bytes]) -> Done {
+fn put_off(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, turn, next] = args else { return Err(wrong(args).into()) };
     let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
     let (Some(turn), Some(next)) = (time(turn), time(next)) else { return Err(SYNTAX.into()) };

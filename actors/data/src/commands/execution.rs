@@ -2,7 +2,7 @@
 //!
 //! A run is given the contents of the keys it may use. Commands read and change them here; nothing is stored.
 //! A command that needs a key which the run does not have stops with [`Stop::Look`]: whoever executes the run
-//! looks that key up and starts again. Afterwards [`Run::changes`] gives what the keys are to hold.
+//! looks that key up and starts again. Afterwards [`Execution::changes`] gives what the keys are to hold.
 
 use crate::{
     acl::ScriptUser,
@@ -70,7 +70,7 @@ pub struct Publication {
 
 /// The keys of one execution.
 #[derive(Debug)]
-pub struct Run {
+pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
     /// Whose keys the names in commands are; none where every name stands for itself: a coordinator has one key,
     /// under the name that the client used.
@@ -119,7 +119,7 @@ struct KeySlot {
     replaced: bool,
     /// Whether a command has asked for the key.
     used: bool,
-    /// The share of `now` in [`Run::key_memory`].
+    /// The share of `now` in [`Execution::key_memory`].
     memory: usize,
 }
 
@@ -165,11 +165,11 @@ impl LiveKey {
     }
 }
 
-impl Run {
+impl Execution {
     /// Without keys. Equal seeds give equal chance.
     #[must_use]
-    pub fn new(context: Context, seed: u64) -> Run {
-        Run {
+    pub fn new(context: Context, seed: u64) -> Execution {
+        Execution {
             keys: BTreeMap::new(),
             database: None,
             context,
@@ -187,14 +187,14 @@ impl Run {
 
     /// For whoever sends what the run publishes, once the run has taken effect.
     #[must_use]
-    pub fn publishing(self) -> Run {
-        Run { published: Some(Vec::new()), ..self }
+    pub fn publishing(self) -> Execution {
+        Execution { published: Some(Vec::new()), ..self }
     }
 
     /// With stored keys, and commands that name keys of this database.
     #[must_use]
-    pub fn in_database(self, database: Database) -> Run {
-        Run { database: Some(database), ..self }
+    pub fn in_database(self, database: Database) -> Execution {
+        Execution { database: Some(database), ..self }
     }
 
     /// The database whose keys commands name.
@@ -222,7 +222,7 @@ impl Run {
     pub fn within<T>(
         &mut self,
         database: Database,
-        work: impl FnOnce(&mut Run) -> Result<T, Stop>,
+        work: impl FnOnce(&mut Execution) -> Result<T, Stop>,
     ) -> Result<T, Stop> {
         let before = self.select(database)?;
         let result = work(self);
@@ -257,8 +257,8 @@ impl Run {
 
     /// With so many steps for scripts.
     #[must_use]
-    pub fn with_steps(self, steps: u64) -> Run {
-        Run { steps, alone: steps > STEPS_BETWEEN, ..self }
+    pub fn with_steps(self, steps: u64) -> Execution {
+        Execution { steps, alone: steps > STEPS_BETWEEN, ..self }
     }
 
     /// Steps that scripts may still take.
@@ -305,7 +305,7 @@ impl Run {
         written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
-    /// Makes [`Run::changes`] fail with this error, so that a transaction around the failed command has no effect
+    /// Makes [`Execution::changes`] fail with this error, so that a transaction around the failed command has no effect
     /// either.
     pub(crate) fn abort(&mut self, why: Failure) -> Stop {
         Stop::Error(self.aborted.get_or_insert(why).clone())
@@ -376,7 +376,7 @@ impl Run {
             return Err(crate::common::args::wrong_arguments(spec.name).into());
         }
         match spec.run {
-            How::Run(run) => {
+            How::Function(run) => {
                 let reply = run(self, args)?;
                 // A transaction goes on after an error of one command, but not after an abort.
                 self.check_aborted().map(|()| reply)
@@ -507,7 +507,7 @@ impl Run {
         Ok(Some(collection))
     }
 
-    /// As [`Run::read`]; an empty one where the key is not there.
+    /// As [`Execution::read`]; an empty one where the key is not there.
     ///
     /// # Errors
     /// Where the key holds another type.

@@ -10,7 +10,7 @@ use super::{
     wrong,
 };
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, SYNTAX},
         number,
@@ -24,50 +24,54 @@ use bytes::Bytes;
 const GROUP: &str = "geo";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("geoadd", -5, How::Run(geoadd)).flags(SLOW_WRITE).about(
+    CommandSpec::write("geoadd", -5, How::Function(geoadd)).flags(SLOW_WRITE).about(
         GROUP,
         "3.2.0",
         "Adds members with their places.",
     ),
-    CommandSpec::read("geopos", -2, How::Run(geopos)).flags(SLOW_READ).about(
+    CommandSpec::read("geopos", -2, How::Function(geopos)).flags(SLOW_READ).about(
         GROUP,
         "3.2.0",
         "Returns the places of members.",
     ),
-    CommandSpec::read("geodist", -4, How::Run(geodist)).flags(SLOW_READ).about(
+    CommandSpec::read("geodist", -4, How::Function(geodist)).flags(SLOW_READ).about(
         GROUP,
         "3.2.0",
         "Returns the distance of two members.",
     ),
-    CommandSpec::read("geohash", -2, How::Run(geohash)).flags(SLOW_READ).about(
+    CommandSpec::read("geohash", -2, How::Function(geohash)).flags(SLOW_READ).about(
         GROUP,
         "3.2.0",
         "Returns the places of members as geohashes.",
     ),
-    CommandSpec::read("geosearch", -7, How::Run(|run, args| search(run, args, false)))
+    CommandSpec::read("geosearch", -7, How::Function(|run, args| search(run, args, false)))
         .flags(SLOW_READ)
         .about(GROUP, "6.2.0", "Returns the members within an area."),
-    CommandSpec::write("geosearchstore", -8, How::Run(|run, args| search(run, args, true)))
+    CommandSpec::write("geosearchstore", -8, How::Function(|run, args| search(run, args, true)))
         .keys(1, 2, 1)
         .flags(SLOW_WRITE)
         .about(GROUP, "6.2.0", "Stores the members within an area."),
-    CommandSpec::write("georadius", -6, How::Run(|run, args| radius(run, args, false, true)))
+    CommandSpec::write("georadius", -6, How::Function(|run, args| radius(run, args, false, true)))
         .flags(&["write", "movablekeys"])
         .about(GROUP, "3.2.0", "Returns or stores the members around a place."),
-    CommandSpec::read("georadius_ro", -6, How::Run(|run, args| radius(run, args, false, false)))
-        .flags(SLOW_READ)
-        .about(GROUP, "3.2.10", "Returns the members around a place."),
+    CommandSpec::read(
+        "georadius_ro",
+        -6,
+        How::Function(|run, args| radius(run, args, false, false)),
+    )
+    .flags(SLOW_READ)
+    .about(GROUP, "3.2.10", "Returns the members around a place."),
     CommandSpec::write(
         "georadiusbymember",
         -5,
-        How::Run(|run, args| radius(run, args, true, true)),
+        How::Function(|run, args| radius(run, args, true, true)),
     )
     .flags(&["write", "movablekeys"])
     .about(GROUP, "3.2.0", "Returns or stores the members around another one."),
     CommandSpec::read(
         "georadiusbymember_ro",
         -5,
-        How::Run(|run, args| radius(run, args, true, false)),
+        How::Function(|run, args| radius(run, args, true, false)),
     )
     .flags(SLOW_READ)
     .about(GROUP, "3.2.10", "Returns the members around another one."),
@@ -95,7 +99,7 @@ fn at(score: f64) -> EarthPlace {
     EarthPlace::of(score as u64)
 }
 
-fn geoadd(run: &mut Run, args: &[Bytes]) -> Done {
+fn geoadd(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut rules, mut rest) = (Rules::default(), options);
     while let [option, after @ ..] = rest {
@@ -129,7 +133,7 @@ fn shown(place: EarthPlace) -> Frame {
     Frame::Array(vec![text(place.longitude), text(place.latitude)])
 }
 
-fn geopos(run: &mut Run, args: &[Bytes]) -> Done {
+fn geopos(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     let set = run.read_any::<SortedSet>(key)?;
     let place =
@@ -137,7 +141,7 @@ fn geopos(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(members.iter().map(place).collect()))
 }
 
-fn geohash(run: &mut Run, args: &[Bytes]) -> Done {
+fn geohash(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     let set = run.read_any::<SortedSet>(key)?;
     let text = |member: &Bytes| {
@@ -150,7 +154,7 @@ fn distance_text(metres: f64, unit: f64) -> Frame {
     Frame::text(format!("{:.4}", metres / unit))
 }
 
-fn geodist(run: &mut Run, args: &[Bytes]) -> Done {
+fn geodist(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let unit = match options {
         [] => 1.0,
@@ -249,14 +253,18 @@ fn size(typed: &[u8], name: &str) -> Result<f64, Stop> {
     Ok(size)
 }
 
-fn member_place(run: &mut Run, key: &[u8], member: &[u8]) -> Result<Option<EarthPlace>, Stop> {
+fn member_place(
+    run: &mut Execution,
+    key: &[u8],
+    member: &[u8],
+) -> Result<Option<EarthPlace>, Stop> {
     let Some(set) = run.read::<SortedSet>(key)? else { return Ok(None) };
     let score = set.score(member).ok_or("ERR could not decode requested zset member")?;
     Ok(Some(at(score)))
 }
 
 /// GEOSEARCH and GEOSEARCHSTORE.
-fn search(run: &mut Run, args: &[Bytes], store: bool) -> Done {
+fn search(run: &mut Execution, args: &[Bytes], store: bool) -> Done {
     let (into, key, typed) = match args {
         [_, into, key, typed @ ..] if store => (Some(into), key, typed),
         [_, key, typed @ ..] if !store => (None, key, typed),
@@ -329,7 +337,7 @@ pub(crate) fn stored(args: &[Bytes]) -> Option<Bytes> {
     stored
 }
 
-fn radius(run: &mut Run, args: &[Bytes], by_member: bool, may_store: bool) -> Done {
+fn radius(run: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool) -> Done {
     let (key, centre, typed) = match args {
         [_, key, member, typed @ ..] if by_member => (key, member_place(run, key, member)?, typed),
         [_, key, longitude, latitude, typed @ ..] if !by_member => {
@@ -366,7 +374,7 @@ fn radius(run: &mut Run, args: &[Bytes], by_member: bool, may_store: bool) -> Do
 /// What was found: metres from the centre, score, member.
 type Found = (f64, f64, Bytes);
 
-fn find(run: &mut Run, search: &GeoSearch<'_>, is_there: bool) -> Done {
+fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
     let options = &search.options;
     let set = run.read_any::<SortedSet>(search.key)?;
     let within = |(score, member): &(f64, Bytes)| -> Option<Found> {

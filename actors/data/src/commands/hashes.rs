@@ -2,7 +2,7 @@
 
 use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{
-    commands::execution::{Done, Run},
+    commands::execution::{Done, Execution},
     common::{
         args::{self, NOT_AN_INTEGER, SYNTAX},
         long_double::LongDouble,
@@ -18,77 +18,85 @@ use bytes::Bytes;
 const GROUP: &str = "hash";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("hset", -4, How::Run(hset)).about(GROUP, "2.0.0", "Sets fields of a hash."),
-    CommandSpec::write("hmset", -4, How::Run(hset)).about(GROUP, "2.0.0", "Sets fields of a hash."),
-    CommandSpec::write("hsetnx", 4, How::Run(hsetnx)).about(
+    CommandSpec::write("hset", -4, How::Function(hset)).about(
+        GROUP,
+        "2.0.0",
+        "Sets fields of a hash.",
+    ),
+    CommandSpec::write("hmset", -4, How::Function(hset)).about(
+        GROUP,
+        "2.0.0",
+        "Sets fields of a hash.",
+    ),
+    CommandSpec::write("hsetnx", 4, How::Function(hsetnx)).about(
         GROUP,
         "2.0.0",
         "Sets a field that does not exist.",
     ),
-    CommandSpec::read("hget", 3, How::Run(hget)).about(
+    CommandSpec::read("hget", 3, How::Function(hget)).about(
         GROUP,
         "2.0.0",
         "Returns the value of a field.",
     ),
-    CommandSpec::read("hmget", -3, How::Run(hmget)).about(
+    CommandSpec::read("hmget", -3, How::Function(hmget)).about(
         GROUP,
         "2.0.0",
         "Returns the values of fields.",
     ),
-    CommandSpec::write("hdel", -3, How::Run(hdel)).about(GROUP, "2.0.0", "Deletes fields."),
-    CommandSpec::read("hlen", 2, How::Run(hlen)).about(
+    CommandSpec::write("hdel", -3, How::Function(hdel)).about(GROUP, "2.0.0", "Deletes fields."),
+    CommandSpec::read("hlen", 2, How::Function(hlen)).about(
         GROUP,
         "2.0.0",
         "Returns the number of fields.",
     ),
-    CommandSpec::read("hstrlen", 3, How::Run(hstrlen)).about(
+    CommandSpec::read("hstrlen", 3, How::Function(hstrlen)).about(
         GROUP,
         "3.2.0",
         "Returns the length of a field's value.",
     ),
-    CommandSpec::read("hexists", 3, How::Run(hexists)).about(
+    CommandSpec::read("hexists", 3, How::Function(hexists)).about(
         GROUP,
         "2.0.0",
         "Tells whether a field exists.",
     ),
-    CommandSpec::read("hkeys", 2, How::Run(hkeys)).flags(SLOW_READ).about(
+    CommandSpec::read("hkeys", 2, How::Function(hkeys)).flags(SLOW_READ).about(
         GROUP,
         "2.0.0",
         "Returns all fields.",
     ),
-    CommandSpec::read("hvals", 2, How::Run(hvals)).flags(SLOW_READ).about(
+    CommandSpec::read("hvals", 2, How::Function(hvals)).flags(SLOW_READ).about(
         GROUP,
         "2.0.0",
         "Returns all values.",
     ),
-    CommandSpec::read("hgetall", 2, How::Run(hgetall)).flags(SLOW_READ).about(
+    CommandSpec::read("hgetall", 2, How::Function(hgetall)).flags(SLOW_READ).about(
         GROUP,
         "2.0.0",
         "Returns all fields with their values.",
     ),
-    CommandSpec::write("hincrby", 4, How::Run(hincrby)).about(
+    CommandSpec::write("hincrby", 4, How::Function(hincrby)).about(
         GROUP,
         "2.0.0",
         "Adds to the integer value of a field.",
     ),
-    CommandSpec::write("hincrbyfloat", 4, How::Run(hincrbyfloat)).about(
+    CommandSpec::write("hincrbyfloat", 4, How::Function(hincrbyfloat)).about(
         GROUP,
         "2.6.0",
         "Adds to the floating point value of a field.",
     ),
-    CommandSpec::read("hrandfield", -2, How::Run(hrandfield)).flags(SLOW_READ).about(
+    CommandSpec::read("hrandfield", -2, How::Function(hrandfield)).flags(SLOW_READ).about(
         GROUP,
         "6.2.0",
         "Returns fields by chance.",
     ),
-    CommandSpec::read("hscan", -3, How::Run(hscan)).flags(SLOW_READ).about(
+    CommandSpec::read("hscan", -3, How::Function(hscan)).flags(SLOW_READ).about(
         GROUP,
         "2.8.0",
         "Returns the fields step by step.",
     ),
 ];
 
-fn hset(run: &mut Run, args: &[Bytes]) -> Done {
+fn hset(run: &mut Execution, args: &[Bytes]) -> Done {
     let [name, key, rest @ ..] = args else { return Err(wrong(args).into()) };
     let (pairs, odd) = rest.as_chunks::<2>();
     if !odd.is_empty() {
@@ -101,7 +109,7 @@ fn hset(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(if args::is(name, "HMSET") { Frame::Ok } else { Frame::length(new) })
 }
 
-fn hsetnx(run: &mut Run, args: &[Bytes]) -> Done {
+fn hsetnx(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field, value] = args else { return Err(wrong(args).into()) };
     if run.read_any::<Hash>(key)?.get(field).is_some() {
         return Ok(Frame::Int(0));
@@ -110,12 +118,12 @@ fn hsetnx(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Int(1))
 }
 
-fn hget(run: &mut Run, args: &[Bytes]) -> Done {
+fn hget(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field] = args else { return Err(wrong(args).into()) };
     Ok(Frame::bulk_or_nil(run.read_any::<Hash>(key)?.get(field)))
 }
 
-fn hmget(run: &mut Run, args: &[Bytes]) -> Done {
+fn hmget(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
     let hash = run.read_any::<Hash>(key)?;
     let values: Vec<_> = fields.iter().map(|field| hash.get(field)).collect();
@@ -123,7 +131,7 @@ fn hmget(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(values.into_iter().map(Frame::bulk_or_nil).collect()))
 }
 
-fn hdel(run: &mut Run, args: &[Bytes]) -> Done {
+fn hdel(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
     if run.read::<Hash>(key)?.is_none() {
         return Ok(Frame::Int(0));
@@ -133,28 +141,28 @@ fn hdel(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(deleted))
 }
 
-fn hlen(run: &mut Run, args: &[Bytes]) -> Done {
+fn hlen(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<Hash>(key)?.len()))
 }
 
-fn hstrlen(run: &mut Run, args: &[Bytes]) -> Done {
+fn hstrlen(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<Hash>(key)?.get(field).map_or(0, Bytes::len)))
 }
 
-fn hexists(run: &mut Run, args: &[Bytes]) -> Done {
+fn hexists(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field] = args else { return Err(wrong(args).into()) };
     Ok(Frame::flag(run.read_any::<Hash>(key)?.get(field).is_some()))
 }
 
-fn hkeys(run: &mut Run, args: &[Bytes]) -> Done {
+fn hkeys(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     let hash = run.read_any::<Hash>(key)?;
     Ok(Frame::Array(hash.iter().map(|(field, _)| Frame::bulk(field)).collect()))
 }
 
-fn hvals(run: &mut Run, args: &[Bytes]) -> Done {
+fn hvals(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     let hash = run.read_any::<Hash>(key)?;
     Ok(Frame::Array(hash.iter().map(|(_, value)| Frame::bulk(value)).collect()))
@@ -164,12 +172,12 @@ fn pair((field, value): (&Bytes, &Bytes)) -> (Frame, Frame) {
     (Frame::bulk(field), Frame::bulk(value))
 }
 
-fn hgetall(run: &mut Run, args: &[Bytes]) -> Done {
+fn hgetall(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::Map(run.read_any::<Hash>(key)?.iter().map(pair).collect()))
 }
 
-fn hincrby(run: &mut Run, args: &[Bytes]) -> Done {
+fn hincrby(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field, by] = args else { return Err(wrong(args).into()) };
     let by = args::need_integer(by)?;
     let hash = run.read_any::<Hash>(key)?;
@@ -181,7 +189,7 @@ fn hincrby(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Int(sum))
 }
 
-fn hincrbyfloat(run: &mut Run, args: &[Bytes]) -> Done {
+fn hincrbyfloat(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, field, by] = args else { return Err(wrong(args).into()) };
     let by = LongDouble::parse(by).ok_or("ERR value is not a valid float")?;
     if !by.is_finite() {
@@ -196,7 +204,7 @@ fn hincrbyfloat(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::bulk(&sum))
 }
 
-fn hrandfield(run: &mut Run, args: &[Bytes]) -> Done {
+fn hrandfield(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (count, with_values) = match options {
         [] => {
@@ -225,7 +233,7 @@ fn hrandfield(run: &mut Run, args: &[Bytes]) -> Done {
     })
 }
 
-fn hscan(run: &mut Run, args: &[Bytes]) -> Done {
+fn hscan(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let scan = ElementScan::parse(options)?;
     let hash = run.read_any::<Hash>(key)?;

@@ -8,7 +8,7 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     dispatch::table::{CommandSpec, How},
     frame::Frame,
 };
@@ -17,21 +17,20 @@ use bytes::Bytes;
 const GROUP: &str = "hyperloglog";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("pfadd", -2, How::Run(pfadd)).about(
+    CommandSpec::write("pfadd", -2, How::Function(pfadd)).about(
         GROUP,
         "2.8.9",
         "Adds elements to a counter.",
     ),
-    CommandSpec::read("pfcount", -2, How::Run(pfcount)).keys(1, -1, 1).flags(SLOW_READ).about(
+    CommandSpec::read("pfcount", -2, How::Function(pfcount)).keys(1, -1, 1).flags(SLOW_READ).about(
         GROUP,
         "2.8.9",
         "Returns how many different elements were added to one of the counters.",
     ),
-    CommandSpec::write("pfmerge", -2, How::Run(pfmerge)).keys(1, -1, 1).flags(SLOW_WRITE).about(
-        GROUP,
-        "2.8.9",
-        "Merges counters into one.",
-    ),
+    CommandSpec::write("pfmerge", -2, How::Function(pfmerge))
+        .keys(1, -1, 1)
+        .flags(SLOW_WRITE)
+        .about(GROUP, "2.8.9", "Merges counters into one."),
 ];
 
 const REGISTERS: usize = 1 << 14;
@@ -54,7 +53,7 @@ impl Sketch {
     }
 
     /// The counter of a key; none where the key is not there.
-    fn of(run: &mut Run, key: &[u8]) -> Result<Option<Sketch>, Stop> {
+    fn of(run: &mut Execution, key: &[u8]) -> Result<Option<Sketch>, Stop> {
         let Some(value) = run.text(key)? else { return Ok(None) };
         let is_one = value.starts_with(b"HYLL")
             && match value.get(4) {
@@ -254,7 +253,7 @@ fn murmur(bytes: &[u8]) -> u64 {
     hash ^ hash >> 47
 }
 
-fn pfadd(run: &mut Run, args: &[Bytes]) -> Done {
+fn pfadd(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, elements @ ..] = args else { return Err(wrong(args).into()) };
     let found = Sketch::of(run, key)?;
     let mut changed = found.is_none();
@@ -268,7 +267,7 @@ fn pfadd(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::flag(changed))
 }
 
-fn merged(run: &mut Run, keys: &[Bytes]) -> Result<Sketch, Stop> {
+fn merged(run: &mut Execution, keys: &[Bytes]) -> Result<Sketch, Stop> {
     let mut all = Sketch::new();
     for key in super::cost::distinct(keys) {
         if let Some(counter) = Sketch::of(run, key)? {
@@ -278,11 +277,11 @@ fn merged(run: &mut Run, keys: &[Bytes]) -> Result<Sketch, Stop> {
     Ok(all)
 }
 
-fn pfcount(run: &mut Run, args: &[Bytes]) -> Done {
+fn pfcount(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Int(merged(run, args.get(1..).unwrap_or_default())?.count()))
 }
 
-fn pfmerge(run: &mut Run, args: &[Bytes]) -> Done {
+fn pfmerge(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, into, ..] = args else { return Err(wrong(args).into()) };
     let all = merged(run, args.get(1..).unwrap_or_default())?;
     run.set_text(into, all.store())?;

@@ -2,7 +2,7 @@
 
 use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
 use crate::{
-    commands::execution::{Done, LiveKey, Run, Stop},
+    commands::execution::{Done, Execution, LiveKey, Stop},
     common::{
         args::{self, SYNTAX},
         number,
@@ -20,71 +20,70 @@ const GROUP: &str = "generic";
 /// The error for a key that would be copied or moved to its own place.
 const SAME: &str = "ERR source and destination objects are the same";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] =
-    &[
-        CommandSpec::write("del", -2, How::Run(|run, args| each(run, args, &Command::Del)))
-            .keys(1, -1, 1)
-            .about(GROUP, "1.0.0", "Deletes keys."),
-        CommandSpec::write("unlink", -2, How::Run(|run, args| each(run, args, &Command::Del)))
-            .keys(1, -1, 1)
-            .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
-        CommandSpec::read("exists", -2, How::Run(|run, args| each(run, args, &Command::Exists)))
-            .keys(1, -1, 1)
-            .about(GROUP, "1.0.0", "Counts the keys that exist."),
-        CommandSpec::read("touch", -2, How::Run(|run, args| each(run, args, &Command::Exists)))
-            .keys(1, -1, 1)
-            .about(GROUP, "3.2.1", "Counts the keys that exist; the same as EXISTS."),
-        CommandSpec::read("type", 2, alone(|_, _| Ok(Command::Type))).about(
-            GROUP,
-            "1.0.0",
-            "Returns the type of a key.",
-        ),
-        CommandSpec::write("rename", 3, How::Run(|run, args| rename(run, args, false)))
-            .keys(1, 2, 1)
-            .flags(SLOW_WRITE)
-            .about(GROUP, "1.0.0", "Gives a key another name."),
-        CommandSpec::write("renamenx", 3, How::Run(|run, args| rename(run, args, true)))
-            .keys(1, 2, 1)
-            .about(GROUP, "1.0.0", "Gives a key another name that is free."),
-        CommandSpec::write("copy", -3, How::Run(copy)).keys(1, 2, 1).flags(SLOW_WRITE).about(
-            GROUP,
-            "6.2.0",
-            "Copies a key.",
-        ),
-        CommandSpec::write("move", 3, How::Run(move_key)).about(
-            GROUP,
-            "1.0.0",
-            "Moves a key to another database where the name is free.",
-        ),
-        CommandSpec::read("object", -2, How::Run(object)).keys(2, 2, 1).flags(SLOW_READ).about(
-            GROUP,
-            "2.2.3",
-            "Describes how a key is kept: ENCODING, FREQ, IDLETIME, REFCOUNT.",
-        ),
-        CommandSpec::read("memory", -2, How::Run(memory)).keys(2, 2, 1).flags(SLOW_READ).about(
-            "server",
-            "4.0.0",
-            "USAGE returns the bytes of a key and its content, as they are stored.",
-        ),
-        CommandSpec::read("dump", 2, How::Run(dumped)).flags(SLOW_READ).about(
-            GROUP,
-            "2.6.0",
-            "Returns a key's content in Redis's own format.",
-        ),
-        CommandSpec::write("restore", -4, How::Run(restore)).flags(SLOW_WRITE).about(
-            GROUP,
-            "2.6.0",
-            "Makes a key of what DUMP returned.",
-        ),
-        CommandSpec::write("sort", -2, How::Run(sort::sort))
-            .flags(&["write", "movablekeys"])
-            .about(GROUP, "1.0.0", "Sorts the elements of a key, and may store them."),
-        CommandSpec::read("sort_ro", -2, How::Run(sort::sort))
-            .flags(&["readonly", "movablekeys"])
-            .about(GROUP, "7.0.0", "Sorts the elements of a key."),
-    ];
+pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+    CommandSpec::write("del", -2, How::Function(|run, args| each(run, args, &Command::Del)))
+        .keys(1, -1, 1)
+        .about(GROUP, "1.0.0", "Deletes keys."),
+    CommandSpec::write("unlink", -2, How::Function(|run, args| each(run, args, &Command::Del)))
+        .keys(1, -1, 1)
+        .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
+    CommandSpec::read("exists", -2, How::Function(|run, args| each(run, args, &Command::Exists)))
+        .keys(1, -1, 1)
+        .about(GROUP, "1.0.0", "Counts the keys that exist."),
+    CommandSpec::read("touch", -2, How::Function(|run, args| each(run, args, &Command::Exists)))
+        .keys(1, -1, 1)
+        .about(GROUP, "3.2.1", "Counts the keys that exist; the same as EXISTS."),
+    CommandSpec::read("type", 2, alone(|_, _| Ok(Command::Type))).about(
+        GROUP,
+        "1.0.0",
+        "Returns the type of a key.",
+    ),
+    CommandSpec::write("rename", 3, How::Function(|run, args| rename(run, args, false)))
+        .keys(1, 2, 1)
+        .flags(SLOW_WRITE)
+        .about(GROUP, "1.0.0", "Gives a key another name."),
+    CommandSpec::write("renamenx", 3, How::Function(|run, args| rename(run, args, true)))
+        .keys(1, 2, 1)
+        .about(GROUP, "1.0.0", "Gives a key another name that is free."),
+    CommandSpec::write("copy", -3, How::Function(copy)).keys(1, 2, 1).flags(SLOW_WRITE).about(
+        GROUP,
+        "6.2.0",
+        "Copies a key.",
+    ),
+    CommandSpec::write("move", 3, How::Function(move_key)).about(
+        GROUP,
+        "1.0.0",
+        "Moves a key to another database where the name is free.",
+    ),
+    CommandSpec::read("object", -2, How::Function(object)).keys(2, 2, 1).flags(SLOW_READ).about(
+        GROUP,
+        "2.2.3",
+        "Describes how a key is kept: ENCODING, FREQ, IDLETIME, REFCOUNT.",
+    ),
+    CommandSpec::read("memory", -2, How::Function(memory)).keys(2, 2, 1).flags(SLOW_READ).about(
+        "server",
+        "4.0.0",
+        "USAGE returns the bytes of a key and its content, as they are stored.",
+    ),
+    CommandSpec::read("dump", 2, How::Function(dumped)).flags(SLOW_READ).about(
+        GROUP,
+        "2.6.0",
+        "Returns a key's content in Redis's own format.",
+    ),
+    CommandSpec::write("restore", -4, How::Function(restore)).flags(SLOW_WRITE).about(
+        GROUP,
+        "2.6.0",
+        "Makes a key of what DUMP returned.",
+    ),
+    CommandSpec::write("sort", -2, How::Function(sort::sort))
+        .flags(&["write", "movablekeys"])
+        .about(GROUP, "1.0.0", "Sorts the elements of a key, and may store them."),
+    CommandSpec::read("sort_ro", -2, How::Function(sort::sort))
+        .flags(&["readonly", "movablekeys"])
+        .about(GROUP, "7.0.0", "Sorts the elements of a key."),
+];
 
-fn each(run: &mut Run, args: &[Bytes], command: &Command) -> Done {
+fn each(run: &mut Execution, args: &[Bytes], command: &Command) -> Done {
     let mut sum = 0;
     for key in args.iter().skip(1) {
         run.get(key)?;
@@ -97,7 +96,7 @@ fn each(run: &mut Run, args: &[Bytes], command: &Command) -> Done {
     Ok(Frame::Int(sum))
 }
 
-fn rename(run: &mut Run, args: &[Bytes], only_free: bool) -> Done {
+fn rename(run: &mut Execution, args: &[Bytes], only_free: bool) -> Done {
     let [_, from, to] = args else { return Err(wrong(args).into()) };
     let live = run.get(from)?.cloned().ok_or("ERR no such key")?;
     let taken = run.exists(to)?;
@@ -111,7 +110,7 @@ fn rename(run: &mut Run, args: &[Bytes], only_free: bool) -> Done {
     Ok(if only_free { Frame::Int(1) } else { Frame::Ok })
 }
 
-fn copy(run: &mut Run, args: &[Bytes]) -> Done {
+fn copy(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut replace, mut target, mut rest) = (false, None, options);
     while let [option, after @ ..] = rest {
@@ -135,7 +134,7 @@ fn copy(run: &mut Run, args: &[Bytes]) -> Done {
         return Err(SAME.into());
     }
     let Some(live) = run.get(from)?.cloned() else { return Ok(Frame::Int(0)) };
-    let put = |run: &mut Run| {
+    let put = |run: &mut Execution| {
         let free = replace || !run.exists(to)?;
         if free {
             run.put(to, Some(live))?;
@@ -149,7 +148,7 @@ fn copy(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::flag(copied))
 }
 
-fn move_key(run: &mut Run, args: &[Bytes]) -> Done {
+fn move_key(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, target] = args else { return Err(wrong(args).into()) };
     let target = Database::parse(target)?;
     if run.database()? == target {
@@ -220,7 +219,7 @@ const OBJECT_HELP: &[&str] = &[
     "REFCOUNT <key>",
 ];
 
-fn object(run: &mut Run, args: &[Bytes]) -> Done {
+fn object(run: &mut Execution, args: &[Bytes]) -> Done {
     let known = ["ENCODING", "REFCOUNT", "IDLETIME", "FREQ", "HELP"];
     let (what, key) = match args {
         [_, what] if args::is(what, "HELP") => return Ok(help(OBJECT_HELP)),
@@ -245,7 +244,7 @@ const MEMORY_HELP: &[&str] = &[
     "USAGE <key> [SAMPLES <count>]",
 ];
 
-fn memory(run: &mut Run, args: &[Bytes]) -> Done {
+fn memory(run: &mut Execution, args: &[Bytes]) -> Done {
     let key = match args {
         [_, what] if args::is(what, "HELP") => return Ok(help(MEMORY_HELP)),
         [_, what, key] if args::is(what, "USAGE") => key,
@@ -260,7 +259,7 @@ fn memory(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(key.len() + value))
 }
 
-fn dumped(run: &mut Run, args: &[Bytes]) -> Done {
+fn dumped(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     match run.get(key)? {
         None => Ok(Frame::Nil),
@@ -268,7 +267,7 @@ fn dumped(run: &mut Run, args: &[Bytes]) -> Done {
     }
 }
 
-fn restore(run: &mut Run, args: &[Bytes]) -> Done {
+fn restore(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, span, bytes, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut replace, mut absolute, mut rest) = (false, false, options);
     while let [option, after @ ..] = rest {

@@ -4,7 +4,7 @@
 
 use super::{SLOW_READ, SLOW_WRITE, counted, place, places, positive, wrong};
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, SYNTAX},
         number,
@@ -19,105 +19,124 @@ const GROUP: &str = "list";
 const BLOCKING: &[&str] = &["write", "blocking"];
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("lpush", -3, How::Run(|run, args| push(run, args, ListEnd::Left, false)))
-        .about(GROUP, "1.0.0", "Puts elements in front of a list."),
-    CommandSpec::write("rpush", -3, How::Run(|run, args| push(run, args, ListEnd::Right, false)))
-        .about(GROUP, "1.0.0", "Puts elements at the end of a list."),
-    CommandSpec::write("lpushx", -3, How::Run(|run, args| push(run, args, ListEnd::Left, true)))
-        .about(GROUP, "2.2.0", "Puts elements in front of a list that exists."),
-    CommandSpec::write("rpushx", -3, How::Run(|run, args| push(run, args, ListEnd::Right, true)))
-        .about(GROUP, "2.2.0", "Puts elements at the end of a list that exists."),
-    CommandSpec::write("lpop", -2, How::Run(|run, args| pop(run, args, ListEnd::Left))).about(
+    CommandSpec::write(
+        "lpush",
+        -3,
+        How::Function(|run, args| push(run, args, ListEnd::Left, false)),
+    )
+    .about(GROUP, "1.0.0", "Puts elements in front of a list."),
+    CommandSpec::write(
+        "rpush",
+        -3,
+        How::Function(|run, args| push(run, args, ListEnd::Right, false)),
+    )
+    .about(GROUP, "1.0.0", "Puts elements at the end of a list."),
+    CommandSpec::write(
+        "lpushx",
+        -3,
+        How::Function(|run, args| push(run, args, ListEnd::Left, true)),
+    )
+    .about(GROUP, "2.2.0", "Puts elements in front of a list that exists."),
+    CommandSpec::write(
+        "rpushx",
+        -3,
+        How::Function(|run, args| push(run, args, ListEnd::Right, true)),
+    )
+    .about(GROUP, "2.2.0", "Puts elements at the end of a list that exists."),
+    CommandSpec::write("lpop", -2, How::Function(|run, args| pop(run, args, ListEnd::Left))).about(
         GROUP,
         "1.0.0",
         "Takes the first elements of a list.",
     ),
-    CommandSpec::write("rpop", -2, How::Run(|run, args| pop(run, args, ListEnd::Right))).about(
-        GROUP,
-        "1.0.0",
-        "Takes the last elements of a list.",
-    ),
-    CommandSpec::read("llen", 2, How::Run(llen)).about(
+    CommandSpec::write("rpop", -2, How::Function(|run, args| pop(run, args, ListEnd::Right)))
+        .about(GROUP, "1.0.0", "Takes the last elements of a list."),
+    CommandSpec::read("llen", 2, How::Function(llen)).about(
         GROUP,
         "1.0.0",
         "Returns the length of a list.",
     ),
-    CommandSpec::read("lindex", 3, How::Run(lindex)).flags(SLOW_READ).about(
+    CommandSpec::read("lindex", 3, How::Function(lindex)).flags(SLOW_READ).about(
         GROUP,
         "1.0.0",
         "Returns an element by its place.",
     ),
-    CommandSpec::write("lset", 4, How::Run(lset)).flags(SLOW_WRITE).about(
+    CommandSpec::write("lset", 4, How::Function(lset)).flags(SLOW_WRITE).about(
         GROUP,
         "1.0.0",
         "Replaces an element by its place.",
     ),
-    CommandSpec::write("linsert", 5, How::Run(linsert)).flags(SLOW_WRITE).about(
+    CommandSpec::write("linsert", 5, How::Function(linsert)).flags(SLOW_WRITE).about(
         GROUP,
         "2.2.0",
         "Puts an element before or after another one.",
     ),
-    CommandSpec::read("lrange", 4, How::Run(lrange)).flags(SLOW_READ).about(
+    CommandSpec::read("lrange", 4, How::Function(lrange)).flags(SLOW_READ).about(
         GROUP,
         "1.0.0",
         "Returns a range of elements.",
     ),
-    CommandSpec::write("ltrim", 4, How::Run(ltrim)).flags(SLOW_WRITE).about(
+    CommandSpec::write("ltrim", 4, How::Function(ltrim)).flags(SLOW_WRITE).about(
         GROUP,
         "1.0.0",
         "Keeps a range of elements only.",
     ),
-    CommandSpec::read("lpos", -3, How::Run(lpos)).flags(SLOW_READ).about(
+    CommandSpec::read("lpos", -3, How::Function(lpos)).flags(SLOW_READ).about(
         GROUP,
         "6.0.6",
         "Returns the places of an element.",
     ),
-    CommandSpec::write("lrem", 4, How::Run(lrem)).flags(SLOW_WRITE).about(
+    CommandSpec::write("lrem", 4, How::Function(lrem)).flags(SLOW_WRITE).about(
         GROUP,
         "1.0.0",
         "Removes equal elements.",
     ),
-    CommandSpec::write("rpoplpush", 3, How::Run(rpoplpush)).keys(1, 2, 1).flags(SLOW_WRITE).about(
-        GROUP,
-        "1.2.0",
-        "Moves the last element of a list to the front of another.",
-    ),
-    CommandSpec::write("lmove", 5, How::Run(lmove)).keys(1, 2, 1).flags(SLOW_WRITE).about(
+    CommandSpec::write("rpoplpush", 3, How::Function(rpoplpush))
+        .keys(1, 2, 1)
+        .flags(SLOW_WRITE)
+        .about(GROUP, "1.2.0", "Moves the last element of a list to the front of another."),
+    CommandSpec::write("lmove", 5, How::Function(lmove)).keys(1, 2, 1).flags(SLOW_WRITE).about(
         GROUP,
         "6.2.0",
         "Moves an element from one list to another.",
     ),
-    CommandSpec::write("lmpop", -4, How::Run(|run, args| lmpop(run, args, 1)))
+    CommandSpec::write("lmpop", -4, How::Function(|run, args| lmpop(run, args, 1)))
         .keys(0, 0, 0)
         .counted(1)
         .flags(&["write", "movablekeys"])
         .about(GROUP, "7.0.0", "Takes elements of the first list that has any."),
-    CommandSpec::write("blpop", -3, How::Run(|run, args| pop_first(run, args, ListEnd::Left)))
+    CommandSpec::write("blpop", -3, How::Function(|run, args| pop_first(run, args, ListEnd::Left)))
         .keys(1, -2, 1)
         .flags(BLOCKING)
         .about(GROUP, "2.0.0", "Takes the first element of a list, and waits for one."),
-    CommandSpec::write("brpop", -3, How::Run(|run, args| pop_first(run, args, ListEnd::Right)))
-        .keys(1, -2, 1)
+    CommandSpec::write(
+        "brpop",
+        -3,
+        How::Function(|run, args| pop_first(run, args, ListEnd::Right)),
+    )
+    .keys(1, -2, 1)
+    .flags(BLOCKING)
+    .about(GROUP, "2.0.0", "Takes the last element of a list, and waits for one."),
+    CommandSpec::write("brpoplpush", 4, How::Function(rpoplpush))
+        .keys(1, 2, 1)
         .flags(BLOCKING)
-        .about(GROUP, "2.0.0", "Takes the last element of a list, and waits for one."),
-    CommandSpec::write("brpoplpush", 4, How::Run(rpoplpush)).keys(1, 2, 1).flags(BLOCKING).about(
-        GROUP,
-        "2.2.0",
-        "Moves the last element of a list to the front of another, and waits for one.",
-    ),
-    CommandSpec::write("blmove", 6, How::Run(lmove)).keys(1, 2, 1).flags(BLOCKING).about(
+        .about(
+            GROUP,
+            "2.2.0",
+            "Moves the last element of a list to the front of another, and waits for one.",
+        ),
+    CommandSpec::write("blmove", 6, How::Function(lmove)).keys(1, 2, 1).flags(BLOCKING).about(
         GROUP,
         "6.2.0",
         "Moves an element from one list to another, and waits for one.",
     ),
-    CommandSpec::write("blmpop", -5, How::Run(|run, args| lmpop(run, args, 2)))
+    CommandSpec::write("blmpop", -5, How::Function(|run, args| lmpop(run, args, 2)))
         .keys(0, 0, 0)
         .counted(2)
         .flags(&["write", "blocking", "movablekeys"])
         .about(GROUP, "7.0.0", "Takes elements of the first list that has any, and waits for one."),
 ];
 
-fn push(run: &mut Run, args: &[Bytes], end: ListEnd, only_existing: bool) -> Done {
+fn push(run: &mut Execution, args: &[Bytes], end: ListEnd, only_existing: bool) -> Done {
     let [_, key, elements @ ..] = args else { return Err(wrong(args).into()) };
     if run.read::<List>(key)?.is_none() && only_existing {
         return Ok(Frame::Int(0));
@@ -130,14 +149,14 @@ fn push(run: &mut Run, args: &[Bytes], end: ListEnd, only_existing: bool) -> Don
 }
 
 /// Takes up to `count` elements of a list that exists.
-fn take(run: &mut Run, key: &[u8], end: ListEnd, count: usize) -> Result<Vec<Frame>, Stop> {
+fn take(run: &mut Execution, key: &[u8], end: ListEnd, count: usize) -> Result<Vec<Frame>, Stop> {
     run.write(key, |list: &mut List| {
         let taken = std::iter::from_fn(|| list.pop(end)).take(count);
         taken.map(|element| Frame::bulk(&element)).collect()
     })
 }
 
-fn pop(run: &mut Run, args: &[Bytes], end: ListEnd) -> Done {
+fn pop(run: &mut Execution, args: &[Bytes], end: ListEnd) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let count = match options {
         [] => None,
@@ -155,7 +174,7 @@ fn pop(run: &mut Run, args: &[Bytes], end: ListEnd) -> Done {
 }
 
 /// BLPOP and BRPOP without waiting.
-fn pop_first(run: &mut Run, args: &[Bytes], end: ListEnd) -> Done {
+fn pop_first(run: &mut Execution, args: &[Bytes], end: ListEnd) -> Done {
     let [_, keys @ .., _timeout] = args else { return Err(wrong(args).into()) };
     for key in keys {
         if run.read::<List>(key)?.is_some() {
@@ -167,7 +186,7 @@ fn pop_first(run: &mut Run, args: &[Bytes], end: ListEnd) -> Done {
 }
 
 /// LMPOP, and BLMPOP without waiting. `at`: where the number of keys stands.
-fn lmpop(run: &mut Run, args: &[Bytes], at: usize) -> Done {
+fn lmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
     let (keys, options) = counted(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
     let end = side(end)?;
@@ -198,18 +217,18 @@ fn side(typed: &Bytes) -> Result<ListEnd, Stop> {
     }
 }
 
-fn rpoplpush(run: &mut Run, args: &[Bytes]) -> Done {
+fn rpoplpush(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, from, to, ..] = args else { return Err(wrong(args).into()) };
     shift(run, (from, ListEnd::Right), (to, ListEnd::Left))
 }
 
-fn lmove(run: &mut Run, args: &[Bytes]) -> Done {
+fn lmove(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, from, to, out, into, ..] = args else { return Err(wrong(args).into()) };
     let (out, into) = (side(out)?, side(into)?);
     shift(run, (from, out), (to, into))
 }
 
-fn shift(run: &mut Run, from: (&Bytes, ListEnd), to: (&Bytes, ListEnd)) -> Done {
+fn shift(run: &mut Execution, from: (&Bytes, ListEnd), to: (&Bytes, ListEnd)) -> Done {
     // The other key is needed only where there is something to move.
     if run.read::<List>(from.0)?.is_none() {
         return Ok(Frame::Nil);
@@ -222,19 +241,19 @@ fn shift(run: &mut Run, from: (&Bytes, ListEnd), to: (&Bytes, ListEnd)) -> Done 
     Ok(Frame::bulk(&element))
 }
 
-fn llen(run: &mut Run, args: &[Bytes]) -> Done {
+fn llen(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<List>(key)?.len()))
 }
 
-fn lindex(run: &mut Run, args: &[Bytes]) -> Done {
+fn lindex(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, at] = args else { return Err(wrong(args).into()) };
     let list = run.read_any::<List>(key)?;
     let at = place(args::need_integer(at)?, list.len());
     Ok(Frame::bulk_or_nil(at.and_then(|at| list.get(at))))
 }
 
-fn lset(run: &mut Run, args: &[Bytes]) -> Done {
+fn lset(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, at, element] = args else { return Err(wrong(args).into()) };
     let length = run.read::<List>(key)?.ok_or("ERR no such key")?.len();
     let at = place(args::need_integer(at)?, length).ok_or("ERR index out of range")?;
@@ -246,7 +265,7 @@ fn lset(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Ok)
 }
 
-fn linsert(run: &mut Run, args: &[Bytes]) -> Done {
+fn linsert(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, side, pivot, element] = args else { return Err(wrong(args).into()) };
     let after = if args::is(side, "AFTER") {
         1
@@ -265,7 +284,7 @@ fn linsert(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(length))
 }
 
-fn lrange(run: &mut Run, args: &[Bytes]) -> Done {
+fn lrange(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, start, end] = args else { return Err(wrong(args).into()) };
     let (start, end) = (args::need_integer(start)?, args::need_integer(end)?);
     let list = run.read_any::<List>(key)?;
@@ -273,7 +292,7 @@ fn lrange(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(list.range(range).map(|element| Frame::bulk(element)).collect()))
 }
 
-fn ltrim(run: &mut Run, args: &[Bytes]) -> Done {
+fn ltrim(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, start, end] = args else { return Err(wrong(args).into()) };
     let (start, end) = (args::need_integer(start)?, args::need_integer(end)?);
     if let Some(list) = run.read::<List>(key)? {
@@ -284,7 +303,7 @@ fn ltrim(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Ok)
 }
 
-fn lpos(run: &mut Run, args: &[Bytes]) -> Done {
+fn lpos(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, element, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut rank, mut count, mut most) = (1, None, 0);
     let (pairs, odd) = options.as_chunks::<2>();
@@ -338,7 +357,7 @@ fn lpos(run: &mut Run, args: &[Bytes]) -> Done {
     })
 }
 
-fn lrem(run: &mut Run, args: &[Bytes]) -> Done {
+fn lrem(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, count, element] = args else { return Err(wrong(args).into()) };
     let count = args::need_integer(count)?;
     if run.read::<List>(key)?.is_none() {

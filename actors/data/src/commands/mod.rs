@@ -27,7 +27,7 @@ pub(crate) use transactions::{EXEC, keys as keys_of_exec, stored_keys as stored_
 pub use transactions::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};
 
 use crate::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     common::args::{self, Failure},
     dispatch::table::{CommandSpec, How},
     frame::Frame,
@@ -116,7 +116,7 @@ impl RandomChoice {
     }
 
     /// Random positions among `length` elements. The caller checks the size of its reply.
-    fn places(self, run: &mut Run, length: usize) -> Result<Vec<usize>, Failure> {
+    fn places(self, run: &mut Execution, length: usize) -> Result<Vec<usize>, Failure> {
         /// Elements asked for with repetitions.
         const REPEATED_MAX: usize = 1024 * 1024;
         match self {

@@ -2,7 +2,7 @@
 
 use super::wrong;
 use crate::{
-    commands::execution::{Done, Publication, Run},
+    commands::execution::{Done, Execution, Publication},
     common::args,
     dispatch::table::{CommandSpec, How},
     frame::Frame,
@@ -13,32 +13,32 @@ use bytes::Bytes;
 const FLAGS: &[&str] = &["readonly", "fast"];
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::read("ping", -1, How::Run(ping)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("ping", -1, How::Function(ping)).keys(0, 0, 0).flags(FLAGS).about(
         "connection",
         "1.0.0",
         "Answers PONG, or the message.",
     ),
-    CommandSpec::read("echo", 2, How::Run(echo)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("echo", 2, How::Function(echo)).keys(0, 0, 0).flags(FLAGS).about(
         "connection",
         "1.0.0",
         "Returns the message.",
     ),
-    CommandSpec::read("select", 2, How::Run(select)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("select", 2, How::Function(select)).keys(0, 0, 0).flags(FLAGS).about(
         "connection",
         "1.0.0",
         "Chooses one of 16 databases.",
     ),
-    CommandSpec::read("time", 1, How::Run(time)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("time", 1, How::Function(time)).keys(0, 0, 0).flags(FLAGS).about(
         "server",
         "2.6.0",
         "Returns the node's clock.",
     ),
-    CommandSpec::read("publish", 3, How::Run(publish)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("publish", 3, How::Function(publish)).keys(0, 0, 0).flags(FLAGS).about(
         "pubsub",
         "2.0.0",
         "Sends a message to all who listen to a channel.",
     ),
-    CommandSpec::read("spublish", 3, How::Run(publish)).keys(0, 0, 0).flags(FLAGS).about(
+    CommandSpec::read("spublish", 3, How::Function(publish)).keys(0, 0, 0).flags(FLAGS).about(
         "pubsub",
         "7.0.0",
         "Sends a message to the subscribers of a shard channel.",
@@ -46,14 +46,14 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
 ];
 
 /// How many listen is not known yet when the run is executed.
-fn publish(run: &mut Run, args: &[Bytes]) -> Done {
+fn publish(run: &mut Execution, args: &[Bytes]) -> Done {
     let [name, channel, message] = args else { return Err(wrong(args).into()) };
     let is_sharded = args::is(name, "SPUBLISH");
     run.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
     Ok(Frame::Int(0))
 }
 
-fn ping(_: &mut Run, args: &[Bytes]) -> Done {
+fn ping(_: &mut Execution, args: &[Bytes]) -> Done {
     match args {
         [_] => Ok(Frame::Status("PONG".into())),
         [_, message] => Ok(Frame::bulk(message)),
@@ -61,17 +61,17 @@ fn ping(_: &mut Run, args: &[Bytes]) -> Done {
     }
 }
 
-fn echo(_: &mut Run, args: &[Bytes]) -> Done {
+fn echo(_: &mut Execution, args: &[Bytes]) -> Done {
     Ok(args.get(1).map_or(Frame::Nil, |message| Frame::bulk(message)))
 }
 
-fn select(run: &mut Run, args: &[Bytes]) -> Done {
+fn select(run: &mut Execution, args: &[Bytes]) -> Done {
     run.select(Database::parse(args.get(1).ok_or(args::SYNTAX)?)?)?;
     Ok(Frame::Ok)
 }
 
 /// The time of the run: it has no other.
-fn time(run: &mut Run, _: &[Bytes]) -> Done {
+fn time(run: &mut Execution, _: &[Bytes]) -> Done {
     let now = run.wall();
     let part = |number: u64| Frame::text(number.to_string());
     Ok(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)]))

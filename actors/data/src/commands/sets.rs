@@ -5,7 +5,7 @@ use super::{
     wrong,
 };
 use crate::{
-    commands::execution::{Done, LiveKey, Run, Stop},
+    commands::execution::{Done, Execution, LiveKey, Stop},
     common::{
         args::{self, SYNTAX},
         number,
@@ -20,68 +20,80 @@ use std::{collections::HashSet, rc::Rc};
 const GROUP: &str = "set";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("sadd", -3, How::Run(sadd)).about(GROUP, "1.0.0", "Adds members to a set."),
-    CommandSpec::write("srem", -3, How::Run(srem)).about(
+    CommandSpec::write("sadd", -3, How::Function(sadd)).about(
+        GROUP,
+        "1.0.0",
+        "Adds members to a set.",
+    ),
+    CommandSpec::write("srem", -3, How::Function(srem)).about(
         GROUP,
         "1.0.0",
         "Removes members from a set.",
     ),
-    CommandSpec::write("smove", 4, How::Run(smove)).keys(1, 2, 1).about(
+    CommandSpec::write("smove", 4, How::Function(smove)).keys(1, 2, 1).about(
         GROUP,
         "1.0.0",
         "Moves a member from one set to another.",
     ),
-    CommandSpec::read("sismember", 3, How::Run(sismember)).about(
+    CommandSpec::read("sismember", 3, How::Function(sismember)).about(
         GROUP,
         "1.0.0",
         "Tells whether a set has a member.",
     ),
-    CommandSpec::read("smismember", -3, How::Run(smismember)).about(
+    CommandSpec::read("smismember", -3, How::Function(smismember)).about(
         GROUP,
         "6.2.0",
         "Tells of several members whether a set has them.",
     ),
-    CommandSpec::read("scard", 2, How::Run(scard)).about(
+    CommandSpec::read("scard", 2, How::Function(scard)).about(
         GROUP,
         "1.0.0",
         "Returns the number of members.",
     ),
-    CommandSpec::read("smembers", 2, How::Run(smembers)).flags(SLOW_READ).about(
+    CommandSpec::read("smembers", 2, How::Function(smembers)).flags(SLOW_READ).about(
         GROUP,
         "1.0.0",
         "Returns all members.",
     ),
-    CommandSpec::write("spop", -2, How::Run(spop)).about(
+    CommandSpec::write("spop", -2, How::Function(spop)).about(
         GROUP,
         "1.0.0",
         "Takes members by chance.",
     ),
-    CommandSpec::read("srandmember", -2, How::Run(srandmember)).flags(SLOW_READ).about(
+    CommandSpec::read("srandmember", -2, How::Function(srandmember)).flags(SLOW_READ).about(
         GROUP,
         "1.0.0",
         "Returns members by chance.",
     ),
-    CommandSpec::read("sscan", -3, How::Run(sscan)).flags(SLOW_READ).about(
+    CommandSpec::read("sscan", -3, How::Function(sscan)).flags(SLOW_READ).about(
         GROUP,
         "2.8.0",
         "Returns the members step by step.",
     ),
-    CommandSpec::read("sinter", -2, How::Run(|run, args| show(run, args, SetsCombined::Inter)))
-        .keys(1, -1, 1)
-        .flags(SLOW_READ)
-        .about(GROUP, "1.0.0", "Returns the members that all sets have."),
-    CommandSpec::read("sunion", -2, How::Run(|run, args| show(run, args, SetsCombined::Union)))
-        .keys(1, -1, 1)
-        .flags(SLOW_READ)
-        .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
-    CommandSpec::read("sdiff", -2, How::Run(|run, args| show(run, args, SetsCombined::Diff)))
+    CommandSpec::read(
+        "sinter",
+        -2,
+        How::Function(|run, args| show(run, args, SetsCombined::Inter)),
+    )
+    .keys(1, -1, 1)
+    .flags(SLOW_READ)
+    .about(GROUP, "1.0.0", "Returns the members that all sets have."),
+    CommandSpec::read(
+        "sunion",
+        -2,
+        How::Function(|run, args| show(run, args, SetsCombined::Union)),
+    )
+    .keys(1, -1, 1)
+    .flags(SLOW_READ)
+    .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
+    CommandSpec::read("sdiff", -2, How::Function(|run, args| show(run, args, SetsCombined::Diff)))
         .keys(1, -1, 1)
         .flags(SLOW_READ)
         .about(GROUP, "1.0.0", "Returns the members that only the first set has."),
     CommandSpec::write(
         "sinterstore",
         -3,
-        How::Run(|run, args| store(run, args, SetsCombined::Inter)),
+        How::Function(|run, args| store(run, args, SetsCombined::Inter)),
     )
     .keys(1, -1, 1)
     .flags(SLOW_WRITE)
@@ -89,7 +101,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write(
         "sunionstore",
         -3,
-        How::Run(|run, args| store(run, args, SetsCombined::Union)),
+        How::Function(|run, args| store(run, args, SetsCombined::Union)),
     )
     .keys(1, -1, 1)
     .flags(SLOW_WRITE)
@@ -97,19 +109,19 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write(
         "sdiffstore",
         -3,
-        How::Run(|run, args| store(run, args, SetsCombined::Diff)),
+        How::Function(|run, args| store(run, args, SetsCombined::Diff)),
     )
     .keys(1, -1, 1)
     .flags(SLOW_WRITE)
     .about(GROUP, "1.0.0", "Stores the members that only the first set has."),
-    CommandSpec::read("sintercard", -3, How::Run(sintercard))
+    CommandSpec::read("sintercard", -3, How::Function(sintercard))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_READ)
         .about(GROUP, "7.0.0", "Counts the members that all sets have."),
 ];
 
-fn sadd(run: &mut Run, args: &[Bytes]) -> Done {
+fn sadd(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     let new = run.write(key, |set: &mut Set| {
         members.iter().filter(|member| set.insert((*member).clone())).count()
@@ -117,7 +129,7 @@ fn sadd(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(new))
 }
 
-fn srem(run: &mut Run, args: &[Bytes]) -> Done {
+fn srem(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     if run.read::<Set>(key)?.is_none() {
         return Ok(Frame::Int(0));
@@ -127,7 +139,7 @@ fn srem(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(removed))
 }
 
-fn smove(run: &mut Run, args: &[Bytes]) -> Done {
+fn smove(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, from, to, member] = args else { return Err(wrong(args).into()) };
     let Some(source) = run.read::<Set>(from)? else { return Ok(Frame::Int(0)) };
     run.read::<Set>(to)?;
@@ -142,18 +154,18 @@ fn smove(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Int(1))
 }
 
-fn sismember(run: &mut Run, args: &[Bytes]) -> Done {
+fn sismember(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, member] = args else { return Err(wrong(args).into()) };
     Ok(Frame::flag(run.read_any::<Set>(key)?.contains(member)))
 }
 
-fn smismember(run: &mut Run, args: &[Bytes]) -> Done {
+fn smismember(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     let set = run.read_any::<Set>(key)?;
     Ok(Frame::Array(members.iter().map(|member| Frame::flag(set.contains(member))).collect()))
 }
 
-fn scard(run: &mut Run, args: &[Bytes]) -> Done {
+fn scard(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<Set>(key)?.len()))
 }
@@ -162,12 +174,12 @@ fn frames(set: &Set) -> Frame {
     Frame::Set(set.iter().map(|member| Frame::bulk(member)).collect())
 }
 
-fn smembers(run: &mut Run, args: &[Bytes]) -> Done {
+fn smembers(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(frames(&*run.read_any::<Set>(key)?))
 }
 
-fn spop(run: &mut Run, args: &[Bytes]) -> Done {
+fn spop(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let count = match options {
         [] => None,
@@ -187,7 +199,7 @@ fn spop(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(if count.is_some() { Frame::Set(taken) } else { taken.pop().unwrap_or(Frame::Nil) })
 }
 
-fn srandmember(run: &mut Run, args: &[Bytes]) -> Done {
+fn srandmember(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let count = match options {
         [] => None,
@@ -205,7 +217,7 @@ fn srandmember(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(chosen.map(|member| Frame::bulk(member)).collect()))
 }
 
-fn sscan(run: &mut Run, args: &[Bytes]) -> Done {
+fn sscan(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let scan = ElementScan::parse(options)?;
     let set = run.read_any::<Set>(key)?;
@@ -220,7 +232,7 @@ enum SetsCombined {
     Diff,
 }
 
-fn combine(run: &mut Run, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
+fn combine(run: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
     let mut sets = Vec::new();
     // A repeated key changes nothing, except that the first key may also be subtracted.
     let (first, others) = keys.split_at_checked(1).unwrap_or_default();
@@ -242,11 +254,11 @@ fn combine(run: &mut Run, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop
     })
 }
 
-fn show(run: &mut Run, args: &[Bytes], how: SetsCombined) -> Done {
+fn show(run: &mut Execution, args: &[Bytes], how: SetsCombined) -> Done {
     Ok(frames(&combine(run, args.get(1..).unwrap_or_default(), how)?))
 }
 
-fn store(run: &mut Run, args: &[Bytes], how: SetsCombined) -> Done {
+fn store(run: &mut Execution, args: &[Bytes], how: SetsCombined) -> Done {
     let [_, to, keys @ ..] = args else { return Err(wrong(args).into()) };
     let set = combine(run, keys, how)?;
     let length = set.len();
@@ -255,13 +267,17 @@ fn store(run: &mut Run, args: &[Bytes], how: SetsCombined) -> Done {
 }
 
 /// Puts a collection in the place of whatever the key holds; an empty one deletes it.
-pub(super) fn put<T: Collection>(run: &mut Run, key: &[u8], collection: T) -> Result<(), Stop> {
+pub(super) fn put<T: Collection>(
+    run: &mut Execution,
+    key: &[u8],
+    collection: T,
+) -> Result<(), Stop> {
     let content: KeyContent = T::into_content(Rc::new(collection));
     run.put(key, Some(LiveKey { content, expires_at: None }))?;
     Ok(())
 }
 
-fn sintercard(run: &mut Run, args: &[Bytes]) -> Done {
+fn sintercard(run: &mut Execution, args: &[Bytes]) -> Done {
     let (keys, options) = counted(args, 1)?;
     let most = match options {
         [] => 0,

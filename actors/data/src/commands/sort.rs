@@ -2,7 +2,7 @@
 
 use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
-    commands::execution::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+    commands::execution::{Done, Execution, LiveKey, Stop, WRONG_TYPE},
     common::{
         args::{self, Failure, SYNTAX},
         number,
@@ -258,7 +258,7 @@ pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
 
 /// The value that a pattern names for an element.
 fn looked_up(
-    run: &mut Run,
+    run: &mut Execution,
     pattern: &[u8],
     element: &Bytes,
     budget: &mut ReplyBudget,
@@ -283,7 +283,7 @@ fn looked_up(
 
 /// Has all keys looked up that the patterns name for these elements, unless the names are too many.
 fn need<'a>(
-    run: &Run,
+    run: &Execution,
     patterns: impl Iterator<Item = &'a [u8]>,
     elements: &[Bytes],
 ) -> Result<(), Stop> {
@@ -314,7 +314,7 @@ enum Order {
     None,
 }
 
-fn elements(run: &mut Run, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop> {
+fn elements(run: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop> {
     let Some(LiveKey { content, .. }) = run.get(key)? else {
         return Ok((Vec::new(), Order::Given));
     };
@@ -330,7 +330,7 @@ fn elements(run: &mut Run, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop> {
 }
 
 /// SORT and SORT_RO.
-pub(super) fn sort(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn sort(run: &mut Execution, args: &[Bytes]) -> Done {
     let mut sorting = Sorting::parse(args)?;
     let (mut elements, order) = elements(run, &sorting.key)?;
     if sorting.keeps_order() && order == Order::None {
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn the_keys_that_a_pattern_names_are_asked_for_together() {
-        let mut run = Run::new(Context::new(1_000, 1 << 20), 7);
+        let mut run = Execution::new(Context::new(1_000, 1 << 20), 7);
         for key in ["l", "w:a"] {
             run.found(Key::from(key), None, 0);
         }

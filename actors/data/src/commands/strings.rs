@@ -4,7 +4,7 @@
 
 use super::expiry::{self, Span};
 use crate::{
-    commands::execution::{Done, LiveKey, Run},
+    commands::execution::{Done, Execution, LiveKey},
     common::args::{self, Failure},
     dispatch::table::{CommandSpec, How, Shape},
     frame::Frame,
@@ -52,22 +52,22 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         "9.0.0",
         "Deletes a key whose value is the one given.",
     ),
-    CommandSpec::read("mget", -2, How::Run(mget)).keys(1, -1, 1).about(
+    CommandSpec::read("mget", -2, How::Function(mget)).keys(1, -1, 1).about(
         "string",
         "1.0.0",
         "Returns the values of several keys, each by itself.",
     ),
-    CommandSpec::write("mset", -3, How::Run(mset)).keys(1, -1, 2).about(
+    CommandSpec::write("mset", -3, How::Function(mset)).keys(1, -1, 2).about(
         "string",
         "1.0.1",
         "Sets the values of several keys, each by itself.",
     ),
-    CommandSpec::write("msetnx", -3, How::Run(msetnx)).keys(1, -1, 2).about(
+    CommandSpec::write("msetnx", -3, How::Function(msetnx)).keys(1, -1, 2).about(
         "string",
         "1.0.1",
         "Sets the values of several keys if none of them exists.",
     ),
-    CommandSpec::read("lcs", -3, How::Run(lcs)).keys(1, 2, 1).flags(&["readonly"]).about(
+    CommandSpec::read("lcs", -3, How::Function(lcs)).keys(1, 2, 1).flags(&["readonly"]).about(
         "string",
         "7.0.0",
         "Finds the longest common subsequence of two values.",
@@ -252,7 +252,7 @@ fn delifeq(args: &[Bytes], context: Context) -> Parsed {
     Ok(Command::DelIfEq(context.value(value)?))
 }
 
-fn mget(run: &mut Run, args: &[Bytes]) -> Done {
+fn mget(run: &mut Execution, args: &[Bytes]) -> Done {
     let mut values = Vec::with_capacity(args.len());
     for key in args.iter().skip(1) {
         values.push(match run.get(key)? {
@@ -268,15 +268,15 @@ fn mget(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(values))
 }
 
-fn mset(run: &mut Run, args: &[Bytes]) -> Done {
+fn mset(run: &mut Execution, args: &[Bytes]) -> Done {
     put_all(run, args, false)
 }
 
-fn msetnx(run: &mut Run, args: &[Bytes]) -> Done {
+fn msetnx(run: &mut Execution, args: &[Bytes]) -> Done {
     put_all(run, args, true)
 }
 
-fn put_all(run: &mut Run, args: &[Bytes], only_new: bool) -> Done {
+fn put_all(run: &mut Execution, args: &[Bytes], only_new: bool) -> Done {
     let (pairs, odd) = args.get(1..).unwrap_or_default().as_chunks::<2>();
     if !odd.is_empty() {
         return Err(wrong(args).into());
@@ -338,7 +338,7 @@ fn setrange(args: &[Bytes], context: Context) -> Parsed {
 }
 
 /// LCS: the longest sequence of bytes that both strings have in this order, perhaps with others between.
-fn lcs(run: &mut Run, args: &[Bytes]) -> Done {
+fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, first, second, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut length_only, mut places, mut with_lengths, mut shortest) = (false, false, false, 0);
     let mut rest = options;

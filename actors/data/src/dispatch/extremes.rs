@@ -6,7 +6,7 @@
 //! are freed again, so the sum also measures work.
 
 use crate::{
-    commands::execution::{Run, Stop},
+    commands::execution::{Execution, Stop},
     common::splitmix,
     dispatch::table::{self, TABLE},
     frame::Protocol,
@@ -84,10 +84,10 @@ const SETUP: &str = "set text LARGE|pfadd hll {i}*|hset hash f LARGE LARGE v|hse
 
 type Stored = Vec<(Key, Datum)>;
 
-fn run_on(stored: &Stored, is_read: bool) -> Run {
+fn run_on(stored: &Stored, is_read: bool) -> Execution {
     // A router evaluates reads without a limit on values.
     let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
-    let mut run = Run::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
+    let mut run = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
     KEYS.iter().for_each(|key| run.found(Key::from(*key), None, 0));
     stored.iter().for_each(|(key, datum)| run.found(key.clone(), Some(datum.clone()), 1));
     run

@@ -5,7 +5,7 @@
 use crate::{
     commands::{
         self,
-        execution::{Done, Run},
+        execution::{Done, Execution},
         keys_of_streams_at,
     },
     common::args::Failure,
@@ -47,7 +47,7 @@ pub enum How {
     /// On one key, the first argument, in a form of its own on the wire.
     Alone(fn(&[Bytes], Context) -> Result<Command, Failure>, Shape),
     /// On any keys.
-    Run(fn(&mut Run, &[Bytes]) -> Done),
+    Function(fn(&mut Execution, &[Bytes]) -> Done),
 }
 
 /// How a client's reply differs from the register's own.
@@ -133,7 +133,7 @@ impl<R: Copy> CommandSpec<R> {
 
     /// Whether it may leave its keys with more than they had: what a disk that is nearly full does not take.
     #[must_use]
-    pub fn needs_room(&self) -> bool {
+    pub fn needs_space(&self) -> bool {
         let frees = [
             "del",
             "getdel",

@@ -26,7 +26,7 @@ mod seen;
 
 pub use crate::{
     commands::entities::STATE,
-    types::entity::{Letter, Timer},
+    types::entity::{OutgoingMessage, Timer},
 };
 pub use figures::MessageFigures;
 pub use seen::SeenState;
@@ -107,7 +107,7 @@ pub struct Handled {
     /// The reply.
     pub reply: Vec<u8>,
     /// Messages to other entities. They leave only if the state is chosen.
-    pub letters: Vec<Letter>,
+    pub letters: Vec<OutgoingMessage>,
     /// Messages to this very entity, for later.
     pub timers: Vec<Timer>,
 }

@@ -4,13 +4,13 @@ use super::{Applied, Context, Reply};
 use crate::{
     commands::{
         entities,
-        execution::{Run, Stop},
+        execution::{Execution, Stop},
     },
     dispatch::table::{self, CommandSpec, How},
     entity,
     frame::Frame,
     types::packed,
-    value::{Datum, Key, Value, intent::RunWord},
+    value::{Datum, Key, Value, intent::TxnReply},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -90,12 +90,12 @@ impl TypedCommand {
                 let next = expired.then_some(Datum::Tombstone { at: context.wall });
                 Applied { next, reply: Reply::Error(text.into_owned()) }
             }
-            Err(Stop::Unsupported) => Applied { next: None, reply: RunWord::Unsupported.into() },
-            Err(Stop::Alone) => Applied { next: None, reply: RunWord::Alone.into() },
+            Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
+            Err(Stop::Alone) => Applied { next: None, reply: TxnReply::Alone.into() },
             Err(Stop::Look(keys)) => {
                 // One is enough: whoever goes on has the others looked up together.
                 let other = keys.into_iter().next();
-                Applied { next: None, reply: other.map_or(RunWord::Alone, RunWord::Needs).into() }
+                Applied { next: None, reply: other.map_or(TxnReply::Alone, TxnReply::Needs).into() }
             }
         }
     }
@@ -103,7 +103,7 @@ impl TypedCommand {
     fn run(&self, current: Option<&Datum>, context: Context) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
         let spec = self.spec().ok_or("ERR this node does not know the command")?;
-        let mut run = Run::new(context, self.seed);
+        let mut run = Execution::new(context, self.seed);
         if let Some(key) = spec.keys_of(&args).first() {
             run.found(Key::from(&key[..]), current.cloned(), context.version);
         }

@@ -17,7 +17,7 @@ use crate::{
     entity::EntityTypes,
     value::{
         Datum, Value, WallMillis,
-        intent::{RunStep, RunWord},
+        intent::{TxnReply, TxnStep},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -145,17 +145,17 @@ pub enum Command {
     /// Any command of [`crate::dispatch::table`] on one key, as the client typed it.
     Call(TypedCommand),
     /// A step of a transaction over several keys.
-    Step(Box<RunStep>),
+    Step(Box<TxnStep>),
 }
 
-impl From<RunStep> for Command {
-    fn from(step: RunStep) -> Command {
+impl From<TxnStep> for Command {
+    fn from(step: TxnStep) -> Command {
         Command::Step(Box::new(step))
     }
 }
 
-impl From<RunWord> for Reply {
-    fn from(word: RunWord) -> Reply {
+impl From<TxnReply> for Reply {
+    fn from(word: TxnReply) -> Reply {
         Reply::Word(Box::new(word))
     }
 }
@@ -185,13 +185,13 @@ impl Command {
             | Command::Persist
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
-            Command::Step(step) => **step == RunStep::Look,
+            Command::Step(step) => **step == TxnStep::Look,
         }
     }
 
     /// Whether it may leave the key with more than it had: what a disk that is nearly full does not take.
     #[must_use]
-    pub fn needs_room(&self) -> bool {
+    pub fn needs_space(&self) -> bool {
         match self {
             Command::Set { .. }
             | Command::IncrBy(_)
@@ -211,10 +211,10 @@ impl Command {
             | Command::Ttl(_)
             | Command::Type
             | Command::Rewrite => false,
-            Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_room()),
+            Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
             // What a run has begun is finished, whatever room there is.
             Command::Step(step) => {
-                matches!(&**step, RunStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
+                matches!(&**step, TxnStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
             }
         }
     }
@@ -306,14 +306,14 @@ pub enum Reply {
     /// A reply of another kind or of several parts, as [`crate::frame`] packs it.
     Packed(Value),
     /// Not for clients: whoever asked has to do something more.
-    Word(Box<RunWord>),
+    Word(Box<TxnReply>),
 }
 
 impl Reply {
     /// Whether the node that executed the command does not know it. Nothing was done.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
-        matches!(self, Reply::Word(word) if **word == RunWord::Unsupported)
+        matches!(self, Reply::Word(word) if **word == TxnReply::Unsupported)
     }
 
     /// Bytes it takes, about.
@@ -323,10 +323,10 @@ impl Reply {
             Reply::Ok | Reply::Nil | Reply::Int(_) => 8,
             Reply::Bulk(value) | Reply::Packed(value) => value.len(),
             Reply::Word(word) => match &**word {
-                RunWord::Found { datum, .. } => {
+                TxnReply::Found { datum, .. } => {
                     datum.as_ref().and_then(Datum::value).map_or(8, |value| value.len())
                 }
-                RunWord::Yes { keys, .. } => keys.iter().map(|key| key.len() + 1).sum(),
+                TxnReply::Yes { keys, .. } => keys.iter().map(|key| key.len() + 1).sum(),
                 _ => 64,
             },
             Reply::Status(text) | Reply::Error(text) => text.len(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::types::{
-    entity::Letter,
+    entity::OutgoingMessage,
     stream::{Consumer, Delivery, EntryId, Group},
 };
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
@@ -42,7 +42,8 @@ fn every_type_comes_back() {
     let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
     let mut hash = Hash::default();
     hash.insert("f".into(), "v".into());
-    let letters = [Letter { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
+    let letters =
+        [OutgoingMessage { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
     let entity = StoredEntity { version: 2, state: "s".into(), letters, ..StoredEntity::default() };
     for mut content in [
         KeyContent::Entity(Rc::new(entity)),

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 /// A message to another entity that has not been delivered yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Letter {
+pub struct OutgoingMessage {
     /// The other one's key.
     pub to: Bytes,
     /// The message's name.
@@ -46,7 +46,7 @@ pub struct StoredEntity {
     /// The state, as the type writes it.
     pub state: Bytes,
     /// The first one leaves first.
-    pub letters: VecDeque<Letter>,
+    pub letters: VecDeque<OutgoingMessage>,
     /// In no order.
     pub timers: Vec<Timer>,
     /// In the order in which they were handled.
@@ -85,7 +85,7 @@ impl StoredEntity {
         to.number(self.version);
         to.bytes(&self.state);
         to.number(self.letters.len() as u64);
-        for Letter { to: key, message, body } in &self.letters {
+        for OutgoingMessage { to: key, message, body } in &self.letters {
             [key, message, body].into_iter().for_each(|part| to.bytes(part));
         }
         to.number(self.timers.len() as u64);
@@ -106,7 +106,7 @@ impl StoredEntity {
         let mut entity = StoredEntity { version, state, ..StoredEntity::default() };
         for _ in 0..from.number()? {
             let (to, message, body) = (from.bytes()?, from.bytes()?, from.bytes()?);
-            entity.letters.push_back(Letter { to, message, body });
+            entity.letters.push_back(OutgoingMessage { to, message, body });
         }
         for _ in 0..from.number()? {
             let (at, message, body) = (from.word()?, from.bytes()?, from.bytes()?);
@@ -148,7 +148,7 @@ mod tests {
         entity.settled.push_back(Settled { id, at: 1, reply });
         assert!(bytes(&entity).ends_with(b"\x01\x01\0\0\0\0\0\0\0\x01i\x01r"));
         let (to, message, body) = ("k/n".into(), "M".into(), "".into());
-        entity.letters.push_back(Letter { to, message, body });
+        entity.letters.push_back(OutgoingMessage { to, message, body });
         let stored = bytes(&entity);
         assert_eq!(&stored[8..16], b"\x02\x01s\x01\x03k/n");
         assert_eq!(

@@ -14,16 +14,16 @@ use std::{fmt, sync::Arc};
 
 /// The name of a run: none comes twice. The first number is the node's, the second grows with time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RunName(pub u64, pub u64);
+pub struct TxnId(pub u64, pub u64);
 
 /// This bit of a name's second number says that it is the name of a reservation.
 const RESERVATION: u64 = 1 << 63;
 
-impl RunName {
+impl TxnId {
     /// The name of the reservation under which this run votes, if it made one.
     #[must_use]
-    pub fn reservation(self) -> RunName {
-        RunName(self.0, self.1 | RESERVATION)
+    pub fn reservation(self) -> TxnId {
+        TxnId(self.0, self.1 | RESERVATION)
     }
 
     /// Whether it is the name of a reservation.
@@ -34,7 +34,7 @@ impl RunName {
 
     /// Whether this reservation gives way to the other one: the elder goes first.
     #[must_use]
-    pub fn gives_way_to(self, other: RunName) -> bool {
+    pub fn gives_way_to(self, other: TxnId) -> bool {
         other.is_reservation() && (other.1, other.0) < (self.1, self.0)
     }
 }
@@ -69,7 +69,7 @@ pub fn is_of_tombstone(fingerprint: u64) -> bool {
     fingerprint & DELETED != 0
 }
 
-impl fmt::Display for RunName {
+impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.0, self.1)
     }
@@ -77,9 +77,9 @@ impl fmt::Display for RunName {
 
 /// What one key is to become if the run is committed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Intention {
+pub struct Intent {
     /// Which run.
-    pub run: RunName,
+    pub run: TxnId,
     /// The key that names all the others.
     pub first: Key,
     /// All keys of the run; at the first key only.
@@ -93,52 +93,52 @@ pub struct Intention {
 
 /// The content of a key with what transactions have left there.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct HeldKey {
+pub struct LockedKey {
     /// The content that is in force; never another `Held`.
     pub datum: Datum,
     /// The version of the write that made it. Votes leave it as it is.
     pub written: u64,
     /// One that writes, or several that only read; and marks.
-    pub intentions: Vec<Intention>,
+    pub intentions: Vec<Intent>,
     /// Runs that this key has refused.
-    pub refused: Vec<RunName>,
+    pub refused: Vec<TxnId>,
 }
 
 /// What a transaction asks of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum RunStep {
+pub enum TxnStep {
     /// The content and the version of its write.
     Look,
     /// A vote: yes if the version is still the one seen, and no other run is in the way.
     Vote {
         /// What a yes leaves here.
-        intention: Intention,
+        intention: Intent,
         /// The version that the run has seen, or its [`fingerprint`].
         seen: u64,
     },
     /// What was the vote on this run? If there was none it is no, from now on.
-    Settle(RunName),
+    Settle(TxnId),
     /// Puts the content of the intention in force, or drops it. A second time it does nothing.
     Finish {
         /// Which run.
-        run: RunName,
+        run: TxnId,
         /// Whether all keys have voted yes.
         committed: bool,
     },
     /// Every key has finished the run: removes what it has left here.
-    Forget(RunName),
+    Forget(TxnId),
 }
 
-impl RunStep {
+impl TxnStep {
     /// Its name.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            RunStep::Look => "LOOK",
-            RunStep::Vote { .. } => "VOTE",
-            RunStep::Settle(_) => "SETTLE",
-            RunStep::Finish { .. } => "FINISH",
-            RunStep::Forget(_) => "FORGET",
+            TxnStep::Look => "LOOK",
+            TxnStep::Vote { .. } => "VOTE",
+            TxnStep::Settle(_) => "SETTLE",
+            TxnStep::Finish { .. } => "FINISH",
+            TxnStep::Forget(_) => "FORGET",
         }
     }
 
@@ -146,22 +146,22 @@ impl RunStep {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            RunStep::Vote { intention: Intention { write, keys, .. }, .. } => {
+            TxnStep::Vote { intention: Intent { write, keys, .. }, .. } => {
                 let value = write.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
                 value + keys.iter().map(|key| key.len()).sum::<usize>()
             }
-            RunStep::Look | RunStep::Settle(_) | RunStep::Finish { .. } | RunStep::Forget(_) => 0,
+            TxnStep::Look | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,
         }
     }
 }
 
 /// What a key tells a transaction, or a command that meets one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum RunWord {
+pub enum TxnReply {
     /// Nothing was done: this run is at the key. `first` knows about it.
     Busy {
         /// Which run.
-        run: RunName,
+        run: TxnId,
         /// Its first key.
         first: Key,
     },
@@ -202,24 +202,24 @@ pub const ASK_ABSENT: WallMillis = 0;
 /// markers or refusals and no expiry, so that the sweep finds them.
 pub const ASK_PRESENT: WallMillis = 1;
 
-impl HeldKey {
+impl LockedKey {
     /// The eldest mark, where there are too many for another run.
-    fn surplus(&self) -> Option<&Intention> {
+    fn surplus(&self) -> Option<&Intent> {
         let full = self.intentions.len() >= KEPT_MAX;
         self.intentions.iter().find(|intention| full && intention.finished)
     }
 
     /// As it was before any transaction.
-    fn new(current: Option<&Datum>, context: Context) -> HeldKey {
+    fn new(current: Option<&Datum>, context: Context) -> LockedKey {
         match current {
-            Some(Datum::Held(held)) => HeldKey::clone(held),
-            Some(datum) => HeldKey {
+            Some(Datum::Held(held)) => LockedKey::clone(held),
+            Some(datum) => LockedKey {
                 datum: datum.clone(),
                 written: context.version,
                 intentions: Vec::new(),
                 refused: Vec::new(),
             },
-            None => HeldKey {
+            None => LockedKey {
                 datum: Datum::Tombstone { at: context.wall },
                 written: 0,
                 intentions: Vec::new(),
@@ -244,13 +244,13 @@ impl HeldKey {
     }
 
     /// The run that keeps a reader or a writer waiting.
-    fn obstacle(&self, writes: bool) -> Option<&Intention> {
+    fn obstacle(&self, writes: bool) -> Option<&Intent> {
         let open = self.intentions.iter().filter(|intention| !intention.finished);
         open.into_iter().find(|intention| writes || intention.write.is_some())
     }
 
     /// The run that is in the way of another one's vote. Its own reservation is not.
-    fn obstacle_of(&self, run: RunName, writes: bool) -> Option<&Intention> {
+    fn obstacle_of(&self, run: TxnId, writes: bool) -> Option<&Intent> {
         let others = self.intentions.iter().filter(|other| other.run != run.reservation());
         let mut open = others.filter(|intention| !intention.finished);
         open.find(|intention| writes || intention.write.is_some())
@@ -279,7 +279,7 @@ impl HeldKey {
     }
 
     /// The runs that have an intent, a commit marker or a refusal here.
-    pub fn runs(&self) -> impl Iterator<Item = RunName> {
+    pub fn runs(&self) -> impl Iterator<Item = TxnId> {
         self.intentions.iter().map(|intention| intention.run).chain(self.refused.iter().copied())
     }
 
@@ -291,17 +291,17 @@ impl HeldKey {
     }
 }
 
-fn busy(intention: &Intention) -> RunWord {
-    RunWord::Busy { run: intention.run, first: intention.first.clone() }
+fn busy(intention: &Intent) -> TxnReply {
+    TxnReply::Busy { run: intention.run, first: intention.first.clone() }
 }
 
 /// Applies an ordinary command to a key that transactions have left something in.
-pub(crate) fn pass(held: &HeldKey, command: &Command, context: Context) -> Applied {
+pub(crate) fn pass(held: &LockedKey, command: &Command, context: Context) -> Applied {
     if *command == Command::Rewrite {
         let next = Some(Datum::Held(Arc::new(held.clone())));
         return Applied { next, reply: Reply::Ok };
     }
-    let busy = |intention: &Intention| Applied { next: None, reply: busy(intention).into() };
+    let busy = |intention: &Intent| Applied { next: None, reply: busy(intention).into() };
     if let Some(intention) = held.obstacle(!command.is_read()) {
         return busy(intention);
     }
@@ -313,28 +313,28 @@ pub(crate) fn pass(held: &HeldKey, command: &Command, context: Context) -> Appli
     }
     let next = applied.next.map(|datum| {
         let written = context.version + 1;
-        HeldKey { datum, written, ..held.clone() }.into_datum(written)
+        LockedKey { datum, written, ..held.clone() }.into_datum(written)
     });
     Applied { next, ..applied }
 }
 
 /// Applies a step of a transaction.
-pub(crate) fn apply(step: &RunStep, current: Option<&Datum>, context: Context) -> Applied {
-    let before = HeldKey::new(current, context);
-    let unchanged = |word: RunWord| Applied { next: None, reply: word.into() };
+pub(crate) fn apply(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
+    let before = LockedKey::new(current, context);
+    let unchanged = |word: TxnReply| Applied { next: None, reply: word.into() };
     let mut held = before.clone();
     let reply = match step {
-        RunStep::Look => {
+        TxnStep::Look => {
             if let Some(intention) = held.obstacle(false) {
                 return unchanged(busy(intention));
             }
             let datum = current.map(|_| held.datum);
-            return unchanged(RunWord::Found { datum, version: held.written });
+            return unchanged(TxnReply::Found { datum, version: held.written });
         }
-        RunStep::Vote { intention, seen } => {
+        TxnStep::Vote { intention, seen } => {
             let run = intention.run;
             if let Some(known) = held.intentions.iter().find(|other| other.run == run) {
-                return unchanged(RunWord::Yes {
+                return unchanged(TxnReply::Yes {
                     keys: known.keys.clone(),
                     finished: known.finished,
                 });
@@ -343,7 +343,7 @@ pub(crate) fn apply(step: &RunStep, current: Option<&Datum>, context: Context) -
             let is_same =
                 *seen == held.written || *seen == fingerprint(Some(&held.datum), held.written);
             if !is_same && !reserves || held.refused.contains(&run) {
-                return unchanged(RunWord::No);
+                return unchanged(TxnReply::No);
             }
             // No as well; whoever asked can help the run that is in the way, as its own node may be dead.
             let writes = reserves || intention.write.is_some();
@@ -352,22 +352,22 @@ pub(crate) fn apply(step: &RunStep, current: Option<&Datum>, context: Context) -
                 return unchanged(busy(obstacle));
             }
             held.intentions.push(intention.clone());
-            RunWord::Yes { keys: Vec::new(), finished: false }
+            TxnReply::Yes { keys: Vec::new(), finished: false }
         }
-        RunStep::Settle(run) => match held.intentions.iter().find(|other| other.run == *run) {
-            Some(Intention { keys, finished, .. }) => {
-                return unchanged(RunWord::Yes { keys: keys.clone(), finished: *finished });
+        TxnStep::Settle(run) => match held.intentions.iter().find(|other| other.run == *run) {
+            Some(Intent { keys, finished, .. }) => {
+                return unchanged(TxnReply::Yes { keys: keys.clone(), finished: *finished });
             }
-            None if held.refused.contains(run) => return unchanged(RunWord::No),
+            None if held.refused.contains(run) => return unchanged(TxnReply::No),
             None => {
                 if held.refused.len() >= KEPT_MAX {
                     held.refused.remove(0);
                 }
                 held.refused.push(*run);
-                RunWord::No
+                TxnReply::No
             }
         },
-        RunStep::Finish { run, committed } => {
+        TxnStep::Finish { run, committed } => {
             let mut keys = Vec::new();
             let open =
                 held.intentions.iter().position(|other| other.run == *run && !other.finished);
@@ -385,12 +385,12 @@ pub(crate) fn apply(step: &RunStep, current: Option<&Datum>, context: Context) -
                 Some(at) => keys = held.intentions.remove(at).keys,
                 None => {}
             }
-            RunWord::Yes { keys, finished: *committed }
+            TxnReply::Yes { keys, finished: *committed }
         }
-        RunStep::Forget(run) => {
+        TxnStep::Forget(run) => {
             held.intentions.retain(|other| other.run != *run || !other.finished);
             held.refused.retain(|other| other != run);
-            RunWord::Yes { keys: Vec::new(), finished: true }
+            TxnReply::Yes { keys: Vec::new(), finished: true }
         }
     };
     let changed = held != before;
@@ -409,15 +409,15 @@ mod tests {
         Datum::Live { value: Value::from(value), expires_at }
     }
 
-    fn vote(number: u64, write: Option<Datum>) -> RunStep {
-        let run = RunName(0, number);
+    fn vote(number: u64, write: Option<Datum>) -> TxnStep {
+        let run = TxnId(0, number);
         let (first, keys) = (Key::from("k"), vec!["k".into(), "z".into()]);
-        RunStep::Vote { intention: Intention { run, first, keys, write, finished: false }, seen: 1 }
+        TxnStep::Vote { intention: Intent { run, first, keys, write, finished: false }, seen: 1 }
     }
 
-    fn word(applied: &Applied) -> RunWord {
+    fn word(applied: &Applied) -> TxnReply {
         match &applied.reply {
-            Reply::Word(word) => RunWord::clone(word),
+            Reply::Word(word) => TxnReply::clone(word),
             other => panic!("{other:?}"),
         }
     }
@@ -426,7 +426,7 @@ mod tests {
     fn write_that_is_refused_hears_of_the_run_that_only_reads() {
         let reading = apply(&vote(1, None), Some(&live("a", None)), now()).next.unwrap();
         let refused = apply(&vote(2, Some(live("b", None))), Some(&reading), now());
-        assert_eq!(word(&refused), RunWord::Busy { run: RunName(0, 1), first: "k".into() });
+        assert_eq!(word(&refused), TxnReply::Busy { run: TxnId(0, 1), first: "k".into() });
         assert_eq!(refused.next, None);
     }
 
@@ -435,17 +435,17 @@ mod tests {
         let reading = apply(&vote(1, None), Some(&live("a", Some(1_500))), now()).next.unwrap();
         let later = Context { wall: 2_000, ..now() };
         let read = operation::apply(&Command::Get, Some(&reading), later);
-        assert!(matches!(word(&read), RunWord::Busy { .. }) && read.next.is_none());
+        assert!(matches!(word(&read), TxnReply::Busy { .. }) && read.next.is_none());
     }
 
     #[test]
     fn content_keeps_its_version_whoever_reads_it() {
         let found = |datum: &Datum, version| {
-            word(&apply(&RunStep::Look, Some(datum), Context { version, ..now() }))
+            word(&apply(&TxnStep::Look, Some(datum), Context { version, ..now() }))
         };
         let before = live("a", None);
         let reading = apply(&vote(1, None), Some(&before), now()).next.unwrap();
-        let drop = RunStep::Finish { run: RunName(0, 1), committed: false };
+        let drop = TxnStep::Finish { run: TxnId(0, 1), committed: false };
         let after = apply(&drop, Some(&reading), Context { version: 2, ..now() }).next.unwrap();
         assert_eq!(found(&after, 3), found(&before, 1));
         let set = Command::Append("b".into());
@@ -455,17 +455,17 @@ mod tests {
 
     #[test]
     fn absent_key_is_a_tombstone_again_in_its_old_version() {
-        let (reserves, drop) = (vote(1, None), |run| RunStep::Finish { run, committed: false });
-        let RunStep::Vote { intention, .. } = reserves else { panic!() };
+        let (reserves, drop) = (vote(1, None), |run| TxnStep::Finish { run, committed: false });
+        let TxnStep::Vote { intention, .. } = reserves else { panic!() };
         let run = intention.run;
-        let reserves = RunStep::Vote { intention, seen: ANY_VERSION };
+        let reserves = TxnStep::Vote { intention, seen: ANY_VERSION };
         let at = |version| Context { version, ..now() };
         let reserved = apply(&reserves, None, at(0)).next.unwrap();
         assert_eq!(reserved.listed(), (Some(ASK_ABSENT), None));
         let after = apply(&drop(run), Some(&reserved), at(1)).next.unwrap();
         assert_eq!(after.listed(), (None, Some(now().wall)));
-        let found = apply(&RunStep::Look, Some(&after), at(2));
-        assert!(matches!(word(&found), RunWord::Found { version: 0, .. }));
+        let found = apply(&TxnStep::Look, Some(&after), at(2));
+        assert!(matches!(word(&found), TxnReply::Found { version: 0, .. }));
     }
 
     #[test]
@@ -473,23 +473,23 @@ mod tests {
         let mut datum = live("a", None);
         for number in 0..KEPT_MAX as u64 {
             datum = apply(&vote(number, None), Some(&datum), now()).next.unwrap();
-            let finish = RunStep::Finish { run: RunName(0, number), committed: true };
+            let finish = TxnStep::Finish { run: TxnId(0, number), committed: true };
             datum = apply(&finish, Some(&datum), now()).next.unwrap();
         }
         let refused = apply(&vote(9_999, None), Some(&datum), now());
-        assert_eq!(word(&refused), RunWord::Busy { run: RunName(0, 0), first: "k".into() });
-        let eldest = apply(&RunStep::Settle(RunName(0, 0)), Some(&datum), now());
-        assert!(matches!(word(&eldest), RunWord::Yes { finished: true, .. }));
+        assert_eq!(word(&refused), TxnReply::Busy { run: TxnId(0, 0), first: "k".into() });
+        let eldest = apply(&TxnStep::Settle(TxnId(0, 0)), Some(&datum), now());
+        assert!(matches!(word(&eldest), TxnReply::Yes { finished: true, .. }));
     }
 
     #[test]
     fn listing_shows_commit_markers_unless_the_key_has_an_expiry() {
         for (expires_at, listed) in [(None, ASK_PRESENT), (Some(5_000), 5_000)] {
             let open = apply(&vote(1, None), Some(&live("a", expires_at)), now()).next;
-            let finish = RunStep::Finish { run: RunName(0, 1), committed: true };
+            let finish = TxnStep::Finish { run: TxnId(0, 1), committed: true };
             let marked = apply(&finish, open.as_ref(), now()).next.unwrap();
             assert_eq!(marked.listed(), (Some(listed), None));
-            let free = apply(&RunStep::Forget(RunName(0, 1)), Some(&marked), now()).next.unwrap();
+            let free = apply(&TxnStep::Forget(TxnId(0, 1)), Some(&marked), now()).next.unwrap();
             assert_eq!(free.listed(), (expires_at, None));
         }
     }
@@ -502,7 +502,7 @@ mod tests {
             other => other.expires_at(),
         };
         assert_eq!(expiry(&open.next.unwrap()), Some(ASK_PRESENT));
-        let refused = apply(&RunStep::Settle(RunName(0, 1)), None, now());
+        let refused = apply(&TxnStep::Settle(TxnId(0, 1)), None, now());
         assert_eq!(expiry(&refused.next.unwrap()), Some(ASK_ABSENT));
     }
 }

@@ -6,7 +6,7 @@ pub(crate) mod placed_bytes;
 
 use crate::{
     types::entity,
-    value::{intent::HeldKey, placed_bytes::PlacedBytes},
+    value::{intent::LockedKey, placed_bytes::PlacedBytes},
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
@@ -183,7 +183,7 @@ pub enum Datum {
         expires_at: Option<WallMillis>,
     },
     /// Any of these, with what transactions over several keys have left there.
-    Held(Arc<HeldKey>),
+    Held(Arc<LockedKey>),
 }
 
 /// The types of collections. Stored: a new one goes to the end.

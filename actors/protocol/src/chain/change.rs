@@ -176,7 +176,7 @@ impl Range {
     fn has_betters(&mut self, core: &Core, step: &mut Step<'_>) {
         if self.seat.is_loss_accepted() && self.seat.config.since(core.me).is_none() {
             self.seat.level = 0;
-            step.persist(Write::Seat(self.id, self.seat.clone()));
+            step.persist(Write::MemberState(self.id, self.seat.clone()));
         }
     }
 
@@ -241,7 +241,7 @@ impl Range {
         }
         let source = self.seat.config.before(core.me);
         self.seat = self.seat.moved_to(config, core.me);
-        step.persist(Write::Seat(self.id, self.seat.clone()));
+        step.persist(Write::MemberState(self.id, self.seat.clone()));
         self.survey = Survey::Rest;
         self.broken = false;
         for read in self.reads.take() {

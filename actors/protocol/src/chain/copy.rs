@@ -385,7 +385,7 @@ impl Range {
                 self.copy.rest(now + PASS_EVERY);
                 if !self.seat.is_level(core.me) {
                     self.seat.level = self.seat.config.since(core.me).unwrap_or(0);
-                    step.persist(Write::Seat(self.id, self.seat.clone()));
+                    step.persist(Write::MemberState(self.id, self.seat.clone()));
                     self.release(core, step);
                 }
             }
@@ -397,7 +397,7 @@ impl Range {
                 self.copy.rest(if close { now + RETRY_EVERY } else { now });
                 if !self.seat.pure {
                     self.seat.pure = true;
-                    step.persist(Write::Seat(self.id, self.seat.clone()));
+                    step.persist(Write::MemberState(self.id, self.seat.clone()));
                 }
                 if close && !self.survey.is_open() {
                     self.change(core, self.seat.config.joined_by(core.me), step);

@@ -14,10 +14,10 @@ use crate::{
         chain::{ConfigRound, RegisterMessage},
     },
     record::{Record, ballot::Stamp, stamp_of},
-    register::acceptor::Standing,
+    register::acceptor::VoterState,
     ring::{
         NodeId,
-        chain_config::{Config, Seat},
+        chain_config::{Config, MemberState},
     },
     time::Time,
 };
@@ -46,8 +46,8 @@ impl Chain {
         self.core.acceptor.learn(peers_ceiling, out);
         for range in self.ranges.values_mut() {
             if !again {
-                range.seat = Seat::lost();
-                out.push(Effect::Persist(Write::Seat(range.id, Seat::lost())));
+                range.seat = MemberState::lost();
+                out.push(Effect::Persist(Write::MemberState(range.id, MemberState::lost())));
             }
             let ask = self.core.ask();
             range.learning = Some(Learning { ask, answers: BTreeMap::new(), until: now });
@@ -69,7 +69,7 @@ impl Chain {
     }
 
     pub(super) fn vote_if_learned(&mut self) {
-        let learner = self.standing() == Standing::Learner;
+        let learner = self.standing() == VoterState::Learner;
         if learner && self.ranges.values().all(|range| range.learning.is_none()) {
             self.core.acceptor.vote();
         }

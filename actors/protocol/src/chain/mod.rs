@@ -47,10 +47,10 @@ use crate::{
     message::{self, Ask, Collect, Message, askers},
     node::headroom::Headroom,
     record::{Key, Record, ballot::Stamp},
-    register::acceptor::{Acceptor, Durable, Standing},
+    register::acceptor::{Acceptor, Durable, VoterState},
     ring::{
         NodeId, RangeId, Ring,
-        chain_config::{Config, Seat},
+        chain_config::{Config, MemberState},
     },
     time::{Now, Time},
 };
@@ -88,14 +88,14 @@ pub struct Kept {
     /// What its acceptor accepted as configurations.
     pub configs: BTreeMap<RangeId, Record>,
     /// Its seats.
-    pub seats: BTreeMap<RangeId, Seat>,
+    pub seats: BTreeMap<RangeId, MemberState>,
 }
 
 impl Kept {
     /// What a new node of a new ring keeps: it is a member of its ranges' first chains.
     #[must_use]
     pub fn first(ring: &Ring, me: NodeId) -> Kept {
-        let seat = |range| (range, Seat::first(&ring.preference_list(range)));
+        let seat = |range| (range, MemberState::first(&ring.preference_list(range)));
         let seats = ring.ranges_of(me).into_iter().map(seat).collect();
         Kept { configs: BTreeMap::new(), seats }
     }
@@ -129,7 +129,7 @@ struct Core {
 
 impl Core {
     fn votes(&self) -> bool {
-        self.acceptor.standing() == Standing::Voter
+        self.acceptor.standing() == VoterState::Voter
     }
 
     fn ask(&mut self) -> Ask {
@@ -143,7 +143,7 @@ impl Core {
 struct Range {
     id: RangeId,
     replicas: Vec<NodeId>,
-    seat: Seat,
+    seat: MemberState,
     register: register::Register,
     /// Requests that cannot be served here and now, in order.
     parked: VecDeque<write::Parked>,
@@ -213,7 +213,7 @@ impl Chain {
         incarnation: u64,
         durable: Durable,
         kept: &Kept,
-        standing: Standing,
+        standing: VoterState,
         now: Time,
     ) -> Chain {
         let me = settings.me;
@@ -245,7 +245,7 @@ impl Chain {
 
     /// Whether the node votes on configurations; only then has it a part in chains.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> VoterState {
         self.core.acceptor.standing()
     }
 
@@ -263,7 +263,7 @@ impl Chain {
 
     /// The node's seat in a range; none where it is no replica of it.
     #[must_use]
-    pub fn seat(&self, range: RangeId) -> Option<&Seat> {
+    pub fn seat(&self, range: RangeId) -> Option<&MemberState> {
         self.ranges.get(&range).map(|range| &range.seat)
     }
 
@@ -272,7 +272,7 @@ impl Chain {
     /// before it has learned what the chains are by now.
     #[must_use]
     pub fn is_level(&self) -> bool {
-        let votes = self.standing() == Standing::Voter;
+        let votes = self.standing() == VoterState::Voter;
         votes && self.ranges.values().all(|range| range.seat.is_level(self.core.me))
     }
 
@@ -289,7 +289,7 @@ impl Chain {
     /// chains. Nothing changes for one that votes already, nor for a learner: it votes by itself,
     /// when it has learned.
     pub fn vote(&mut self, out: &mut Effects) {
-        if self.standing() != Standing::Outside {
+        if self.standing() != VoterState::Outside {
             return;
         }
         self.core.acceptor.vote();
@@ -299,7 +299,7 @@ impl Chain {
             let new = |range: &&mut Range| range.seat.config.epoch < seat.config.epoch;
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
                 range.seat = seat.clone();
-                out.push(Effect::Persist(Write::Seat(id, seat)));
+                out.push(Effect::Persist(Write::MemberState(id, seat)));
             }
         }
     }
@@ -309,7 +309,7 @@ impl Chain {
     /// them has answered. What was kept may be an older copy of the store, as it then learns, and would
     /// have the head give out versions a second time, for other contents.
     pub fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() != Standing::Voter {
+        if self.standing() != VoterState::Voter {
             return;
         }
         let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
@@ -337,7 +337,7 @@ impl Chain {
         out: &mut Effects,
     ) {
         // A request is refused: its router waits.
-        if self.standing() == Standing::Outside && !matches!(message, Message::Request(_)) {
+        if self.standing() == VoterState::Outside && !matches!(message, Message::Request(_)) {
             return;
         }
         let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
@@ -401,7 +401,7 @@ impl Chain {
     /// may have gone with the one before. It is told and asked the same once more, and has no more time
     /// for it. Nothing is judged by it, and calling this at other times does no harm.
     pub fn repeat(&mut self, now: Now, node: NodeId, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() == Standing::Outside {
+        if self.standing() == VoterState::Outside {
             return;
         }
         let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
@@ -424,7 +424,7 @@ impl Chain {
 
     /// To be called at or after [`Chain::next_wake`].
     pub fn wake(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() == Standing::Outside {
+        if self.standing() == VoterState::Outside {
             return;
         }
         let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
@@ -437,7 +437,7 @@ impl Chain {
     /// When to call [`Chain::wake`]; none while nothing waits for time.
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
-        if self.standing() == Standing::Outside {
+        if self.standing() == VoterState::Outside {
             return None;
         }
         self.ranges.values().filter_map(|range| range.next_wake(&self.core)).min()
@@ -465,7 +465,7 @@ impl Range {
     fn new(core: &mut Core, id: RangeId, kept: &Kept, now: Time) -> Range {
         let replicas = core.settings.ring.preference_list(id);
         // A node that was welcomed has written its seats. One without has lost what it held.
-        let seat = kept.seats.get(&id).cloned().unwrap_or_else(Seat::lost);
+        let seat = kept.seats.get(&id).cloned().unwrap_or_else(MemberState::lost);
         let row = kept.configs.get(&id).cloned();
         Range {
             id,

@@ -53,9 +53,9 @@ pub struct Past {
 
 /// The lives of one data directory, in order, the present one last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lives(Vec<u64>);
+pub struct Incarnations(Vec<u64>);
 
-impl Lives {
+impl Incarnations {
     /// A life begins.
     pub fn begin(&mut self, incarnation: u64) {
         self.0.push(incarnation);
@@ -88,7 +88,7 @@ impl Lives {
 
 /// The lives of a peer, as this node remembers them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerLives {
+pub struct PeerIncarnations {
     /// The store under which the peer was first met.
     pub store: u64,
     /// The largest incarnation of the peer, under any store.
@@ -101,11 +101,17 @@ pub struct PeerLives {
     pub former: Vec<u64>,
 }
 
-impl PeerLives {
+impl PeerIncarnations {
     /// A peer that is met for the first time.
     #[must_use]
-    pub fn new(store: u64, incarnation: u64) -> PeerLives {
-        PeerLives { store, incarnation, latest: store, life: incarnation, former: Vec::new() }
+    pub fn new(store: u64, incarnation: u64) -> PeerIncarnations {
+        PeerIncarnations {
+            store,
+            incarnation,
+            latest: store,
+            life: incarnation,
+            former: Vec::new(),
+        }
     }
 
     /// The peer was met in this life.
@@ -150,8 +156,8 @@ impl PeerLives {
 mod tests {
     use super::*;
 
-    fn lives(names: &[u64]) -> Lives {
-        Lives(names.to_vec())
+    fn lives(names: &[u64]) -> Incarnations {
+        Incarnations(names.to_vec())
     }
 
     fn met(incarnation: u64, commits: u64) -> Past {
@@ -199,12 +205,12 @@ mod tests {
     fn what_was_lost_and_copied_anew_does_not_count() {
         let anew = lives(&[50]);
         assert!(!anew.have_forgotten(met(40, 1_000), 5));
-        assert!(!Lives::default().have_forgotten(met(40, 1_000), 5));
+        assert!(!Incarnations::default().have_forgotten(met(40, 1_000), 5));
     }
 
     #[test]
     fn only_so_many_lives_are_remembered() {
-        let mut own = Lives::default();
+        let mut own = Incarnations::default();
         for life in 1..=LIVES_MAX as u64 + 5 {
             own.begin(life);
         }
@@ -213,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_peer_is_known_by_its_latest_life() {
-        let mut peer = PeerLives::new(1, 10);
+        let mut peer = PeerIncarnations::new(1, 10);
         peer.meet(1, 20);
         assert_eq!((peer.later_than(1, 10), peer.later_than(1, 20)), (Some(20), None));
         assert_eq!(peer.past(1, 7), met(20, 7));
@@ -226,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_store_that_was_replaced_does_not_come_back() {
-        let mut peer = PeerLives::new(1, 10);
+        let mut peer = PeerIncarnations::new(1, 10);
         peer.meet(2, 30);
         assert_eq!(peer.later_than(1, 40), Some(30));
         assert!(peer.past(1, 7).replaced);

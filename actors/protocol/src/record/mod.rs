@@ -3,7 +3,7 @@
 pub mod ballot;
 pub mod dedup;
 
-use crate::record::{ballot::Stamp, dedup::Recent};
+use crate::record::{ballot::Stamp, dedup::DedupTable};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -17,7 +17,7 @@ pub struct Record {
     /// The content.
     pub datum: Datum,
     /// The exactly-once records of the operations that led here.
-    pub recent: Recent,
+    pub recent: DedupTable,
 }
 
 impl Record {

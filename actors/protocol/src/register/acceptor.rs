@@ -46,7 +46,7 @@ pub const PROMISED_KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// What the acceptor may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum VoterState {
     /// Peers have not yet said whether this store is new or has lost something. Nothing is stored.
     Outside,
     /// Stores, and does not vote.
@@ -68,7 +68,7 @@ pub struct Durable {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Acceptor {
     me: NodeId,
-    standing: Standing,
+    standing: VoterState,
     ceiling: u64,
     floor: u64,
     absent_floor: u64,
@@ -81,7 +81,7 @@ pub struct Acceptor {
 impl Acceptor {
     /// The acceptor of `me` after a start.
     #[must_use]
-    pub fn new(me: NodeId, durable: Durable, standing: Standing) -> Acceptor {
+    pub fn new(me: NodeId, durable: Durable, standing: VoterState) -> Acceptor {
         Acceptor {
             me,
             standing,
@@ -102,7 +102,7 @@ impl Acceptor {
 
     /// What it may do.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> VoterState {
         self.standing
     }
 
@@ -121,7 +121,7 @@ impl Acceptor {
     /// Becomes a learner. `peers_ceiling` is the largest ceiling of **all** peers, so that no
     /// promise that this node has forgotten is above the floor.
     pub fn learn(&mut self, peers_ceiling: u64, out: &mut Effects) {
-        self.standing = Standing::Learner;
+        self.standing = VoterState::Learner;
         self.floor = self.floor.max(peers_ceiling);
         self.used = self.used.max(self.floor);
         self.raise_ceiling(self.floor, out);
@@ -130,13 +130,13 @@ impl Acceptor {
     /// Votes from now on. The node is new to all peers, or has caught up with both others of each
     /// range.
     pub fn vote(&mut self) {
-        self.standing = Standing::Voter;
+        self.standing = VoterState::Voter;
     }
 
     /// Gives the coordinator of the same node a new ballot above `above`, with this replica's
     /// promise of it.
     pub fn begin(&mut self, key: &Key, above: u64, stored: Option<&Record>, out: &mut Effects) {
-        if self.standing != Standing::Voter {
+        if self.standing != VoterState::Voter {
             return self.no_vote(self.me, key, Round::Begin, out);
         }
         let round = above.max(self.used).max(self.promised(key, stored).round).saturating_add(1);
@@ -153,7 +153,7 @@ impl Acceptor {
         out: &mut Effects,
     ) {
         let Prepare { key, ballot } = ask;
-        if self.standing != Standing::Voter {
+        if self.standing != VoterState::Voter {
             return self.no_vote(from, key, Round::Ballot(*ballot), out);
         }
         let promised = self.promised(key, stored);
@@ -175,7 +175,7 @@ impl Acceptor {
     ) {
         let Accept { key, record } = ask;
         let stamp = record.stamp;
-        if self.standing == Standing::Outside {
+        if self.standing == VoterState::Outside {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
         }
         let promised = self.promised(&key, stored);
@@ -192,7 +192,7 @@ impl Acceptor {
             self.forget_promise(&key, stamp.ballot);
             out.push(Effect::Persist(Write::Put(key.clone(), record)));
         }
-        if self.standing == Standing::Learner {
+        if self.standing == VoterState::Learner {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
         }
         out.push(Effect::Send { to: from, message: Accepted { key, stamp }.into() });
@@ -200,7 +200,7 @@ impl Acceptor {
 
     /// Answers what this replica holds durably.
     pub fn query(&self, from: NodeId, ask: &Query, stored: Option<&Record>, out: &mut Effects) {
-        if self.standing != Standing::Voter {
+        if self.standing != VoterState::Voter {
             return self.no_vote(from, &ask.key, Round::Query(ask.ask), out);
         }
         let message = Self::answer_to(ask, stored).into();
@@ -228,7 +228,7 @@ impl Acceptor {
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        if self.standing == Standing::Outside || (stored.is_none() && self.collected(&record)) {
+        if self.standing == VoterState::Outside || (stored.is_none() && self.collected(&record)) {
             return;
         }
         if stored.is_none_or(|stored| stored.stamp < record.stamp) {

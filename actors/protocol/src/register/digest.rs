@@ -201,7 +201,7 @@ mod tests {
         Record {
             stamp: Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version },
             datum: Datum::Live { value: Value::from("v"), expires_at: None },
-            recent: crate::record::dedup::Recent::default(),
+            recent: crate::record::dedup::DedupTable::default(),
         }
     }
 

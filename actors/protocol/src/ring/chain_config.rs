@@ -127,7 +127,7 @@ impl fmt::Display for Config {
 
 /// What a replica of a range keeps durably of the chain and of its own place in it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Seat {
+pub struct MemberState {
     /// The newest chain that it has learned of: it serves no older one any more.
     pub config: Config,
     /// It holds all that is committed as a member since this epoch; 0 where it does not, or
@@ -138,23 +138,23 @@ pub struct Seat {
     pub pure: bool,
 }
 
-impl Seat {
+impl MemberState {
     /// The seat of a node that is new to a range in which nothing was ever written.
     #[must_use]
-    pub fn first(replicas: &[NodeId]) -> Seat {
-        Seat { config: Config::first(replicas), level: 1, pure: true }
+    pub fn first(replicas: &[NodeId]) -> MemberState {
+        MemberState { config: Config::first(replicas), level: 1, pure: true }
     }
 
     /// The seat of a node that does not know what it has lost.
     #[must_use]
-    pub fn lost() -> Seat {
-        Seat { config: Config::default(), level: 0, pure: false }
+    pub fn lost() -> MemberState {
+        MemberState { config: Config::default(), level: 0, pure: false }
     }
 
     /// Of a node whose loss a person has accepted, whatever the chain is.
     #[must_use]
-    pub fn loss_accepted() -> Seat {
-        Seat { level: LOSS_ACCEPTED, ..Seat::lost() }
+    pub fn loss_accepted() -> MemberState {
+        MemberState { level: LOSS_ACCEPTED, ..MemberState::lost() }
     }
 
     /// Whether the chain may go on from what this node has, where nobody has more.
@@ -177,14 +177,14 @@ impl Seat {
         }
         let stays = config.since(me).is_some() && config.since(me) == self.config.since(me);
         if stays {
-            return Seat { config, ..self.clone() };
+            return MemberState { config, ..self.clone() };
         }
-        Seat { config, level: 0, pure: self.pure && self.config.since(me).is_none() }
+        MemberState { config, level: 0, pure: self.pure && self.config.since(me).is_none() }
     }
 
     /// A chain that begins with this node alone rests on what it has; in one that does without it,
     /// others have more.
-    fn begins(&self, config: Config, me: NodeId) -> Seat {
+    fn begins(&self, config: Config, me: NodeId) -> MemberState {
         let since = config.since(me);
         let alone = config.members.len() == 1 && since == Some(config.epoch);
         let (level, pure) = match () {
@@ -192,7 +192,7 @@ impl Seat {
             () if since.is_some() || self.config.epoch == 0 => (LOSS_ACCEPTED, self.pure),
             () => (0, false),
         };
-        Seat { config, level, pure }
+        MemberState { config, level, pure }
     }
 }
 
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn whose_loss_was_accepted_begins_alone_or_not_at_all() {
         let me = NODES[1];
-        let asked = Seat::loss_accepted().moved_to(Config::first(&NODES), me);
+        let asked = MemberState::loss_accepted().moved_to(Config::first(&NODES), me);
         assert!(asked.is_loss_accepted() && !asked.is_level(me));
         let alone = asked.moved_to(asked.config.begun_by(me), me);
         assert!(alone.is_level(me) && alone.pure);
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn who_was_shut_out_is_level_no_more_even_if_it_slept_through() {
         let me = NODES[0];
-        let seat = Seat::first(&NODES);
+        let seat = MemberState::first(&NODES);
         assert!(seat.is_level(me));
         let without = seat.config.keeping(|node| node != NODES[1]);
         assert!(seat.moved_to(without, me).is_level(me));
@@ -235,7 +235,7 @@ mod tests {
         let back = shut_out.joined_by(me);
         let slept = seat.moved_to(back.clone(), me);
         assert!(!slept.is_level(me) && !slept.pure);
-        let knew = Seat { pure: true, ..seat.moved_to(shut_out, me) }.moved_to(back, me);
+        let knew = MemberState { pure: true, ..seat.moved_to(shut_out, me) }.moved_to(back, me);
         assert!(!knew.is_level(me) && knew.pure);
     }
 }

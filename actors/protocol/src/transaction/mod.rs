@@ -1,7 +1,7 @@
 //! Transactions over several keys: who runs one, and who finishes what a dead node left.
 //!
 //! Each key is a register of its own, and each command on one takes effect exactly once. On that rests all of
-//! this: a run looks at its keys, computes what they are to hold, and lets every key vote ([`RunStep`]). All yes is
+//! this: a run looks at its keys, computes what they are to hold, and lets every key vote ([`TxnStep`]). All yes is
 //! the commit; there is no other record of it. Whoever meets an intention for too long asks the other keys and
 //! finishes the run, whether its node lives or not.
 //!
@@ -23,14 +23,14 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::execution::{Publication, Run, Stop},
+    commands::execution::{Execution, Publication, Stop},
     common::args::Failure,
     frame::Frame,
     operation::{Command, Context, Reply},
     value::{
         Datum, Key,
         database::Database,
-        intent::{ANY_VERSION, Intention, RunName, RunStep, RunWord, fingerprint},
+        intent::{ANY_VERSION, Intent, TxnId, TxnReply, TxnStep, fingerprint},
     },
 };
 use std::{
@@ -57,7 +57,7 @@ const UNRESERVED: u32 = 2;
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
     /// The key had a word for this transaction.
-    Word(RunWord),
+    Word(TxnReply),
     /// It took effect.
     Reply(Reply),
     /// It did not and never will; the text says why.
@@ -72,10 +72,10 @@ pub trait Registers {
     fn ask(&self, asks: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
     /// Computes what a run does; a long script must not hold up others.
-    fn compute(&self, work: RunWork) -> impl Future<Output = Done>;
+    fn compute(&self, work: TxnWork) -> impl Future<Output = Done>;
 
     /// A name that no run has had.
-    fn name(&self) -> RunName;
+    fn name(&self) -> TxnId;
 
     /// Waits a moment that grows with `tries`. False once the time for the whole is up.
     fn pause(&self, tries: u32) -> impl Future<Output = bool>;
@@ -84,11 +84,11 @@ pub trait Registers {
     fn now(&self) -> Now;
 
     /// [Forgets](forget) a run at these keys, once no message of it can come any more and its own router has ended it.
-    fn forget_later(&self, run: RunName, keys: Vec<Key>);
+    fn forget_later(&self, run: TxnId, keys: Vec<Key>);
 
     /// [Forgets](forget) a run that its own router has ended and of which every message was answered: soon, together with
     /// others, since each time costs the keys a write.
-    fn forget_soon(&self, run: RunName, keys: &[Key]);
+    fn forget_soon(&self, run: TxnId, keys: &[Key]);
 }
 
 /// The keys of a run as they were found, with the versions of their writes.
@@ -96,7 +96,7 @@ pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
 
 /// What a run is to compute.
 #[derive(Clone, Debug)]
-pub struct RunWork {
+pub struct TxnWork {
     /// The command, its name first.
     pub args: Vec<Bytes>,
     /// The database whose keys it names.
@@ -118,7 +118,7 @@ pub struct Done {
 
 /// A transaction that has taken effect.
 #[derive(Clone, Debug)]
-pub struct Whole {
+pub struct TxnResult {
     /// For the client.
     pub reply: Frame,
     /// To be [finished](finish), at best after the client has its reply.
@@ -143,11 +143,11 @@ impl Done {
     }
 }
 
-impl RunWork {
+impl TxnWork {
     /// Computes it here and now, in so many steps of a script.
     #[must_use]
     pub fn carry_out(&self, steps: u64) -> Done {
-        let run = Run::new(self.context, self.seed).in_database(self.database);
+        let run = Execution::new(self.context, self.seed).in_database(self.database);
         let mut run = run.with_steps(steps).publishing();
         for (key, (datum, version)) in &self.seen {
             run.found(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
@@ -164,7 +164,7 @@ impl RunWork {
 /// A committed run that its keys do not all know of yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedRun {
-    run: RunName,
+    run: TxnId,
     keys: Vec<Key>,
     is_reserved: bool,
 }
@@ -194,8 +194,8 @@ pub async fn execute(
     keys: impl IntoIterator<Item = Key>,
     context: Context,
     seed: u64,
-) -> Result<Whole, Failure> {
-    let work = RunWork { args: args.to_vec(), database, context, seed, seen: KeyReads::new() };
+) -> Result<TxnResult, Failure> {
+    let work = TxnWork { args: args.to_vec(), database, context, seed, seen: KeyReads::new() };
     let mut wanted: BTreeSet<Key> = keys.into_iter().collect();
     let mut patience = Patience::default();
     for tries in 1.. {
@@ -204,7 +204,7 @@ pub async fn execute(
         let run = if tries <= UNRESERVED { None } else { reserve(registers, &reserved).await };
         let end = attempt(registers, &work, &mut wanted, run, began).await;
         if let Some(run) = run
-            && !matches!(end, Ok(Ok(Whole { committed: Some(_), .. })))
+            && !matches!(end, Ok(Ok(TxnResult { committed: Some(_), .. })))
         {
             release(registers, run.reservation(), &reserved).await;
         }
@@ -223,11 +223,11 @@ pub async fn execute(
 /// effect, and those that are known are told.
 async fn attempt(
     registers: &impl Registers,
-    work: &RunWork,
+    work: &TxnWork,
     wanted: &mut BTreeSet<Key>,
-    reserved: Option<RunName>,
+    reserved: Option<TxnId>,
     began: WallMillis,
-) -> Result<Result<Whole, Vec<Obstacle>>, Failure> {
+) -> Result<Result<TxnResult, Vec<Obstacle>>, Failure> {
     // A reservation has just rewritten these keys, so their tombstones are not about to be collected.
     let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
     let mut seen = KeyReads::new();
@@ -244,7 +244,7 @@ async fn attempt(
             context.wall = registers.now().wall;
         }
         seen.extend(read);
-        let done = registers.compute(RunWork { seen: seen.clone(), context, ..work.clone() }).await;
+        let done = registers.compute(TxnWork { seen: seen.clone(), context, ..work.clone() }).await;
         match done.reply {
             Err(Stop::Look(keys)) => wanted.extend(keys),
             _ => break done,
@@ -264,7 +264,7 @@ async fn attempt(
             let again = look(registers, seen.keys().cloned().collect()).await?;
             states(&again) == states(&seen) && since(registers, began) < READS_VALID
         };
-        let whole = Whole { reply, committed: None, published };
+        let whole = TxnResult { reply, committed: None, published };
         return Ok(if stands { Ok(whole) } else { Err(Vec::new()) });
     }
     if since(registers, began) >= READS_VALID {
@@ -280,7 +280,7 @@ async fn attempt(
     let voted = vote(registers, run, &expected.collect(), done.changes).await?;
     Ok(voted.map(|keys| {
         let committed = CommittedRun { run, keys, is_reserved: reserved.is_some() };
-        Whole { reply, committed: Some(committed), published }
+        TxnResult { reply, committed: Some(committed), published }
     }))
 }
 
@@ -300,7 +300,7 @@ fn told(reply: Result<Frame, Stop>) -> Option<Frame> {
 }
 
 /// Reserves the keys, each as soon as it can, for the run that is named. None where that did not succeed.
-async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<RunName> {
+async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     let run = registers.name();
     let (name, first) = (run.reservation(), keys.first()?);
     let (mut left, mut patience) = (keys.to_vec(), Patience::default());
@@ -308,15 +308,15 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<RunName> {
         let answers = at_each(registers, &left, |key| {
             let keys = if key == first { keys.to_vec() } else { Vec::new() };
             let (first, write, finished) = (first.clone(), None, false);
-            let intention = Intention { run: name, first, keys, write, finished };
-            RunStep::Vote { intention, seen: ANY_VERSION }
+            let intention = Intent { run: name, first, keys, write, finished };
+            TxnStep::Vote { intention, seen: ANY_VERSION }
         })
         .await;
         let (mut in_the_way, mut is_over) = (Vec::new(), false);
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
-                KeyAnswer::Word(RunWord::Yes { .. }) => {}
-                KeyAnswer::Word(RunWord::Busy { run, first }) => {
+                KeyAnswer::Word(TxnReply::Yes { .. }) => {}
+                KeyAnswer::Word(TxnReply::Busy { run, first }) => {
                     // Two that wait for each other would do so for ever.
                     is_over |= name.gives_way_to(run);
                     left.push(key.clone());
@@ -337,8 +337,8 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<RunName> {
 }
 
 /// Ends a reservation. A vote for it that is still on its way may make it anew at its key, until somebody finds it.
-async fn release(registers: &impl Registers, reservation: RunName, keys: &[Key]) -> Vec<KeyAnswer> {
-    at_each(registers, keys, |_| RunStep::Finish { run: reservation, committed: false }).await
+async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
+    at_each(registers, keys, |_| TxnStep::Finish { run: reservation, committed: false }).await
 }
 
 /// Reads each key by itself, once no intent to write it is in the way.
@@ -348,15 +348,15 @@ async fn release(registers: &impl Registers, reservation: RunName, keys: &[Key])
 pub async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
     let (mut seen, mut left, mut patience) = (KeyReads::new(), keys, Patience::default());
     for tries in 1.. {
-        let asks = left.iter().map(|key| (key.clone(), RunStep::Look.into())).collect();
+        let asks = left.iter().map(|key| (key.clone(), TxnStep::Look.into())).collect();
         let answers = registers.ask(asks).await;
         let mut busy = Vec::new();
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
-                KeyAnswer::Word(RunWord::Found { datum, version }) => {
+                KeyAnswer::Word(TxnReply::Found { datum, version }) => {
                     seen.insert(key, (datum, version));
                 }
-                KeyAnswer::Word(RunWord::Busy { run, first }) => {
+                KeyAnswer::Word(TxnReply::Busy { run, first }) => {
                     left.push(key.clone());
                     busy.push(Obstacle { key, run, first });
                 }
@@ -381,7 +381,7 @@ pub async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads
 async fn at_each(
     registers: &impl Registers,
     keys: &[Key],
-    step: impl Fn(&Key) -> RunStep,
+    step: impl Fn(&Key) -> TxnStep,
 ) -> Vec<KeyAnswer> {
     let asks = keys.iter().map(|key| (key.clone(), step(key).into())).collect();
     registers.ask(asks).await
@@ -398,7 +398,7 @@ enum Vote {
 impl From<&KeyAnswer> for Vote {
     fn from(answer: &KeyAnswer) -> Vote {
         match answer {
-            KeyAnswer::Word(RunWord::Yes { .. }) => Vote::Yes,
+            KeyAnswer::Word(TxnReply::Yes { .. }) => Vote::Yes,
             KeyAnswer::Word(_) | KeyAnswer::Reply(_) | KeyAnswer::NotApplied(_) => Vote::No,
             KeyAnswer::Unknown(_) => Vote::Unknown,
         }
@@ -408,7 +408,7 @@ impl From<&KeyAnswer> for Vote {
 /// Lets all keys vote, and returns them where all said yes. Where one said no nothing has taken effect, and the runs that were in the way are told.
 async fn vote(
     registers: &impl Registers,
-    run: RunName,
+    run: TxnId,
     seen: &BTreeMap<Key, u64>,
     changes: Vec<(Key, Datum)>,
 ) -> Result<Result<Vec<Key>, Vec<Obstacle>>, Failure> {
@@ -418,8 +418,8 @@ async fn vote(
     let ask = |(key, version): (&Key, &u64)| {
         let keys = if *key == first { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
-        let intention = Intention { run, first: first.clone(), keys, write, finished: false };
-        (key.clone(), RunStep::Vote { intention, seen: *version }.into())
+        let intention = Intent { run, first: first.clone(), keys, write, finished: false };
+        (key.clone(), TxnStep::Vote { intention, seen: *version }.into())
     };
     let asks = seen.iter().map(ask).collect();
     let sent = registers.now().steady;
@@ -429,7 +429,7 @@ async fn vote(
     let open: Vec<Key> =
         keys.iter().zip(&votes).filter(is_open).map(|(key, _)| key.clone()).collect();
     // Only a stored no counts: the vote may still be on its way.
-    let settled = at_each(registers, &open, |_| RunStep::Settle(run)).await;
+    let settled = at_each(registers, &open, |_| TxnStep::Settle(run)).await;
     let why = settled.iter().find_map(|answer| match answer {
         KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
         KeyAnswer::Word(_) | KeyAnswer::Reply(_) => None,
@@ -438,9 +438,9 @@ async fn vote(
     let unknown = votes.iter_mut().filter(|vote| **vote == Vote::Unknown);
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
-            KeyAnswer::Word(RunWord::Yes { .. }) => Vote::Yes,
+            KeyAnswer::Word(TxnReply::Yes { .. }) => Vote::Yes,
             // A helper may have finished the run so long ago that its mark is gone.
-            KeyAnswer::Word(RunWord::No) if is_remembered => Vote::No,
+            KeyAnswer::Word(TxnReply::No) if is_remembered => Vote::No,
             _ => Vote::Unknown,
         };
     }
@@ -450,13 +450,13 @@ async fn vote(
     }
     if votes.contains(&Vote::No) {
         let in_the_way = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
-            KeyAnswer::Word(RunWord::Busy { run, first }) => {
+            KeyAnswer::Word(TxnReply::Busy { run, first }) => {
                 Some(Obstacle { key: key.clone(), run, first })
             }
             _ => None,
         });
         let in_the_way = in_the_way.collect();
-        at_each(registers, &keys, |_| RunStep::Finish { run, committed: false }).await;
+        at_each(registers, &keys, |_| TxnStep::Finish { run, committed: false }).await;
         // Where the vote itself was answered there is no refusal, or that of a helper, who removes it.
         registers.forget_later(run, open);
         return Ok(Err(in_the_way));
@@ -477,7 +477,7 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
         let drop = keys.iter().filter(|_| *is_reserved && tries == 1);
         let drop = drop.map(|key| (key, run.reservation(), false));
         let step = |(key, run, committed): (&Key, _, _)| {
-            (Key::clone(key), RunStep::Finish { run, committed }.into())
+            (Key::clone(key), TxnStep::Finish { run, committed }.into())
         };
         let answers = registers.ask(put.chain(drop).map(step).collect()).await;
         unfinished = without_answer(unfinished, &answers);
@@ -492,8 +492,8 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
 }
 
 /// Removes what runs have left at these keys: refusals, and marks that nobody needs. Returns those that did not answer.
-pub async fn forget(registers: &impl Registers, marks: Vec<(Key, RunName)>) -> Vec<(Key, RunName)> {
-    let ask = |(key, run): &(Key, RunName)| (key.clone(), RunStep::Forget(*run).into());
+pub async fn forget(registers: &impl Registers, marks: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
+    let ask = |(key, run): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*run).into());
     let answers = registers.ask(marks.iter().map(ask).collect()).await;
     without_answer(marks, &answers)
 }

@@ -6,7 +6,7 @@
 use super::{KeyAnswer, Registers, Vote, at_each, release};
 use simpledynamo_data::value::{
     Key,
-    intent::{HeldKey, RunName, RunStep, RunWord},
+    intent::{LockedKey, TxnId, TxnReply, TxnStep},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,14 @@ pub struct Obstacle {
     /// Where it was met.
     pub key: Key,
     /// Its name.
-    pub run: RunName,
+    pub run: TxnId,
     /// The key that names all the others.
     pub first: Key,
 }
 
 /// How often the same runs were in the way of somebody. Others come and go, and need no help.
 #[derive(Debug, Default)]
-pub struct Patience(BTreeMap<RunName, u32>);
+pub struct Patience(BTreeMap<TxnId, u32>);
 
 impl Patience {
     /// Waits a moment that grows with `tries`. Before that it helps those in the way that were there too often: their nodes
@@ -37,7 +37,7 @@ impl Patience {
         tries: u32,
         in_the_way: Vec<Obstacle>,
     ) -> bool {
-        let mut runs: BTreeMap<RunName, (Key, Vec<Key>)> = BTreeMap::new();
+        let mut runs: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
         for Obstacle { key, run, first } in in_the_way {
             runs.entry(run).or_insert((first, Vec::new())).1.push(key);
         }
@@ -64,38 +64,38 @@ impl Patience {
 
 /// Recovers a run that `held`, a state of `key`, shows, and schedules the removal of its commit
 /// markers and refusals. The state may be out of date, or never chosen.
-pub async fn recover(registers: &impl Registers, key: &Key, held: &HeldKey, run: RunName) {
+pub async fn recover(registers: &impl Registers, key: &Key, held: &LockedKey, run: TxnId) {
     let met = std::slice::from_ref(key);
     if let Some(intention) = held.intentions.iter().find(|intention| intention.run == run) {
         return help(registers, run, &intention.first, met).await;
     }
     // Only the register can confirm a refusal. If this one was never chosen, the key may hold a
     // commit marker that other keys still need.
-    if at_each(registers, met, |_| RunStep::Settle(run)).await == [KeyAnswer::Word(RunWord::No)] {
+    if at_each(registers, met, |_| TxnStep::Settle(run)).await == [KeyAnswer::Word(TxnReply::No)] {
         registers.forget_later(run, met.to_vec());
     }
 }
 
 /// Finds out what became of a run that was met at these keys for too long, and finishes it.
-async fn help(registers: &impl Registers, run: RunName, first: &Key, met: &[Key]) {
+async fn help(registers: &impl Registers, run: TxnId, first: &Key, met: &[Key]) {
     let at_least: Vec<Key> =
         BTreeSet::from_iter(met.iter().chain([first])).into_iter().cloned().collect();
     if run.is_reservation() {
         // There is nothing to find out. Its first key names the others as it lets it go.
         for answer in release(registers, run, &at_least).await {
-            if let KeyAnswer::Word(RunWord::Yes { keys, .. }) = answer {
+            if let KeyAnswer::Word(TxnReply::Yes { keys, .. }) = answer {
                 release(registers, run, &keys).await;
             }
         }
         return;
     }
     let mut answers =
-        at_each(registers, std::slice::from_ref(first), |_| RunStep::Settle(run)).await;
+        at_each(registers, std::slice::from_ref(first), |_| TxnStep::Settle(run)).await;
     let (keys, committed) = match answers.pop() {
-        Some(KeyAnswer::Word(RunWord::Yes { keys, finished: true })) => (keys, true),
-        Some(KeyAnswer::Word(RunWord::Yes { keys, .. })) => {
-            let answers = at_each(registers, &keys, |_| RunStep::Settle(run)).await;
-            let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(RunWord::No));
+        Some(KeyAnswer::Word(TxnReply::Yes { keys, finished: true })) => (keys, true),
+        Some(KeyAnswer::Word(TxnReply::Yes { keys, .. })) => {
+            let answers = at_each(registers, &keys, |_| TxnStep::Settle(run)).await;
+            let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(TxnReply::No));
             if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
                 (keys, true)
             } else if answers.iter().any(is_no) {
@@ -104,10 +104,10 @@ async fn help(registers: &impl Registers, run: RunName, first: &Key, met: &[Key]
                 return;
             }
         }
-        Some(KeyAnswer::Word(RunWord::No)) => (at_least, false),
+        Some(KeyAnswer::Word(TxnReply::No)) => (at_least, false),
         _ => return,
     };
-    let answers = at_each(registers, &keys, |_| RunStep::Finish { run, committed }).await;
+    let answers = at_each(registers, &keys, |_| TxnStep::Finish { run, committed }).await;
     // A committed run must be found until every key has put it in force. One that was dropped is a no ever after.
     if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Word(_))) {
         registers.forget_later(run, keys);

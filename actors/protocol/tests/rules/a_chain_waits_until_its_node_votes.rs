@@ -3,7 +3,7 @@
 use simpledynamo_protocol::{
     chain::{Chain, Kept, Settings},
     effect::{Effect, Effects, Write},
-    register::acceptor::{Durable, Standing},
+    register::acceptor::{Durable, VoterState},
     ring::{NodeId, Ring},
     time::Time,
 };
@@ -15,7 +15,7 @@ fn ring() -> Ring {
     Ring::new([ME, NodeId(5556), NodeId(5558)], 3)
 }
 
-fn chain(kept: &Kept, standing: Standing) -> Chain {
+fn chain(kept: &Kept, standing: VoterState) -> Chain {
     let request_timeout = Duration::from_millis(100);
     let settings = Settings {
         me: ME,
@@ -28,15 +28,15 @@ fn chain(kept: &Kept, standing: Standing) -> Chain {
 }
 
 fn seats(effects: &Effects) -> usize {
-    let is_seat = |effect: &&Effect| matches!(effect, Effect::Persist(Write::Seat(..)));
+    let is_seat = |effect: &&Effect| matches!(effect, Effect::Persist(Write::MemberState(..)));
     effects.iter().filter(is_seat).count()
 }
 
 #[test]
 fn only_a_voter_is_level() {
     let kept = Kept::first(&ring(), ME);
-    assert!(chain(&kept, Standing::Voter).is_level());
-    let mut learner = chain(&kept, Standing::Outside);
+    assert!(chain(&kept, VoterState::Voter).is_level());
+    let mut learner = chain(&kept, VoterState::Outside);
     assert!(!learner.is_level());
     // A later life goes on with the seats of an earlier one.
     learner.learn(Time::default(), 0, true, &mut Effects::new());
@@ -45,11 +45,11 @@ fn only_a_voter_is_level() {
 
 #[test]
 fn a_learner_votes_when_it_has_learned_and_not_when_it_is_told() {
-    let mut learner = chain(&Kept::default(), Standing::Outside);
+    let mut learner = chain(&Kept::default(), VoterState::Outside);
     learner.learn(Time::default(), 0, false, &mut Effects::new());
     let mut effects = Effects::new();
     learner.vote(&mut effects);
-    assert_eq!((learner.standing(), seats(&effects)), (Standing::Learner, 0));
+    assert_eq!((learner.standing(), seats(&effects)), (VoterState::Learner, 0));
 }
 
 #[test]
@@ -64,10 +64,10 @@ fn admission_completes_first_seats_and_puts_none_back() {
         seat.config = seat.config.keeping(|node| node != NodeId(5556));
         seat.clone()
     });
-    let mut node = chain(&kept, Standing::Outside);
+    let mut node = chain(&kept, VoterState::Outside);
     let mut effects = Effects::new();
     node.vote(&mut effects);
-    assert_eq!((node.standing(), seats(&effects)), (Standing::Voter, 1));
+    assert_eq!((node.standing(), seats(&effects)), (VoterState::Voter, 1));
     assert_eq!(node.seat(later), moved.as_ref());
     assert_eq!(node.seat(missing), Kept::first(&ring(), ME).seats.get(&missing));
 }

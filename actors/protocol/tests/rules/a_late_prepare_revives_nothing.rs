@@ -13,7 +13,7 @@ use simpledynamo_protocol::{
     message::{Ask, Message, Outcome, Request},
     record::{Key, Record, dedup::OpId},
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         proposer::{Config, Known, Proposer},
         sweep::{ROUND_EVERY, Step, Sweep},
     },
@@ -59,7 +59,7 @@ impl Scene {
         hold(&mut stores, &[lagging], &key(), &live(3, 1));
         let durable = Durable { ceiling: 100, absent_floor: 0 };
         stores.get_mut(&lagging).unwrap().acceptor =
-            Acceptor::new(lagging, durable, Standing::Voter);
+            Acceptor::new(lagging, durable, VoterState::Voter);
         let ages = (Duration::ZERO, ROUND_EVERY / 2);
         let sweep = Sweep::new(first, ring(), ages, Ask::default()).unwrap();
         let config = Config {

@@ -7,7 +7,7 @@ use simpledynamo_protocol::{
     message::{Ask, Message},
     record::{Key, Record},
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         catchup::{CatchUp, LIST_ROWS, Step},
         digest,
     },
@@ -42,7 +42,7 @@ impl Bench {
         if learner {
             let mut out = Effects::new();
             let a = bench.stores.get_mut(&A).expect("A");
-            a.acceptor = Acceptor::new(A, Durable::default(), Standing::Outside);
+            a.acceptor = Acceptor::new(A, Durable::default(), VoterState::Outside);
             a.acceptor.learn(1 << 20, &mut out);
         }
         bench
@@ -79,7 +79,7 @@ impl Bench {
                         self.stores.get_mut(&A).expect("A").install(&key, record);
                     }
                     Step::Repair { key } => {
-                        let votes = |store: &&Store| store.acceptor.standing() == Standing::Voter;
+                        let votes = |store: &&Store| store.acceptor.standing() == VoterState::Voter;
                         let voters = self.stores.values().filter(votes);
                         let held = voters.filter_map(|store| store.get(&key));
                         let state = held.max_by_key(|record| record.stamp).cloned();
@@ -188,7 +188,7 @@ fn a_learner_is_never_level_with_a_learner() {
         let mut stores = stores();
         hold(&mut stores, holders, &key(), &live(1, 1));
         let c = &mut stores.get_mut(&C).expect("C").acceptor;
-        *c = Acceptor::new(C, Durable::default(), Standing::Learner);
+        *c = Acceptor::new(C, Durable::default(), VoterState::Learner);
         assert_eq!(Bench::new(stores, true).run(), None);
     }
 }

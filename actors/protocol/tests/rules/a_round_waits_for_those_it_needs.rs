@@ -12,7 +12,7 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::{OpId, Recent},
+        dedup::{DedupTable, OpId},
     },
     register::proposer::{Config, Known, LAST_REPLICA_WAIT, Proposer},
     ring::{NodeId, Ring},
@@ -453,7 +453,7 @@ fn an_old_acknowledgement_does_not_confirm_a_later_write_back() {
     let newer = Record {
         stamp: Stamp { ballot: Ballot { round: 5, node: C }, version: 2 },
         datum: Datum::Tombstone { at: WALL },
-        recent: Recent::default(),
+        recent: DedupTable::default(),
     };
     let Some((_, Message::Query(query))) = bench.sent.first().cloned() else {
         panic!("a read asks: {:?}", bench.sent)
@@ -484,7 +484,7 @@ fn a_spared_replica_is_waited_for_no_longer_than_any_last_one() {
     let record = Record {
         stamp: Stamp { ballot: ballot(1), version: 2 },
         datum: Datum::Tombstone { at: WALL },
-        recent: Recent::default(),
+        recent: DedupTable::default(),
     };
     let mut bench = Bench::new(Known { owned: None, record: Some(record), chosen: true });
     bench.proposer.be_thrifty(true);

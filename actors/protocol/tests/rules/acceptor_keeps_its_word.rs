@@ -7,9 +7,9 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
-    register::acceptor::{Acceptor, CEILING_STEP, Durable, PROMISES_MAX, Standing},
+    register::acceptor::{Acceptor, CEILING_STEP, Durable, PROMISES_MAX, VoterState},
     ring::NodeId,
 };
 
@@ -25,13 +25,13 @@ struct Replica {
 }
 
 impl Replica {
-    fn new(standing: Standing) -> Replica {
+    fn new(standing: VoterState) -> Replica {
         let durable = Durable::default();
         Replica { acceptor: Acceptor::new(ME, durable, standing), stored: None, durable }
     }
 
     fn voter() -> Replica {
-        Replica::new(Standing::Voter)
+        Replica::new(VoterState::Voter)
     }
 
     fn act(&mut self, act: impl FnOnce(&mut Acceptor, Option<&Record>, &mut Effects)) -> Effects {
@@ -43,7 +43,7 @@ impl Replica {
                 Effect::Persist(Write::Remove(_)) => self.stored = None,
                 Effect::Persist(Write::Ceiling(ceiling)) => self.durable.ceiling = *ceiling,
                 Effect::Persist(Write::AbsentFloor(floor)) => self.durable.absent_floor = *floor,
-                Effect::Persist(Write::Config(..) | Write::Seat(..)) => {}
+                Effect::Persist(Write::Config(..) | Write::MemberState(..)) => {}
                 Effect::Send { .. }
                 | Effect::Begin { .. }
                 | Effect::List { .. }
@@ -82,7 +82,7 @@ impl Replica {
     }
 
     fn restart(&mut self) {
-        self.acceptor = Acceptor::new(ME, self.durable, Standing::Voter);
+        self.acceptor = Acceptor::new(ME, self.durable, VoterState::Voter);
     }
 
     fn promise(&self) -> Ballot {
@@ -100,7 +100,7 @@ fn ballot(round: u64, node: NodeId) -> Ballot {
 
 fn state(ballot: Ballot, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: Stamp { ballot, version }, datum, recent: Recent::default() }
+    Record { stamp: Stamp { ballot, version }, datum, recent: DedupTable::default() }
 }
 
 fn tombstone(ballot: Ballot, version: u64) -> Record {
@@ -120,7 +120,7 @@ fn names(effects: &Effects) -> Vec<&'static str> {
             Effect::Persist(Write::Remove(_)) => "remove",
             Effect::Persist(Write::Ceiling(_)) => "ceiling",
             Effect::Persist(Write::AbsentFloor(_)) => "absent floor",
-            Effect::Persist(Write::Config(..) | Write::Seat(..)) => "chain",
+            Effect::Persist(Write::Config(..) | Write::MemberState(..)) => "chain",
             Effect::Send { message, .. } => message.name(),
             Effect::Begin { .. } => "begin",
             Effect::List { .. } | Effect::Note(_) => "note",
@@ -241,7 +241,7 @@ fn a_ballot_of_its_own_is_above_what_it_promised_others() {
 
 #[test]
 fn outside_nothing_is_stored_and_nothing_is_voted() {
-    let mut replica = Replica::new(Standing::Outside);
+    let mut replica = Replica::new(VoterState::Outside);
     assert_eq!(names(&replica.prepare(ballot(1, A))), ["NoVote"]);
     assert_eq!(names(&replica.accept(state(ballot(1, A), 1))), ["NoVote"]);
     assert_eq!(names(&replica.begin(0)), ["NoVote"]);
@@ -251,7 +251,7 @@ fn outside_nothing_is_stored_and_nothing_is_voted() {
 
 #[test]
 fn a_learner_stores_above_its_floor_and_does_not_vote() {
-    let mut replica = Replica::new(Standing::Outside);
+    let mut replica = Replica::new(VoterState::Outside);
     let entered = replica.act(|acceptor, _, out| acceptor.learn(10, out));
     assert_eq!(names(&entered), ["ceiling"], "its floor outlives the next restart");
     assert!(replica.durable.ceiling >= 10);
@@ -350,7 +350,7 @@ fn a_disk_that_is_nearly_full_stores_no_new_value_and_gives_no_vote_for_it() {
     let live = |version, value: &str| {
         let stamp = Stamp { ballot: Ballot { round: 1, node: A }, version };
         let datum = Datum::Live { value: Value::from(value), expires_at: None };
-        Record { stamp, datum, recent: Recent::default() }
+        Record { stamp, datum, recent: DedupTable::default() }
     };
     let mut replica = Replica::voter();
     replica.prepare(Ballot { round: 1, node: A });
@@ -367,7 +367,7 @@ fn a_disk_that_is_nearly_full_stores_no_new_value_and_gives_no_vote_for_it() {
     let next = Ballot { round: 2, node: B };
     assert!(matches!(said(&replica.prepare(next)), Some(Message::Promise(_))));
     let stamp = Stamp { ballot: next, version: 3 };
-    let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, recent: Recent::default() };
+    let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, recent: DedupTable::default() };
     assert!(matches!(said(&replica.accept(gone.clone())), Some(Message::Accepted(_))));
     assert_eq!(replica.stored, Some(gone));
 }

@@ -29,7 +29,7 @@ use simpledynamo_protocol::{
         chain::{ConfigRound, Confirmed, RegisterMessage},
     },
     record::{Datum, Key, Record, Value, ballot::Stamp, dedup::OpId, stamp_of},
-    register::acceptor::{Durable, Standing},
+    register::acceptor::{Durable, VoterState},
     ring::{NodeId, RangeId, Ring, chain_config::Config},
     time::{Now, Time},
 };
@@ -138,7 +138,7 @@ impl Model for Scenario {
             let (durable, kept) = (Durable::default(), chain::Kept::first(&ring(), me));
             // As if it had compared itself with its predecessor long ago.
             let now = Time(LONG * 1_000);
-            Chain::new(settings, 1, durable, &kept, Standing::Voter, now).into()
+            Chain::new(settings, 1, durable, &kept, VoterState::Voter, now).into()
         };
         vec![Cluster {
             chains: NODES.into_iter().map(chain).collect(),
@@ -286,7 +286,7 @@ impl Scenario {
                     }
                     state.rows[at] = Some(record).into();
                 }
-                Effect::Persist(Write::Seat(of, seat)) if of == range() => {
+                Effect::Persist(Write::MemberState(of, seat)) if of == range() => {
                     let epoch = seat.config.epoch;
                     let first = state.epochs.entry(epoch).or_insert_with(|| seat.config.clone());
                     if *first != seat.config {

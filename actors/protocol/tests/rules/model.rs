@@ -30,7 +30,7 @@ use simpledynamo_protocol::{
         stamp_of,
     },
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         proposer::{Config, Known, Proposer},
     },
     ring::NodeId,
@@ -140,7 +140,7 @@ impl Model for Scenario {
             contended: false,
         };
         let ask = Ask { incarnation: 1, asker: 1, n: 0 };
-        let voter = |id| Acceptor::new(id, Durable::default(), Standing::Voter).into();
+        let voter = |id| Acceptor::new(id, Durable::default(), VoterState::Voter).into();
         vec![Cluster {
             acceptors: NODES.into_iter().map(voter).collect(),
             rows: vec![None.into(); NODES.len()],

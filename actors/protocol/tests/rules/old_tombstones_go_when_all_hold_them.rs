@@ -6,7 +6,7 @@ use simpledynamo_protocol::{
     message::{Ask, Message},
     record::{Datum, Key, Record, Value},
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         sweep::{ROUND_EVERY, Step, Sweep},
     },
     ring::NodeId,
@@ -165,7 +165,7 @@ fn what_a_learner_holds_proves_nothing() {
     let mut stores = stores();
     hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
     let last = ring().replicas_of(&key())[2];
-    let learner = Acceptor::new(last, Durable::default(), Standing::Learner);
+    let learner = Acceptor::new(last, Durable::default(), VoterState::Learner);
     stores.get_mut(&last).expect("the third").acceptor = learner;
     sweep(&mut stores, |_, _, _| true);
     assert_eq!(holders(&stores), [A, B, C]);

@@ -11,7 +11,7 @@ use simpledynamo_data::{
     frame::Frame,
     value::{
         database::Database,
-        intent::{ANY_VERSION, RunName, RunStep, RunWord},
+        intent::{ANY_VERSION, TxnId, TxnReply, TxnStep},
     },
 };
 use simpledynamo_protocol::{
@@ -19,7 +19,7 @@ use simpledynamo_protocol::{
     record::{Datum, Key},
     time::{Now, Time},
     transaction::{
-        CommittedRun, Done, KeyAnswer, REMEMBERED, Registers, RunWork, Whole, execute, finish,
+        CommittedRun, Done, KeyAnswer, REMEMBERED, Registers, TxnResult, TxnWork, execute, finish,
         recover,
     },
 };
@@ -91,9 +91,9 @@ struct World {
     broken: Broken,
     names: Cell<u64>,
     /// Runs whose routers may still ask for them.
-    open: RefCell<BTreeSet<RunName>>,
+    open: RefCell<BTreeSet<TxnId>>,
     /// Runs that are to be forgotten.
-    to_forget: RefCell<Vec<(RunName, Vec<Key>)>>,
+    to_forget: RefCell<Vec<(TxnId, Vec<Key>)>>,
     /// How many of them have to wait for minutes.
     forgotten_late: Cell<u64>,
 }
@@ -127,34 +127,34 @@ impl World {
     fn perform(&self, key: &Key, command: Command) -> Reply {
         let mut command = command;
         if let Command::Step(step) = &mut command
-            && let RunStep::Vote { intention, seen } = &mut **step
+            && let TxnStep::Vote { intention, seen } = &mut **step
         {
             if self.broken == Broken::ReadersDoNotVote && intention.write.is_none() {
-                return RunWord::Yes { keys: Vec::new(), finished: false }.into();
+                return TxnReply::Yes { keys: Vec::new(), finished: false }.into();
             }
             if self.broken == Broken::NoReservations && *seen == ANY_VERSION {
-                return RunWord::No.into();
+                return TxnReply::No.into();
             }
             if self.broken == Broken::AnyVersion {
-                let reply = self.apply(key, &RunStep::Look.into());
+                let reply = self.apply(key, &TxnStep::Look.into());
                 let Reply::Word(word) = &reply else { return reply };
-                let RunWord::Found { version, .. } = **word else { return reply };
+                let TxnReply::Found { version, .. } = **word else { return reply };
                 *seen = version;
             }
         }
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
-            RunStep::Vote { .. } if self.broken == Broken::NobodyIsNamed => {
+            TxnStep::Vote { .. } if self.broken == Broken::NobodyIsNamed => {
                 let busy =
-                    matches!(&reply, Reply::Word(word) if matches!(**word, RunWord::Busy { .. }));
-                return if busy { RunWord::No.into() } else { reply };
+                    matches!(&reply, Reply::Word(word) if matches!(**word, TxnReply::Busy { .. }));
+                return if busy { TxnReply::No.into() } else { reply };
             }
-            RunStep::Settle(run) if self.broken == Broken::NoIsForgotten => {
-                self.apply(key, &RunStep::Forget(run).into());
+            TxnStep::Settle(run) if self.broken == Broken::NoIsForgotten => {
+                self.apply(key, &TxnStep::Forget(run).into());
             }
-            RunStep::Finish { run, .. } if self.broken == Broken::NoMarks => {
-                self.apply(key, &RunStep::Forget(run).into());
+            TxnStep::Finish { run, .. } if self.broken == Broken::NoMarks => {
+                self.apply(key, &TxnStep::Forget(run).into());
             }
             _ => {}
         }
@@ -170,10 +170,10 @@ impl World {
         let (run, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                RunStep::Vote { intention, .. } => intention.run == run,
-                RunStep::Settle(other) | RunStep::Forget(other) => *other == run,
-                RunStep::Finish { run: other, .. } => *other == run,
-                RunStep::Look => false,
+                TxnStep::Vote { intention, .. } => intention.run == run,
+                TxnStep::Settle(other) | TxnStep::Forget(other) => *other == run,
+                TxnStep::Finish { run: other, .. } => *other == run,
+                TxnStep::Look => false,
             },
             _ => false,
         };
@@ -181,7 +181,7 @@ impl World {
             && !self.late.borrow().iter().any(|(_, command)| is_about(command));
         if is_over || self.broken == Broken::ForgottenAtOnce {
             for key in keys {
-                self.apply(&key, &RunStep::Forget(run).into());
+                self.apply(&key, &TxnStep::Forget(run).into());
             }
         } else {
             self.to_forget.borrow_mut().push((run, keys));
@@ -193,7 +193,7 @@ impl World {
 const AHEAD: u64 = 1 << 40;
 
 /// A node, with what it was shown at its last look, its run, what its clock is ahead, and its steady clock.
-struct Node(Rc<World>, RefCell<BTreeMap<Key, Reply>>, Cell<Option<RunName>>, u64, Cell<u64>);
+struct Node(Rc<World>, RefCell<BTreeMap<Key, Reply>>, Cell<Option<TxnId>>, u64, Cell<u64>);
 
 impl Node {
     fn new(world: &Rc<World>) -> Node {
@@ -210,7 +210,7 @@ impl Node {
         }
     }
 
-    fn begin(&self, run: Option<RunName>) {
+    fn begin(&self, run: Option<TxnId>) {
         let mut open = self.0.open.borrow_mut();
         open.extend(run);
         if let Some(before) = self.2.replace(run) {
@@ -244,11 +244,11 @@ impl Registers for Node {
             Later(1 + world.dice.roll() % 4).await;
             let (key, command) = asks[at].clone();
             let is_vote =
-                matches!(&command, Command::Step(step) if matches!(**step, RunStep::Vote { .. }));
+                matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
             if world.has_pauses.get() && world.faults.get() && is_vote && world.dice.one_in(10) {
                 self.stall().await;
             }
-            if world.broken == Broken::OneLook && command == RunStep::Look.into() {
+            if world.broken == Broken::OneLook && command == TxnStep::Look.into() {
                 // The second look repeats what the first one showed.
                 let known = self.1.borrow_mut().remove(&key);
                 let reply = known.unwrap_or_else(|| {
@@ -275,13 +275,13 @@ impl Registers for Node {
         answers.into_iter().map(Option::unwrap).collect()
     }
 
-    async fn compute(&self, work: RunWork) -> Done {
+    async fn compute(&self, work: TxnWork) -> Done {
         work.carry_out(1_000)
     }
 
-    fn name(&self) -> RunName {
+    fn name(&self) -> TxnId {
         self.0.names.set(self.0.names.get() + 1);
-        let run = RunName(0, self.0.names.get() + self.3);
+        let run = TxnId(0, self.0.names.get() + self.3);
         self.begin(Some(run));
         run
     }
@@ -290,7 +290,7 @@ impl Registers for Node {
         Now { mono: Time(0), wall: World::context(0).wall, steady: self.4.get() }
     }
 
-    fn forget_later(&self, run: RunName, keys: Vec<Key>) {
+    fn forget_later(&self, run: TxnId, keys: Vec<Key>) {
         if keys.is_empty() {
             return;
         }
@@ -298,7 +298,7 @@ impl Registers for Node {
         self.0.to_forget.borrow_mut().push((run, keys));
     }
 
-    fn forget_soon(&self, run: RunName, keys: &[Key]) {
+    fn forget_soon(&self, run: TxnId, keys: &[Key]) {
         self.0.to_forget.borrow_mut().push((run, keys.to_vec()));
     }
 
@@ -357,7 +357,7 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Saw>>>) {
         let wanted = keys.iter().map(|key| Key::from(&key[..]));
         let result = execute(&node, &args, Database::ZERO, wanted, World::context(0), id).await;
         let committed: Option<CommittedRun> = match result {
-            Ok(Whole { reply, committed, .. }) => {
+            Ok(TxnResult { reply, committed, .. }) => {
                 let Frame::Array(parts) = reply else { panic!("{reply:?}") };
                 if let (Some(key), Frame::Int(count)) = (&counted, &parts[0]) {
                     let count = usize::try_from(*count).unwrap();
@@ -484,7 +484,7 @@ fn play_in(world: Rc<World>) -> Result<(), String> {
             let command = vec!["LRANGE".into(), name.clone(), "0".into(), "-1".into()];
             let args = exec_arguments(&[], &[command]);
             let wanted = [Key::from(&name[..])];
-            let Whole { reply, .. } =
+            let TxnResult { reply, .. } =
                 execute(&Node::new(&world), &args, Database::ZERO, wanted, World::context(0), 0)
                     .await
                     .unwrap();

@@ -8,14 +8,14 @@ use simpledynamo_data::{
     frame::Frame,
     value::{
         database::Database,
-        intent::{HeldKey, Intention, RunName, RunStep, RunWord, is_of_tombstone},
+        intent::{Intent, LockedKey, TxnId, TxnReply, TxnStep, is_of_tombstone},
     },
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
     record::{Datum, Key},
     time::{Now, Time},
-    transaction::{Done, KeyAnswer, READS_VALID, Registers, RunWork, execute, finish, recover},
+    transaction::{Done, KeyAnswer, READS_VALID, Registers, TxnWork, execute, finish, recover},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -45,7 +45,7 @@ struct Scene {
     /// Milliseconds that each round of requests takes.
     latency: u64,
     /// Runs whose removal was scheduled.
-    scheduled: RefCell<Vec<RunName>>,
+    scheduled: RefCell<Vec<TxnId>>,
     /// Happens once, after the transaction's first reads.
     after_reads: Cell<Option<fn(&Scene)>>,
 }
@@ -95,14 +95,14 @@ impl Scene {
 
     fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
         if let Command::Step(step) = &mut command
-            && let RunStep::Vote { seen, intention } = &mut **step
+            && let TxnStep::Vote { seen, intention } = &mut **step
             && is_of_tombstone(*seen)
             && !intention.run.is_reservation()
         {
             match self.fingerprints {
                 Fingerprints::Compared => {}
                 Fingerprints::Ignored => *seen = 2,
-                Fingerprints::Refused => return KeyAnswer::Word(RunWord::No),
+                Fingerprints::Refused => return KeyAnswer::Word(TxnReply::No),
             }
         }
         let Reply::Word(word) = self.apply(key, &command) else { panic!("{command}") };
@@ -120,13 +120,13 @@ impl Registers for Scene {
         answers
     }
 
-    async fn compute(&self, work: RunWork) -> Done {
+    async fn compute(&self, work: TxnWork) -> Done {
         work.carry_out(STEPS_ALONE)
     }
 
-    fn name(&self) -> RunName {
+    fn name(&self) -> TxnId {
         self.names.set(self.names.get() + 1);
-        RunName(0, self.names.get())
+        TxnId(0, self.names.get())
     }
 
     async fn pause(&self, tries: u32) -> bool {
@@ -137,11 +137,11 @@ impl Registers for Scene {
         Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
     }
 
-    fn forget_later(&self, run: RunName, _: Vec<Key>) {
+    fn forget_later(&self, run: TxnId, _: Vec<Key>) {
         self.scheduled.borrow_mut().push(run);
     }
 
-    fn forget_soon(&self, _: RunName, _: &[Key]) {}
+    fn forget_soon(&self, _: TxnId, _: &[Key]) {}
 }
 
 #[test]
@@ -190,13 +190,13 @@ fn a_script_may_name_a_key_after_the_time() {
 #[test]
 fn a_refusal_that_was_never_chosen_does_not_remove_a_commit_marker() {
     let (scene, key) = (Scene::default(), Key::from("n"));
-    let (committed, refused) = (RunName(1, 1), RunName(1, 2));
+    let (committed, refused) = (TxnId(1, 1), TxnId(1, 2));
     let (first, keys) = (key.clone(), vec![key.clone()]);
-    let intention = Intention { run: committed, first, keys, write: None, finished: false };
-    scene.apply(key.clone(), &RunStep::Vote { intention, seen: 0 }.into());
-    scene.apply(key.clone(), &RunStep::Finish { run: committed, committed: true }.into());
+    let intention = Intent { run: committed, first, keys, write: None, finished: false };
+    scene.apply(key.clone(), &TxnStep::Vote { intention, seen: 0 }.into());
+    scene.apply(key.clone(), &TxnStep::Finish { run: committed, committed: true }.into());
     let (datum, intentions) = (Datum::Tombstone { at: 0 }, Vec::new());
-    let local = HeldKey { datum, written: 0, intentions, refused: vec![committed, refused] };
+    let local = LockedKey { datum, written: 0, intentions, refused: vec![committed, refused] };
     for run in local.runs() {
         let recovery = pin!(recover(&scene, &key, &local, run));
         assert!(recovery.poll(&mut Poller::from_waker(Waker::noop())).is_ready());

@@ -26,7 +26,7 @@ use simpledynamo_protocol::{
     message::{Digests, Envelope, Listed, Message, Records, Request, Row},
     record::{Key, Record, Value, dedup::OpId},
     register::{
-        acceptor::{Durable, Standing},
+        acceptor::{Durable, VoterState},
         digest,
     },
     ring::{NodeId, Position, RangeId, Ring},
@@ -70,7 +70,7 @@ fn range() -> RangeId {
     ring().range_of(&key())
 }
 
-fn chain_of(me: NodeId, node: Option<&Node>, standing: Standing, now: Time) -> Chain {
+fn chain_of(me: NodeId, node: Option<&Node>, standing: VoterState, now: Time) -> Chain {
     let request_timeout = Duration::from_millis(100);
     let settings = chain::Settings {
         me,
@@ -126,7 +126,7 @@ impl Cluster {
             rows: BTreeMap::new(),
             durable: Durable::default(),
             kept: chain::Kept::first(&ring(), id),
-            chain: chain_of(id, None, Standing::Voter, Time(0)),
+            chain: chain_of(id, None, VoterState::Voter, Time(0)),
             lives: 1,
         };
         let mut cluster = Cluster {
@@ -256,7 +256,7 @@ impl Cluster {
                 Effect::Persist(Write::Config(of, record)) => {
                     node.kept.configs.insert(of, record);
                 }
-                Effect::Persist(Write::Seat(of, seat)) => {
+                Effect::Persist(Write::MemberState(of, seat)) => {
                     node.kept.seats.insert(of, seat.clone());
                     if of == range() {
                         let level = if seat.is_level(id) { ", level" } else { "" };
@@ -336,10 +336,10 @@ impl Cluster {
             node.kept = chain::Kept::default();
         }
         if start != Start::Voter {
-            node.chain = chain_of(id, Some(node), Standing::Outside, now);
+            node.chain = chain_of(id, Some(node), VoterState::Outside, now);
             node.chain.learn(now, ceiling, !wiped, &mut effects);
         } else {
-            node.chain = chain_of(id, Some(node), Standing::Voter, now);
+            node.chain = chain_of(id, Some(node), VoterState::Voter, now);
             node.chain.start(self.now, &mut |_| None, &mut effects);
         }
         self.carry_out(id, effects);

@@ -27,7 +27,7 @@ use simpledynamo_protocol::{
     message::{Ask, Collect, Envelope, Message, Request},
     record::{Key, Record, Value, dedup::OpId},
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         proposer::{Config, Known, Proposer},
     },
     ring::NodeId,
@@ -61,7 +61,7 @@ struct Node {
 
 impl Node {
     fn new(id: NodeId) -> Node {
-        let acceptor = Acceptor::new(id, Durable::default(), Standing::Voter);
+        let acceptor = Acceptor::new(id, Durable::default(), VoterState::Voter);
         Node {
             id,
             up: true,
@@ -211,7 +211,7 @@ impl Cluster {
                     node.durable.absent_floor = floor;
                     self.say(format!("  {id} raises its absent floor to {floor}"));
                 }
-                Effect::Persist(write @ (Write::Config(..) | Write::Seat(..))) => {
+                Effect::Persist(write @ (Write::Config(..) | Write::MemberState(..))) => {
                     unreachable!("{write:?} is the chain's");
                 }
                 Effect::Send { to, message } => {
@@ -287,10 +287,10 @@ impl Cluster {
         if wiped {
             node.rows.clear();
             node.durable = Durable::default();
-            node.acceptor = Acceptor::new(id, node.durable, Standing::Outside);
+            node.acceptor = Acceptor::new(id, node.durable, VoterState::Outside);
             node.acceptor.learn(peers_ceiling, &mut effects);
         } else {
-            node.acceptor = Acceptor::new(id, node.durable, Standing::Voter);
+            node.acceptor = Acceptor::new(id, node.durable, VoterState::Voter);
         }
         self.carry_out(id, effects);
         Ok(())

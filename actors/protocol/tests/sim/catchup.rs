@@ -18,7 +18,7 @@ use simpledynamo_protocol::{
     effect::Effects,
     message::{Ask, Fetch, Greet, Records, Welcome},
     record::{Key, Record, stamp_of},
-    register::acceptor::Standing,
+    register::acceptor::VoterState,
     ring::NodeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ impl Node {
             return Vec::new();
         }
         let replicas = self.setup.ring.replicas_of(key);
-        if !replicas.contains(&self.id) || self.standing() == Standing::Outside {
+        if !replicas.contains(&self.id) || self.standing() == VoterState::Outside {
             return Vec::new();
         }
         let ask = self.ask();
@@ -66,7 +66,7 @@ impl Node {
 
     /// The keys to compare next: a learner's are all those that it misses.
     pub fn to_compare(&self, any: &Key) -> Vec<Key> {
-        if self.standing() == Standing::Learner {
+        if self.standing() == VoterState::Learner {
             self.sync.missing.iter().cloned().collect()
         } else {
             vec![any.clone()]
@@ -93,7 +93,7 @@ impl Node {
             if agreed {
                 self.learned(&key);
             }
-        } else if self.standing() == Standing::Learner {
+        } else if self.standing() == VoterState::Learner {
             self.submit(&key, Command::Get, step);
         }
     }
@@ -117,7 +117,7 @@ impl Node {
 
     /// Asks again those that have not yet answered.
     pub fn greet(&mut self, step: &mut Around<'_>) {
-        if self.standing() != Standing::Outside {
+        if self.standing() != VoterState::Outside {
             return;
         }
         for to in self.others().into_iter().filter(|id| !self.sync.welcomes.contains_key(id)) {
@@ -126,7 +126,7 @@ impl Node {
     }
 
     pub(super) fn welcomed(&mut self, from: NodeId, got: &Welcome, step: &mut Around<'_>) {
-        if self.standing() != Standing::Outside || got.store != self.life {
+        if self.standing() != VoterState::Outside || got.store != self.life {
             return;
         }
         self.sync.welcomes.insert(from, got.ceiling);
@@ -147,7 +147,7 @@ impl Node {
     }
 
     fn learned(&mut self, key: &Key) {
-        if self.standing() == Standing::Learner {
+        if self.standing() == VoterState::Learner {
             self.sync.missing.remove(key);
             if self.sync.missing.is_empty() {
                 self.acceptor.vote();

@@ -47,7 +47,7 @@ impl Tamper {
                     let before = disk.get(key).cloned();
                     self.in_flight.before.entry(key.clone()).or_insert(before);
                 }
-                Effect::Persist(Write::Seat(_, seat)) if seat.config.head() == Some(me) => {
+                Effect::Persist(Write::MemberState(_, seat)) if seat.config.head() == Some(me) => {
                     for (key, before) in std::mem::take(&mut self.in_flight.before) {
                         tampered.push(Effect::Persist(match before {
                             Some(record) => Write::Put(key, record),

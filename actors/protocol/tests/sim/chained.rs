@@ -16,7 +16,7 @@ use simpledynamo_protocol::{
     },
     record::{Key, Record},
     register::{
-        acceptor::{Durable, Standing},
+        acceptor::{Durable, VoterState},
         digest,
     },
     ring::{NodeId, Position, RangeId},
@@ -31,7 +31,7 @@ impl Node {
     pub(super) fn start_chain(
         &mut self,
         durable: Durable,
-        standing: Standing,
+        standing: VoterState,
         step: &mut Around<'_>,
     ) {
         if self.setup.strategy != Strategy::Chain {
@@ -178,7 +178,7 @@ impl Node {
             Write::Config(range, record) => {
                 step.facts.push(Fact::Accepted { at, key: config_key(range), record });
             }
-            Write::Seat(range, seat) => {
+            Write::MemberState(range, seat) => {
                 let tail = seat.is_level(at) && seat.config.tail() == Some(at);
                 step.facts.push(Fact::Seated { at, range, config: seat.config });
                 // All that a new tail holds is committed.

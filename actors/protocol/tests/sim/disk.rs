@@ -40,7 +40,7 @@ impl Kept {
             Write::Config(range, record) => {
                 self.chain.configs.insert(*range, record.clone());
             }
-            Write::Seat(range, seat) => {
+            Write::MemberState(range, seat) => {
                 self.chain.seats.insert(*range, seat.clone());
             }
         }

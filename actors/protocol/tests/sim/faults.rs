@@ -12,10 +12,10 @@ use super::{
 use simpledynamo_protocol::{
     message::{Message, chain::RegisterMessage},
     record::stamp_of,
-    register::acceptor::Standing,
+    register::acceptor::VoterState,
     ring::{
         NodeId, RangeId,
-        chain_config::{Config, Seat},
+        chain_config::{Config, MemberState},
     },
 };
 
@@ -43,7 +43,7 @@ impl World {
         match kind {
             Some(0) if self.nodes[&id].up && !self.paused.contains_key(&id) => {
                 self.crash(id);
-                let learning = self.nodes[&id].standing() != Standing::Voter;
+                let learning = self.nodes[&id].standing() != VoterState::Voter;
                 self.after(lasts, Event::Restart { node: id, wiped: learning });
                 if learning {
                     self.wipe(id)?;
@@ -81,7 +81,7 @@ impl World {
     }
 
     fn may_wipe(&self, id: NodeId) -> bool {
-        let voting = |id: &NodeId| self.nodes[id].standing() == Standing::Voter;
+        let voting = |id: &NodeId| self.nodes[id].standing() == VoterState::Voter;
         self.nodes[&id].up
             && !self.paused.contains_key(&id)
             && self.nodes.keys().all(voting)
@@ -134,7 +134,7 @@ impl World {
         let down: Vec<_> =
             self.nodes.values().filter(|node| !node.up).map(|node| node.id).collect();
         for id in down {
-            let wiped = self.nodes[&id].standing() != Standing::Voter;
+            let wiped = self.nodes[&id].standing() != VoterState::Voter;
             self.restart(id, wiped)?;
         }
         Ok(())
@@ -164,7 +164,8 @@ impl World {
     fn is_spare_in(&self, id: NodeId, range: RangeId) -> bool {
         let replicas = self.nodes[&id].setup.ring.preference_list(range);
         let kept = |node: &NodeId| &self.nodes[node].disk.view().chain;
-        let seat = |node: &NodeId| kept(node).seats.get(&range).cloned().unwrap_or_else(Seat::lost);
+        let seat =
+            |node: &NodeId| kept(node).seats.get(&range).cloned().unwrap_or_else(MemberState::lost);
         let changing = |node: &NodeId| {
             self.nodes[node].chain.as_ref().is_some_and(|chain| chain.is_changing(range))
         };

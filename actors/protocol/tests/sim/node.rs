@@ -17,7 +17,7 @@ use simpledynamo_protocol::{
         dedup::{OpId, Watermarks},
     },
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         proposer::{self, Known, Proposer},
     },
     ring::{NodeId, Ring},
@@ -90,7 +90,7 @@ pub struct Node {
 
 impl Node {
     pub fn new(id: NodeId, setup: Setup, mutant: Option<Mutant>) -> Node {
-        let acceptor = Acceptor::new(id, Durable::default(), Standing::Voter);
+        let acceptor = Acceptor::new(id, Durable::default(), VoterState::Voter);
         let disk = Disk::of(Kept { chain: chain::Kept::first(&setup.ring, id), ..Kept::default() });
         let routing = Routing::new(id, 0, setup.ring.clone(), setup.routing.clone());
         Node {
@@ -114,13 +114,13 @@ impl Node {
     }
 
     /// What it may do.
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> VoterState {
         self.chain.as_ref().map_or(self.acceptor.standing(), Chain::standing)
     }
 
     /// It has its full part: it votes, and is level in all chains of its ranges.
     pub fn is_well(&self) -> bool {
-        self.standing() == Standing::Voter && self.chain.as_ref().is_none_or(Chain::is_level)
+        self.standing() == VoterState::Voter && self.chain.as_ref().is_none_or(Chain::is_level)
     }
 
     /// The durable ceiling.
@@ -150,7 +150,7 @@ impl Node {
         if self.tamper.is(Mutant::VolatileCeiling) {
             durable.ceiling = 0;
         }
-        let standing = if wiped { Standing::Outside } else { Standing::Voter };
+        let standing = if wiped { VoterState::Outside } else { VoterState::Voter };
         self.acceptor = Acceptor::new(self.id, durable, standing);
         self.start_chain(durable, standing, step);
         let Setup { ring, routing, .. } = &self.setup;
@@ -175,7 +175,7 @@ impl Node {
 
     /// Its store is empty: it does not vote.
     pub fn forget(&mut self) {
-        self.acceptor = Acceptor::new(self.id, Durable::default(), Standing::Outside);
+        self.acceptor = Acceptor::new(self.id, Durable::default(), VoterState::Outside);
         self.chain = None;
     }
 
@@ -290,7 +290,7 @@ impl Node {
 
     /// A voter answers what is durable here and now, past all writes under way.
     fn query(&mut self, from: NodeId, ask: &Query, step: &mut Around<'_>) {
-        if self.standing() != Standing::Voter || self.tamper.is(Mutant::AnswerBeforeSync) {
+        if self.standing() != VoterState::Voter || self.tamper.is(Mutant::AnswerBeforeSync) {
             let mut effects = Effects::new();
             self.acceptor.query(from, ask, self.disk.get(&ask.key), &mut effects);
             return self.replicate(effects, Origin::Accepted, step);
@@ -422,7 +422,7 @@ impl Node {
 
     /// The promises in force, for the rules to judge.
     pub fn stands(&self, facts: &mut Vec<Fact>) {
-        if !self.up || self.standing() == Standing::Outside {
+        if !self.up || self.standing() == VoterState::Outside {
             return;
         }
         if self.chain.is_some() {
@@ -555,7 +555,7 @@ impl Node {
     }
 
     fn fetched(&mut self, from: NodeId, ask: &Fetch, step: &mut Around<'_>) {
-        if self.standing() != Standing::Voter {
+        if self.standing() != VoterState::Voter {
             return;
         }
         let held = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));

@@ -13,7 +13,7 @@ use simpledynamo_protocol::{
     checker::history::History,
     message::{Envelope, Message},
     record::{Key, stamp_of},
-    register::acceptor::Standing,
+    register::acceptor::VoterState,
     ring::{NodeId, Ring},
     routing,
     time::{Now, Time},
@@ -299,7 +299,7 @@ impl World {
                 self.with(to, |node, around| node.deliver(from, sent_in, message, around))?;
                 // A learner loses no time.
                 let now = self.nodes[&to].standing();
-                if now == Standing::Learner && standing != now {
+                if now == VoterState::Learner && standing != now {
                     self.compare_some(to);
                 }
                 Ok(())
@@ -351,7 +351,7 @@ impl World {
             node.probe(around);
             node.greet(around);
         })?;
-        let learner = self.nodes[&id].standing() == Standing::Learner;
+        let learner = self.nodes[&id].standing() == VoterState::Learner;
         if learner || self.rng.chance(self.chaos.compare) {
             self.compare_some(id);
         }

@@ -14,7 +14,7 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
-        dedup::{OpId, Recent},
+        dedup::{DedupTable, OpId},
     },
     ring::{NodeId, RangeId, chain_config::Config},
 };
@@ -27,7 +27,7 @@ pub(super) fn examples() -> Vec<Message> {
     let ballot = Ballot { round: 3, node: NodeId(5554) };
     let stamp = Stamp { ballot, version: 9 };
     let range = RangeId(4);
-    let mut recent = Recent::default();
+    let mut recent = DedupTable::default();
     recent.note(op, 299, &Reply::Int(-1));
     let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000) };
     let record = Record { stamp, datum, recent };

@@ -11,7 +11,7 @@
 
 mod watch;
 
-use crate::common::log_limit::Gate;
+use crate::common::log_limit::LogLimiter;
 use simpledynamo_data::entity::{
     BodyForm, Handled, Handler, Handling, HandlingError, MessageType, Waiter,
 };
@@ -40,7 +40,7 @@ const GIVEN_UP_MAX: u64 = 4;
 const QUICK: u64 = 1;
 
 static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-static LINES: LazyLock<Gate> = LazyLock::new(|| Gate::of(8));
+static LINES: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
 
 fn millis(at: Instant) -> u64 {
     u64::try_from(at.saturating_duration_since(*BEGIN).as_millis()).unwrap_or(u64::MAX)

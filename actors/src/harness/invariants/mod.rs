@@ -99,7 +99,10 @@ impl Invariants {
                 self.collected += 1;
                 self.chosen.forget(key);
             }
-            Write::Ceiling(_) | Write::AbsentFloor(_) | Write::Config(..) | Write::Seat(..) => {}
+            Write::Ceiling(_)
+            | Write::AbsentFloor(_)
+            | Write::Config(..)
+            | Write::MemberState(..) => {}
         }
     }
 

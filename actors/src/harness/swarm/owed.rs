@@ -66,7 +66,7 @@ pub(super) fn judge(
         let disturbed = |node: &NodeId| met.disturbed.within(*node, from, to);
         let broken = replicas(world, &operation.key).iter().filter(|it| disturbed(it)).count();
         let full = |node: &NodeId| met.nearly_full.within(*node, from, to);
-        let waits = case.chains() && operation.command.needs_room();
+        let waits = case.chains() && operation.command.needs_space();
         let forgets = case.config.uneven_limits && !operation.command.is_read();
         if disturbed(node)
             || broken > 1

@@ -11,7 +11,7 @@
 //! position (one in 2⁶¹ for five nodes) and that belongs to the range after it is not listed.
 
 use crate::{
-    bridge::Outlet,
+    bridge::BridgeSender,
     common::{clock::Clock, shards::Shards},
     flow::Cause,
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
@@ -47,7 +47,7 @@ const ASK_AGAIN_FIRST: Duration = Duration::from_millis(200);
 const DOUBTFUL_AT_ONCE: usize = 64;
 
 /// To whom scans speak.
-pub struct ScanWays {
+pub struct ScanDeps {
     /// The node.
     pub me: NodeId,
     /// Its clocks.
@@ -57,7 +57,7 @@ pub struct ScanWays {
     /// The own replica.
     pub replica: Addr<Replica>,
     /// The peers.
-    pub bridge: Outlet,
+    pub bridge: BridgeSender,
 }
 
 /// What a scan goes by.
@@ -86,7 +86,7 @@ struct Question {
 
 /// The scans of one node.
 pub struct Scan {
-    ways: ScanWays,
+    ways: ScanDeps,
     config: Config,
     ask: Ask,
     questions: BTreeMap<Ask, Question>,
@@ -96,7 +96,7 @@ pub struct Scan {
 impl Scan {
     /// `ask` names the questions.
     #[must_use]
-    pub fn new(ways: ScanWays, config: Config, ask: Ask) -> Scan {
+    pub fn new(ways: ScanDeps, config: Config, ask: Ask) -> Scan {
         let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
         let transactions = Transactions::new(ways.me, routers, clock, Maker::Recovery);
         Scan { ways, config, ask, questions: BTreeMap::new(), transactions }

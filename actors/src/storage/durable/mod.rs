@@ -11,7 +11,7 @@ use super::{
     commit_log::{self, CommitLog, Frame},
     end_mark::EndMark,
     engine::Engine,
-    flusher::Keeper,
+    flusher::Flusher,
     memtable::{self, RowTable},
     row::{self, ABSENT_FLOOR, CEILING, Damage},
 };
@@ -41,7 +41,7 @@ const PIECE_ROWS: usize = 1_024;
 
 /// Records on disk.
 pub struct EngineStore {
-    keeper: Keeper,
+    keeper: Flusher,
     writer: Mutex<LogWriter>,
     path: PathBuf,
     last_commit: AtomicU64,
@@ -99,7 +99,7 @@ impl EngineStore {
         let (log, spare) = CommitLog::begin(&dir, last, method)?;
         let writer = LogWriter { log, frame: Frame::default(), unsynced: false, failed: false };
         Ok(EngineStore {
-            keeper: Keeper::start(path, engine, spare)?,
+            keeper: Flusher::start(path, engine, spare)?,
             writer: Mutex::new(writer),
             path: path.into(),
             last_commit: AtomicU64::new(last),
@@ -219,7 +219,7 @@ enum Target<'a> {
     Ceiling,
     AbsentFloor,
     Config(RangeId),
-    Seat(RangeId),
+    MemberState(RangeId),
 }
 
 impl Target<'_> {
@@ -229,7 +229,7 @@ impl Target<'_> {
             Write::Ceiling(_) => Target::Ceiling,
             Write::AbsentFloor(_) => Target::AbsentFloor,
             Write::Config(range, _) => Target::Config(*range),
-            Write::Seat(range, _) => Target::Seat(*range),
+            Write::MemberState(range, _) => Target::MemberState(*range),
         }
     }
 }
@@ -253,7 +253,7 @@ fn add(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
             let row_key = chain_row::row_key(chain_row::CONFIG, *range);
             frame.set(&row_key, &chain_row::encode(&row_key, record)?)
         }
-        Write::Seat(range, seat) => {
+        Write::MemberState(range, seat) => {
             let row_key = chain_row::row_key(chain_row::SEAT, *range);
             frame.set(&row_key, &chain_row::encode(&row_key, seat)?)
         }
@@ -367,7 +367,7 @@ impl Store for EngineStore {
         self.keeper.shared.on_failure(listener);
     }
 
-    fn give_back(self: Arc<Self>) {
+    fn compact(self: Arc<Self>) {
         if self.gives_back.swap(true, Ordering::SeqCst) {
             return;
         }

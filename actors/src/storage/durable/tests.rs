@@ -4,7 +4,7 @@ use super::*;
 use simpledynamo_protocol::record::{
     Datum, Value,
     ballot::{Ballot, Stamp},
-    dedup::Recent,
+    dedup::DedupTable,
 };
 use std::fs;
 
@@ -13,7 +13,7 @@ fn add_key(store: &EngineStore, durability: Durability) {
     let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
     let key = Key::from(format!("key {}", keys(store)).as_str());
-    let record = Record { stamp, datum, recent: Recent::default() };
+    let record = Record { stamp, datum, recent: DedupTable::default() };
     store.commit(&[Write::Put(key, record)], durability).unwrap();
 }
 

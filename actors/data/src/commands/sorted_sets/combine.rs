@@ -4,7 +4,7 @@ use super::replied;
 use crate::{
     commands::{
         cost,
-        execution::{Done, LiveKey, Run, Stop, WRONG_TYPE},
+        execution::{Done, Execution, LiveKey, Stop, WRONG_TYPE},
         sets::put,
     },
     common::{
@@ -95,7 +95,7 @@ impl CombineOptions {
 }
 
 /// The members of a sorted set or of a set.
-fn members(run: &mut Run, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
+fn members(run: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
     match run.get(key)? {
         None => Ok(Rc::default()),
         Some(LiveKey { content, .. }) => {
@@ -109,7 +109,7 @@ fn members(run: &mut Run, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
 }
 
 fn combine(
-    run: &mut Run,
+    run: &mut Execution,
     keys: &[Bytes],
     how: Combine,
     options: &CombineOptions,
@@ -150,7 +150,7 @@ fn combine(
 }
 
 /// ZUNION and its kin.
-pub(super) fn combined(run: &mut Run, args: &[Bytes], how: Combine) -> Done {
+pub(super) fn combined(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
     let (keys, typed) = keys(args, 1)?;
     let options = CombineOptions::parse(typed, keys.len(), how, false)?;
     let set = combine(run, keys, how, &options)?;
@@ -158,7 +158,7 @@ pub(super) fn combined(run: &mut Run, args: &[Bytes], how: Combine) -> Done {
 }
 
 /// ZUNIONSTORE and its kin.
-pub(super) fn stored(run: &mut Run, args: &[Bytes], how: Combine) -> Done {
+pub(super) fn stored(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
     let into = args.get(1).ok_or(SYNTAX)?;
     let (keys, typed) = keys(args, 2)?;
     let options = CombineOptions::parse(typed, keys.len(), how, true)?;
@@ -181,7 +181,7 @@ fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
 }
 
 /// ZINTERCARD.
-pub(super) fn count(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn count(run: &mut Execution, args: &[Bytes]) -> Done {
     let (keys, options) = keys(args, 1)?;
     let most = match options {
         [] => 0,

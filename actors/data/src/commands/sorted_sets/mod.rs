@@ -8,7 +8,7 @@ use super::{
     scan::ElementScan, wrong,
 };
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, SYNTAX},
         number,
@@ -35,165 +35,193 @@ const ONE_BY_ONE_MAX: usize = 256;
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("zadd", -4, How::Run(zadd)).about(GROUP, "1.2.0", "Gives members scores."),
-    CommandSpec::write("zincrby", 4, How::Run(zincrby)).about(
+    CommandSpec::write("zadd", -4, How::Function(zadd)).about(
+        GROUP,
+        "1.2.0",
+        "Gives members scores.",
+    ),
+    CommandSpec::write("zincrby", 4, How::Function(zincrby)).about(
         GROUP,
         "1.2.0",
         "Adds to a member's score.",
     ),
-    CommandSpec::write("zrem", -3, How::Run(zrem)).about(GROUP, "1.2.0", "Removes members."),
-    CommandSpec::read("zcard", 2, How::Run(zcard)).about(
+    CommandSpec::write("zrem", -3, How::Function(zrem)).about(GROUP, "1.2.0", "Removes members."),
+    CommandSpec::read("zcard", 2, How::Function(zcard)).about(
         GROUP,
         "1.2.0",
         "Returns the number of members.",
     ),
-    CommandSpec::read("zscore", 3, How::Run(zscore)).about(
+    CommandSpec::read("zscore", 3, How::Function(zscore)).about(
         GROUP,
         "1.2.0",
         "Returns a member's score.",
     ),
-    CommandSpec::read("zmscore", -3, How::Run(zmscore)).about(
+    CommandSpec::read("zmscore", -3, How::Function(zmscore)).about(
         GROUP,
         "6.2.0",
         "Returns members' scores.",
     ),
-    CommandSpec::read("zrank", -3, How::Run(|run, args| rank(run, args, false))).about(
+    CommandSpec::read("zrank", -3, How::Function(|run, args| rank(run, args, false))).about(
         GROUP,
         "2.0.0",
         "Returns a member's place from the lowest score.",
     ),
-    CommandSpec::read("zrevrank", -3, How::Run(|run, args| rank(run, args, true))).about(
+    CommandSpec::read("zrevrank", -3, How::Function(|run, args| rank(run, args, true))).about(
         GROUP,
         "2.0.0",
         "Returns a member's place from the highest score.",
     ),
-    CommandSpec::read("zcount", 4, How::Run(zcount)).about(
+    CommandSpec::read("zcount", 4, How::Function(zcount)).about(
         GROUP,
         "2.0.0",
         "Counts the members of a range of scores.",
     ),
-    CommandSpec::read("zlexcount", 4, How::Run(lexcount)).about(
+    CommandSpec::read("zlexcount", 4, How::Function(lexcount)).about(
         GROUP,
         "2.8.9",
         "Counts the members of a range of names.",
     ),
-    CommandSpec::read("zrange", -4, How::Run(|run, args| pick(run, args, None, false)))
+    CommandSpec::read("zrange", -4, How::Function(|run, args| pick(run, args, None, false)))
         .flags(SLOW_READ)
         .about(GROUP, "1.2.0", "Returns a range of members."),
-    CommandSpec::read("zrevrange", -4, How::Run(|run, args| pick(run, args, Some(By::Rank), true)))
-        .flags(SLOW_READ)
-        .about(GROUP, "1.2.0", "Returns a range of members, the highest scores first."),
+    CommandSpec::read(
+        "zrevrange",
+        -4,
+        How::Function(|run, args| pick(run, args, Some(By::Rank), true)),
+    )
+    .flags(SLOW_READ)
+    .about(GROUP, "1.2.0", "Returns a range of members, the highest scores first."),
     CommandSpec::read(
         "zrangebyscore",
         -4,
-        How::Run(|run, args| pick(run, args, Some(By::Score), false)),
+        How::Function(|run, args| pick(run, args, Some(By::Score), false)),
     )
     .flags(SLOW_READ)
     .about(GROUP, "1.0.5", "Returns the members of a range of scores."),
     CommandSpec::read(
         "zrevrangebyscore",
         -4,
-        How::Run(|run, args| pick(run, args, Some(By::Score), true)),
+        How::Function(|run, args| pick(run, args, Some(By::Score), true)),
     )
     .flags(SLOW_READ)
     .about(GROUP, "2.2.0", "Returns the members of a range of scores, the highest first."),
     CommandSpec::read(
         "zrangebylex",
         -4,
-        How::Run(|run, args| pick(run, args, Some(By::Lex), false)),
+        How::Function(|run, args| pick(run, args, Some(By::Lex), false)),
     )
     .flags(SLOW_READ)
     .about(GROUP, "2.8.9", "Returns the members of a range of names."),
     CommandSpec::read(
         "zrevrangebylex",
         -4,
-        How::Run(|run, args| pick(run, args, Some(By::Lex), true)),
+        How::Function(|run, args| pick(run, args, Some(By::Lex), true)),
     )
     .flags(SLOW_READ)
     .about(GROUP, "2.8.9", "Returns the members of a range of names, the last first."),
-    CommandSpec::write("zrangestore", -5, How::Run(store_range))
+    CommandSpec::write("zrangestore", -5, How::Function(store_range))
         .keys(1, 2, 1)
         .flags(SLOW_WRITE)
         .about(GROUP, "6.2.0", "Stores a range of members."),
-    CommandSpec::write("zremrangebyrank", 4, How::Run(|run, args| removed(run, args, By::Rank)))
-        .flags(SLOW_WRITE)
-        .about(GROUP, "2.0.0", "Removes the members of a range of places."),
-    CommandSpec::write("zremrangebyscore", 4, How::Run(|run, args| removed(run, args, By::Score)))
-        .flags(SLOW_WRITE)
-        .about(GROUP, "1.2.0", "Removes the members of a range of scores."),
-    CommandSpec::write("zremrangebylex", 4, How::Run(|run, args| removed(run, args, By::Lex)))
+    CommandSpec::write(
+        "zremrangebyrank",
+        4,
+        How::Function(|run, args| removed(run, args, By::Rank)),
+    )
+    .flags(SLOW_WRITE)
+    .about(GROUP, "2.0.0", "Removes the members of a range of places."),
+    CommandSpec::write(
+        "zremrangebyscore",
+        4,
+        How::Function(|run, args| removed(run, args, By::Score)),
+    )
+    .flags(SLOW_WRITE)
+    .about(GROUP, "1.2.0", "Removes the members of a range of scores."),
+    CommandSpec::write("zremrangebylex", 4, How::Function(|run, args| removed(run, args, By::Lex)))
         .flags(SLOW_WRITE)
         .about(GROUP, "2.8.9", "Removes the members of a range of names."),
-    CommandSpec::write("zpopmin", -2, How::Run(|run, args| pop(run, args, true))).about(
+    CommandSpec::write("zpopmin", -2, How::Function(|run, args| pop(run, args, true))).about(
         GROUP,
         "5.0.0",
         "Takes the members with the lowest scores.",
     ),
-    CommandSpec::write("zpopmax", -2, How::Run(|run, args| pop(run, args, false))).about(
+    CommandSpec::write("zpopmax", -2, How::Function(|run, args| pop(run, args, false))).about(
         GROUP,
         "5.0.0",
         "Takes the members with the highest scores.",
     ),
-    CommandSpec::write("bzpopmin", -3, How::Run(|run, args| pop_first(run, args, true)))
+    CommandSpec::write("bzpopmin", -3, How::Function(|run, args| pop_first(run, args, true)))
         .keys(1, -2, 1)
         .flags(BLOCKING)
         .about(GROUP, "5.0.0", "Takes the member with the lowest score, and waits for one."),
-    CommandSpec::write("bzpopmax", -3, How::Run(|run, args| pop_first(run, args, false)))
+    CommandSpec::write("bzpopmax", -3, How::Function(|run, args| pop_first(run, args, false)))
         .keys(1, -2, 1)
         .flags(BLOCKING)
         .about(GROUP, "5.0.0", "Takes the member with the highest score, and waits for one."),
-    CommandSpec::write("zmpop", -4, How::Run(|run, args| zmpop(run, args, 1)))
+    CommandSpec::write("zmpop", -4, How::Function(|run, args| zmpop(run, args, 1)))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_WRITE)
         .about(GROUP, "7.0.0", "Takes members of the first sorted set that has any."),
-    CommandSpec::write("bzmpop", -5, How::Run(|run, args| zmpop(run, args, 2)))
+    CommandSpec::write("bzmpop", -5, How::Function(|run, args| zmpop(run, args, 2)))
         .keys(0, 0, 0)
         .counted(2)
         .flags(&["write", "blocking", "movablekeys"])
         .about(GROUP, "7.0.0", "Takes members of the first set that has any, and waits for some."),
-    CommandSpec::read("zrandmember", -2, How::Run(zrandmember)).flags(SLOW_READ).about(
+    CommandSpec::read("zrandmember", -2, How::Function(zrandmember)).flags(SLOW_READ).about(
         GROUP,
         "6.2.0",
         "Returns members by chance.",
     ),
-    CommandSpec::read("zscan", -3, How::Run(zscan)).flags(SLOW_READ).about(
+    CommandSpec::read("zscan", -3, How::Function(zscan)).flags(SLOW_READ).about(
         GROUP,
         "2.8.0",
         "Returns the members step by step.",
     ),
-    CommandSpec::read("zunion", -3, How::Run(|run, args| combined(run, args, Combine::Union)))
+    CommandSpec::read("zunion", -3, How::Function(|run, args| combined(run, args, Combine::Union)))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_READ)
         .about(GROUP, "6.2.0", "Returns the members that any of the sorted sets has."),
-    CommandSpec::read("zinter", -3, How::Run(|run, args| combined(run, args, Combine::Inter)))
+    CommandSpec::read("zinter", -3, How::Function(|run, args| combined(run, args, Combine::Inter)))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_READ)
         .about(GROUP, "6.2.0", "Returns the members that all sorted sets have."),
-    CommandSpec::read("zdiff", -3, How::Run(|run, args| combined(run, args, Combine::Diff)))
+    CommandSpec::read("zdiff", -3, How::Function(|run, args| combined(run, args, Combine::Diff)))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_READ)
         .about(GROUP, "6.2.0", "Returns the members that only the first sorted set has."),
-    CommandSpec::read("zintercard", -3, How::Run(combine::count))
+    CommandSpec::read("zintercard", -3, How::Function(combine::count))
         .keys(0, 0, 0)
         .counted(1)
         .flags(MOVABLE_READ)
         .about(GROUP, "7.0.0", "Counts the members that all sorted sets have."),
-    CommandSpec::write("zunionstore", -4, How::Run(|run, args| stored(run, args, Combine::Union)))
-        .counted(2)
-        .flags(MOVABLE_WRITE)
-        .about(GROUP, "2.0.0", "Stores the members that any of the sorted sets has."),
-    CommandSpec::write("zinterstore", -4, How::Run(|run, args| stored(run, args, Combine::Inter)))
-        .counted(2)
-        .flags(MOVABLE_WRITE)
-        .about(GROUP, "2.0.0", "Stores the members that all sorted sets have."),
-    CommandSpec::write("zdiffstore", -4, How::Run(|run, args| stored(run, args, Combine::Diff)))
-        .counted(2)
-        .flags(MOVABLE_WRITE)
-        .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
+    CommandSpec::write(
+        "zunionstore",
+        -4,
+        How::Function(|run, args| stored(run, args, Combine::Union)),
+    )
+    .counted(2)
+    .flags(MOVABLE_WRITE)
+    .about(GROUP, "2.0.0", "Stores the members that any of the sorted sets has."),
+    CommandSpec::write(
+        "zinterstore",
+        -4,
+        How::Function(|run, args| stored(run, args, Combine::Inter)),
+    )
+    .counted(2)
+    .flags(MOVABLE_WRITE)
+    .about(GROUP, "2.0.0", "Stores the members that all sorted sets have."),
+    CommandSpec::write(
+        "zdiffstore",
+        -4,
+        How::Function(|run, args| stored(run, args, Combine::Diff)),
+    )
+    .counted(2)
+    .flags(MOVABLE_WRITE)
+    .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
 ];
 
 /// When ZADD sets a score.
@@ -218,7 +246,12 @@ struct Added {
 }
 
 /// Gives members scores, under the rules.
-fn add(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, Bytes)]) -> Result<Added, Stop> {
+fn add(
+    run: &mut Execution,
+    key: &[u8],
+    rules: Rules,
+    pairs: &[(f64, Bytes)],
+) -> Result<Added, Stop> {
     if run.read::<SortedSet>(key)?.is_none() && rules.only_existing {
         return Ok(Added::default());
     }
@@ -260,7 +293,12 @@ fn add(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, Bytes)]) -> Resul
     })
 }
 
-pub(super) fn zadd_with(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, Bytes)]) -> Done {
+pub(super) fn zadd_with(
+    run: &mut Execution,
+    key: &[u8],
+    rules: Rules,
+    pairs: &[(f64, Bytes)],
+) -> Done {
     let done = add(run, key, rules, pairs)?;
     Ok(match (rules.increment, rules.count_changed) {
         (true, _) => done.score.map_or(Frame::Nil, Frame::Double),
@@ -269,7 +307,7 @@ pub(super) fn zadd_with(run: &mut Run, key: &[u8], rules: Rules, pairs: &[(f64, 
     })
 }
 
-fn zadd(run: &mut Run, args: &[Bytes]) -> Done {
+fn zadd(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut rules, mut rest) = (Rules::default(), options);
     while let [option, after @ ..] = rest {
@@ -308,14 +346,14 @@ fn zadd(run: &mut Run, args: &[Bytes]) -> Done {
     zadd_with(run, key, rules, &pairs)
 }
 
-fn zincrby(run: &mut Run, args: &[Bytes]) -> Done {
+fn zincrby(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, by, member] = args else { return Err(wrong(args).into()) };
     let by = number::read_double(by).ok_or(NOT_A_FLOAT)?;
     let rules = Rules { increment: true, ..Rules::default() };
     zadd_with(run, key, rules, &[(by, member.clone())])
 }
 
-fn zrem(run: &mut Run, args: &[Bytes]) -> Done {
+fn zrem(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     if run.read::<SortedSet>(key)?.is_none() {
         return Ok(Frame::Int(0));
@@ -332,24 +370,24 @@ fn zrem(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(removed))
 }
 
-fn zcard(run: &mut Run, args: &[Bytes]) -> Done {
+fn zcard(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<SortedSet>(key)?.len()))
 }
 
-fn zscore(run: &mut Run, args: &[Bytes]) -> Done {
+fn zscore(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, member] = args else { return Err(wrong(args).into()) };
     Ok(run.read_any::<SortedSet>(key)?.score(member).map_or(Frame::Nil, Frame::Double))
 }
 
-fn zmscore(run: &mut Run, args: &[Bytes]) -> Done {
+fn zmscore(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
     let set = run.read_any::<SortedSet>(key)?;
     let score = |member: &Bytes| set.score(member).map_or(Frame::Nil, Frame::Double);
     Ok(Frame::Array(members.iter().map(score).collect()))
 }
 
-fn rank(run: &mut Run, args: &[Bytes], reverse: bool) -> Done {
+fn rank(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
     let [_, key, member, options @ ..] = args else { return Err(wrong(args).into()) };
     let with_score = match options {
         [] => false,
@@ -365,7 +403,7 @@ fn rank(run: &mut Run, args: &[Bytes], reverse: bool) -> Done {
     Ok(if with_score { Frame::Array(vec![rank, Frame::Double(score)]) } else { rank })
 }
 
-fn zcount(run: &mut Run, args: &[Bytes]) -> Done {
+fn zcount(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, from, to] = args else { return Err(wrong(args).into()) };
     let range = typed_range(By::Score, from, to)?;
     Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))
@@ -386,7 +424,12 @@ fn replied(members: &[(f64, Bytes)], with_scores: bool) -> Frame {
 }
 
 /// Takes up to `count` members of a sorted set from one end.
-fn take(run: &mut Run, key: &[u8], lowest: bool, count: usize) -> Result<Vec<(f64, Bytes)>, Stop> {
+fn take(
+    run: &mut Execution,
+    key: &[u8],
+    lowest: bool,
+    count: usize,
+) -> Result<Vec<(f64, Bytes)>, Stop> {
     run.write(key, |set: &mut SortedSet| {
         let length = set.len();
         let count = count.min(length);
@@ -400,7 +443,7 @@ fn take(run: &mut Run, key: &[u8], lowest: bool, count: usize) -> Result<Vec<(f6
     })
 }
 
-fn pop(run: &mut Run, args: &[Bytes], lowest: bool) -> Done {
+fn pop(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let count = match options {
         [] => None,
@@ -422,7 +465,7 @@ fn pop(run: &mut Run, args: &[Bytes], lowest: bool) -> Done {
 }
 
 /// BZPOPMIN and BZPOPMAX without waiting.
-fn pop_first(run: &mut Run, args: &[Bytes], lowest: bool) -> Done {
+fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     let [_, keys @ .., _timeout] = args else { return Err(wrong(args).into()) };
     for key in keys {
         if run.read::<SortedSet>(key)?.is_some() {
@@ -435,7 +478,7 @@ fn pop_first(run: &mut Run, args: &[Bytes], lowest: bool) -> Done {
 }
 
 /// ZMPOP, and BZMPOP without waiting. `at`: where the number of keys stands.
-fn zmpop(run: &mut Run, args: &[Bytes], at: usize) -> Done {
+fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
     let (keys, options) = counted(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
     let lowest = args::is(end, "MIN");
@@ -464,7 +507,7 @@ fn zmpop(run: &mut Run, args: &[Bytes], at: usize) -> Done {
     Ok(Frame::NilArray)
 }
 
-fn zrandmember(run: &mut Run, args: &[Bytes]) -> Done {
+fn zrandmember(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (count, with_scores) = match options {
         [] => {
@@ -489,7 +532,7 @@ fn zrandmember(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(replied(&chosen.cloned().collect::<Vec<_>>(), with_scores))
 }
 
-fn zscan(run: &mut Run, args: &[Bytes]) -> Done {
+fn zscan(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let scan = ElementScan::parse(options)?;
     let set = run.read_any::<SortedSet>(key)?;
@@ -510,7 +553,7 @@ mod tests {
 
     /// The sum of the replies and the resulting set, with so many members in each command.
     fn in_commands_of(size: usize, option: &'static str, pairs: &[(i8, u8)]) -> (i64, Frame) {
-        let mut run = Run::new(Context::new(0, 1 << 20), 0);
+        let mut run = Execution::new(Context::new(0, 1 << 20), 0);
         run.found("z".into(), None, 0);
         let text = |number: i16| Bytes::from(number.to_string());
         let mut commands = vec![["ZADD", "z", "1", "7", "2", "200"].map(Bytes::from).to_vec()];

@@ -3,7 +3,7 @@
 use super::replied;
 use crate::{
     commands::{
-        execution::{Done, Run},
+        execution::{Done, Execution},
         places,
         sets::put,
         wrong,
@@ -158,7 +158,7 @@ impl RangeOptions {
 }
 
 /// ZRANGE and its kin.
-pub(super) fn pick(run: &mut Run, args: &[Bytes], by: Option<By>, reverse: bool) -> Done {
+pub(super) fn pick(run: &mut Execution, args: &[Bytes], by: Option<By>, reverse: bool) -> Done {
     let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let options = RangeOptions::parse(options, by, reverse, false)?;
     // Wrong ends are an error even where there is no key.
@@ -168,7 +168,7 @@ pub(super) fn pick(run: &mut Run, args: &[Bytes], by: Option<By>, reverse: bool)
 }
 
 /// ZRANGESTORE.
-pub(super) fn store_range(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn store_range(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, into, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let options = RangeOptions::parse(options, None, false, true)?;
     options.members(&SortedSet::default(), from, to)?;
@@ -181,7 +181,7 @@ pub(super) fn store_range(run: &mut Run, args: &[Bytes]) -> Done {
 }
 
 /// ZREMRANGEBYRANK and its kin.
-pub(super) fn removed(run: &mut Run, args: &[Bytes], by: By) -> Done {
+pub(super) fn removed(run: &mut Execution, args: &[Bytes], by: By) -> Done {
     let [_, key, from, to] = args else { return Err(wrong(args).into()) };
     let range = typed_range(by, from, to)?;
     let Some(set) = run.read::<SortedSet>(key)? else { return Ok(Frame::Int(0)) };
@@ -192,7 +192,7 @@ pub(super) fn removed(run: &mut Run, args: &[Bytes], by: By) -> Done {
 }
 
 /// ZLEXCOUNT.
-pub(super) fn lexcount(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn lexcount(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, from, to] = args else { return Err(wrong(args).into()) };
     let range = typed_range(By::Lex, from, to)?;
     Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))

@@ -4,7 +4,7 @@ use super::{BAD_ID, StreamRead, bound, check_pending, id, no_group, shown, wrong
 use crate::{
     commands::{
         cost,
-        execution::{Done, Run, Stop},
+        execution::{Done, Execution, Stop},
         help, no_subcommand,
     },
     common::args::{self, SYNTAX},
@@ -27,7 +27,7 @@ const HELP: &[&str] = &[
     "SETID <key> <groupname> <id|$> [ENTRIESREAD entries_read]",
 ];
 
-pub(super) fn xgroup(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     match args {
         [_, what] if args::is(what, "HELP") => Ok(help(HELP)),
         [_, what, key, group, from, options @ ..] if args::is(what, "CREATE") => {
@@ -77,7 +77,7 @@ pub(super) fn xgroup(run: &mut Run, args: &[Bytes]) -> Done {
 }
 
 /// The stream, if it has this group.
-fn existing(run: &mut Run, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
+fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
     let stream = run.read::<Stream>(key)?.ok_or(NO_KEY)?;
     if stream.groups.contains_key(group) {
         return Ok(stream);
@@ -105,7 +105,7 @@ fn entries_read(options: &[Bytes]) -> Result<Option<u64>, Stop> {
     }
 }
 
-fn create(run: &mut Run, key: &Bytes, name: &Bytes, from: &Bytes, options: &[Bytes]) -> Done {
+fn create(run: &mut Execution, key: &Bytes, name: &Bytes, from: &Bytes, options: &[Bytes]) -> Done {
     let (make, options) = match options {
         [word, rest @ ..] if args::is(word, "MKSTREAM") => (true, rest),
         [rest @ .., word] if args::is(word, "MKSTREAM") => (true, rest),
@@ -128,7 +128,7 @@ fn create(run: &mut Run, key: &Bytes, name: &Bytes, from: &Bytes, options: &[Byt
 }
 
 /// XREADGROUP without waiting: nil where there is nothing new for the group.
-pub(super) fn xreadgroup(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
     let (group, consumer) = reading.group.ok_or(SYNTAX)?;
     cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
@@ -172,7 +172,7 @@ fn undelivered(stream: &Stream, group: &Bytes, most: usize) -> Option<usize> {
 }
 
 /// How many new entries XREADGROUP would find; 1 if it would fail.
-pub(super) fn is_ready(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn is_ready(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, group] = args else { return Err(wrong(args).into()) };
     let new = run.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
     Ok(Frame::length(new.unwrap_or(1)))

@@ -3,7 +3,7 @@
 use super::shown;
 use crate::{
     commands::{
-        execution::{Done, Run},
+        execution::{Done, Execution},
         help, no_subcommand,
     },
     common::args::{self, SYNTAX},
@@ -20,7 +20,7 @@ const HELP: &[&str] = &[
     "STREAM <key> [FULL [COUNT <count>]]",
 ];
 
-pub(super) fn xinfo(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xinfo(run: &mut Execution, args: &[Bytes]) -> Done {
     let now = run.wall();
     match args {
         [_, what] if args::is(what, "HELP") => Ok(help(HELP)),

@@ -6,7 +6,7 @@ mod pending;
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, Failure, SYNTAX},
         number,
@@ -20,80 +20,79 @@ use bytes::Bytes;
 const GROUP: &str = "stream";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("xadd", -5, How::Run(xadd)).about(
+    CommandSpec::write("xadd", -5, How::Function(xadd)).about(
         GROUP,
         "5.0.0",
         "Adds an entry to a stream.",
     ),
-    CommandSpec::read("xlen", 2, How::Run(xlen)).about(
+    CommandSpec::read("xlen", 2, How::Function(xlen)).about(
         GROUP,
         "5.0.0",
         "Returns the number of entries.",
     ),
-    CommandSpec::read("xrange", -4, How::Run(|run, args| xrange(run, args, false)))
+    CommandSpec::read("xrange", -4, How::Function(|run, args| xrange(run, args, false)))
         .flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Returns a range of entries."),
-    CommandSpec::read("xrevrange", -4, How::Run(|run, args| xrange(run, args, true)))
+    CommandSpec::read("xrevrange", -4, How::Function(|run, args| xrange(run, args, true)))
         .flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Returns a range of entries, the last first."),
-    CommandSpec::write("xdel", -3, How::Run(xdel)).about(GROUP, "5.0.0", "Deletes entries."),
-    CommandSpec::write("xtrim", -4, How::Run(xtrim)).flags(SLOW_WRITE).about(
+    CommandSpec::write("xdel", -3, How::Function(xdel)).about(GROUP, "5.0.0", "Deletes entries."),
+    CommandSpec::write("xtrim", -4, How::Function(xtrim)).flags(SLOW_WRITE).about(
         GROUP,
         "5.0.0",
         "Deletes the oldest entries.",
     ),
-    CommandSpec::write("xsetid", -3, How::Run(xsetid)).about(
+    CommandSpec::write("xsetid", -3, How::Function(xsetid)).about(
         GROUP,
         "5.0.0",
         "Sets the last id of a stream.",
     ),
-    CommandSpec::read("xread", -4, How::Run(xread))
+    CommandSpec::read("xread", -4, How::Function(xread))
         .keys(0, 0, 0)
         .flags(&["readonly", "blocking", "movablekeys"])
         .about(GROUP, "5.0.0", "Returns the entries after an id, and may wait for some."),
-    CommandSpec::read("xread|last", 2, How::Run(last_id)).about(
+    CommandSpec::read("xread|last", 2, How::Function(last_id)).about(
         GROUP,
         "5.0.0",
         "Returns the last id of a stream: what `$` stands for.",
     ),
-    CommandSpec::write("xreadgroup", -7, How::Run(groups::xreadgroup))
+    CommandSpec::write("xreadgroup", -7, How::Function(groups::xreadgroup))
         .keys(0, 0, 0)
         .flags(&["write", "blocking", "movablekeys"])
         .about(GROUP, "5.0.0", "Returns entries to a consumer of a group, and may wait for some."),
-    CommandSpec::read("xreadgroup|ready", 3, How::Run(groups::is_ready)).about(
+    CommandSpec::read("xreadgroup|ready", 3, How::Function(groups::is_ready)).about(
         GROUP,
         "5.0.0",
         "Tells whether a group has entries that nobody was given.",
     ),
-    CommandSpec::write("xgroup", -2, How::Run(groups::xgroup))
+    CommandSpec::write("xgroup", -2, How::Function(groups::xgroup))
         .keys(2, 2, 1)
         .flags(SLOW_WRITE)
         .about(GROUP, "5.0.0", "Makes and removes groups and consumers."),
-    CommandSpec::write("xack", -4, How::Run(pending::xack)).about(
+    CommandSpec::write("xack", -4, How::Function(pending::xack)).about(
         GROUP,
         "5.0.0",
         "Acknowledges entries that a consumer was given.",
     ),
-    CommandSpec::read("xpending", -3, How::Run(pending::xpending)).flags(SLOW_READ).about(
+    CommandSpec::read("xpending", -3, How::Function(pending::xpending)).flags(SLOW_READ).about(
         GROUP,
         "5.0.0",
         "Returns the entries that were given out and not acknowledged.",
     ),
-    CommandSpec::write("xclaim", -6, How::Run(pending::xclaim)).about(
+    CommandSpec::write("xclaim", -6, How::Function(pending::xclaim)).about(
         GROUP,
         "5.0.0",
         "Gives entries that were not acknowledged to another consumer.",
     ),
-    CommandSpec::write("xautoclaim", -6, How::Run(pending::xautoclaim)).about(
+    CommandSpec::write("xautoclaim", -6, How::Function(pending::xautoclaim)).about(
         GROUP,
         "6.2.0",
         "Gives the oldest entries that were not acknowledged to another consumer.",
     ),
-    CommandSpec::read("xinfo", -2, How::Run(info::xinfo)).keys(2, 2, 1).flags(SLOW_READ).about(
-        GROUP,
-        "5.0.0",
-        "Describes a stream, its groups and their consumers.",
-    ),
+    CommandSpec::read("xinfo", -2, How::Function(info::xinfo))
+        .keys(2, 2, 1)
+        .flags(SLOW_READ)
+        .about(GROUP, "5.0.0", "Describes a stream, its groups and their consumers."),
 ];
 
 const BAD_ID: Failure =
@@ -251,7 +250,7 @@ impl WantedId {
     }
 }
 
-fn xadd(run: &mut Run, args: &[Bytes]) -> Done {
+fn xadd(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut make, mut trim, mut rest) = (true, None, options);
     while let [option, after @ ..] = rest {
@@ -289,7 +288,7 @@ fn xadd(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::text(id.to_string()))
 }
 
-fn xlen(run: &mut Run, args: &[Bytes]) -> Done {
+fn xlen(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::length(run.read_any::<Stream>(key)?.len()))
 }
@@ -299,7 +298,7 @@ fn count_option(typed: &[u8]) -> Result<usize, Failure> {
     Ok(usize::try_from(args::need_integer(typed)?).unwrap_or(0))
 }
 
-fn xrange(run: &mut Run, args: &[Bytes], reverse: bool) -> Done {
+fn xrange(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
     let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let (from, to) = if reverse { (to, from) } else { (from, to) };
     let (from, to) = (bound(from, false)?, bound(to, true)?);
@@ -323,7 +322,7 @@ fn xrange(run: &mut Run, args: &[Bytes], reverse: bool) -> Done {
     }))
 }
 
-fn xdel(run: &mut Run, args: &[Bytes]) -> Done {
+fn xdel(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, ids @ ..] = args else { return Err(wrong(args).into()) };
     let ids = ids.iter().map(|typed| id(typed, 0)).collect::<Result<Vec<_>, _>>()?;
     if run.read::<Stream>(key)?.is_none() {
@@ -335,7 +334,7 @@ fn xdel(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(deleted))
 }
 
-fn xtrim(run: &mut Run, args: &[Bytes]) -> Done {
+fn xtrim(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
     let (trim, rest) = Trim::parse(options)?.ok_or(SYNTAX)?;
     if !rest.is_empty() {
@@ -347,7 +346,7 @@ fn xtrim(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::length(run.write(key, |stream: &mut Stream| trim.apply(stream))?))
 }
 
-fn xsetid(run: &mut Run, args: &[Bytes]) -> Done {
+fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, typed, options @ ..] = args else { return Err(wrong(args).into()) };
     let last = id(typed, 0)?;
     let (mut added, mut deleted) = (None, None);
@@ -484,7 +483,7 @@ impl StreamRead<'_> {
 }
 
 /// XREAD without waiting: nil where there is nothing after the ids.
-fn xread(run: &mut Run, args: &[Bytes]) -> Done {
+fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
     super::cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
     let mut found = Vec::new();
@@ -504,14 +503,14 @@ fn xread(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-fn last_id(run: &mut Run, args: &[Bytes]) -> Done {
+fn last_id(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
     Ok(Frame::text(run.read_any::<Stream>(key)?.last.to_string()))
 }
 
 /// Refuses to make so many entries pending for a consumer if they cannot fit into a value. Each
 /// pending entry is stored with its consumer's name.
-fn check_pending(run: &Run, consumer: &[u8], entries: usize) -> Result<(), Stop> {
+fn check_pending(run: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
     let most = run.value_bytes_max();
     if consumer.len().saturating_mul(entries) > most {
         return Err(format!(

@@ -4,7 +4,7 @@ use super::{bound, check_pending, groups::ids, id, no_group, shown, wrong};
 use crate::{
     commands::{
         cost,
-        execution::{Done, Run},
+        execution::{Done, Execution},
     },
     common::{
         args::{self, SYNTAX},
@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-pub(super) fn xack(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xack(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, group, typed @ ..] = args else { return Err(wrong(args).into()) };
     let stream = run.read::<Stream>(key)?;
     if !stream.is_some_and(|stream| stream.groups.contains_key(group)) {
@@ -34,7 +34,7 @@ fn since(now: u64, then: u64) -> Frame {
     Frame::count(now.saturating_sub(then))
 }
 
-pub(super) fn xpending(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xpending(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, name, options @ ..] = args else { return Err(wrong(args).into()) };
     let (idle, range) = match options {
         [word, idle, rest @ ..] if args::is(word, "IDLE") => {
@@ -152,7 +152,7 @@ fn idle_time(typed: &[u8], command: &str) -> Result<u64, String> {
     Ok(u64::try_from(idle).unwrap_or(0))
 }
 
-pub(super) fn xclaim(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, name, consumer, idle, rest @ ..] = args else { return Err(wrong(args).into()) };
     let now = run.wall();
     let mut claim = Claim {
@@ -228,7 +228,7 @@ pub(super) fn xclaim(run: &mut Run, args: &[Bytes]) -> Done {
     Ok(Frame::Array(claimed))
 }
 
-pub(super) fn xautoclaim(run: &mut Run, args: &[Bytes]) -> Done {
+pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, name, consumer, idle, start, options @ ..] = args else {
         return Err(wrong(args).into());
     };

@@ -6,7 +6,7 @@
 use crate::{
     commands::{
         cost::{ReplyBudget, stored_bytes},
-        execution::{Run, Stop},
+        execution::{Execution, Stop},
     },
     dispatch::table,
     frame::Frame,
@@ -29,7 +29,7 @@ pub(super) struct TransactionBudget {
 }
 
 impl TransactionBudget {
-    pub(super) fn new(run: &Run) -> TransactionBudget {
+    pub(super) fn new(run: &Execution) -> TransactionBudget {
         let scale = run.value_bytes_max().max(VALUE_BYTES_MIN);
         TransactionBudget {
             steps: scale.saturating_mul(STEPS_PER_VALUE_BYTE),
@@ -40,7 +40,7 @@ impl TransactionBudget {
 
     /// Executes a command of the transaction. The command's own error is its reply, as in Redis.
     /// An error of the budget ends the whole transaction.
-    pub(super) fn execute(&mut self, run: &mut Run, args: &[Bytes]) -> Result<Frame, Stop> {
+    pub(super) fn execute(&mut self, run: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
         const TOO_COSTLY: &str = "ERR the transaction would process too much data, and nothing of it has taken effect: split it";
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
@@ -52,7 +52,7 @@ impl TransactionBudget {
             "bitop" => args.get(2),
             _ => None,
         };
-        let length = |run: &mut Run| extended.map_or(Ok(0), |key| stored_bytes(run, key));
+        let length = |run: &mut Execution| extended.map_or(Ok(0), |key| stored_bytes(run, key));
         let before = length(run)?;
         let reply = match run.execute(args) {
             Err(Stop::Error(text)) => Frame::Error(text),
@@ -66,7 +66,7 @@ impl TransactionBudget {
 }
 
 /// The estimated work of a command on its keys.
-fn steps(run: &mut Run, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
+fn steps(run: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
     let mut sizes =
         || keys().iter().map(|key| stored_bytes(run, key)).collect::<Result<Vec<_>, _>>();
     let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();

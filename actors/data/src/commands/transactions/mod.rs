@@ -3,7 +3,7 @@
 mod budget;
 
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, Failure},
         number,
@@ -24,18 +24,18 @@ pub(crate) const EXEC: &str = "exec|all";
 const REFUSED: &str = "exec|refused";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::read(REFUSED, 2, How::Run(refuse)).keys(0, 0, 0).about(
+    CommandSpec::read(REFUSED, 2, How::Function(refuse)).keys(0, 0, 0).about(
         GROUP,
         "6.0.0",
         "Replies with an error.",
     ),
     // Only older nodes send it.
-    CommandSpec::read("watch|look", 2, How::Run(watch)).about(
+    CommandSpec::read("watch|look", 2, How::Function(watch)).about(
         GROUP,
         "2.2.0",
         "Returns the version of a key: what WATCH remembers.",
     ),
-    CommandSpec::write(EXEC, -2, How::Run(exec))
+    CommandSpec::write(EXEC, -2, How::Function(exec))
         .keys(0, 0, 0)
         .flags(&["write", "movablekeys"])
         .about(
@@ -129,16 +129,16 @@ pub fn refused(text: String) -> Vec<Bytes> {
     vec![REFUSED.into(), text.into()]
 }
 
-fn refuse(_: &mut Run, args: &[Bytes]) -> Done {
+fn refuse(_: &mut Execution, args: &[Bytes]) -> Done {
     Err(Stop::Error(args.get(1).map(|text| args::text(text)).unwrap_or_default().into()))
 }
 
-fn watch(run: &mut Run, args: &[Bytes]) -> Done {
+fn watch(run: &mut Execution, args: &[Bytes]) -> Done {
     let key = args.get(1).map_or(&b""[..], |key| key);
     Ok(Frame::count(run.version(key)?))
 }
 
-fn exec(run: &mut Run, args: &[Bytes]) -> Done {
+fn exec(run: &mut Execution, args: &[Bytes]) -> Done {
     const MALFORMED: Failure = Failure::Borrowed("ERR the transaction cannot be read");
     let (watched, commands) = parts(args).ok_or(MALFORMED)?;
     for WatchedKey { database, key, version } in watched {

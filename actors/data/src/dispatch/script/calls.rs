@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     acl::{ScriptUser, Touched},
-    commands::execution::{Done, KEY_MEMORY_MAX, Run, STEPS_BETWEEN, Stop},
+    commands::execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
     common::args::{self, Failure},
     dispatch::table::{self, CommandSpec, How},
     frame::Frame,
@@ -24,7 +24,7 @@ const SPECULATION_FACTOR: u64 = 4;
 
 /// Executes the commands of one script.
 pub(super) struct Commands<'a> {
-    run: &'a mut Run,
+    run: &'a mut Execution,
     budget: &'a Budget,
     read_only: bool,
     /// Why a command could not be executed.
@@ -33,7 +33,7 @@ pub(super) struct Commands<'a> {
 }
 
 impl<'a> Commands<'a> {
-    pub(super) fn new(run: &'a mut Run, budget: &'a Budget, read_only: bool) -> Commands<'a> {
+    pub(super) fn new(run: &'a mut Execution, budget: &'a Budget, read_only: bool) -> Commands<'a> {
         Commands { run, budget, read_only, stop: None, discovery: None }
     }
 
@@ -69,7 +69,7 @@ impl<'a> Commands<'a> {
 
     fn execute(&mut self, spec: &CommandSpec<How>, args: &[Bytes]) -> Done {
         let done = match spec.run {
-            How::Run(execute) => execute(self.run, args),
+            How::Function(execute) => execute(self.run, args),
             How::Alone(..) => self.run.execute(args),
         };
         // A command stops at its first missing key. It needs its other keys too.

@@ -8,7 +8,7 @@
 //!
 //! Caveat: a chain of keys, each named by the value of the one before, still takes one restart for each key.
 
-use crate::{commands::execution::Run, value::Key};
+use crate::{commands::execution::Execution, value::Key};
 
 /// Keys that a run has before guessing starts. Small scripts never lock a key that they do not need.
 const KEYS_MIN: usize = 24;
@@ -33,7 +33,7 @@ pub(super) struct Discovery {
 
 impl Discovery {
     /// Starts speculating at the first missing keys. Returns them if the script should end at once.
-    pub(super) fn start(run: &mut Run, missing: Vec<Key>) -> Result<Discovery, Vec<Key>> {
+    pub(super) fn start(run: &mut Execution, missing: Vec<Key>) -> Result<Discovery, Vec<Key>> {
         let known = run.key_count();
         if known < KEYS_MIN || run.database().is_err() {
             return Err(missing);
@@ -45,7 +45,7 @@ impl Discovery {
     }
 
     /// Records more missing keys. False if the script should end.
-    pub(super) fn guess(&mut self, run: &mut Run, keys: Vec<Key>) -> bool {
+    pub(super) fn guess(&mut self, run: &mut Execution, keys: Vec<Key>) -> bool {
         let is_valid = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
         if run.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {
             return false;
@@ -56,7 +56,7 @@ impl Discovery {
     }
 
     /// The keys to look up.
-    pub(super) fn finish(mut self, run: &Run) -> Vec<Key> {
+    pub(super) fn finish(mut self, run: &Execution) -> Vec<Key> {
         if run.unused_key_count() <= UNUSED_MAX {
             self.missing.extend(self.guessed.into_iter().take(self.batch));
         }
@@ -64,7 +64,7 @@ impl Discovery {
     }
 }
 
-fn assume_absent(run: &mut Run, keys: &[Key]) {
+fn assume_absent(run: &mut Execution, keys: &[Key]) {
     for key in keys {
         run.found(key.clone(), None, 0);
     }

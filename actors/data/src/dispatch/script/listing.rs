@@ -6,7 +6,7 @@
 //! Caveat: a listing is no snapshot, and it is not checked when the script commits. It does reflect the script's own writes.
 
 use crate::{
-    commands::execution::{Done, Run, Stop},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, Failure},
         glob,
@@ -35,11 +35,11 @@ const CURSOR_SHIFT: u32 = 11;
 
 /// They are not in the command table, because they exist in this form only for scripts.
 pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
-    CommandSpec::read("keys", 2, How::Run(keys))
+    CommandSpec::read("keys", 2, How::Function(keys))
         .keys(0, 0, 0)
         .flags(&["readonly"])
         .about("generic", "1.0.0", ""),
-    CommandSpec::read("scan", -2, How::Run(scan))
+    CommandSpec::read("scan", -2, How::Function(scan))
         .keys(0, 0, 0)
         .flags(&["readonly"])
         .about("generic", "2.8.0", ""),
@@ -105,7 +105,7 @@ pub(crate) struct KeyListing {
 }
 
 /// `eval|listed DATABASE PATTERN NAMES`, any number of times, and then the script's command.
-pub(super) fn eval_listed(run: &mut Run, mut args: &[Bytes]) -> Done {
+pub(super) fn eval_listed(run: &mut Execution, mut args: &[Bytes]) -> Done {
     while let [name, database, pattern, names, rest @ ..] = args
         && name == EVAL_LISTED
     {
@@ -132,7 +132,7 @@ fn cursor_of(stored: &[u8]) -> u64 {
 
 /// The matching names from a cursor on, about `count` of them, and the next cursor.
 fn page(
-    run: &mut Run,
+    run: &mut Execution,
     pattern: &Bytes,
     from: u64,
     count: usize,
@@ -175,12 +175,12 @@ fn names(all: &[Bytes]) -> Frame {
     Frame::Array(all.iter().map(|name| Frame::bulk(name)).collect())
 }
 
-fn keys(run: &mut Run, args: &[Bytes]) -> Done {
+fn keys(run: &mut Execution, args: &[Bytes]) -> Done {
     let (_, found) = page(run, args.get(1).ok_or(args::SYNTAX)?, 0, usize::MAX)?;
     Ok(names(&found))
 }
 
-fn scan(run: &mut Run, args: &[Bytes]) -> Done {
+fn scan(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, cursor, options @ ..] = args else { return Err(args::SYNTAX.into()) };
     let from = args::text(cursor).parse().map_err(|_| "ERR invalid cursor")?;
     let (mut pattern, mut count, mut kind) = (Bytes::from("*"), PAGE_KEYS_MIN, None);

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     acl::ScriptUser,
-    commands::execution::{Done, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Run, Stop},
+    commands::execution::{Done, Execution, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Stop},
     frame::Frame,
 };
 use bytes::Bytes;
@@ -136,13 +136,13 @@ impl Machine {
     }
 
     /// Only compiles a script.
-    pub(super) fn check(&mut self, run: &mut Run, script: &Bytes) -> Result<(), Stop> {
+    pub(super) fn check(&mut self, run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
         self.limited(run, |machine, _| Ok(machine.compile(script)?.map(drop)))
     }
 
     pub(super) fn run(
         &mut self,
-        run: &mut Run,
+        run: &mut Execution,
         script: &Bytes,
         arguments: (&[Bytes], &[Bytes]),
         read_only: bool,
@@ -170,8 +170,8 @@ impl Machine {
     /// Does some work within the budget of a run, and charges the run for it.
     fn limited<T>(
         &mut self,
-        run: &mut Run,
-        work: impl FnOnce(&mut Machine, &mut Run) -> mlua::Result<Result<T, Stop>>,
+        run: &mut Execution,
+        work: impl FnOnce(&mut Machine, &mut Execution) -> mlua::Result<Result<T, Stop>>,
     ) -> Result<T, Stop> {
         let is_throttled = self.throttle.is_active(Instant::now());
         let (steps, memory) = if run.is_alone() {
@@ -275,7 +275,7 @@ impl Machine {
 
     fn reply(
         &self,
-        run: &mut Run,
+        run: &mut Execution,
         script: &[u8],
         (ok, value, line): (bool, Value, Option<usize>),
     ) -> mlua::Result<Frame> {

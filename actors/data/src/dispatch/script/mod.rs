@@ -1,6 +1,6 @@
 //! Scripts: Lua 5.1, with the functions and libraries that Redis gives scripts.
 //!
-//! A script is a command like any other: it finds its keys in a [`Run`] and leaves them there. Its time and its random
+//! A script is a command like any other: it finds its keys in a [`Execution`] and leaves them there. Its time and its random
 //! numbers come from the run, so it has the same result on every node. Writes before an error stay, as in Redis.
 //!
 //! Work and memory are limited (`budget`). A script first runs between other requests, with a small budget. If it
@@ -32,8 +32,8 @@ pub(crate) use listing::KeyListing;
 pub use listing::{ListingRequest, may_list};
 
 use crate::{
-    acl::{Rights, ScriptUser},
-    commands::execution::{Done, Run, Stop},
+    acl::{Permissions, ScriptUser},
+    commands::execution::{Done, Execution, Stop},
     common::args,
     dispatch::table::{CommandSpec, How},
 };
@@ -45,28 +45,28 @@ use std::rc::Rc;
 const GROUP: &str = "scripting";
 
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("eval", -3, How::Run(|run, args| eval(run, args, false)))
+    CommandSpec::write("eval", -3, How::Function(|run, args| eval(run, args, false)))
         .keys(0, 0, 0)
         .counted(2)
         .flags(&["write", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script."),
-    CommandSpec::read("eval_ro", -3, How::Run(|run, args| eval(run, args, true)))
+    CommandSpec::read("eval_ro", -3, How::Function(|run, args| eval(run, args, true)))
         .keys(0, 0, 0)
         .counted(2)
         .flags(&["readonly", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads."),
     // No client types these two: a script of a user who may not do everything, behind his name and his rights.
-    CommandSpec::write(EVAL_AS, -5, How::Run(|run, args| eval_as(run, args, false)))
+    CommandSpec::write(EVAL_AS, -5, How::Function(|run, args| eval_as(run, args, false)))
         .keys(0, 0, 0)
         .counted(4)
         .flags(&["write", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script for a user."),
-    CommandSpec::read(EVAL_RO_AS, -5, How::Run(|run, args| eval_as(run, args, true)))
+    CommandSpec::read(EVAL_RO_AS, -5, How::Function(|run, args| eval_as(run, args, true)))
         .keys(0, 0, 0)
         .counted(4)
         .flags(&["readonly", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads for a user."),
-    CommandSpec::write(listing::EVAL_LISTED, -7, How::Run(listing::eval_listed))
+    CommandSpec::write(listing::EVAL_LISTED, -7, How::Function(listing::eval_listed))
         .keys(0, 0, 0)
         .flags(&["write", "noscript", "no_mandatory_keys"])
         .about(GROUP, "2.6.0", "Executes a script with listings of keys."),
@@ -77,7 +77,7 @@ const EVAL_RO_AS: &str = "eval_ro|as";
 
 /// EVAL or EVAL_RO with its arguments, as a command that can do no more than this user.
 #[must_use]
-pub fn for_user(args: &[Bytes], name: &[u8], rights: &Rights) -> Vec<Bytes> {
+pub fn for_user(args: &[Bytes], name: &[u8], rights: &Permissions) -> Vec<Bytes> {
     let [command, rest @ ..] = args else { return Vec::new() };
     let reads = args::is(command, "EVAL_RO");
     let command = Bytes::from(if reads { EVAL_RO_AS } else { EVAL_AS });
@@ -96,11 +96,11 @@ pub fn name_of(script: &[u8]) -> String {
 ///
 /// # Errors
 /// The compiler's error in Redis's words, or [`Stop::Alone`] if the budget is too small.
-pub fn check(run: &mut Run, script: &Bytes) -> Result<(), Stop> {
+pub fn check(run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
     machine::with(run.is_alone(), |machine| machine.check(run, script))
 }
 
-fn eval(run: &mut Run, args: &[Bytes], read_only: bool) -> Done {
+fn eval(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
     run.check_aborted()?;
     let [_, script, count, rest @ ..] = args else {
         return Err(crate::commands::wrong(args).into());
@@ -126,9 +126,9 @@ fn eval(run: &mut Run, args: &[Bytes], read_only: bool) -> Done {
     done
 }
 
-fn eval_as(run: &mut Run, args: &[Bytes], read_only: bool) -> Done {
+fn eval_as(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
     let [_, name, rights, ..] = args else { return Err(args::SYNTAX.into()) };
-    let rights = Rights::parse(rights);
+    let rights = Permissions::parse(rights);
     let rights =
         rights.map_err(|_| "ERR this node does not know all rules of the user's rights")?;
     let before = run.act_for(Some(Rc::new(ScriptUser { name: args::text(name), rights })));

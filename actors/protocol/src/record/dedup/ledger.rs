@@ -9,7 +9,7 @@ use crate::{
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
-/// [`Recent`](super::Recent), decoded.
+/// [`DedupTable`](super::DedupTable), decoded.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Ledger {
     routers: Vec<RouterMemory>,

@@ -73,15 +73,15 @@ pub enum Seen {
 /// They are kept [encoded](crate::encoding). Only the coordinator looks inside, once for each round. Messages, log and
 /// caches copy or share the bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Recent(ShortBytes);
+pub struct DedupTable(ShortBytes);
 
-impl Default for Recent {
-    fn default() -> Recent {
-        Recent(ShortBytes::from(&[0][..]))
+impl Default for DedupTable {
+    fn default() -> DedupTable {
+        DedupTable(ShortBytes::from(&[0][..]))
     }
 }
 
-impl Recent {
+impl DedupTable {
     /// What is known of `op`.
     #[must_use]
     pub fn seen(&self, op: OpId) -> Seen {
@@ -92,7 +92,7 @@ impl Recent {
     pub fn note(&mut self, op: OpId, done_below: u64, reply: &Reply) {
         let mut ledger = self.open();
         ledger.note(op, done_below, reply);
-        *self = Recent::from(&ledger);
+        *self = DedupTable::from(&ledger);
     }
 
     /// Results kept, all routers together.
@@ -123,40 +123,40 @@ impl Recent {
     }
 }
 
-impl From<&Ledger> for Recent {
-    fn from(ledger: &Ledger) -> Recent {
+impl From<&Ledger> for DedupTable {
+    fn from(ledger: &Ledger) -> DedupTable {
         /// One small result of each of nine routers.
         const USUAL_BYTES: usize = 256;
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         ledger.put(&mut bytes);
-        Recent(bytes.into())
+        DedupTable(bytes.into())
     }
 }
 
-impl Encoded for Recent {
+impl Encoded for DedupTable {
     fn put(&self, out: &mut impl Sink) {
         out.append(&self.0);
     }
 
-    fn take(input: &mut &[u8]) -> Option<Recent> {
+    fn take(input: &mut &[u8]) -> Option<DedupTable> {
         let rest = Ledger::skip(input)?;
-        input.split_off(..input.len() - rest.len()).map(|bytes| Recent(bytes.into()))
+        input.split_off(..input.len() - rest.len()).map(|bytes| DedupTable(bytes.into()))
     }
 }
 
-impl Serialize for Recent {
+impl Serialize for DedupTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.open().serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Recent {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Recent, D::Error> {
-        Ledger::deserialize(deserializer).map(|ledger| Recent::from(&ledger))
+impl<'de> Deserialize<'de> for DedupTable {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DedupTable, D::Error> {
+        Ledger::deserialize(deserializer).map(|ledger| DedupTable::from(&ledger))
     }
 }
 
-impl fmt::Debug for Recent {
+impl fmt::Debug for DedupTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.open().fmt(f)
     }
@@ -175,8 +175,8 @@ mod tests {
         Reply::Bulk(Value::from(vec![b'x'; bytes]))
     }
 
-    fn noted(ops: &[(OpId, u64)]) -> Recent {
-        let mut recent = Recent::default();
+    fn noted(ops: &[(OpId, u64)]) -> DedupTable {
+        let mut recent = DedupTable::default();
         for (op, done_below) in ops {
             recent.note(*op, *done_below, &Reply::Int(op.seq as i64));
         }
@@ -192,14 +192,14 @@ mod tests {
         for before in [&[][..], &[1, 1, 1, 1]] {
             let mut bytes = before.to_vec();
             (u64::MAX >> 8).put(&mut bytes);
-            assert_eq!(Recent::take(&mut &bytes[..]), None);
-            assert!(postcard::from_bytes::<Recent>(&bytes).is_err());
+            assert_eq!(DedupTable::take(&mut &bytes[..]), None);
+            assert!(postcard::from_bytes::<DedupTable>(&bytes).is_err());
         }
     }
 
     #[test]
     fn an_operation_never_noted_is_new() {
-        assert_eq!(Recent::default().seen(op(1, 1, 1)), Seen::New);
+        assert_eq!(DedupTable::default().seen(op(1, 1, 1)), Seen::New);
         let recent = noted(&[(op(1, 1, 5), 3)]);
         for new in [op(2, 1, 5), op(1, 1, 3), op(1, 1, 4), op(1, 1, 6), op(1, 2, 1)] {
             assert_eq!(recent.seen(new), Seen::New, "{new}");
@@ -281,14 +281,14 @@ mod tests {
 
     #[test]
     fn a_result_too_large_to_keep_is_remembered_without_it() {
-        let mut recent = Recent::default();
+        let mut recent = DedupTable::default();
         recent.note(op(1, 1, 1), 0, &bulk(LARGEST - RESULT_BYTES));
         recent.note(op(2, 1, 1), 0, &bulk(1));
         recent.note(op(2, 1, 2), 0, &bulk(0));
         assert_eq!(recent.seen(op(1, 1, 1)), Seen::Applied(Some(bulk(LARGEST - RESULT_BYTES))));
         assert_eq!(recent.seen(op(2, 1, 1)), Seen::Applied(None));
         assert_eq!(recent.seen(op(2, 1, 2)), Seen::Applied(None), "the one without took its place");
-        let mut recent = Recent::default();
+        let mut recent = DedupTable::default();
         recent.note(op(1, 1, 1), 0, &bulk(LARGEST + 1));
         assert_eq!(recent.seen(op(1, 1, 1)), Seen::Applied(None));
         assert!(!recent.is_empty());
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn what_a_note_forgets_makes_room_for_its_own_result() {
         for next in [(op(1, 1, 2), 2), (op(1, 2, 1), 0)] {
-            let mut recent = Recent::default();
+            let mut recent = DedupTable::default();
             recent.note(op(1, 1, 1), 0, &bulk(LARGEST));
             recent.note(next.0, next.1, &bulk(LARGEST));
             let kept = Seen::Applied(Some(bulk(LARGEST)));

@@ -8,7 +8,7 @@ use crate::{
     record::{
         Datum, Record,
         ballot::{Ballot, Stamp},
-        dedup::{Ledger, Recent, Seen},
+        dedup::{DedupTable, Ledger, Seen},
     },
     time::Now,
 };
@@ -111,7 +111,7 @@ impl Fold {
         Record {
             stamp: Stamp { ballot, version },
             datum: self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall }),
-            recent: Recent::from(&self.recent),
+            recent: DedupTable::from(&self.recent),
         }
     }
 }

@@ -7,10 +7,10 @@ use simpledynamo_protocol::{
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
-        dedup::Recent,
+        dedup::DedupTable,
     },
     register::{
-        acceptor::{Acceptor, Durable, Standing},
+        acceptor::{Acceptor, Durable, VoterState},
         digest::Digests,
     },
     ring::{NodeId, Position, Ring},
@@ -31,7 +31,7 @@ pub fn stamp(round: u64, version: u64) -> Stamp {
 
 pub fn live(round: u64, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: stamp(round, version), datum, recent: Recent::default() }
+    Record { stamp: stamp(round, version), datum, recent: DedupTable::default() }
 }
 
 pub fn tombstone(round: u64, version: u64, at: u64) -> Record {
@@ -52,7 +52,7 @@ impl Store {
     fn new(id: NodeId) -> Store {
         Store {
             rows: BTreeMap::new(),
-            acceptor: Acceptor::new(id, Durable::default(), Standing::Voter),
+            acceptor: Acceptor::new(id, Durable::default(), VoterState::Voter),
             digests: Digests::new(ring()),
             rows_max: usize::MAX,
             records_max: usize::MAX,
@@ -104,7 +104,7 @@ impl Store {
             let (expires_at, deleted_at) = (record.datum.expires_at(), record.datum.deleted_at());
             rows.push(Row { key: key.clone(), stamp: record.stamp, expires_at, deleted_at });
         }
-        let votes = self.acceptor.standing() == Standing::Voter;
+        let votes = self.acceptor.standing() == VoterState::Voter;
         Listed { ask: ask.ask, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
     }
 
@@ -113,7 +113,7 @@ impl Store {
         match message {
             Message::AskDigests(ask) => {
                 let tally = self.digests.of(ask.range)?;
-                let votes = self.acceptor.standing() == Standing::Voter;
+                let votes = self.acceptor.standing() == VoterState::Voter;
                 let (ask, range, live) = (ask.ask, ask.range, tally.live);
                 let buckets = tally.buckets.clone();
                 Some(message::Digests { ask, range, buckets, votes, live }.into())

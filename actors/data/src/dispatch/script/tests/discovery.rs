@@ -2,7 +2,7 @@
 
 use super::eval_in;
 use crate::{
-    commands::execution::{Run, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_ALONE, Stop},
     operation::Context,
     value::{Datum, Key, database::Database},
 };
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 fn discover(script: &str) -> (String, usize, usize) {
     let mut wanted = BTreeSet::<Key>::new();
     for executions in 1.. {
-        let run = Run::new(Context::new(1_000, 1 << 20), 7).in_database(Database::ZERO);
+        let run = Execution::new(Context::new(1_000, 1 << 20), 7).in_database(Database::ZERO);
         let mut run = run.with_steps(STEPS_ALONE);
         for key in &wanted {
             assert!(!key.is_empty());

@@ -2,7 +2,7 @@
 
 use super::{eval_as_a_node, eval_in, gives, run};
 use crate::{
-    commands::execution::{Run, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_ALONE, Stop},
     exec_arguments,
     value::Key,
 };
@@ -68,7 +68,7 @@ fn the_scripts_of_a_transaction_share_one_budget() {
 }
 
 #[track_caller]
-fn needs_too_much_memory(mut run: Run, script: &str) {
+fn needs_too_much_memory(mut run: Execution, script: &str) {
     let script =
         format!("redis.call('set', 'k', 'written') local s, t = ('x'):rep(1e6), {{}} {script}");
     let eval = ["EVAL", &script, "0"].map(|arg| Bytes::from(arg.to_owned())).to_vec();

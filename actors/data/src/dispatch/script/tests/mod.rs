@@ -6,7 +6,7 @@ mod listing;
 mod patterns;
 
 use crate::{
-    commands::execution::{Run, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_ALONE, Stop},
     frame::{Frame, Protocol},
     operation::Context,
     value::Key,
@@ -14,15 +14,15 @@ use crate::{
 use bytes::Bytes;
 
 /// A run between other requests. All such runs of a test share one interpreter.
-fn run() -> Run {
-    let mut run = Run::new(Context::new(1_000, 1 << 20), 7);
+fn run() -> Execution {
+    let mut run = Execution::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {
         run.found(Key::from(key), None, 0);
     }
     run
 }
 
-fn eval_in(run: &mut Run, script: &str, rest: &[&str]) -> Result<String, Stop> {
+fn eval_in(run: &mut Execution, script: &str, rest: &[&str]) -> Result<String, Stop> {
     let keys = rest.iter().take_while(|key| !key.starts_with('=')).count().to_string();
     let mut args: Vec<Bytes> = vec!["EVAL".into(), script.to_owned().into(), keys.into()];
     args.extend(rest.iter().map(|one| Bytes::from(one.trim_start_matches('=').to_owned())));
