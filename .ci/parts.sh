@@ -11,7 +11,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(bench fuzz damage torture)
+trials=(bench fuzz damage torture hostile)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -52,7 +52,7 @@ part_packages() {
     [ -x /bin/kill ] || missing+=(procps)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     [ "$(id -u)" = 0 ] || as_root=(sudo)
-    # tests/alerts/run downloads a package, so the lists are needed even if nothing is missing.
+    # tests/external/alerts/run downloads a package, so the lists are needed even if nothing is missing.
     "${as_root[@]}" apt-get update -qq
     # RUNLEVEL=1: Debian starts no service.
     [ "${#missing[@]}" = 0 ] || "${as_root[@]}" env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive \
@@ -115,7 +115,7 @@ part_controls() {
 
 # the release binary: by the README's `cargo install`, or by `cargo build` while changes are uncommitted
 part_release() {
-    if is_committed; then tests/install/build; else cargo build --release; fi
+    if is_committed; then tests/external/install/build; else cargo build --release; fi
 }
 
 # the swarm on 2,000 seeds of this commit, and on 20 of them twice
@@ -126,42 +126,42 @@ part_seeds() {
 
 # the installed program, the Debian package, the service and the containers' configuration
 part_install() {
-    with_binary tests/install/run
+    with_binary tests/external/install/run
 }
 
 # clusters of several hosts, in network namespaces
 part_hosts() {
-    with_binary tests/hosts/run
+    with_binary tests/external/hosts/run
 }
 
 # a crate outside the repository, with entities of its own
 part_actors() {
-    tests/actors/run
+    tests/external/actors/run
 }
 
 # redis-cli, redis-py, ioredis and redis-benchmark
 part_clients() {
-    with_binary tests/clients/run
+    with_binary tests/external/clients/run
 }
 
 # backup and restore under load
 part_backup() {
-    with_binary tests/backup/run
+    with_binary tests/external/backup/run
 }
 
 # the exports of `dynamo flow`
 part_flow() {
-    with_binary tests/flow/run
+    with_binary tests/external/flow/run
 }
 
 # the alert rules, in promtool
 part_alerts() {
-    tests/alerts/run
+    tests/external/alerts/run
 }
 
 # the web page, in Chromium
 part_page() {
-    with_binary tests/page/run
+    with_binary tests/external/page/run
 }
 
 # with --all: clippy and the tests of bench/
@@ -182,7 +182,7 @@ part_fuzz() {
 
 # with --all: 40 nodes with damaged files, under load
 part_damage() {
-    with_binary tests/damage --trials 40
+    with_binary tests/external/damage --trials 40
 }
 
 # with --all: two minutes of `dynamo torture` with quorums, and two with chains
@@ -191,4 +191,9 @@ part_torture() {
     for replication in quorum chain; do
         with_binary dynamo torture --minutes 2 --seed "$seed" --replication "$replication" --excuse-stalls
     done
+}
+
+# with --all: ten minutes of hostile scripts and commands beside ordinary clients, on nodes capped at 1 GiB
+part_hostile() {
+    with_binary tests/external/hostile --minutes 10
 }

@@ -1,4 +1,4 @@
-"""Counts checks: one line each, `ok - name` or `not ok - name: why`, as tests/clients/run reads them."""
+"""Counts checks: one line each, `ok - name` or `not ok - name: why`, as tests/external/clients/run reads them."""
 
 import sys
 import traceback

@@ -6,7 +6,7 @@ const Redis = require("ioredis");
 const ports = process.argv.slice(2).map(Number);
 let failures = 0;
 
-// One line a check, as tests/clients/run reads them.
+// One line a check, as tests/external/clients/run reads them.
 async function check(name, test) {
   try {
     await test();
