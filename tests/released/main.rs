@@ -1,17 +1,19 @@
-//! What was released keeps working: data directories, configurations and programs of each released
-//! commit, a directory a commit, with the version before you.
+//! Compatibility tests: this version opens the data directories and runs the programs of each
+//! released commit.
 //!
-//! Data format 1 is that of 2b1d859. Data format 2, which adds collections and what transactions leave in a key, is
-//! that of dcd9321. Data format 3, which adds a commit log while a node runs, is that of ce54385.
+//! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
+//! Format 3 (ce54385) adds the commit log.
 //!
-//! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` are rings as that release left them, `cluster.toml`
-//! and five data directories. `COMMIT/programs.rs` uses the Rust interface as the release documented
-//! it. Nothing in these directories ever changes.
+//! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and five data
+//! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
+//! release documented it. These files never change.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 #[path = "2b1d859/programs.rs"]
 mod programs_of_2b1d859;
+#[path = "b195911/programs.rs"]
+mod programs_of_b195911;
 #[path = "../support/mod.rs"]
 mod support;
 
@@ -27,15 +29,15 @@ use std::{
 use support::PATIENCE;
 use tempfile::TempDir;
 
-/// A released ring, started by this version at free ports.
-struct Ring {
+/// A released cluster, started by this version on free ports.
+struct Cluster {
     home: TempDir,
     clients: Vec<SocketAddr>,
     up: Child,
 }
 
-impl Ring {
-    fn start(archive: &str) -> Ring {
+impl Cluster {
+    fn start(archive: &str) -> Cluster {
         let home = tempfile::tempdir().unwrap();
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
         let unpacked =
@@ -53,17 +55,17 @@ impl Ring {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn();
-        let mut ring = Ring { home, clients, up: up.unwrap() };
-        ring.wait();
-        ring
+        let mut cluster = Cluster { home, clients, up: up.unwrap() };
+        cluster.wait();
+        cluster
     }
 
-    /// Until every node serves.
+    /// Waits until every node serves.
     fn wait(&mut self) {
         let end = Instant::now() + PATIENCE;
         for address in self.clients.clone() {
             while !Client::connect(address)
-                .is_some_and(|mut client| client.ask(&[b"GET", b"-"]) == NIL)
+                .is_some_and(|mut client| client.call(&[b"GET", b"-"]) == NIL)
             {
                 let told = || fs::read_to_string(self.home.path().join("up.log")).unwrap();
                 assert!(self.up.try_wait().unwrap().is_none(), "`up` ended: {}", told());
@@ -74,15 +76,15 @@ impl Ring {
     }
 }
 
-impl Drop for Ring {
+impl Drop for Cluster {
     fn drop(&mut self) {
-        // The nodes end with it.
+        // The nodes exit with `up`.
         let _ = self.up.kill();
         let _ = self.up.wait();
     }
 }
 
-/// A released configuration with other ports and a long deadline, and the addresses for clients.
+/// Returns the configuration with free ports and a long deadline, and its client addresses.
 fn at_free_ports(text: &str) -> (String, Vec<SocketAddr>) {
     let (mut lines, mut clients) = (vec![support::LONG_DEADLINE.to_owned()], Vec::new());
     for line in text.lines().filter(|line| !line.starts_with("deadline = ")) {
@@ -99,11 +101,10 @@ fn at_free_ports(text: &str) -> (String, Vec<SocketAddr>) {
     (lines.join("\n"), clients)
 }
 
-/// An answer without a value.
-const NIL: Answer = Answer::Value(None);
+const NIL: Reply = Reply::Value(None);
 
 #[derive(Debug, PartialEq, Eq)]
-enum Answer {
+enum Reply {
     Line(String),
     Value(Option<Vec<u8>>),
 }
@@ -115,11 +116,11 @@ impl Client {
         TcpStream::connect(address).ok().map(|stream| Client(BufReader::new(stream)))
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> Answer {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend(format!("${}\r\n", word.len()).bytes());
-            request.extend_from_slice(word);
+    fn call(&mut self, arguments: &[&[u8]]) -> Reply {
+        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
+        for argument in arguments {
+            request.extend(format!("${}\r\n", argument.len()).bytes());
+            request.extend_from_slice(argument);
             request.extend(b"\r\n");
         }
         self.0.get_mut().write_all(&request).unwrap();
@@ -127,19 +128,19 @@ impl Client {
         self.0.read_line(&mut line).unwrap();
         let line = line.trim_end();
         match line.strip_prefix('$') {
-            None => Answer::Line(line.to_owned()),
+            None => Reply::Line(line.to_owned()),
             Some("-1") => NIL,
             Some(length) => {
                 let mut value = vec![0; length.parse::<usize>().unwrap() + 2];
                 self.0.read_exact(&mut value).unwrap();
                 value.truncate(value.len() - 2);
-                Answer::Value(Some(value))
+                Reply::Value(Some(value))
             }
         }
     }
 }
 
-/// What was stored by 2b1d859 in `key:0` to `key:299`; none where it was deleted again.
+/// The key and value that 2b1d859 stored as `key:0` to `key:299`. A deleted key has no value.
 fn stored_by_2b1d859(number: usize) -> (Vec<u8>, Option<Vec<u8>>) {
     let mut key = format!("key:{number}").into_bytes();
     if number.is_multiple_of(10) {
@@ -152,52 +153,52 @@ fn stored_by_2b1d859(number: usize) -> (Vec<u8>, Option<Vec<u8>>) {
     (key, (!number.is_multiple_of(7)).then(|| value.into_bytes()))
 }
 
-/// Every value, expiry and counter is there, at whichever node one asks.
-fn ring_of_2b1d859_is_whole(archive: &str) {
-    let ring = Ring::start(archive);
+/// Checks every value, expiry and counter through every node.
+fn check_data_of_2b1d859(archive: &str) {
+    let cluster = Cluster::start(archive);
     let mut nodes: Vec<_> =
-        ring.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     let mut live = 0;
     for number in 0..300 {
         let (key, value) = stored_by_2b1d859(number);
         let expires = number.is_multiple_of(11) && value.is_some();
         live += usize::from(value.is_some());
         let shown = key.escape_ascii().to_string();
-        assert_eq!(nodes[number % 5].ask(&[b"GET", &key]), Answer::Value(value), "{shown}");
+        assert_eq!(nodes[number % 5].call(&[b"GET", &key]), Reply::Value(value), "{shown}");
         if expires {
-            let at = nodes[(number + 1) % 5].ask(&[b"PEXPIRETIME", &key]);
-            assert_eq!(at, Answer::Line(":4102444800000".to_owned()), "{shown}");
+            let at = nodes[(number + 1) % 5].call(&[b"PEXPIRETIME", &key]);
+            assert_eq!(at, Reply::Line(":4102444800000".to_owned()), "{shown}");
         }
     }
     for number in 0..40 {
-        let counted = nodes[number % 5].ask(&[b"INCR", format!("n:{number}").as_bytes()]);
-        assert_eq!(counted, Answer::Line(format!(":{}", number + 2)), "n:{number}");
+        let counted = nodes[number % 5].call(&[b"INCR", format!("n:{number}").as_bytes()]);
+        assert_eq!(counted, Reply::Line(format!(":{}", number + 2)), "n:{number}");
     }
-    let all = nodes[0].ask(&[b"DBSIZE"]);
-    assert_eq!(all, Answer::Line(format!(":{}", live + 40)));
+    let all = nodes[0].call(&[b"DBSIZE"]);
+    assert_eq!(all, Reply::Line(format!(":{}", live + 40)));
 }
 
 #[test]
-fn quorums_of_2b1d859_open_whole() {
-    ring_of_2b1d859_is_whole("2b1d859/quorum.tar.gz");
+fn quorums_of_2b1d859_keep_their_data() {
+    check_data_of_2b1d859("2b1d859/quorum.tar.gz");
 }
 
 #[test]
-fn chains_of_2b1d859_open_whole() {
-    ring_of_2b1d859_is_whole("2b1d859/chain.tar.gz");
+fn chains_of_2b1d859_keep_their_data() {
+    check_data_of_2b1d859("2b1d859/chain.tar.gz");
 }
 
-/// Every element is there that dcd9321 stored in collections, in 100 keys of each type.
-fn ring_of_dcd9321_is_whole(archive: &str) {
-    let ring = Ring::start(archive);
+/// Checks every element of the 100 keys of each collection type.
+fn check_data_of_dcd9321(archive: &str) {
+    let cluster = Cluster::start(archive);
     let mut nodes: Vec<_> =
-        ring.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     for n in 0..100 {
-        let mut ask = |words: &str| {
-            let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-            match nodes[n % 5].ask(&words) {
-                Answer::Line(line) => line,
-                Answer::Value(value) => String::from_utf8(value.unwrap_or_default()).unwrap(),
+        let mut call = |arguments: &str| {
+            let arguments: Vec<&[u8]> = arguments.split(' ').map(str::as_bytes).collect();
+            match nodes[n % 5].call(&arguments) {
+                Reply::Line(line) => line,
+                Reply::Value(value) => String::from_utf8(value.unwrap_or_default()).unwrap(),
             }
         };
         let count = |holds: bool| format!(":{}", u8::from(holds));
@@ -205,7 +206,7 @@ fn ring_of_dcd9321_is_whole(archive: &str) {
         let square = if gone { String::new() } else { (n * n).to_string() };
         let ends = if n % 11 == 0 { ":4102444800000" } else { ":-1" };
         let (set, moved) = (if renamed { "renamed" } else { "set" }, !renamed);
-        for (words, expected) in [
+        for (arguments, expected) in [
             (format!("GET key:{n}"), format!("value {n} {}", "x".repeat(n * 7 % 400))),
             (format!("LLEN list:{n}"), format!(":{}", n % 20 + 1)),
             (format!("LINDEX list:{n} -1"), (n % 20).to_string()),
@@ -219,50 +220,50 @@ fn ring_of_dcd9321_is_whole(archive: &str) {
             (format!("XLEN stream:{n}"), ":2".to_owned()),
             (format!("XACK stream:{n} g 1-1 2-1"), ":1".to_owned()),
         ] {
-            assert_eq!(ask(&words), expected, "{words}");
+            assert_eq!(call(&arguments), expected, "{arguments}");
         }
     }
-    assert_eq!(nodes[0].ask(&[b"DBSIZE"]), Answer::Line(":665".to_owned()));
+    assert_eq!(nodes[0].call(&[b"DBSIZE"]), Reply::Line(":665".to_owned()));
 }
 
 #[test]
-fn quorums_of_dcd9321_open_whole() {
-    ring_of_dcd9321_is_whole("dcd9321/quorum.tar.gz");
+fn quorums_of_dcd9321_keep_their_data() {
+    check_data_of_dcd9321("dcd9321/quorum.tar.gz");
 }
 
 #[test]
-fn chains_of_dcd9321_open_whole() {
-    ring_of_dcd9321_is_whole("dcd9321/chain.tar.gz");
+fn chains_of_dcd9321_keep_their_data() {
+    check_data_of_dcd9321("dcd9321/chain.tar.gz");
 }
 
-/// Every commit is there of a ring that ce54385 left when all its nodes were killed: the first half is in the engines, the
-/// second half in the commit logs.
-fn ring_of_ce54385_is_whole(archive: &str) {
-    let ring = Ring::start(archive);
+/// Checks a cluster whose nodes were all killed. Half of its commits are in the engines, and half
+/// in the commit logs.
+fn check_data_of_ce54385(archive: &str) {
+    let cluster = Cluster::start(archive);
     let mut nodes: Vec<_> =
-        ring.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
+        cluster.clients.iter().map(|address| Client::connect(*address).unwrap()).collect();
     for number in 0..200 {
         let value = format!("value {number} {}", "x".repeat(number * 7 % 400));
         let value = (!number.is_multiple_of(7)).then(|| value.into_bytes());
         let key = format!("key:{number}");
-        assert_eq!(nodes[number % 5].ask(&[b"GET", key.as_bytes()]), Answer::Value(value), "{key}");
+        assert_eq!(nodes[number % 5].call(&[b"GET", key.as_bytes()]), Reply::Value(value), "{key}");
     }
     for number in 0..40 {
-        let length = nodes[number % 5].ask(&[b"LLEN", format!("list:{number}").as_bytes()]);
-        assert_eq!(length, Answer::Line(":5".to_owned()), "list:{number}");
+        let length = nodes[number % 5].call(&[b"LLEN", format!("list:{number}").as_bytes()]);
+        assert_eq!(length, Reply::Line(":5".to_owned()), "list:{number}");
     }
     for number in 0..10 {
-        let counted = nodes[number % 5].ask(&[b"INCR", format!("count:{number}").as_bytes()]);
-        assert_eq!(counted, Answer::Line(":21".to_owned()), "count:{number}");
+        let counted = nodes[number % 5].call(&[b"INCR", format!("count:{number}").as_bytes()]);
+        assert_eq!(counted, Reply::Line(":21".to_owned()), "count:{number}");
     }
 }
 
 #[test]
-fn quorums_of_ce54385_open_whole() {
-    ring_of_ce54385_is_whole("ce54385/quorum.tar.gz");
+fn quorums_of_ce54385_keep_their_data() {
+    check_data_of_ce54385("ce54385/quorum.tar.gz");
 }
 
 #[test]
-fn chains_of_ce54385_open_whole() {
-    ring_of_ce54385_is_whole("ce54385/chain.tar.gz");
+fn chains_of_ce54385_keep_their_data() {
+    check_data_of_ce54385("ce54385/chain.tar.gz");
 }
