@@ -1,7 +1,7 @@
-//! The house's rules as tests: what a review would have to look for each time.
+//! Repository lints: the project's rules for layout, names and documentation, as tests.
 //!
-//! Caveat: rules are checked on the text of files, line by line, not on their syntax; a rule that
-//! needs more than that belongs to clippy.
+//! The checks read the text of files, not their syntax. A rule that needs a parser belongs in
+//! clippy.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
@@ -13,28 +13,12 @@ use std::{
     process::Command,
 };
 
-/// Type names that more than one source file defines. The number may only fall: who brings it down lowers it here.
+/// The allowed number of type names that several source files define. It may only decrease.
 const SHARED_TYPE_NAMES: usize = 66;
 /// The packages' source directories.
 const SOURCES: [&str; 4] = ["src", "actors/src", "actors/protocol/src", "actors/data/src"];
-/// The texts whose links and commands are checked.
-const TEXTS: [&str; 15] = [
-    "README.md",
-    "CHANGELOG.md",
-    "CONTRIBUTING.md",
-    "docs/actors.md",
-    "docs/architecture.md",
-    "docs/backup.md",
-    "docs/commands.md",
-    "docs/harness.md",
-    "docs/hosts.md",
-    "docs/inspection.md",
-    "docs/performance.md",
-    "docs/operations.md",
-    "docs/protocol.md",
-    "docs/security.md",
-    "docs/testing.md",
-];
+/// Folders whose modules must not import each other in a cycle.
+const LAYERED: [&str; 5] = [SOURCES[0], SOURCES[1], SOURCES[2], SOURCES[3], "src/resp"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -44,10 +28,10 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Files below a directory, by name of extension, in a fixed order.
-fn files(below: &str, extension: &str) -> Vec<PathBuf> {
+/// The files with this extension below `folder`, sorted.
+fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut open = vec![root().join(below)];
+    let mut open = vec![root().join(folder)];
     while let Some(dir) = open.pop() {
         for entry in fs::read_dir(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()))
         {
@@ -60,34 +44,45 @@ fn files(below: &str, extension: &str) -> Vec<PathBuf> {
         }
     }
     found.sort();
-    assert!(!found.is_empty(), "no {extension} files below {below}");
+    assert!(!found.is_empty(), "no {extension} files below {folder}");
     found
 }
 
-/// Every Rust file of the packages, tests included, with its name from the root and its text.
+/// The relative path and the text of every Rust file, including tests.
 fn rust_files() -> Vec<(String, String)> {
     ["src", "tests", "actors"]
         .iter()
-        .flat_map(|below| files(below, "rs"))
-        .map(|path| {
-            let name = path.strip_prefix(root()).unwrap().display().to_string();
-            let text = fs::read_to_string(&path).unwrap();
-            (name, text)
-        })
+        .flat_map(|folder| files(folder, "rs"))
+        .map(|path| (relative(&path), fs::read_to_string(&path).unwrap()))
         .collect()
 }
 
-fn is_source(name: &str) -> bool {
-    SOURCES.iter().any(|below| name.starts_with(&format!("{below}/")))
+/// The Markdown pages whose links and commands are checked.
+fn pages() -> Vec<String> {
+    let docs = files("docs", "md").into_iter().map(|path| relative(&path));
+    docs.chain(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(str::to_owned)).collect()
 }
 
-/// Fails with every finding, not only the first.
+fn relative(path: &Path) -> String {
+    path.strip_prefix(root()).unwrap().display().to_string()
+}
+
+fn is_test(file: &str) -> bool {
+    file.contains("/tests/") || file.ends_with("tests.rs")
+}
+
+fn is_source(name: &str) -> bool {
+    SOURCES.iter().any(|folder| name.starts_with(&format!("{folder}/")))
+}
+
+/// Reports all findings, not only the first.
 #[track_caller]
-fn none(rule: &str, findings: Vec<String>) {
+fn assert_no_findings(rule: &str, findings: Vec<String>) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
 }
 
-/// The type that a line defines; none where it defines none. Indented lines count: macros have types too.
+/// The name of the type that this line defines, if any. Indented lines count, because macros define
+/// types too.
 fn defined_type(line: &str) -> Option<&str> {
     let line = line.trim_start();
     let line = line.strip_prefix("pub").map_or(line, |rest| match rest.strip_prefix('(') {
@@ -100,34 +95,35 @@ fn defined_type(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn type_names_get_one_meaning() {
-    let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+fn shared_type_names_do_not_increase() {
+    let mut definitions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (file, text) in rust_files().into_iter().filter(|(name, _)| is_source(name)) {
-        if file.contains("/tests/") || file.ends_with("/tests.rs") {
+        if is_test(&file) {
             continue;
         }
-        for name in product(&text).lines().filter_map(defined_type) {
-            places.entry(name.to_owned()).or_default().insert(file.clone());
+        for name in production_code(&text).lines().filter_map(defined_type) {
+            definitions.entry(name.to_owned()).or_default().insert(file.clone());
         }
     }
-    places.retain(|_, files| files.len() > 1);
-    let listed: Vec<_> = places.iter().map(|(name, files)| format!("{name}: {files:?}")).collect();
+    definitions.retain(|_, files| files.len() > 1);
+    let listed: Vec<_> =
+        definitions.iter().map(|(name, files)| format!("{name}: {files:?}")).collect();
     assert!(
-        places.len() <= SHARED_TYPE_NAMES,
+        definitions.len() <= SHARED_TYPE_NAMES,
         "{} type names are defined in more than one file, {SHARED_TYPE_NAMES} are allowed; give a \
          new type a name of its own:\n  {}",
-        places.len(),
+        definitions.len(),
         listed.join("\n  ")
     );
 }
 
 /// A file's text without its comments and its inline test module, which ends the file.
-fn product(text: &str) -> String {
+fn production_code(text: &str) -> String {
     let inline_tests = text.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at).find(|at| {
         text[*at..].lines().nth(1).is_some_and(|declaration| declaration.ends_with('{'))
     });
-    let product = &text[..inline_tests.unwrap_or(text.len())];
-    product
+    let production_code = &text[..inline_tests.unwrap_or(text.len())];
+    production_code
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"))
         .collect::<Vec<_>>()
@@ -138,52 +134,81 @@ fn product(text: &str) -> String {
 fn only_an_inline_test_module_is_left_out() {
     let text =
         "#[cfg(test)]\nmod tests;\nuse crate::a;\n#[cfg(test)]\nmod more {\n    use crate::b;\n}";
-    assert_eq!(imported(&product(text)), BTreeSet::from(["a"]));
+    assert_eq!(paths(&production_code(text)), [["crate", "a"]]);
 }
 
-/// The modules that a text names behind `crate::`, alone or in a list.
-fn imported(text: &str) -> BTreeSet<&str> {
-    let mut names = BTreeSet::new();
-    for (at, path) in text.match_indices("crate::") {
-        let (mut depth, mut begins) = (0, true);
-        let rest = &text[at + path.len()..];
-        for (at, c) in rest.char_indices() {
-            match c {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                ',' if depth == 1 => begins = true,
-                c if c.is_alphanumeric() && begins => {
-                    let word =
-                        rest[at..].split(|c: char| !(c.is_alphanumeric() || c == '_')).next();
-                    names.extend(word);
-                    begins = false;
-                }
-                _ => {}
+/// The paths in `text` that start with `crate` or `super`, with `use` groups expanded.
+fn paths(text: &str) -> Vec<Vec<&str>> {
+    let is_name = |c: char| c.is_alphanumeric() || c == '_';
+    let mut found = Vec::new();
+    let (mut rest, mut path, mut groups) = (text, Vec::new(), Vec::<Vec<&str>>::new());
+    while let Some(first) = rest.chars().next() {
+        let length = rest.find(|c| !is_name(c)).unwrap_or(rest.len()).max(first.len_utf8());
+        let (token, after) = rest.split_at(length);
+        rest = after;
+        if is_name(first) && (!path.is_empty() || matches!(token, "crate" | "super")) {
+            path.push(token);
+            if let Some(after) = rest.strip_prefix("::") {
+                rest = after;
+            } else {
+                found.push(std::mem::take(&mut path));
             }
-            if depth == 0 {
-                break;
+            continue;
+        }
+        match first {
+            '{' if !path.is_empty() => groups.push(path.clone()),
+            ',' => path = groups.last().cloned().unwrap_or_default(),
+            _ if first.is_whitespace() => {}
+            _ => {
+                groups.pop_if(|_| first == '}');
+                path.clear();
             }
         }
     }
-    names
+    found.retain(|path| path.len() > 1);
+    found
 }
 
-/// For each module below a package's root, a file or a folder, those that it imports and the file that does.
-fn imports(below: &str) -> BTreeMap<String, BTreeMap<String, String>> {
+#[test]
+fn use_groups_are_expanded() {
+    let text =
+        "use crate::{\n    a::{b, c::d},\n    e as f,\n};\npub(super) fn g() { super::h(i, j) }";
+    let found: Vec<_> = paths(text).iter().map(|path| path.join("::")).collect();
+    assert_eq!(found, ["crate::a::b", "crate::a::c::d", "crate::e", "super::h"]);
+}
+
+/// The module path of a source file or folder within its package.
+fn module_path(file: &str) -> Vec<&str> {
+    let names = file.trim_end_matches(".rs").split('/').skip_while(|name| *name != "src").skip(1);
+    names.filter(|name| !matches!(*name, "mod" | "lib" | "main")).collect()
+}
+
+/// For each module directly below `folder`, the sibling modules that it imports, each with an
+/// importing file. An item of the folder's own `mod.rs` or `lib.rs` counts as the module `self`.
+fn imports(folder: &str) -> BTreeMap<String, BTreeMap<String, String>> {
+    let base = module_path(folder);
+    let mut sources = rust_files();
+    sources.retain(|(file, _)| file.starts_with(&format!("{folder}/")) && !is_test(file));
+    let child = |path: &[&str]| Some((*path.strip_prefix(&base[..])?.first()?).to_owned());
+    let modules: BTreeSet<_> =
+        sources.iter().filter_map(|(file, _)| child(&module_path(file))).collect();
     let mut imports: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-    let sources = rust_files().into_iter().filter_map(|(file, text)| {
-        let inner = file.strip_prefix(&format!("{below}/"))?;
-        let module = inner.split(['/', '.']).next()?.to_owned();
-        let tests = inner.contains("/tests/") || inner.ends_with("/tests.rs");
-        (!tests && module != "lib" && module != "main").then_some((module, file, text))
-    });
-    let sources: Vec<_> = sources.collect();
-    let modules: BTreeSet<_> = sources.iter().map(|(module, ..)| module.as_str()).collect();
-    for (module, file, text) in &sources {
-        for name in imported(&product(text)) {
-            if name != module && modules.contains(name) {
-                let of = imports.entry(module.clone()).or_default();
-                of.insert(name.to_owned(), file.clone());
+    for (file, text) in &sources {
+        let own_path = module_path(file);
+        let importer = child(&own_path).unwrap_or("self".to_owned());
+        let text = production_code(text);
+        if importer == "self" {
+            let used = modules.iter().filter(|module| text.contains(&format!("{module}::")));
+            imports.entry(importer).or_default().extend(used.map(|m| (m.clone(), file.clone())));
+            continue;
+        }
+        for path in paths(&text) {
+            let ups = path.iter().take_while(|name| **name == "super").count();
+            let start = if ups == 0 { &[] } else { &own_path[..own_path.len() - ups] };
+            let Some(imported) = child(&[start, &path[ups.max(1)..]].concat()) else { continue };
+            let imported = if modules.contains(&imported) { imported } else { "self".to_owned() };
+            if imported != importer {
+                imports.entry(importer.clone()).or_default().insert(imported, file.clone());
             }
         }
     }
@@ -191,14 +216,11 @@ fn imports(below: &str) -> BTreeMap<String, BTreeMap<String, String>> {
 }
 
 #[test]
-fn no_modules_import_each_other_in_a_circle() {
-    assert_eq!(
-        imported("use crate::{\n    a::{b, c::d},\n    e,\n};\nuse crate::f::g; crate::h(i)"),
-        BTreeSet::from(["a", "e", "f", "h"])
-    );
-    let mut circles = Vec::new();
-    for below in ["src", "actors/src"] {
-        let imports = imports(below);
+fn modules_have_no_import_cycles() {
+    let mut cycles = Vec::new();
+    for folder in LAYERED {
+        let imports = imports(folder);
+        assert!(imports.len() > 3, "no imports found in {folder}: {imports:?}");
         for (module, others) in &imports {
             for (other, file) in others {
                 let (mut reached, mut open) = (BTreeSet::new(), vec![other]);
@@ -208,27 +230,27 @@ fn no_modules_import_each_other_in_a_circle() {
                     }
                 }
                 if reached.contains(module) {
-                    circles.push(format!("{file} imports {other}, which leads back to {module}"));
+                    cycles.push(format!("{file} imports {other}, which leads back to {module}"));
                 }
             }
         }
     }
-    none("modules are layers: who is below does not import who is above", circles);
+    assert_no_findings("a lower layer must not import a higher one", cycles);
 }
 
 #[test]
-fn modules_open_with_their_idea() {
-    let silent = rust_files()
+fn every_file_has_a_module_comment() {
+    let undocumented = rust_files()
         .into_iter()
         .filter(|(_, text)| !text.starts_with("//! "))
         .map(|(name, _)| name)
         .collect();
-    none("a file opens with `//! ` and its idea", silent);
+    assert_no_findings("every file needs a module comment", undocumented);
 }
 
 #[test]
 fn nothing_is_left_unfinished() {
-    // Put together here, so that this file does not find itself.
+    // The words are assembled, so that this file does not match itself.
     let words = [("TO", "DO"), ("FIX", "ME"), ("XX", "X:"), ("dbg", "!("), ("todo", "!(")];
     let words = words.map(|(a, b)| format!("{a}{b}"));
     let mut found = Vec::new();
@@ -239,7 +261,7 @@ fn nothing_is_left_unfinished() {
             }
         }
     }
-    none("finish it, or say in an issue what is missing", found);
+    assert_no_findings("finish the work, or file an issue", found);
 }
 
 /// The names of a manifest's table of dependencies.
@@ -272,12 +294,12 @@ fn dynamo(arguments: &[&str]) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// `dynamo X` or `cargo run --release -- X` in a text, for every X.
+/// Every subcommand X that the text shows as `dynamo X` or `cargo run --release -- X`.
 fn commands_named(text: &str) -> BTreeSet<String> {
     let mut named = BTreeSet::new();
     for before in ["dynamo ", "--release -- "] {
         for (at, _) in text.match_indices(before) {
-            // Only where it is typed: `dynamo …`, or a line that starts with it.
+            // Only typed commands count: after a backtick, a slash or a line break.
             let typed = text[..at].chars().next_back().is_none_or(|c| "`/\n".contains(c));
             if before == "dynamo " && !typed {
                 continue;
@@ -293,12 +315,12 @@ fn commands_named(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn commands_of_the_texts_exist() {
+fn documented_commands_exist() {
     let help = dynamo(&["--help"]);
     let readme = commands_named(&read("README.md"));
     assert!(readme.contains("up") && readme.contains("kill"), "{readme:?}");
-    for text in TEXTS {
-        for command in commands_named(&read(text)) {
+    for text in pages() {
+        for command in commands_named(&read(&text)) {
             assert!(help.contains(&format!("\n  {command} ")), "{text} names `dynamo {command}`");
         }
     }
@@ -323,7 +345,8 @@ fn fields(of: &str) -> Vec<String> {
     fields
 }
 
-/// Whether the shipped file shows a field and says above it, or above all nodes, what it means.
+/// Whether the shipped `cluster.toml` shows the field with a comment. Node fields share one
+/// comment.
 fn described(shipped: &str, of: &str, field: &str) -> bool {
     let lines: Vec<_> = shipped.lines().collect();
     // `secret` and `password` are shown commented out.
@@ -339,27 +362,27 @@ fn described(shipped: &str, of: &str, field: &str) -> bool {
 #[test]
 fn every_field_of_the_configuration_is_documented() {
     let shipped = read("cluster.toml");
-    let operations = read("docs/operations.md");
+    let reference = read("docs/configuration.md");
     let mut missing = Vec::new();
     for of in ["ClusterFile", "TlsFile", "LimitsFile", "LoggingFile", "NodeFile"] {
         for field in fields(of) {
-            // Tables: their fields are in the other structs.
+            // These are tables, whose fields are in the other structs.
             if ["limits", "logging", "node", "tls"].contains(&field.as_str()) {
                 continue;
             }
             if !described(&shipped, of, &field) {
                 missing.push(format!("{field} is not shown and described in cluster.toml"));
             }
-            if !operations.contains(&format!("`{field}`")) {
-                missing.push(format!("{field} is not in docs/operations.md"));
+            if !reference.contains(&format!("`{field}`")) {
+                missing.push(format!("{field} is not in docs/configuration.md"));
             }
         }
     }
-    none("every field of cluster.toml is documented", missing);
+    assert_no_findings("every field of cluster.toml is documented", missing);
 }
 
 #[test]
-fn every_message_is_in_the_table_of_the_protocol() {
+fn every_message_is_documented() {
     let text = read("docs/protocol.md");
     let mut rows: Vec<(u16, String)> = Vec::new();
     for line in text.lines() {
@@ -388,9 +411,9 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn links_resolve() {
     let mut broken = Vec::new();
-    for name in TEXTS {
+    for name in &pages() {
         let text = read(name);
         let dir = root().join(name).parent().unwrap().to_owned();
         for link in links(&text).into_iter().filter(|link| !link.contains("://")) {
@@ -407,11 +430,11 @@ fn links_lead_somewhere() {
             }
         }
     }
-    none("links lead to files and headings that exist", broken);
+    assert_no_findings("links lead to files and headings that exist", broken);
 }
 
 #[test]
-fn scenario_of_the_docs_is_the_one_that_runs() {
+fn documented_scenario_matches_its_test() {
     let shown = format!("```rust\n{}```", read("tests/scenario.rs"));
     assert!(
         read("docs/testing.md").contains(&shown),
@@ -420,11 +443,9 @@ fn scenario_of_the_docs_is_the_one_that_runs() {
 }
 
 #[test]
-fn every_text_of_docs_is_checked_and_linked_from_the_readme() {
+fn readme_links_every_page() {
     let readme = read("README.md");
-    for path in files("docs", "md") {
-        let name = path.strip_prefix(root()).unwrap().display().to_string();
-        assert!(TEXTS.contains(&name.as_str()), "{name} is not in TEXTS of this file");
+    for name in pages().iter().filter(|name| *name != "README.md") {
         assert!(readme.contains(&format!("({name})")), "README.md does not link {name}");
     }
 }
