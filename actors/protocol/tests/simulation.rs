@@ -26,8 +26,8 @@ mod seeds;
 mod sim;
 
 use sim::{
+    controls::Mutant,
     invariants::Violation,
-    mutant::Mutant,
     node::Strategy,
     world::{Ended, World},
 };

@@ -1,28 +1,16 @@
 //! Expiry: how it is set and read, and that a passed one leaves a tombstone whatever the command.
 
+use crate::{DELETED, NOW, live, run, run_within, until};
 use proptest::prelude::*;
-use simpledynamo_protocol::{
-    command::{Applied, Command, Condition, Context, ExpireIf, Expiry, Reply, TtlUnit, apply},
-    record::{Datum, Value},
+use simpledynamo_data::{
+    operation::{Command, Condition, ExpireIf, Expiry, Reply, TtlUnit},
+    value::{Datum, Value},
 };
-
-const NOW: u64 = 1_000_000;
-const CONTEXT: Context = Context::new(NOW, 32);
-const DELETED: Option<Datum> = Some(Datum::Tombstone { at: NOW });
-
-fn live(value: &str, expires_at: Option<u64>) -> Datum {
-    Datum::Live { value: value.into(), expires_at }
-}
-
-fn run(command: Command, current: Option<&Datum>) -> (Reply, Option<Datum>) {
-    let Applied { next, reply } = apply(&command, current, CONTEXT);
-    (reply, next)
-}
 
 #[test]
 fn expireat_heeds_its_option() {
     use ExpireIf::{Always, Earlier, Later, None as IfNone, Some as IfSome};
-    let (none, at_9) = (live("v", None), live("v", Some(NOW + 9)));
+    let (none, at_9) = (live("v"), until("v", NOW + 9));
     for (only, current, at, changes) in [
         (Always, &none, 5, true),
         (Always, &at_9, 5, true),
@@ -40,7 +28,7 @@ fn expireat_heeds_its_option() {
         (Earlier, &at_9, 10, false),
     ] {
         let done = run(Command::ExpireAt { at: NOW + at, only }, Some(current));
-        let next = changes.then(|| live("v", Some(NOW + at)));
+        let next = changes.then(|| until("v", NOW + at));
         assert_eq!(done, (Reply::Int(i64::from(changes)), next), "{only:?} {current:?} {at}");
         let absent = run(Command::ExpireAt { at: NOW + at, only }, None);
         assert_eq!(absent, (Reply::Int(0), None));
@@ -49,7 +37,7 @@ fn expireat_heeds_its_option() {
 
 #[test]
 fn expireat_with_a_passed_stamp_deletes_where_its_option_holds() {
-    let at_9 = live("v", Some(NOW + 9));
+    let at_9 = until("v", NOW + 9);
     let expire = |at, only| run(Command::ExpireAt { at, only }, Some(&at_9));
     assert_eq!(expire(NOW, ExpireIf::Always), (Reply::Int(1), DELETED));
     assert_eq!(expire(0, ExpireIf::Earlier), (Reply::Int(1), DELETED));
@@ -59,21 +47,21 @@ fn expireat_with_a_passed_stamp_deletes_where_its_option_holds() {
 
 #[test]
 fn an_expiry_that_is_already_so_is_no_change() {
-    let at_9 = live("v", Some(NOW + 9));
+    let at_9 = until("v", NOW + 9);
     let same = Command::ExpireAt { at: NOW + 9, only: ExpireIf::Always };
     assert_eq!(run(same, Some(&at_9)), (Reply::Int(1), None));
     let bulk = Reply::Bulk("v".into());
     assert_eq!(run(Command::GetEx(Expiry::At(NOW + 9)), Some(&at_9)), (bulk.clone(), None));
-    assert_eq!(run(Command::GetEx(Expiry::Clear), Some(&live("v", None))), (bulk, None));
+    assert_eq!(run(Command::GetEx(Expiry::Clear), Some(&live("v"))), (bulk, None));
 }
 
 #[test]
 fn getex_replies_the_value_whatever_it_does_to_the_expiry() {
-    let at_9 = live("v", Some(NOW + 9));
+    let at_9 = until("v", NOW + 9);
     for (expiry, next) in [
         (Expiry::Keep, None),
-        (Expiry::Clear, Some(live("v", None))),
-        (Expiry::At(NOW + 1), Some(live("v", Some(NOW + 1)))),
+        (Expiry::Clear, Some(live("v"))),
+        (Expiry::At(NOW + 1), Some(until("v", NOW + 1))),
         (Expiry::At(NOW), DELETED),
         (Expiry::At(0), DELETED),
     ] {
@@ -85,9 +73,9 @@ fn getex_replies_the_value_whatever_it_does_to_the_expiry() {
 
 #[test]
 fn persist_removes_an_expiry_once() {
-    let done = run(Command::Persist, Some(&live("v", Some(NOW + 9))));
-    assert_eq!(done, (Reply::Int(1), Some(live("v", None))));
-    assert_eq!(run(Command::Persist, Some(&live("v", None))), (Reply::Int(0), None));
+    let done = run(Command::Persist, Some(&until("v", NOW + 9)));
+    assert_eq!(done, (Reply::Int(1), Some(live("v"))));
+    assert_eq!(run(Command::Persist, Some(&live("v"))), (Reply::Int(0), None));
     assert_eq!(run(Command::Persist, None), (Reply::Int(0), None));
 }
 
@@ -107,9 +95,9 @@ fn ttl_counts_what_is_left_and_rounds_seconds_to_the_nearest() {
         (u64::MAX - NOW, AtMillis, i64::MAX),
         (u64::MAX - NOW, AtSeconds, (u64::MAX / 1000) as i64),
     ] {
-        let done = run(Command::Ttl(unit), Some(&live("v", Some(NOW + left))));
+        let done = run(Command::Ttl(unit), Some(&until("v", NOW + left)));
         assert_eq!(done, (Reply::Int(count), None), "{left} {unit:?}");
-        assert_eq!(run(Command::Ttl(unit), Some(&live("v", None))), (Reply::Int(-1), None));
+        assert_eq!(run(Command::Ttl(unit), Some(&live("v"))), (Reply::Int(-1), None));
         assert_eq!(run(Command::Ttl(unit), None), (Reply::Int(-2), None));
         assert_eq!(run(Command::Ttl(unit), DELETED.as_ref()), (Reply::Int(-2), None));
     }
@@ -117,9 +105,9 @@ fn ttl_counts_what_is_left_and_rounds_seconds_to_the_nearest() {
 
 #[test]
 fn a_value_ends_at_its_stamp_not_after_it() {
-    let ends_now = live("v", Some(NOW));
+    let ends_now = until("v", NOW);
     assert_eq!(run(Command::Get, Some(&ends_now)), (Reply::Nil, DELETED));
-    let ends_next = live("v", Some(NOW + 1));
+    let ends_next = until("v", NOW + 1);
     assert_eq!(run(Command::Get, Some(&ends_next)), (Reply::Bulk("v".into()), None));
 }
 
@@ -218,10 +206,10 @@ proptest! {
     fn what_is_written_has_not_expired_and_fits(
         command in command(), current in prop::option::of(datum()),
     ) {
-        let (reply, next) = run(command, current.as_ref());
+        let (reply, next) = run_within(32, command, current.as_ref());
         if let Some(next) = next {
             prop_assert!(!next.expired(NOW));
-            prop_assert!(next.value().is_none_or(|value| value.len() <= CONTEXT.value_bytes_max));
+            prop_assert!(next.value().is_none_or(|value| value.len() <= 32));
             prop_assert!(!matches!(reply, Reply::Error(_)) || next.value().is_none());
         }
     }

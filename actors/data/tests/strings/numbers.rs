@@ -1,32 +1,15 @@
 //! INCRBY and INCRBYFLOAT on what a key may hold.
 
-use simpledynamo_protocol::{
-    command::{Applied, Command, Context, Reply, apply},
-    record::Datum,
+use crate::{TOO_LONG, error, live, run, until};
+use simpledynamo_data::{
+    operation::{Command, Reply},
+    value::Datum,
 };
 
-const CONTEXT: Context = Context::new(1_000_000, 64);
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
-
-fn live(value: &str) -> Datum {
-    Datum::Live { value: value.into(), expires_at: None }
-}
-
-fn until(value: &str, expires_at: u64) -> Datum {
-    Datum::Live { value: value.into(), expires_at: Some(expires_at) }
-}
-
-fn run(command: Command, current: Option<&Datum>) -> (Reply, Option<Datum>) {
-    let Applied { next, reply } = apply(&command, current, CONTEXT);
-    (reply, next)
-}
-
-fn error(text: &str) -> (Reply, Option<Datum>) {
-    (Reply::Error(text.to_owned()), None)
-}
 
 fn by(increment: &str) -> Command {
     Command::IncrByFloat(increment.into())
@@ -95,7 +78,6 @@ fn what_is_no_number_or_gives_none_is_refused_and_left() {
 
 #[test]
 fn a_sum_longer_than_the_largest_value_is_refused() {
-    let too_long = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
     assert!(matches!(run(by("1.5e63"), None), (Reply::Bulk(sum), Some(_)) if sum.len() == 64));
-    assert_eq!(run(by("1.5e64"), None), error(too_long));
+    assert_eq!(run(by("1.5e64"), None), error(TOO_LONG));
 }

@@ -1,40 +1,18 @@
 //! SET and its kin, APPEND and the ranges: replies, error texts and what the key holds afterwards.
 
-use simpledynamo_protocol::{
-    command::{Applied, Command, Condition, Context, Expiry, Reply, apply},
-    record::{Datum, Value},
+use crate::{DELETED, NOW, TOO_LONG, error, live, run, run_within, until};
+use simpledynamo_data::{
+    operation::{Command, Condition, Expiry, Reply},
+    value::{Datum, Value},
 };
-
-const NOW: u64 = 1_000_000;
-const CONTEXT: Context = Context::new(NOW, 16);
-const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
-
-fn live(value: &str) -> Datum {
-    Datum::Live { value: value.into(), expires_at: None }
-}
-
-fn until(value: &str, expires_at: u64) -> Datum {
-    Datum::Live { value: value.into(), expires_at: Some(expires_at) }
-}
 
 fn bulk(value: &str) -> Reply {
     Reply::Bulk(value.into())
 }
 
-fn run(command: Command, current: Option<&Datum>) -> (Reply, Option<Datum>) {
-    let Applied { next, reply } = apply(&command, current, CONTEXT);
-    (reply, next)
-}
-
 fn set(condition: Condition, expiry: Expiry, get: bool) -> Command {
     Command::Set { value: "new".into(), condition, expiry, get }
 }
-
-fn error(text: &str) -> (Reply, Option<Datum>) {
-    (Reply::Error(text.to_owned()), None)
-}
-
-const DELETED: Option<Datum> = Some(Datum::Tombstone { at: NOW });
 
 #[test]
 fn get_and_strlen_and_exists_and_type_read_without_a_change() {
@@ -146,6 +124,7 @@ fn setrange_overwrites_and_fills_a_gap_with_zeros() {
 
 #[test]
 fn append_and_setrange_stop_at_the_largest_value() {
+    let run = |command, current| run_within(16, command, current);
     let (full, over) = ("x".repeat(16), "x".repeat(17));
     let old = live("0123456789");
     assert_eq!(run(Command::Append("abcdef".into()), Some(&old)).0, Reply::Int(16));

@@ -9,8 +9,8 @@
 //! coordinator writes the larger back, and they are compared again.
 
 use super::{
+    controls::Mutant,
     disk::Origin,
-    mutant::Mutant,
     node::{Around, Node, Out},
 };
 use simpledynamo_protocol::{

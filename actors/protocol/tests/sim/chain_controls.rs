@@ -1,8 +1,8 @@
 //! Rules of the chain broken on purpose, from outside like the others.
 
 use super::{
+    controls::{Mutant, Tamper},
     disk::Disk,
-    mutant::{Mutant, Tamper},
     node::{Around, Node},
 };
 use simpledynamo_protocol::{

@@ -2,9 +2,9 @@
 //! and acceptor.
 
 use super::{
+    controls::Mutant,
     disk::Origin,
     invariants::Fact,
-    mutant::Mutant,
     node::{Around, Node, Out, Strategy},
 };
 use simpledynamo_protocol::{

@@ -62,7 +62,7 @@ pub struct Tamper {
     before: BTreeMap<Key, (Ballot, Known)>,
     /// Requests not yet answered.
     open: BTreeMap<Key, Vec<Request>>,
-    pub(super) in_flight: super::chain_mutant::InFlight,
+    pub(super) in_flight: super::chain_controls::InFlight,
 }
 
 impl Tamper {

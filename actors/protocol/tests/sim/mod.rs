@@ -18,15 +18,15 @@
 //! [`proposer`]: simpledynamo_protocol::register::proposer
 //! [`acceptor`]: simpledynamo_protocol::register::acceptor
 
-pub mod catchup;
-pub mod chain_mutant;
-pub mod chained;
+pub mod catch_up;
+pub mod chain_controls;
+pub mod chain_node;
 pub mod chaos;
 pub mod clients;
+pub mod controls;
 pub mod disk;
 pub mod faults;
 pub mod invariants;
-pub mod mutant;
 pub mod node;
 pub mod rng;
 pub mod world;

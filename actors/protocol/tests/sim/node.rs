@@ -1,9 +1,9 @@
 //! One simulated node: router, failure detector, coordinators and replica around one disk.
 
 use super::{
+    controls::{Mutant, Tamper},
     disk::{Disk, Kept, Origin},
     invariants::Fact,
-    mutant::{Mutant, Tamper},
     rng::Rng,
 };
 use simpledynamo_protocol::{
@@ -85,7 +85,7 @@ pub struct Node {
     watermarks: Watermarks,
     /// Given out; no coordinator has the number of a router.
     askers: u64,
-    pub(super) sync: super::catchup::Sync,
+    pub(super) sync: super::catch_up::Sync,
 }
 
 impl Node {
@@ -105,7 +105,7 @@ impl Node {
             known: BTreeMap::new(),
             watermarks: Watermarks::default(),
             askers: askers::ROUTER,
-            sync: super::catchup::Sync::default(),
+            sync: super::catch_up::Sync::default(),
             setup,
             acceptor,
             chain: None,
@@ -170,7 +170,7 @@ impl Node {
         self.known.clear();
         self.watermarks = Watermarks::default();
         self.tamper.crash();
-        self.sync = super::catchup::Sync::default();
+        self.sync = super::catch_up::Sync::default();
     }
 
     /// Its store is empty: it does not vote.

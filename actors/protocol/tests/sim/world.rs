@@ -4,8 +4,8 @@
 use super::{
     chaos::Chaos,
     clients::Clients,
+    controls::Mutant,
     invariants::{Fact, Invariants, Violation},
-    mutant::Mutant,
     node::{Around, Node, Out, Setup, Strategy},
     rng::Rng,
 };

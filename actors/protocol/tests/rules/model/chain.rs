@@ -19,7 +19,7 @@
 //!
 //! Caveat: no crashes, no copying, no doubled frames: the simulation has all three.
 
-use crate::copy_on_write::CopyOnWrite;
+use super::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
     chain::{self, Chain},
     command::{Command, Condition, Context, Expiry, Reply, apply},

@@ -18,7 +18,7 @@
 //!
 //! Caveat: no crashes, and no delay between a node and its own replica: the simulation has both.
 
-use crate::copy_on_write::CopyOnWrite;
+use super::copy_on_write::CopyOnWrite;
 use simpledynamo_protocol::{
     command::{Command, Condition, Context, Expiry, Reply, apply},
     effect::{Effect, Effects, Write},

@@ -4,7 +4,7 @@ mod ballots;
 mod chosen;
 mod counts;
 mod epochs;
-mod held;
+mod installs;
 mod promises;
 mod stamps;
 
@@ -70,7 +70,7 @@ pub struct Invariants {
     ballots: ballots::Ballots,
     promises: promises::Promises,
     chosen: chosen::Chosen,
-    held: held::Held,
+    held: installs::Held,
     counts: counts::Counts,
     epochs: epochs::Epochs,
 }
