@@ -21,6 +21,7 @@
 #![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
 #![allow(unreachable_pub, missing_docs, reason = "modules of a test")]
 
+mod fixtures;
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
 mod sim;

@@ -1,7 +1,10 @@
 //! Catching up, as a state machine between three replicas in memory: what is copied, what is
 //! repaired, what is left alone, and when a replica calls itself level.
 
-use crate::stores::{A, B, C, Store, Stores, hold, live, ring, stamp, stores, tombstone};
+use crate::{
+    fixtures::ring,
+    stores::{A, B, C, Store, Stores, hold, live, stamp, stores, tombstone},
+};
 use simpledynamo_protocol::{
     effect::Effects,
     message::{Ask, Message},

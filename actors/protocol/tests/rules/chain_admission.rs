@@ -1,13 +1,13 @@
 //! What seats that were kept say of a node that does not vote, and what becomes of them when it does.
 
+use crate::fixtures::chain_settings;
 use simpledynamo_protocol::{
-    chain::{Chain, Kept, Settings},
+    chain::{Chain, Kept},
     effect::{Effect, Effects, Write},
     register::acceptor::{Durable, VoterState},
     ring::{NodeId, Ring},
     time::Time,
 };
-use std::time::Duration;
 
 const ME: NodeId = NodeId(5554);
 
@@ -16,15 +16,7 @@ fn ring() -> Ring {
 }
 
 fn chain(kept: &Kept, standing: VoterState) -> Chain {
-    let request_timeout = Duration::from_millis(100);
-    let settings = Settings {
-        me: ME,
-        ring: ring(),
-        request_timeout,
-        value_bytes_max: 64,
-        entities: simpledynamo_data::entity::EntityTypes::NONE,
-    };
-    Chain::new(settings, 2, Durable::default(), kept, standing, Time::default())
+    Chain::new(chain_settings(ME, ring()), 2, Durable::default(), kept, standing, Time::default())
 }
 
 fn seats(effects: &Effects) -> usize {

@@ -5,8 +5,10 @@
 //! and then copies the tombstone. The prepare is delayed. If the sweep removes the tombstone
 //! meanwhile, another replica promises with "nothing", and the old value wins.
 
-use crate::stores::{Stores, hold, live, ring, stores, tombstone};
-use simpledynamo_data::entity::EntityTypes;
+use crate::{
+    fixtures::{proposer_config, ring},
+    stores::{Stores, hold, live, stores, tombstone},
+};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::{Effect, Effects},
@@ -62,16 +64,7 @@ impl Scene {
             Acceptor::new(lagging, durable, VoterState::Voter);
         let ages = (Duration::ZERO, ROUND_EVERY / 2);
         let sweep = Sweep::new(first, ring(), ages, Ask::default()).unwrap();
-        let config = Config {
-            me: lagging,
-            replicas,
-            read_quorum: 2,
-            write_quorum: 2,
-            round_timeout: ROUND_TIMEOUT,
-            value_bytes_max: 100,
-            entities: EntityTypes::NONE,
-            contended: false,
-        };
+        let config = Config { round_timeout: ROUND_TIMEOUT, ..proposer_config(lagging, &replicas) };
         let proposer = Proposer::new(key(), config, Known::default(), Ask::default(), 1);
         Scene { stores, sweep, proposer, lagging, watches_early }
     }

@@ -9,6 +9,8 @@
 #![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
 #![allow(unreachable_pub, reason = "modules of a test")]
 
+#[path = "../fixtures/mod.rs"]
+mod fixtures;
 mod histories;
 mod stores;
 

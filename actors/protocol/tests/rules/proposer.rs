@@ -2,6 +2,7 @@
 //! ballot is refused, and otherwise only after its time. Before its router's patience ends it says
 //! what it knows.
 
+use crate::fixtures::{TIMEOUT, proposer_config, router_config};
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects},
@@ -14,7 +15,7 @@ use simpledynamo_protocol::{
         ballot::{Ballot, Stamp},
         dedup::{DedupTable, OpId},
     },
-    register::proposer::{Config, Known, LAST_REPLICA_WAIT, Proposer},
+    register::proposer::{Known, LAST_REPLICA_WAIT, Proposer},
     ring::{NodeId, Ring},
     routing::{self, Routing, Step, Verdict},
     time::{Now, Time},
@@ -25,7 +26,7 @@ const ME: NodeId = NodeId(5554);
 const B: NodeId = NodeId(5558);
 const C: NodeId = NodeId(5560);
 const ROUTER: NodeId = NodeId(5562);
-const ROUND: Duration = Duration::from_millis(100);
+
 const WALL: u64 = 1_700_000_000_000;
 
 fn key() -> Key {
@@ -68,16 +69,7 @@ struct Bench {
 
 impl Bench {
     fn new(known: Known) -> Bench {
-        let config = Config {
-            me: ME,
-            replicas: vec![ME, B, C],
-            read_quorum: 2,
-            write_quorum: 2,
-            round_timeout: ROUND,
-            value_bytes_max: 1 << 20,
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-            contended: false,
-        };
+        let config = proposer_config(ME, &[ME, B, C]);
         let proposer = Proposer::new(key(), config, known, Ask::default(), 7);
         Bench { proposer, sent: Vec::new(), begins: 0, answers: Vec::new() }
     }
@@ -188,7 +180,7 @@ fn done() -> Outcome {
 fn a_replica_that_does_not_vote_leaves_the_others_their_full_time() {
     for mut bench in [Bench::preparing(), Bench::accepting()] {
         bench.no_vote(3, B, 1);
-        assert_eq!(bench.proposer.next_wake(), Some(Time(0) + ROUND));
+        assert_eq!(bench.proposer.next_wake(), Some(Time(0) + TIMEOUT));
     }
 }
 
@@ -258,7 +250,7 @@ fn a_round_that_cannot_find_a_quorum_ends_at_once() {
         bench.no_vote(3, B, 1);
         bench.no_vote(4, C, 1);
         let back_off = bench.proposer.next_wake().expect("a pause");
-        assert!(back_off < at(4).mono + ROUND / 2, "{back_off}");
+        assert!(back_off < at(4).mono + TIMEOUT / 2, "{back_off}");
         bench.wake(back_off);
         assert_eq!(bench.begins, begun + 1, "a fresh ballot is begun");
     }
@@ -339,23 +331,10 @@ fn patience_ends_a_round_that_can_do_no_harm() {
     assert_eq!(bench.answers, [Outcome::NotProposed(Reason::NoQuorum)]);
 }
 
-/// A router that makes no reads itself.
-fn coordinators_only() -> routing::Config {
-    routing::Config {
-        entities: simpledynamo_data::entity::EntityTypes::NONE,
-        request_timeout: ROUND,
-        deadline: ROUND,
-        hedge: ROUND,
-        lifetime: Duration::from_secs(1_800),
-        reads: None,
-        chains: false,
-    }
-}
-
 /// A router and the coordinator at the only replica left of three, in simulated time.
 fn with_two_dead(known: Known, deadline: Duration, latency: u64) -> Verdict {
     let ring = Ring::new([ME, B, C], 3);
-    let config = routing::Config { deadline, ..coordinators_only() };
+    let config = routing::Config { hedge: TIMEOUT, ..router_config(deadline) };
     let mut routing = Routing::new(ROUTER, 1, ring, config);
     let suspected = |node| node != ME;
     let mut bench = Bench::new(known);
@@ -509,5 +488,5 @@ fn a_spared_replica_is_waited_for_no_longer_than_any_last_one() {
     silent.message(1, ME, state(Held::Nothing));
     let late = silent.proposer.next_wake().expect("the spared is asked a little later");
     silent.wake(late);
-    assert_eq!(silent.proposer.next_wake(), Some(late + ROUND));
+    assert_eq!(silent.proposer.next_wake(), Some(late + TIMEOUT));
 }

@@ -1,5 +1,6 @@
 //! The router's rules, one test each: it fails when the rule is taken out of `routing.rs`.
 
+use crate::fixtures::router_config;
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},
@@ -26,15 +27,8 @@ struct Router {
 impl Router {
     fn new() -> Router {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3);
-        let config = Config {
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-            request_timeout: Duration::from_millis(100),
-            deadline: Duration::from_millis(1_000),
-            hedge: Duration::MAX,
-            lifetime: Duration::from_millis(60_000),
-            reads: None,
-            chains: false,
-        };
+        let config =
+            Config { lifetime: Duration::from_secs(60), ..router_config(Duration::from_secs(1)) };
         let routing = Routing::new(ME, 7, ring, config);
         Router { routing, now: Time(0), suspected: Vec::new() }
     }

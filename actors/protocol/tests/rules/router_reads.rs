@@ -1,6 +1,7 @@
 //! Reads that a router makes itself: the rules, one test each. It fails when the rule is taken out of
 //! `routing/reading.rs`.
 
+use crate::fixtures::{TIMEOUT, router_config};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{Answer, Held, Message, NoVote, Outcome, Query, Reason, Round, State},
@@ -16,22 +17,14 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeSet, time::Duration};
 
 const WALL: u64 = 1_700_000_000_000;
-const TIMEOUT: Duration = Duration::from_millis(100);
 
 fn ring() -> Ring {
     Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3)
 }
 
 fn config(replicas: usize) -> Config {
-    Config {
-        entities: simpledynamo_data::entity::EntityTypes::NONE,
-        request_timeout: TIMEOUT,
-        deadline: Duration::from_secs(2),
-        hedge: Duration::from_millis(10),
-        lifetime: Duration::from_secs(1_800),
-        reads: Some(replicas / 2 + 1),
-        chains: false,
-    }
+    let (hedge, reads) = (Duration::from_millis(10), Some(replicas / 2 + 1));
+    Config { hedge, reads, ..router_config(Duration::from_secs(2)) }
 }
 
 /// The replicas of `x`.

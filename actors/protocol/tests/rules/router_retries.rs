@@ -1,5 +1,6 @@
 //! The router's decisions: whom it asks, how often, how long, and what it tells.
 
+use crate::fixtures::router_config;
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Outcome, Reason, Request},
@@ -51,15 +52,7 @@ impl Bench {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3);
         let key = Key::from("x");
         let replicas = ring.replicas_of(&key);
-        let config = Config {
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-            request_timeout: Duration::from_millis(100),
-            deadline,
-            hedge,
-            lifetime: Duration::from_secs(1_800),
-            reads: None,
-            chains,
-        };
+        let config = Config { hedge, chains, ..router_config(deadline) };
         let mut routing = Routing::new(ROUTER, 1, ring, config);
         let mut steps = Vec::new();
         let now = Now { mono: Time(0), wall: WALL, steady: WALL };

@@ -1,7 +1,10 @@
 //! The sweep, as a state machine between three replicas in memory: which tombstones are collected,
 //! and that expired keys are read.
 
-use crate::stores::{A, B, C, Stores, hold, live, ring, stores, tombstone};
+use crate::{
+    fixtures::ring,
+    stores::{A, B, C, Stores, hold, live, stores, tombstone},
+};
 use simpledynamo_protocol::{
     message::{Ask, Message},
     record::{Datum, Key, Record, Value},

@@ -7,7 +7,9 @@
 
 use bytes::Bytes;
 use simpledynamo_data::{
-    WatchedKey, exec_arguments,
+    WatchedKey,
+    common::splitmix,
+    exec_arguments,
     frame::Frame,
     value::{
         database::Database,
@@ -62,16 +64,14 @@ enum Broken {
     NoSweep,
 }
 
-/// splitmix64.
 struct Dice(Cell<u64>);
 
 impl Dice {
     fn roll(&self) -> u64 {
-        let state = self.0.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut state = self.0.get();
+        let number = splitmix::next(&mut state);
         self.0.set(state);
-        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        number
     }
 
     fn one_in(&self, n: u64) -> bool {

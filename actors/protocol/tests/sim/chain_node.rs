@@ -7,6 +7,7 @@ use super::{
     invariants::Fact,
     node::{Around, Node, Out, Strategy},
 };
+use crate::fixtures::{chain_settings, row};
 use simpledynamo_protocol::{
     chain::{self, Chain},
     effect::{Effects, Write},
@@ -14,7 +15,7 @@ use simpledynamo_protocol::{
         self, Actor, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row,
         chain::RegisterMessage,
     },
-    record::{Key, Record},
+    record::Key,
     register::{
         acceptor::{Durable, VoterState},
         digest,
@@ -37,13 +38,7 @@ impl Node {
         if self.setup.strategy != Strategy::Chain {
             return;
         }
-        let settings = chain::Settings {
-            me: self.id,
-            ring: self.setup.ring.clone(),
-            request_timeout: self.setup.routing.request_timeout,
-            value_bytes_max: self.setup.value_bytes_max,
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-        };
+        let settings = chain_settings(self.id, self.setup.ring.clone());
         let mut kept = self.disk.kept().chain.clone();
         if self.tamper.is(Mutant::VolatileSeat) {
             kept.seats = chain::Kept::first(&self.setup.ring, self.id).seats;
@@ -224,9 +219,4 @@ impl Node {
             facts.push(Fact::Stands { at: self.id, key, promise });
         }
     }
-}
-
-fn row(key: &Key, record: &Record) -> Row {
-    let (expires_at, deleted_at) = (record.datum.expires_at(), record.datum.deleted_at());
-    Row { key: key.clone(), stamp: record.stamp, expires_at, deleted_at }
 }

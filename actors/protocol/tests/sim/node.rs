@@ -6,6 +6,7 @@ use super::{
     invariants::Fact,
     rng::Rng,
 };
+use crate::fixtures::proposer_config;
 use simpledynamo_protocol::{
     chain::{self, Chain},
     command::Command,
@@ -24,7 +25,7 @@ use simpledynamo_protocol::{
     routing::{self, Routing, Step, Verdict},
     time::{Now, Time},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 /// What a node is made of; the same in each of its lives.
 #[derive(Clone, Debug)]
@@ -32,11 +33,9 @@ pub struct Setup {
     pub ring: Ring,
     pub keys: Vec<Key>,
     pub routing: routing::Config,
-    pub round_timeout: Duration,
     /// In a thousand: an idle coordinator is dropped, and then forgotten altogether.
     pub drop_idle: u64,
     pub forget: u64,
-    pub value_bytes_max: usize,
     pub strategy: Strategy,
 }
 
@@ -478,16 +477,8 @@ impl Node {
 
     fn proposer(&mut self, key: &Key, known: Known) -> Proposer {
         let quorum = if self.tamper.is(Mutant::QuorumOfOne) { 1 } else { 2 };
-        let config = proposer::Config {
-            me: self.id,
-            replicas: self.setup.ring.replicas_of(key),
-            read_quorum: quorum,
-            write_quorum: quorum,
-            round_timeout: self.setup.round_timeout,
-            value_bytes_max: self.setup.value_bytes_max,
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-            contended: false,
-        };
+        let config = proposer_config(self.id, &self.setup.ring.replicas_of(key));
+        let config = proposer::Config { read_quorum: quorum, write_quorum: quorum, ..config };
         let ask = self.ask();
         let seed = u64::from(self.id.0) << 32 | ask.asker;
         let mut proposer = Proposer::new(key.clone(), config, known, ask, seed);

@@ -9,6 +9,7 @@ use super::{
     node::{Around, Node, Out, Setup, Strategy},
     rng::Rng,
 };
+use crate::fixtures::router_config;
 use simpledynamo_protocol::{
     checker::history::History,
     message::{Envelope, Message},
@@ -124,21 +125,16 @@ impl World {
             ring: Ring::new(ids.clone(), 3),
             keys: keys.clone(),
             routing: routing::Config {
-                entities: simpledynamo_data::entity::EntityTypes::NONE,
-                request_timeout: Duration::from_millis(100),
-                deadline: Duration::from_micros(chaos.deadline),
                 hedge: Duration::from_micros(chaos.hedge),
-                lifetime: Duration::from_secs(1_800),
                 reads: (strategy == Strategy::Quorum).then_some(match mutant {
                     Some(Mutant::QuorumOfOne) => 1,
                     _ => 2,
                 }),
                 chains: strategy == Strategy::Chain,
+                ..router_config(Duration::from_micros(chaos.deadline))
             },
-            round_timeout: Duration::from_millis(100),
             drop_idle: chaos.drop_idle,
             forget: 300,
-            value_bytes_max: 1 << 20,
             strategy,
         };
         let mut world = World {

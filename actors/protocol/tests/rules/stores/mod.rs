@@ -1,9 +1,10 @@
 //! Three replicas in memory that answer anti-entropy's questions as production's do: the real
 //! acceptor and digests around a map in order of position.
 
+use crate::fixtures::{NODES, ring, row};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
-    message::{self, Listed, Message, Records, Row},
+    message::{self, Listed, Message, Records},
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
@@ -13,17 +14,13 @@ use simpledynamo_protocol::{
         acceptor::{Acceptor, Durable, VoterState},
         digest::Digests,
     },
-    ring::{NodeId, Position, Ring},
+    ring::{NodeId, Position},
 };
 use std::collections::BTreeMap;
 
-pub const A: NodeId = NodeId(5554);
-pub const B: NodeId = NodeId(5558);
-pub const C: NodeId = NodeId(5560);
-
-pub fn ring() -> Ring {
-    Ring::new([A, B, C], 3)
-}
+pub const A: NodeId = NODES[0];
+pub const B: NodeId = NODES[1];
+pub const C: NodeId = NODES[2];
 
 pub fn stamp(round: u64, version: u64) -> Stamp {
     Stamp { ballot: Ballot { round, node: B }, version }
@@ -101,8 +98,7 @@ impl Store {
                 break;
             }
             last = Some(*prefix);
-            let (expires_at, deleted_at) = (record.datum.expires_at(), record.datum.deleted_at());
-            rows.push(Row { key: key.clone(), stamp: record.stamp, expires_at, deleted_at });
+            rows.push(row(key, record));
         }
         let votes = self.acceptor.standing() == VoterState::Voter;
         Listed { ask: ask.ask, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
