@@ -18,15 +18,20 @@
 //!
 //! Caveat: no crashes, and no delay between a node and its own replica: the simulation has both.
 
-use super::copy_on_write::CopyOnWrite;
+use super::{
+    Rule, SAFE,
+    copy_on_write::CopyOnWrite,
+    oracle::{Clients, Workload},
+    verdict,
+};
+use crate::fixtures::proposer_config;
 use simpledynamo_protocol::{
-    command::{Command, Condition, Context, Expiry, Reply, apply},
+    command::Command,
     effect::{Effect, Effects, Write},
-    message::{Ask, Envelope, Message, Outcome, Promise, Request},
+    message::{Ask, Envelope, Message, Promise},
     record::{
-        Datum, Key, Record, Value,
+        Key, Record,
         ballot::{Ballot, Stamp},
-        dedup::OpId,
         stamp_of,
     },
     register::{
@@ -36,51 +41,21 @@ use simpledynamo_protocol::{
     ring::NodeId,
     time::{Now, Time},
 };
-use stateright::{Checker, Model, Property};
+use stateright::{Model, Property};
 use std::{collections::BTreeMap, time::Duration};
 
 /// Replicas; the first two coordinate.
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const COORDINATORS: usize = 2;
-const ROUTER: NodeId = NodeId(9);
 
-/// A rule broken on purpose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mutant {
-    /// A new owner builds on the lowest of the states that it was shown.
-    AdoptLowest,
-    /// One replica chooses.
-    QuorumOfOne,
-    /// States carry no record of what was applied.
-    NoExactlyOnce,
-}
-
-/// One try of an operation at a coordinator.
-#[derive(Clone, Debug)]
-struct Try {
-    op: usize,
-    coordinator: usize,
-    attempt: u32,
-}
-
-/// What is asked. Tries of one operation come in this order, any time apart.
 #[derive(Clone, Debug)]
 struct Scenario {
-    operations: Vec<Command>,
-    tries: Vec<Try>,
+    workload: Workload,
+    /// The highest round explored.
     rounds: u64,
-    /// Time-outs and ends of pauses at each coordinator.
+    /// Timers that may fire at each coordinator.
     timers: u8,
-    mutant: Option<Mutant>,
-}
-
-/// What a client knows of its operation.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Seen {
-    asked: bool,
-    /// Operations that had ended when it was asked, as bits.
-    after: u8,
-    reply: Option<Reply>,
+    broken: Option<Rule>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -90,9 +65,8 @@ struct Cluster {
     proposers: Vec<CopyOnWrite<Proposer>>,
     /// By a hash, so that its order does not depend on the way here.
     network: BTreeMap<u64, CopyOnWrite<Envelope>>,
-    /// Tries that were made, as bits.
-    tried: u8,
-    clients: CopyOnWrite<Vec<Seen>>,
+
+    clients: Clients,
     /// Of each coordinator: its latest ballot and question, and the timers that have fired.
     latest: Vec<(Ballot, Ask, u8)>,
     /// Who stored each state.
@@ -127,17 +101,13 @@ impl Model for Scenario {
     type Action = Action;
 
     fn init_states(&self) -> Vec<Cluster> {
-        let quorum = if self.mutant == Some(Mutant::QuorumOfOne) { 1 } else { 2 };
+        let quorum = if self.broken == Some(Rule::Majority) { 1 } else { 2 };
         let config = |me| Config {
-            me,
-            replicas: NODES.to_vec(),
             read_quorum: quorum,
             write_quorum: quorum,
             // Any moment is late enough.
             round_timeout: Duration::ZERO,
-            value_bytes_max: 64,
-            entities: simpledynamo_data::entity::EntityTypes::NONE,
-            contended: false,
+            ..proposer_config(me, &NODES)
         };
         let ask = Ask { incarnation: 1, asker: 1, n: 0 };
         let voter = |id| Acceptor::new(id, Durable::default(), VoterState::Voter).into();
@@ -153,9 +123,9 @@ impl Model for Scenario {
                 })
                 .collect(),
             network: BTreeMap::new(),
-            tried: 0,
+
             latest: vec![(Ballot::ZERO, ask, 0); COORDINATORS],
-            clients: vec![Seen::default(); self.operations.len()].into(),
+            clients: Clients::new(&self.workload),
             votes: CopyOnWrite::default(),
             wrong: None,
             answered: true,
@@ -167,13 +137,8 @@ impl Model for Scenario {
         if state.wrong.is_some() {
             return;
         }
-        for (number, attempt) in self.tries.iter().enumerate() {
-            let made = |number: usize| state.tried & (1 << number) != 0;
-            let first = attempt.attempt == 1 || state.clients[attempt.op].asked;
-            if !made(number) && first && state.clients[attempt.op].reply.is_none() {
-                actions.push(Action::Try(number));
-            }
-        }
+        let open = |at: &usize| !state.clients.has_reply(self.workload.attempts[*at].op);
+        actions.extend(state.clients.sendable(&self.workload).filter(open).map(Action::Try));
         for hash in state.network.keys() {
             actions.push(Action::Deliver(*hash, true));
             actions.push(Action::Deliver(*hash, false));
@@ -209,9 +174,9 @@ impl Model for Scenario {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("every rule holds", |_, state: &Cluster| state.wrong.is_none()),
+            Property::always(SAFE, |_, state: &Cluster| state.wrong.is_none()),
             Property::sometimes("every operation can end", |_, state: &Cluster| {
-                state.clients.iter().all(|client| client.reply.is_some())
+                state.clients.all_have_replies()
             }),
         ]
     }
@@ -219,24 +184,8 @@ impl Model for Scenario {
 
 impl Scenario {
     fn ask(&self, state: &mut Cluster, number: usize) {
-        let Try { op, coordinator, attempt } = self.tries[number];
-        state.tried |= 1 << number;
-        let command = self.operations[op].clone();
-        if !state.clients[op].asked {
-            let ended = state.clients.iter().enumerate().filter(|(_, seen)| seen.reply.is_some());
-            let after = ended.map(|(place, _)| 1 << place).sum();
-            state.clients[op] = Seen { asked: true, after, reply: None };
-        }
-        let request = Request {
-            op: OpId { router: ROUTER, incarnation: 1, seq: op as u64 },
-            attempt,
-            done_below: 0,
-            record: attempt > 1 && !command.is_read(),
-            key: key(),
-            command,
-            patience: u32::MAX,
-            expires: u64::MAX,
-        };
+        let coordinator = self.workload.attempts[number].node;
+        let request = state.clients.send(&self.workload, number, key());
         let mut effects = Effects::new();
         state.proposers[coordinator].request(NOW, request, &mut effects);
         self.carry_out(state, NODES[coordinator], effects);
@@ -251,7 +200,7 @@ impl Scenario {
             Message::Prepare(ask) => acceptor.prepare(from, &ask, stored.as_ref(), &mut effects),
             Message::Accept(ask) => acceptor.accept(from, ask, stored.as_ref(), &mut effects),
             Message::Query(ask) => acceptor.query(from, &ask, stored.as_ref(), &mut effects),
-            Message::Promise(promise) if self.mutant == Some(Mutant::AdoptLowest) && from != to => {
+            Message::Promise(promise) if self.broken == Some(Rule::AdoptHighest) && from != to => {
                 let lower = stamp_of(stored.as_ref()) < stamp_of(promise.record.as_ref());
                 let record = if lower { stored } else { promise.record.clone() };
                 let lowest = Promise { record, ..promise };
@@ -309,10 +258,7 @@ impl Scenario {
     fn send(&self, state: &mut Cluster, from: NodeId, to: NodeId, mut message: Message) {
         match &mut message {
             Message::Answer(answer) => {
-                let op = answer.op.seq as usize;
-                if let Outcome::Done { reply, recorded } = &answer.outcome {
-                    self.answered(state, op, reply.clone(), *recorded);
-                }
+                state.wrong = state.clients.receive(&self.workload, answer).or(state.wrong);
                 return;
             }
             Message::Promise(promise) if from == to => {
@@ -321,7 +267,7 @@ impl Scenario {
             }
             Message::Query(query) => state.latest[index(from)].1 = query.ask,
             Message::Accept(accept) => {
-                if self.mutant == Some(Mutant::NoExactlyOnce) {
+                if self.broken == Some(Rule::ExactlyOnce) {
                     accept.record.recent = Default::default();
                 }
                 let record = &accept.record;
@@ -367,114 +313,39 @@ impl Scenario {
         }
     }
 
-    /// What the router does with a result: one that left no trace counts only if nothing else runs.
-    fn answered(&self, state: &mut Cluster, op: usize, reply: Reply, recorded: bool) {
-        let tries = self
-            .tries
-            .iter()
-            .enumerate()
-            .filter(|(number, attempt)| attempt.op == op && state.tried & (1 << number) != 0);
-        let certain = recorded || self.operations[op].is_read() || tries.count() == 1;
-        if certain && state.clients[op].reply.is_none() {
-            state.clients[op].reply = Some(reply);
-            if !self.explained(state, None, 0) {
-                state.wrong = Some("no order explains what the clients were told");
-            }
-        }
+    fn new(workload: Workload, rounds: u64, timers: u8) -> Scenario {
+        Scenario { workload, rounds, timers, broken: None }
     }
 
-    /// Whether the operations that are not `taken` can follow `datum` in some order.
-    fn explained(&self, state: &Cluster, datum: Option<&Datum>, taken: u8) -> bool {
-        let left = |op: &usize| taken & (1 << op) == 0;
-        let mut must = (0..self.operations.len()).filter(left);
-        if must.all(|op| state.clients[op].reply.is_none()) {
-            return true;
-        }
-        (0..self.operations.len()).filter(left).any(|op| {
-            let Seen { asked, after, reply } = &state.clients[op];
-            // Whatever had ended before this was asked comes before it.
-            if !asked || after & !taken != 0 {
-                return false;
-            }
-            let context = Context::new(0, 64);
-            let applied = apply(&self.operations[op], datum, context);
-            if reply.as_ref().is_some_and(|reply| *reply != applied.reply) {
-                return false;
-            }
-            let next = applied.next.as_ref().or(datum);
-            self.explained(state, next, taken | (1 << op))
-        })
-    }
-}
-
-fn one(op: usize, coordinator: usize, attempt: u32) -> Try {
-    Try { op, coordinator, attempt }
-}
-
-impl Scenario {
-    /// An increment, tried at both coordinators.
     fn retry() -> Scenario {
-        Scenario {
-            operations: vec![Command::IncrBy(1)],
-            tries: vec![one(0, 0, 1), one(0, 1, 2)],
-            rounds: 3,
-            timers: 1,
-            mutant: None,
-        }
+        Scenario::new(Workload::retried_increment(), 3, 1)
     }
 
     /// Two increments at two coordinators.
     fn duel() -> Scenario {
-        Scenario {
-            operations: vec![Command::IncrBy(1), Command::IncrBy(10)],
-            tries: vec![one(0, 0, 1), one(1, 1, 1)],
-            ..Scenario::retry()
-        }
+        Scenario::new(
+            Workload::new(&[(Command::IncrBy(1), &[0]), (Command::IncrBy(10), &[1])]),
+            3,
+            1,
+        )
     }
 
-    /// The same with a read, and without time-outs.
+    /// The duel with a read, and without timeouts.
     fn read() -> Scenario {
-        let duel = Scenario::duel();
-        Scenario {
-            operations: [duel.operations, vec![Command::Get]].concat(),
-            tries: [duel.tries, vec![one(2, 0, 1)]].concat(),
-            rounds: 2,
-            timers: 0,
-            mutant: None,
-        }
+        let (one, ten) = (Command::IncrBy(1), Command::IncrBy(10));
+        Scenario::new(Workload::new(&[(one, &[0]), (ten, &[1]), (Command::Get, &[0])]), 2, 0)
     }
 
-    /// A conditional write, tried at both coordinators, beside a write that decides its condition.
     fn condition() -> Scenario {
-        let set = |value, condition| Command::Set {
-            value: Value::from(value),
-            condition,
-            expiry: Expiry::Clear,
-            get: false,
-        };
-        Scenario {
-            operations: vec![set("a", Condition::IfAbsent), set("b", Condition::Always)],
-            tries: vec![one(0, 0, 1), one(0, 1, 2), one(1, 1, 1)],
-            rounds: 2,
-            timers: 0,
-            mutant: None,
-        }
+        Scenario::new(Workload::retried_condition(1), 2, 0)
     }
 
-    fn with(self, mutant: Mutant) -> Scenario {
-        Scenario { mutant: Some(mutant), ..self }
+    fn without(self, rule: Rule) -> Scenario {
+        Scenario { broken: Some(rule), ..self }
     }
 
-    /// Visits every state; the rule that one breaks, if any does.
     fn explore(self) -> Option<&'static str> {
-        let name = self.mutant;
-        let checker = self.checker().spawn_bfs().join();
-        let states = checker.unique_state_count();
-        let depth = checker.max_depth();
-        let wrong = checker.discovery("every rule holds").and_then(|path| path.last_state().wrong);
-        println!("{name:?}: {states} states, at most {depth} steps, {wrong:?}");
-        assert!(wrong.is_some() || checker.discovery("every operation can end").is_some());
-        wrong
+        verdict(self.checker().spawn_bfs(), |state| state.wrong)
     }
 }
 
@@ -500,15 +371,15 @@ fn every_schedule_of_a_retried_condition() {
 
 #[test]
 fn control_adopting_the_lowest_state() {
-    assert!(Scenario::duel().with(Mutant::AdoptLowest).explore().is_some());
+    assert!(Scenario::duel().without(Rule::AdoptHighest).explore().is_some());
 }
 
 #[test]
 fn control_a_quorum_of_one() {
-    assert!(Scenario::duel().with(Mutant::QuorumOfOne).explore().is_some());
+    assert!(Scenario::duel().without(Rule::Majority).explore().is_some());
 }
 
 #[test]
 fn control_no_exactly_once_record() {
-    assert!(Scenario::retry().with(Mutant::NoExactlyOnce).explore().is_some());
+    assert!(Scenario::retry().without(Rule::ExactlyOnce).explore().is_some());
 }
