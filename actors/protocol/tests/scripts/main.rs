@@ -1,4 +1,6 @@
-//! Golden scripts: protocol scenarios with every message written out, for quorums and for chains.
+//! Golden scripts: protocol scenarios with every message written out, one per file.
+//!
+//! Each file contains its expected output. `UPDATE_GOLDENFILES=1` regenerates it.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,6 +8,10 @@
     clippy::indexing_slicing,
     reason = "a test fails by panicking"
 )]
+#![allow(unreachable_pub, reason = "test modules")]
 
 mod chain;
+mod driver;
+#[path = "../fixtures/mod.rs"]
+mod fixtures;
 mod register;
