@@ -27,7 +27,7 @@ mod seeds;
 mod sim;
 
 use sim::{
-    controls::Mutant,
+    controls::Rule,
     invariants::Violation,
     node::Strategy,
     world::{Ended, World},
@@ -140,61 +140,61 @@ fn the_same_seed_gives_the_same_run() {
 
 /// A safety rule's objection to `mutant`; `last` is the seed that last caught it.
 fn caught(
-    mutant: Mutant,
+    broken: Rule,
     strategy: Strategy,
     last: u64,
     without: &'static [&'static str],
 ) -> Violation {
     for seed in std::iter::once(last).chain(0..CONTROL_SEEDS) {
-        let mut world = World::new(seed, strategy, Some(mutant));
+        let mut world = World::new(seed, strategy, Some(broken));
         world.without = without;
         match world.run() {
             Err(violation) if violation.is_about_safety() => {
-                println!("{strategy:?} {mutant:?}: seed {seed}, rule `{}`", violation.rule);
+                println!("{strategy:?} {broken:?}: seed {seed}, rule `{}`", violation.rule);
                 return violation;
             }
             Ok(_) | Err(_) => {}
         }
     }
-    panic!("nothing objects to {mutant:?} in {CONTROL_SEEDS} seeds");
+    panic!("nothing objects to {broken:?} in {CONTROL_SEEDS} seeds");
 }
 
 macro_rules! controls {
-    ($($name:ident: $strategy:ident $mutant:ident $last:literal,)+) => {
+    ($($name:ident: $strategy:ident $broken:ident $last:literal,)+) => {
         $(#[test]
         fn $name() {
-            caught(Mutant::$mutant, Strategy::$strategy, $last, &[]);
+            caught(Rule::$broken, Strategy::$strategy, $last, &[]);
         })+
     };
 }
 
 controls! {
-    control_a_quorum_of_one: Quorum QuorumOfOne 0,
-    control_a_read_answers_without_write_back: Quorum NoWriteBack 67,
-    control_no_exactly_once_record: Quorum NoExactlyOnce 0,
-    control_a_volatile_ceiling: Quorum VolatileCeiling 2,
-    control_an_answer_before_the_sync: Quorum AnswerBeforeSync 2,
-    control_a_ballot_used_again_after_a_time_out: Quorum BallotReused 6,
-    control_installing_whatever_is_larger: Quorum InstallLarger 6,
-    control_a_failed_condition_of_a_retry_unrecorded: Quorum FailureUnrecorded 56,
-    control_a_learner_votes_at_once: Quorum LearnerVotes 6,
-    control_votes_of_a_life_before_the_store_was_lost: Quorum FormerLifeVotes 67,
-    control_unknown_told_as_not_applied: Quorum UnknownToldAsNotApplied 6,
-    control_chain_a_tail_answers_without_confirming: Chain TailUnconfirmed 17,
-    control_chain_a_suspicion_alone_changes_it: Chain SuspicionChanges 4,
-    control_chain_an_old_epoch_is_accepted: Chain OldEpochAccepted 684,
-    control_chain_a_new_head_forgets_what_is_in_flight: Chain HeadForgets 4,
-    control_chain_who_joins_copies_nothing: Chain CopiesNothing 0,
-    control_chain_a_restarted_node_forgets_its_epoch: Chain VolatileSeat 33,
-    control_chain_no_exactly_once_record: Chain NoExactlyOnce 0,
-    control_chain_an_answer_before_the_sync: Chain AnswerBeforeSync 0,
-    control_chain_unknown_told_as_not_applied: Chain UnknownToldAsNotApplied 0,
+    control_a_quorum_of_one: Quorum Majority 0,
+    control_a_read_answers_without_write_back: Quorum WriteBack 67,
+    control_no_exactly_once_record: Quorum ExactlyOnce 0,
+    control_a_volatile_ceiling: Quorum DurableCeiling 2,
+    control_an_answer_before_the_sync: Quorum AnswerAfterSync 2,
+    control_a_ballot_used_again_after_a_time_out: Quorum FreshBallot 6,
+    control_installing_whatever_is_larger: Quorum InstallChosen 6,
+    control_a_failed_condition_of_a_retry_unrecorded: Quorum RecordFailure 56,
+    control_a_learner_votes_at_once: Quorum LearnerSilent 6,
+    control_votes_of_a_life_before_the_store_was_lost: Quorum LostVotesDropped 67,
+    control_unknown_told_as_not_applied: Quorum HonestUnknown 6,
+    control_chain_a_tail_answers_without_confirming: Chain TailConfirms 17,
+    control_chain_a_suspicion_alone_changes_it: Chain RegisterDecides 4,
+    control_chain_an_old_epoch_is_accepted: Chain OldEpochRefused 684,
+    control_chain_a_new_head_forgets_what_is_in_flight: Chain HeadKeeps 4,
+    control_chain_who_joins_copies_nothing: Chain JoinerCopies 0,
+    control_chain_a_restarted_node_forgets_its_epoch: Chain DurableSeat 33,
+    control_chain_no_exactly_once_record: Chain ExactlyOnce 0,
+    control_chain_an_answer_before_the_sync: Chain AnswerAfterSync 0,
+    control_chain_unknown_told_as_not_applied: Chain HonestUnknown 0,
 }
 
 /// Not only the rule about what replicas hold objects: what clients saw is lost.
 #[test]
 fn installing_whatever_is_larger_loses_what_was_chosen_or_read() {
-    let violation = caught(Mutant::InstallLarger, Strategy::Quorum, 20, &["held"]);
+    let violation = caught(Rule::InstallChosen, Strategy::Quorum, 20, &["held"]);
     assert!(["chosen", "linearizability"].contains(&violation.rule), "{violation:?}");
 }
 
@@ -202,16 +202,16 @@ fn installing_whatever_is_larger_loses_what_was_chosen_or_read() {
 #[test]
 fn control_results_dropped_without_making_their_requests_stale() {
     let inner = &["stamps", "chosen", "held", "counts"];
-    let violation = caught(Mutant::FinishedForgotten, Strategy::Quorum, 22, inner);
+    let violation = caught(Rule::FinishedIsStale, Strategy::Quorum, 22, inner);
     assert_eq!(violation.rule, "linearizability", "{violation:?}");
 }
 
 /// Nor only the rules about what members hold and which chains there are.
 #[test]
 fn broken_rules_of_the_chain_are_seen_by_clients() {
-    for (mutant, last) in [(Mutant::HeadForgets, 6), (Mutant::VolatileSeat, 205)] {
+    for (broken, last) in [(Rule::HeadKeeps, 6), (Rule::DurableSeat, 205)] {
         let inner = &["order", "epochs", "stamps", "chosen"];
-        let violation = caught(mutant, Strategy::Chain, last, inner);
+        let violation = caught(broken, Strategy::Chain, last, inner);
         assert!(["linearizability", "counts"].contains(&violation.rule), "{violation:?}");
     }
 }

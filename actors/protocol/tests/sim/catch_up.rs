@@ -9,7 +9,7 @@
 //! coordinator writes the larger back, and they are compared again.
 
 use super::{
-    controls::Mutant,
+    controls::Rule,
     disk::Origin,
     node::{Around, Node, Out},
 };
@@ -77,7 +77,7 @@ impl Node {
         let Some(compare) = self.sync.compares.get_mut(&got.ask) else { return };
         let record = got.records.into_iter().map(|(_, record)| record).next();
         compare.seen.insert(from, record);
-        let larger = self.tamper.is(Mutant::InstallLarger);
+        let larger = self.tamper.breaks(Rule::InstallChosen);
         if compare.seen.len() < 2 && !larger {
             return;
         }
@@ -138,7 +138,7 @@ impl Node {
         if self.chain.is_some() {
             return;
         }
-        if self.tamper.is(Mutant::LearnerVotes) {
+        if self.tamper.breaks(Rule::LearnerSilent) {
             self.sync.missing.clear();
         }
         if self.sync.missing.is_empty() {

@@ -1,7 +1,7 @@
 //! Rules of the chain broken on purpose, from outside like the others.
 
 use super::{
-    controls::{Mutant, Tamper},
+    controls::{Rule, Tamper},
     disk::Disk,
     node::{Around, Node},
 };
@@ -30,9 +30,9 @@ impl Tamper {
         disk: &Disk<T>,
         me: NodeId,
     ) -> Effects {
-        match self.mutant {
-            Some(Mutant::NoExactlyOnce) => effects.iter_mut().for_each(forget_results),
-            Some(Mutant::HeadForgets) => return self.forgetful(effects, disk, me),
+        match self.broken {
+            Some(Rule::ExactlyOnce) => effects.iter_mut().for_each(forget_results),
+            Some(Rule::HeadKeeps) => return self.forgetful(effects, disk, me),
             _ => {}
         }
         effects
@@ -83,20 +83,20 @@ impl Node {
         message: Message,
         step: &mut Around<'_>,
     ) -> Vec<(NodeId, Message)> {
-        match (self.tamper.mutant, message) {
-            (Some(Mutant::OldEpochAccepted), Message::Forward(forward)) => {
+        match (self.tamper.broken, message) {
+            (Some(Rule::OldEpochRefused), Message::Forward(forward)) => {
                 match self.take_old(forward, step) {
                     Some(forward) => vec![(from, forward.into())],
                     None => Vec::new(),
                 }
             }
-            (Some(Mutant::HeadForgets), Message::Acked(acked)) => {
+            (Some(Rule::HeadKeeps), Message::Acked(acked)) => {
                 for (key, _) in &acked.entries {
                     self.tamper.in_flight.before.remove(key);
                 }
                 vec![(from, acked.into())]
             }
-            (Some(Mutant::CopiesNothing), Message::Digests(digests)) if from != self.id => {
+            (Some(Rule::JoinerCopies), Message::Digests(digests)) if from != self.id => {
                 // It finds at its source what it holds itself.
                 let mine = simpledynamo_protocol::message::AskDigests {
                     ask: digests.ask,
@@ -113,7 +113,7 @@ impl Node {
     /// A tail that asks nobody: what it would ask is confirmed at once.
     pub(super) fn unasked(&mut self, to: NodeId, message: &Message, step: &mut Around<'_>) -> bool {
         let Message::Confirm(confirm) = message else { return false };
-        if !self.tamper.is(Mutant::TailUnconfirmed) {
+        if !self.tamper.breaks(Rule::TailConfirms) {
             return false;
         }
         let (range, epoch, ask) = (confirm.range, confirm.config.epoch, confirm.ask);
@@ -155,7 +155,7 @@ impl Node {
 
     /// The router suspects a node; the mutant takes it for dead at once, everywhere.
     pub(super) fn suspect(&mut self, node: NodeId, step: &mut Around<'_>) {
-        if !self.tamper.is(Mutant::SuspicionChanges) {
+        if !self.tamper.breaks(Rule::RegisterDecides) {
             return;
         }
         for range in self.setup.ring.ranges_of(self.id) {

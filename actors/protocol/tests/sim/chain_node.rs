@@ -2,7 +2,7 @@
 //! and acceptor.
 
 use super::{
-    controls::Mutant,
+    controls::Rule,
     disk::Origin,
     invariants::Fact,
     node::{Around, Node, Out, Strategy},
@@ -40,7 +40,7 @@ impl Node {
         }
         let settings = chain_settings(self.id, self.setup.ring.clone());
         let mut kept = self.disk.kept().chain.clone();
-        if self.tamper.is(Mutant::VolatileSeat) {
+        if self.tamper.breaks(Rule::DurableSeat) {
             kept.seats = chain::Kept::first(&self.setup.ring, self.id).seats;
         }
         let now = step.now.mono;

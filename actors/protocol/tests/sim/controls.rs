@@ -1,5 +1,5 @@
-//! Rules broken on purpose, each from outside: the protocol's code stays as it is, the simulated
-//! node around it lies, forgets or hurries.
+//! Negative controls. Each removes one rule from outside: the protocol code is unchanged, and the
+//! simulated node around it alters messages, drops state or answers early.
 
 use simpledynamo_protocol::{
     effect::Effect,
@@ -11,83 +11,84 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeMap;
 
-/// A broken rule.
+/// The rule that a control removes. The swarm's controls in `actors/src/broken` use the same names.
+/// Each comment describes the behavior without the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
-    /// One replica chooses.
-    QuorumOfOne,
-    /// A read answers from the larger of two answers that disagree.
-    NoWriteBack,
-    /// States carry no record of what was applied.
-    NoExactlyOnce,
-    /// A router whose results are dropped by its watermark is forgotten with them.
-    FinishedForgotten,
+pub enum Rule {
+    /// One replica is a quorum.
+    Majority,
+    /// A read returns the newer of two differing answers without writing it back.
+    WriteBack,
+    /// Records carry no deduplication table.
+    ExactlyOnce,
+    /// The deduplication table drops a router's watermark together with its last result.
+    FinishedIsStale,
     /// A restarted node's floor is 0.
-    VolatileCeiling,
+    DurableCeiling,
     /// A replica answers before its write is durable.
-    AnswerBeforeSync,
-    /// After a time-out the next content goes out under the same ballot and version.
-    BallotReused,
-    /// Catch-up installs whatever is larger.
-    InstallLarger,
-    /// The failed condition of a retried operation leaves no trace.
-    FailureUnrecorded,
-    /// A node that lost its store votes as soon as it is back.
-    LearnerVotes,
-    /// What a node said before it lost its store is still counted when it is back.
-    FormerLifeVotes,
-    /// A router that cannot tell says that nothing was applied.
-    UnknownToldAsNotApplied,
-    /// Chain: a tail answers reads without asking whether its epoch stands.
-    TailUnconfirmed,
-    /// Chain: who suspects a member goes on without it, without asking the register.
-    SuspicionChanges,
-    /// Chain: writes of an older epoch are taken in.
-    OldEpochAccepted,
-    /// Chain: a new head has forgotten what it had passed on as a member.
-    HeadForgets,
-    /// Chain: a node joins without having copied anything.
-    CopiesNothing,
-    /// Chain: a restarted node has forgotten its epochs.
-    VolatileSeat,
+    AnswerAfterSync,
+    /// After a timeout, the next proposal reuses the ballot and version.
+    FreshBallot,
+    /// Catch-up installs any newer record, chosen or not.
+    InstallChosen,
+    /// The failed condition of a retried operation is not recorded.
+    RecordFailure,
+    /// A node that lost its store votes without catching up.
+    LearnerSilent,
+    /// Votes that a node cast before it lost its store still count.
+    LostVotesDropped,
+    /// The router reports an unknown outcome as "not applied".
+    HonestUnknown,
+    /// Chain: the tail answers reads without confirming its epoch.
+    TailConfirms,
+    /// Chain: a member removes a suspected member without the configuration register.
+    RegisterDecides,
+    /// Chain: writes from an older epoch are accepted.
+    OldEpochRefused,
+    /// Chain: a new head rolls back the unacknowledged writes that it had forwarded.
+    HeadKeeps,
+    /// Chain: a node joins without copying.
+    JoinerCopies,
+    /// Chain: a restarted node forgets its epochs.
+    DurableSeat,
 }
 
-/// The mutant's own memory at one node.
+/// A control's state at one node.
 #[derive(Clone, Debug, Default)]
 pub struct Tamper {
-    pub mutant: Option<Mutant>,
-    /// First answers to queries.
+    pub broken: Option<Rule>,
+    /// The first answer to each query.
     answers: BTreeMap<Ask, (NodeId, State)>,
-    /// What a coordinator knew before it proposed under the ballot it owned.
+    /// Each coordinator's state before its last proposal under an owned ballot.
     before: BTreeMap<Key, (Ballot, Known)>,
-    /// Requests not yet answered.
+    /// Unanswered requests.
     open: BTreeMap<Key, Vec<Request>>,
     pub(super) in_flight: super::chain_controls::InFlight,
 }
 
 impl Tamper {
-    pub fn new(mutant: Option<Mutant>) -> Tamper {
-        Tamper { mutant, ..Tamper::default() }
+    pub fn new(broken: Option<Rule>) -> Tamper {
+        Tamper { broken, ..Tamper::default() }
     }
 
-    pub fn is(&self, mutant: Mutant) -> bool {
-        self.mutant == Some(mutant)
+    pub fn breaks(&self, broken: Rule) -> bool {
+        self.broken == Some(broken)
     }
 
-    /// Changes what reaches a node; what is to be handled in its place, in order.
+    /// Alters an incoming message. Returns the messages to handle instead, in order.
     pub fn incoming(&mut self, from: NodeId, message: Message) -> Vec<(NodeId, Message)> {
-        let message = match (self.mutant, message) {
-            (Some(Mutant::FailureUnrecorded), Message::Request(request)) => {
+        let message = match (self.broken, message) {
+            (Some(Rule::RecordFailure), Message::Request(request)) => {
                 Message::Request(Request { record: false, ..request })
             }
-            (Some(Mutant::FailureUnrecorded), Message::Answer(mut answer)) => {
+            (Some(Rule::RecordFailure), Message::Answer(mut answer)) => {
                 if let Outcome::Done { recorded, .. } = &mut answer.outcome {
                     *recorded = true;
                 }
                 Message::Answer(answer)
             }
-            (Some(Mutant::NoWriteBack), Message::State(state)) => return self.agree(from, state),
-            (Some(Mutant::BallotReused), Message::Request(request)) => {
+            (Some(Rule::WriteBack), Message::State(state)) => return self.agree(from, state),
+            (Some(Rule::FreshBallot), Message::Request(request)) => {
                 self.open.entry(request.key.clone()).or_default().push(request.clone());
                 Message::Request(request)
             }
@@ -96,7 +97,7 @@ impl Tamper {
         vec![(from, message)]
     }
 
-    /// Two answers that disagree are made to agree on the larger.
+    /// Replaces two differing answers by two copies of the newer one.
     fn agree(&mut self, from: NodeId, state: State) -> Vec<(NodeId, Message)> {
         let stamp = |state: &State| state.held.stamp();
         match self.answers.remove(&state.ask) {
@@ -113,26 +114,26 @@ impl Tamper {
         }
     }
 
-    /// Changes what a client is told.
+    /// Alters the verdict that a client receives.
     pub fn verdict(&self, verdict: Verdict) -> Verdict {
         match verdict {
-            Verdict::Unknown if self.is(Mutant::UnknownToldAsNotApplied) => {
+            Verdict::Unknown if self.breaks(Rule::HonestUnknown) => {
                 Verdict::NotApplied(Reason::NoQuorum)
             }
             verdict => verdict,
         }
     }
 
-    /// Changes what a coordinator sends.
+    /// Alters a coordinator's outgoing messages.
     pub fn outgoing(&mut self, key: &Key, known: &Known, effects: &mut [Effect]) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
                 Message::Accept(accept) => {
-                    if self.is(Mutant::NoExactlyOnce) {
+                    if self.breaks(Rule::ExactlyOnce) {
                         accept.record.recent = Default::default();
                     }
-                    if self.is(Mutant::FinishedForgotten) {
+                    if self.breaks(Rule::FinishedIsStale) {
                         let mut recent = serde_json::to_value(&accept.record.recent).unwrap();
                         let routers = recent["routers"].as_array_mut().unwrap();
                         routers.retain(|router| !router["results"][0].is_null());
@@ -155,14 +156,15 @@ impl Tamper {
         }
     }
 
-    /// After a time-out: the state of mind of before the proposal, and the requests again.
+    /// After a timeout, returns the coordinator's state from before the proposal, and the requests
+    /// to submit again.
     pub fn relapse(
         &mut self,
         key: &Key,
         known: &Known,
         proposer: &Proposer,
     ) -> Option<(Known, Vec<Request>)> {
-        if !self.is(Mutant::BallotReused) || proposer.is_idle() {
+        if !self.breaks(Rule::FreshBallot) || proposer.is_idle() {
             return None;
         }
         let (ballot, before) = self.before.get(key)?;
@@ -170,8 +172,7 @@ impl Tamper {
         gave_up.then(|| (before.clone(), self.open.get(key).cloned().unwrap_or_default()))
     }
 
-    /// A crash forgets.
     pub fn crash(&mut self) {
-        *self = Tamper::new(self.mutant);
+        *self = Tamper::new(self.broken);
     }
 }

@@ -1,7 +1,7 @@
 //! One simulated node: router, failure detector, coordinators and replica around one disk.
 
 use super::{
-    controls::{Mutant, Tamper},
+    controls::{Rule, Tamper},
     disk::{Disk, Kept, Origin},
     invariants::Fact,
     rng::Rng,
@@ -88,7 +88,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(id: NodeId, setup: Setup, mutant: Option<Mutant>) -> Node {
+    pub fn new(id: NodeId, setup: Setup, broken: Option<Rule>) -> Node {
         let acceptor = Acceptor::new(id, Durable::default(), VoterState::Voter);
         let disk = Disk::of(Kept { chain: chain::Kept::first(&setup.ring, id), ..Kept::default() });
         let routing = Routing::new(id, 0, setup.ring.clone(), setup.routing.clone());
@@ -97,7 +97,7 @@ impl Node {
             up: false,
             life: 0,
             disk,
-            tamper: Tamper::new(mutant),
+            tamper: Tamper::new(broken),
             suspicion: Suspicion::default(),
             lives: BTreeMap::new(),
             proposers: BTreeMap::new(),
@@ -146,7 +146,7 @@ impl Node {
         self.life += 1;
         self.up = true;
         let mut durable = self.disk.kept().durable;
-        if self.tamper.is(Mutant::VolatileCeiling) {
+        if self.tamper.breaks(Rule::DurableCeiling) {
             durable.ceiling = 0;
         }
         let standing = if wiped { VoterState::Outside } else { VoterState::Voter };
@@ -274,7 +274,8 @@ impl Node {
 
     /// A peer comes back without its store: nothing that it said before counts from now on.
     fn forget_life_before(&mut self, peer: NodeId, life: u64, now: Time) {
-        if self.tamper.is(Mutant::FormerLifeVotes) || self.lives.insert(peer, life) == Some(life) {
+        if self.tamper.breaks(Rule::LostVotesDropped) || self.lives.insert(peer, life) == Some(life)
+        {
             return;
         }
         for proposer in self.proposers.values_mut() {
@@ -289,7 +290,7 @@ impl Node {
 
     /// A voter answers what is durable here and now, past all writes under way.
     fn query(&mut self, from: NodeId, ask: &Query, step: &mut Around<'_>) {
-        if self.standing() != VoterState::Voter || self.tamper.is(Mutant::AnswerBeforeSync) {
+        if self.standing() != VoterState::Voter || self.tamper.breaks(Rule::AnswerAfterSync) {
             let mut effects = Effects::new();
             self.acceptor.query(from, ask, self.disk.get(&ask.key), &mut effects);
             return self.replicate(effects, Origin::Accepted, step);
@@ -393,7 +394,7 @@ impl Node {
     }
 
     pub(super) fn release(&mut self, to: NodeId, message: Message, step: &mut Around<'_>) {
-        if self.tamper.is(Mutant::AnswerBeforeSync) {
+        if self.tamper.breaks(Rule::AnswerAfterSync) {
             return self.leave(to, message, step);
         }
         if let Some((to, message)) = self.disk.release((to, message)) {
@@ -476,7 +477,7 @@ impl Node {
     }
 
     fn proposer(&mut self, key: &Key, known: Known) -> Proposer {
-        let quorum = if self.tamper.is(Mutant::QuorumOfOne) { 1 } else { 2 };
+        let quorum = if self.tamper.breaks(Rule::Majority) { 1 } else { 2 };
         let config = proposer_config(self.id, &self.setup.ring.replicas_of(key));
         let config = proposer::Config { read_quorum: quorum, write_quorum: quorum, ..config };
         let ask = self.ask();

@@ -4,7 +4,7 @@
 use super::{
     chaos::Chaos,
     clients::Clients,
-    controls::Mutant,
+    controls::Rule,
     invariants::{Fact, Invariants, Violation},
     node::{Around, Node, Out, Setup, Strategy},
     rng::Rng,
@@ -112,10 +112,10 @@ pub struct Ended {
 }
 
 impl World {
-    pub fn new(seed: u64, strategy: Strategy, mutant: Option<Mutant>) -> World {
+    pub fn new(seed: u64, strategy: Strategy, broken: Option<Rule>) -> World {
         let mut rng = Rng::new(seed);
         let mut chaos = Chaos::draw(&mut rng);
-        if mutant == Some(Mutant::FormerLifeVotes) {
+        if broken == Some(Rule::LostVotesDropped) {
             // Only there is it likely enough.
             chaos = chaos.hasty();
         }
@@ -126,8 +126,8 @@ impl World {
             keys: keys.clone(),
             routing: routing::Config {
                 hedge: Duration::from_micros(chaos.hedge),
-                reads: (strategy == Strategy::Quorum).then_some(match mutant {
-                    Some(Mutant::QuorumOfOne) => 1,
+                reads: (strategy == Strategy::Quorum).then_some(match broken {
+                    Some(Rule::Majority) => 1,
                     _ => 2,
                 }),
                 chains: strategy == Strategy::Chain,
@@ -141,7 +141,7 @@ impl World {
             now: 0,
             queue: BTreeMap::new(),
             next: 0,
-            nodes: ids.clone().map(|id| (id, Node::new(id, setup.clone(), mutant))).collect(),
+            nodes: ids.clone().map(|id| (id, Node::new(id, setup.clone(), broken))).collect(),
             paused: BTreeMap::new(),
             cut: BTreeSet::new(),
             wakes: BTreeMap::new(),
