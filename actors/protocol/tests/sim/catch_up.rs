@@ -1,17 +1,17 @@
-//! Anti-entropy and learning, as far as the register's safety is concerned: which record may be
-//! installed, and when a node that lost its store may vote again.
+//! Simplified anti-entropy, with only the parts that affect safety: which record may be installed,
+//! and when a node that lost its store may vote again.
 //!
-//! A record is installed only if **both** other replicas were seen to hold its very stamp, in two
-//! answers of different times: two replicas that have each accepted it are a majority, so it is
-//! chosen. "Larger than the own" alone is not enough: see the control `InstallLarger`.
+//! A record is installed only if **both** other replicas report its exact stamp, possibly at
+//! different times. Two replicas that accepted it are a majority, so it is chosen. Being newer than
+//! the local record is not enough: see the control `InstallChosen`.
 //!
-//! A learner copies each key so. Where the two others differ, an ordinary read through a
-//! coordinator writes the larger back, and they are compared again.
+//! A learner copies every key this way. If the two others differ, it issues an ordinary read, which
+//! writes the newer record back, and then compares again.
 
 use super::{
     controls::Rule,
     disk::Origin,
-    node::{Around, Node, Out},
+    node::{Node, Output, StepContext},
 };
 use simpledynamo_protocol::{
     command::Command,
@@ -23,133 +23,136 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node's comparisons.
 #[derive(Clone, Debug, Default)]
-pub struct Sync {
-    compares: BTreeMap<Ask, Compare>,
-    /// Ceilings of the peers that have welcomed a learner.
+pub struct AntiEntropy {
+    comparisons: BTreeMap<Ask, Comparison>,
+    /// Ceilings of the peers that have welcomed this learner.
     welcomes: BTreeMap<NodeId, u64>,
-    /// Keys that a learner has still to copy.
+    /// Keys that the learner still has to copy.
     missing: BTreeSet<Key>,
 }
 
 #[derive(Clone, Debug)]
-struct Compare {
+struct Comparison {
     key: Key,
     seen: BTreeMap<NodeId, Option<Record>>,
 }
 
-impl Sync {
-    /// What a peer showed in a life that is over proves nothing.
+impl AntiEntropy {
+    /// Discards the answers of a peer that has lost its store.
     pub fn forget(&mut self, peer: NodeId) {
-        for compare in self.compares.values_mut() {
+        for compare in self.comparisons.values_mut() {
             compare.seen.remove(&peer);
         }
     }
 }
 
 impl Node {
-    /// Starts to compare a key with both other replicas: two questions, to be sent at two times.
+    /// Starts comparing a key. Returns the fetches for the two other replicas.
     pub fn compare(&mut self, key: &Key) -> Vec<(NodeId, Fetch)> {
         if self.chain.is_some() {
             return Vec::new();
         }
         let replicas = self.setup.ring.replicas_of(key);
-        if !replicas.contains(&self.id) || self.standing() == VoterState::Outside {
+        if !replicas.contains(&self.id) || self.voter_state() == VoterState::Outside {
             return Vec::new();
         }
         let ask = self.ask();
-        self.sync.compares.insert(ask, Compare { key: key.clone(), seen: BTreeMap::new() });
+        self.anti_entropy
+            .comparisons
+            .insert(ask, Comparison { key: key.clone(), seen: BTreeMap::new() });
         let others = replicas.into_iter().filter(|id| *id != self.id);
         others.map(|to| (to, Fetch { ask, keys: vec![key.clone()] })).collect()
     }
 
-    /// The keys to compare next: a learner's are all those that it misses.
+    /// The keys to compare next: all missing keys for a learner, otherwise `any`.
     pub fn to_compare(&self, any: &Key) -> Vec<Key> {
-        if self.standing() == VoterState::Learner {
-            self.sync.missing.iter().cloned().collect()
+        if self.voter_state() == VoterState::Learner {
+            self.anti_entropy.missing.iter().cloned().collect()
         } else {
             vec![any.clone()]
         }
     }
 
-    pub(super) fn compared(&mut self, from: NodeId, got: Records, step: &mut Around<'_>) {
-        let Some(compare) = self.sync.compares.get_mut(&got.ask) else { return };
+    pub(super) fn on_records(&mut self, from: NodeId, got: Records, cx: &mut StepContext<'_>) {
+        let Some(compare) = self.anti_entropy.comparisons.get_mut(&got.ask) else { return };
         let record = got.records.into_iter().map(|(_, record)| record).next();
         compare.seen.insert(from, record);
         let larger = self.tamper.breaks(Rule::InstallChosen);
         if compare.seen.len() < 2 && !larger {
             return;
         }
-        let Compare { key, seen } = compare.clone();
+        let Comparison { key, seen } = compare.clone();
         let stamps: BTreeSet<_> = seen.values().map(|record| stamp_of(record.as_ref())).collect();
         let agreed = stamps.len() == 1;
         if seen.len() == 2 {
-            self.sync.compares.remove(&got.ask);
+            self.anti_entropy.comparisons.remove(&got.ask);
         }
         if agreed || larger {
             let record = seen.into_values().flatten().max_by_key(|record| record.stamp);
-            self.install(&key, record, step);
+            self.install(&key, record, cx);
             if agreed {
                 self.learned(&key);
             }
-        } else if self.standing() == VoterState::Learner {
-            self.submit(&key, Command::Get, step);
+        } else if self.voter_state() == VoterState::Learner {
+            self.submit(&key, Command::Get, cx);
         }
     }
 
-    fn install(&mut self, key: &Key, record: Option<Record>, step: &mut Around<'_>) {
+    fn install(&mut self, key: &Key, record: Option<Record>, cx: &mut StepContext<'_>) {
         let Some(record) = record else { return };
         let mut effects = Effects::new();
         let stored = self.disk.get(key).cloned();
         self.acceptor.install(key.clone(), record, stored.as_ref(), &mut effects);
-        self.replicate(effects, Origin::Installed, step);
+        self.replicate(effects, Origin::Installed, cx);
     }
 
     // --- learners -------------------------------------------------------------------------------
 
-    pub(super) fn start_learning(&mut self, step: &mut Around<'_>) {
+    pub(super) fn start_learning(&mut self, cx: &mut StepContext<'_>) {
         let (id, ring) = (self.id, &self.setup.ring);
         let mine = |key: &&Key| ring.replicas_of(key).contains(&id);
-        self.sync.missing = self.setup.keys.iter().filter(mine).cloned().collect();
-        self.greet(step);
+        self.anti_entropy.missing = self.setup.keys.iter().filter(mine).cloned().collect();
+        self.greet(cx);
     }
 
-    /// Asks again those that have not yet answered.
-    pub fn greet(&mut self, step: &mut Around<'_>) {
-        if self.standing() != VoterState::Outside {
+    /// Greets the peers that have not yet welcomed this node.
+    pub fn greet(&mut self, cx: &mut StepContext<'_>) {
+        if self.voter_state() != VoterState::Outside {
             return;
         }
-        for to in self.others().into_iter().filter(|id| !self.sync.welcomes.contains_key(id)) {
-            step.out.push(Out::Send { to, message: Greet { store: self.life }.into() });
+        for to in
+            self.others().into_iter().filter(|id| !self.anti_entropy.welcomes.contains_key(id))
+        {
+            cx.out.push(Output::Send { to, message: Greet { store: self.incarnation }.into() });
         }
     }
 
-    pub(super) fn welcomed(&mut self, from: NodeId, got: &Welcome, step: &mut Around<'_>) {
-        if self.standing() != VoterState::Outside || got.store != self.life {
+    pub(super) fn on_welcome(&mut self, from: NodeId, got: &Welcome, cx: &mut StepContext<'_>) {
+        if self.voter_state() != VoterState::Outside || got.store != self.incarnation {
             return;
         }
-        self.sync.welcomes.insert(from, got.ceiling);
-        if self.sync.welcomes.len() < self.others().len() {
+        self.anti_entropy.welcomes.insert(from, got.ceiling);
+        if self.anti_entropy.welcomes.len() < self.others().len() {
             return;
         }
-        let ceiling = self.sync.welcomes.values().copied().max().unwrap_or(0);
-        self.learn(ceiling, step);
+        let ceiling = self.anti_entropy.welcomes.values().copied().max().unwrap_or(0);
+        self.learn(ceiling, cx);
         if self.chain.is_some() {
             return;
         }
         if self.tamper.breaks(Rule::LearnerSilent) {
-            self.sync.missing.clear();
+            self.anti_entropy.missing.clear();
         }
-        if self.sync.missing.is_empty() {
+        if self.anti_entropy.missing.is_empty() {
             self.acceptor.vote();
         }
     }
 
     fn learned(&mut self, key: &Key) {
-        if self.standing() == VoterState::Learner {
-            self.sync.missing.remove(key);
-            if self.sync.missing.is_empty() {
+        if self.voter_state() == VoterState::Learner {
+            self.anti_entropy.missing.remove(key);
+            if self.anti_entropy.missing.is_empty() {
                 self.acceptor.vote();
             }
         }

@@ -1,9 +1,9 @@
-//! Rules of the chain broken on purpose, from outside like the others.
+//! Negative controls for chain replication. See [`controls`](super::controls).
 
 use super::{
     controls::{Rule, Tamper},
     disk::Disk,
-    node::{Around, Node},
+    node::{Node, StepContext},
 };
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
@@ -16,14 +16,14 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeMap;
 
-/// What a mutant remembers of writes that were passed on: the row before.
+/// For each unacknowledged write, the record that it replaced.
 #[derive(Clone, Debug, Default)]
 pub struct InFlight {
     before: BTreeMap<Key, Option<Record>>,
 }
 
 impl Tamper {
-    /// Changes what a chain wants done.
+    /// Alters the chain's effects.
     pub fn chain_effects<T>(
         &mut self,
         mut effects: Effects,
@@ -32,14 +32,19 @@ impl Tamper {
     ) -> Effects {
         match self.broken {
             Some(Rule::ExactlyOnce) => effects.iter_mut().for_each(forget_results),
-            Some(Rule::HeadKeeps) => return self.forgetful(effects, disk, me),
+            Some(Rule::HeadKeeps) => return self.roll_back_at_new_head(effects, disk, me),
             _ => {}
         }
         effects
     }
 
-    /// A node that becomes the head has forgotten what it had passed on.
-    fn forgetful<T>(&mut self, effects: Effects, disk: &Disk<T>, me: NodeId) -> Effects {
+    /// Rolls back the unacknowledged writes when the node becomes the head.
+    fn roll_back_at_new_head<T>(
+        &mut self,
+        effects: Effects,
+        disk: &Disk<T>,
+        me: NodeId,
+    ) -> Effects {
         let mut tampered = Effects::new();
         for effect in effects {
             match &effect {
@@ -47,7 +52,9 @@ impl Tamper {
                     let before = disk.get(key).cloned();
                     self.in_flight.before.entry(key.clone()).or_insert(before);
                 }
-                Effect::Persist(Write::MemberState(_, seat)) if seat.config.head() == Some(me) => {
+                Effect::Persist(Write::MemberState(_, member))
+                    if member.config.head() == Some(me) =>
+                {
                     for (key, before) in std::mem::take(&mut self.in_flight.before) {
                         tampered.push(Effect::Persist(match before {
                             Some(record) => Write::Put(key, record),
@@ -76,16 +83,16 @@ fn forget_results(effect: &mut Effect) {
 }
 
 impl Node {
-    /// Changes what reaches a node's chains; what is to be handled in its place, in order.
+    /// Alters an incoming message. Returns the messages to handle instead, in order.
     pub(super) fn chain_incoming(
         &mut self,
         from: NodeId,
         message: Message,
-        step: &mut Around<'_>,
+        cx: &mut StepContext<'_>,
     ) -> Vec<(NodeId, Message)> {
         match (self.tamper.broken, message) {
             (Some(Rule::OldEpochRefused), Message::Forward(forward)) => {
-                match self.take_old(forward, step) {
+                match self.accept_old_epoch(forward, cx) {
                     Some(forward) => vec![(from, forward.into())],
                     None => Vec::new(),
                 }
@@ -97,7 +104,7 @@ impl Node {
                 vec![(from, acked.into())]
             }
             (Some(Rule::JoinerCopies), Message::Digests(digests)) if from != self.id => {
-                // It finds at its source what it holds itself.
+                // Replace the source's digests by the local ones, so that nothing seems to differ.
                 let mine = simpledynamo_protocol::message::AskDigests {
                     ask: digests.ask,
                     range: digests.range,
@@ -110,24 +117,29 @@ impl Node {
         }
     }
 
-    /// A tail that asks nobody: what it would ask is confirmed at once.
-    pub(super) fn unasked(&mut self, to: NodeId, message: &Message, step: &mut Around<'_>) -> bool {
+    /// Answers the tail's `Confirm` locally. Returns whether the message was consumed.
+    pub(super) fn confirm_locally(
+        &mut self,
+        to: NodeId,
+        message: &Message,
+        cx: &mut StepContext<'_>,
+    ) -> bool {
         let Message::Confirm(confirm) = message else { return false };
         if !self.tamper.breaks(Rule::TailConfirms) {
             return false;
         }
         let (range, epoch, ask) = (confirm.range, confirm.config.epoch, confirm.ask);
         let confirmed = Confirmed { range, epoch, ask };
-        self.act(step, |chain, now, rows, out| {
+        self.act(cx, |chain, now, rows, out| {
             chain.message(now, to, confirmed.into(), rows, out);
         });
         true
     }
 
-    /// A write of an older epoch is stored, passed on and answered all the same.
-    fn take_old(&mut self, forward: Forward, step: &mut Around<'_>) -> Option<Forward> {
-        let seat = self.chain.as_ref()?.seat(forward.range)?.clone();
-        if forward.config.epoch >= seat.config.epoch || seat.config.since(self.id).is_none() {
+    /// Stores, forwards and answers a write from an older epoch. Returns any other write unhandled.
+    fn accept_old_epoch(&mut self, forward: Forward, cx: &mut StepContext<'_>) -> Option<Forward> {
+        let member = self.chain.as_ref()?.seat(forward.range)?.clone();
+        if forward.config.epoch >= member.config.epoch || member.config.since(self.id).is_none() {
             return Some(forward);
         }
         let Forward { range, key, record, answers, .. } = forward;
@@ -137,9 +149,9 @@ impl Node {
         {
             effects.push(Effect::Persist(Write::Put(key.clone(), record.clone())));
         }
-        match seat.config.after(self.id) {
+        match member.config.after(self.id) {
             Some(to) => {
-                let config = seat.config;
+                let config = member.config;
                 let forward = Forward { range, config, key, record, answers };
                 effects.push(Effect::Send { to, message: forward.into() });
             }
@@ -149,24 +161,24 @@ impl Node {
                     .map(|answer| Effect::Send { to: answer.op.router, message: answer.into() }),
             ),
         }
-        self.replicate(effects, super::disk::Origin::Accepted, step);
+        self.replicate(effects, super::disk::Origin::Accepted, cx);
         None
     }
 
-    /// The router suspects a node; the mutant takes it for dead at once, everywhere.
-    pub(super) fn suspect(&mut self, node: NodeId, step: &mut Around<'_>) {
+    /// Removes a suspected node from all local chains immediately.
+    pub(super) fn suspect(&mut self, node: NodeId, cx: &mut StepContext<'_>) {
         if !self.tamper.breaks(Rule::RegisterDecides) {
             return;
         }
         for range in self.setup.ring.ranges_of(self.id) {
-            let Some(seat) = self.chain.as_ref().and_then(|chain| chain.seat(range)) else {
+            let Some(member) = self.chain.as_ref().and_then(|chain| chain.seat(range)) else {
                 return;
             };
-            let me = seat.is_level(self.id) && seat.config.since(node).is_some();
+            let me = member.is_level(self.id) && member.config.since(node).is_some();
             if me && node != self.id {
-                let config = seat.config.keeping(|member| member != node);
+                let config = member.config.keeping(|other| other != node);
                 let id = self.id;
-                self.act(step, |chain, now, rows, out| {
+                self.act(cx, |chain, now, rows, out| {
                     chain.message(now, id, Announce { range, config }.into(), rows, out);
                 });
             }

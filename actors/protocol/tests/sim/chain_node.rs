@@ -1,11 +1,11 @@
-//! A simulated node whose keys are kept by chains: the production [`Chain`] in place of coordinators
-//! and acceptor.
+//! Chain replication in a simulated node: the production [`Chain`] replaces the coordinators and
+//! the acceptor.
 
 use super::{
     controls::Rule,
     disk::Origin,
     invariants::Fact,
-    node::{Around, Node, Out, Strategy},
+    node::{Node, Output, StepContext, Strategy},
 };
 use crate::fixtures::{chain_settings, row};
 use simpledynamo_protocol::{
@@ -21,9 +21,10 @@ use simpledynamo_protocol::{
         digest,
     },
     ring::{NodeId, Position, RangeId},
+    time::Now,
 };
 
-/// The register's key of a range's configuration, as the rules see it.
+/// The key under which the invariants track a range's configuration register.
 pub fn config_key(range: RangeId) -> Key {
     Key::from(format!("chain {}", range.0).as_str())
 }
@@ -32,67 +33,68 @@ impl Node {
     pub(super) fn start_chain(
         &mut self,
         durable: Durable,
-        standing: VoterState,
-        step: &mut Around<'_>,
+        voter_state: VoterState,
+        cx: &mut StepContext<'_>,
     ) {
         if self.setup.strategy != Strategy::Chain {
             return;
         }
         let settings = chain_settings(self.id, self.setup.ring.clone());
-        let mut kept = self.disk.kept().chain.clone();
+        let mut stored = self.disk.synced().chain.clone();
         if self.tamper.breaks(Rule::DurableSeat) {
-            kept.seats = chain::Kept::first(&self.setup.ring, self.id).seats;
+            stored.seats = chain::Kept::first(&self.setup.ring, self.id).seats;
         }
-        let now = step.now.mono;
-        self.chain = Some(Chain::new(settings, self.life, durable, &kept, standing, now));
-        self.act(step, |chain, now, rows, out| chain.start(now, rows, out));
+        let now = cx.now.mono;
+        self.chain =
+            Some(Chain::new(settings, self.incarnation, durable, &stored, voter_state, now));
+        self.act(cx, |chain, now, rows, out| chain.start(now, rows, out));
     }
 
-    /// Lets the chain do something with what is stored, and carries out what it wants.
+    /// Runs one step of the chain, flushes it, and applies the effects of both.
     pub(super) fn act(
         &mut self,
-        step: &mut Around<'_>,
-        act: impl FnOnce(&mut Chain, simpledynamo_protocol::time::Now, chain::Rows<'_>, &mut Effects),
+        cx: &mut StepContext<'_>,
+        act: impl FnOnce(&mut Chain, Now, chain::Rows<'_>, &mut Effects),
     ) {
         let Some(chain) = &mut self.chain else { return };
         let (disk, mut effects) = (&self.disk, Effects::new());
         let mut rows = |key: &Key| disk.get(key).cloned();
-        act(chain, step.now, &mut rows, &mut effects);
-        self.settle(effects, step);
+        act(chain, cx.now, &mut rows, &mut effects);
+        self.settle(effects, cx);
         let Some(chain) = &mut self.chain else { return };
         let (disk, mut effects) = (&self.disk, Effects::new());
         let mut rows = |key: &Key| disk.get(key).cloned();
-        chain.flush(step.now, &mut rows, &mut effects);
-        self.settle(effects, step);
+        chain.flush(cx.now, &mut rows, &mut effects);
+        self.settle(effects, cx);
     }
 
-    fn settle(&mut self, effects: Effects, step: &mut Around<'_>) {
+    fn settle(&mut self, effects: Effects, cx: &mut StepContext<'_>) {
         let effects = self.tamper.chain_effects(effects, &self.disk, self.id);
-        self.replicate(effects, Origin::Accepted, step);
+        self.replicate(effects, Origin::Accepted, cx);
     }
 
-    /// Takes what is for chains; gives back what is not.
+    /// Handles a message for the chain. Returns any other message unhandled.
     pub(super) fn for_chain(
         &mut self,
         from: NodeId,
         message: Message,
-        step: &mut Around<'_>,
+        cx: &mut StepContext<'_>,
     ) -> Option<Message> {
         let others = [Actor::Router, Actor::Detector, Actor::Membership];
         if self.chain.is_none() || others.contains(&message.receiver()) {
             return Some(message);
         }
         match message {
-            Message::AskDigests(ask) => self.digests(from, &ask, step),
-            Message::AskList(ask) => self.list(from, &ask, step),
-            Message::Fetch(ask) => self.fetch(from, &ask, step),
+            Message::AskDigests(ask) => self.digests(from, &ask, cx),
+            Message::AskList(ask) => self.list(from, &ask, cx),
+            Message::Fetch(ask) => self.fetch(from, &ask, cx),
             Message::Request(ref request) if !self.is_replica_of(&request.key) => {}
             message => {
                 if let Message::Announce(announce) = &message {
                     self.routing.announced(announce.range, &announce.config);
                 }
-                for (from, message) in self.chain_incoming(from, message, step) {
-                    self.act(step, |chain, now, rows, out| {
+                for (from, message) in self.chain_incoming(from, message, cx) {
+                    self.act(cx, |chain, now, rows, out| {
                         chain.message(now, from, message, rows, out);
                     });
                 }
@@ -105,10 +107,10 @@ impl Node {
         self.setup.ring.replicas_of(key).contains(&self.id)
     }
 
-    pub(super) fn wake_chain(&mut self, step: &mut Around<'_>) {
-        let due = |chain: &Chain| chain.next_wake().is_some_and(|at| at <= step.now.mono);
+    pub(super) fn wake_chain(&mut self, cx: &mut StepContext<'_>) {
+        let due = |chain: &Chain| chain.next_wake().is_some_and(|at| at <= cx.now.mono);
         if self.chain.as_ref().is_some_and(due) {
-            self.act(step, |chain, now, rows, out| chain.wake(now, rows, out));
+            self.act(cx, |chain, now, rows, out| chain.wake(now, rows, out));
         }
     }
 
@@ -122,9 +124,9 @@ impl Node {
         rows
     }
 
-    fn lists_all(&self, range: RangeId) -> bool {
-        let seat = self.chain.as_ref().and_then(|chain| chain.seat(range));
-        seat.is_some_and(|seat| seat.is_level(self.id))
+    fn is_in_sync_in(&self, range: RangeId) -> bool {
+        let member = self.chain.as_ref().and_then(|chain| chain.seat(range));
+        member.is_some_and(|member| member.is_level(self.id))
     }
 
     pub(super) fn buckets(&self, ask: &AskDigests) -> Vec<u64> {
@@ -133,53 +135,53 @@ impl Node {
         digests.of(ask.range).map(|tally| tally.buckets.clone()).unwrap_or_default()
     }
 
-    fn digests(&mut self, from: NodeId, ask: &AskDigests, step: &mut Around<'_>) {
+    fn digests(&mut self, from: NodeId, ask: &AskDigests, cx: &mut StepContext<'_>) {
         let buckets = self.buckets(ask);
         let message::AskDigests { ask, range } = *ask;
-        let votes = self.lists_all(range);
-        self.release(from, Digests { ask, range, buckets, votes, live: 0 }.into(), step);
+        let votes = self.is_in_sync_in(range);
+        self.release(from, Digests { ask, range, buckets, votes, live: 0 }.into(), cx);
     }
 
-    fn list(&mut self, from: NodeId, ask: &AskList, step: &mut Around<'_>) {
+    fn list(&mut self, from: NodeId, ask: &AskList, cx: &mut StepContext<'_>) {
         let within = |row: &Row| (ask.from..=ask.to).contains(&Position::of(&row.key).prefix());
         let rows = self.rows_of(ask.range).into_iter().filter(within).collect();
-        let votes = self.lists_all(ask.range);
+        let votes = self.is_in_sync_in(ask.range);
         let listed = Listed { ask: ask.ask, rows, next: None, votes, absent_floor: 0 };
-        self.release(from, listed.into(), step);
+        self.release(from, listed.into(), cx);
     }
 
-    fn fetch(&mut self, from: NodeId, ask: &Fetch, step: &mut Around<'_>) {
-        let held = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
-        let records = ask.keys.iter().filter_map(held).collect();
-        self.release(from, Records { ask: ask.ask, records }.into(), step);
+    fn fetch(&mut self, from: NodeId, ask: &Fetch, cx: &mut StepContext<'_>) {
+        let record_of = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
+        let records = ask.keys.iter().filter_map(record_of).collect();
+        self.release(from, Records { ask: ask.ask, records }.into(), cx);
     }
 
     // --- facts ----------------------------------------------------------------------------------
 
-    /// Something became durable.
-    pub(super) fn chain_synced(&mut self, write: Write, step: &mut Around<'_>) {
+    /// Reports the facts that follow from a write becoming durable.
+    pub(super) fn chain_synced(&mut self, write: Write, cx: &mut StepContext<'_>) {
         let (at, ring) = (self.id, &self.setup.ring);
         let is_tail = |range: &RangeId| {
-            let seat = self.disk.kept().chain.seats.get(range);
-            seat.is_some_and(|seat| seat.config.tail() == Some(at))
+            let member = self.disk.synced().chain.seats.get(range);
+            member.is_some_and(|member| member.config.tail() == Some(at))
         };
         match write {
             Write::Put(key, record) => {
-                step.facts.push(Fact::Stored { key: key.clone(), record: record.clone() });
+                cx.facts.push(Fact::Stored { key: key.clone(), record: record.clone() });
                 if is_tail(&ring.range_of(&key)) {
-                    step.facts.push(Fact::Committed { key, record });
+                    cx.facts.push(Fact::Committed { key, record });
                 }
             }
             Write::Config(range, record) => {
-                step.facts.push(Fact::Accepted { at, key: config_key(range), record });
+                cx.facts.push(Fact::Accepted { at, key: config_key(range), record });
             }
-            Write::MemberState(range, seat) => {
-                let tail = seat.is_level(at) && seat.config.tail() == Some(at);
-                step.facts.push(Fact::Seated { at, range, config: seat.config });
-                // All that a new tail holds is committed.
-                let rows = self.disk.kept().rows.iter();
-                let held = rows.filter(|(key, _)| tail && ring.range_of(key) == range);
-                step.facts.extend(held.map(|(key, record)| Fact::Committed {
+            Write::MemberState(range, member) => {
+                let tail = member.is_level(at) && member.config.tail() == Some(at);
+                cx.facts.push(Fact::Configured { at, range, config: member.config });
+                // Every record of a new tail is committed.
+                let rows = self.disk.synced().rows.iter();
+                let committed = rows.filter(|(key, _)| tail && ring.range_of(key) == range);
+                cx.facts.extend(committed.map(|(key, record)| Fact::Committed {
                     key: key.clone(),
                     record: record.clone(),
                 }));
@@ -188,35 +190,40 @@ impl Node {
         }
     }
 
-    pub(super) fn leave_chain(&mut self, to: NodeId, message: Message, step: &mut Around<'_>) {
+    pub(super) fn send_from_chain(
+        &mut self,
+        to: NodeId,
+        message: Message,
+        cx: &mut StepContext<'_>,
+    ) {
         if let Message::ConfigRound(round) = &message {
             let (by, key) = (self.id, config_key(round.range));
             match &round.body {
                 RegisterMessage::Promise(m) => {
                     if to == by {
-                        step.facts.push(Fact::Began { ballot: m.ballot });
+                        cx.facts.push(Fact::Began { ballot: m.ballot });
                     }
-                    step.facts.push(Fact::Told { by, to, key, ballot: m.ballot });
+                    cx.facts.push(Fact::Promised { by, to, key, ballot: m.ballot });
                 }
                 RegisterMessage::Accepted(m) => {
-                    step.facts.push(Fact::Told { by, to, key, ballot: m.stamp.ballot });
+                    cx.facts.push(Fact::Promised { by, to, key, ballot: m.stamp.ballot });
                 }
                 RegisterMessage::Accept(m) => {
-                    step.facts.push(Fact::Proposed { by, key, record: m.record.clone() });
+                    cx.facts.push(Fact::Proposed { by, key, record: m.record.clone() });
                 }
                 _ => {}
             }
         }
-        if !self.unasked(to, &message, step) {
-            step.out.push(Out::Send { to, message });
+        if !self.confirm_locally(to, &message, cx) {
+            cx.out.push(Output::Send { to, message });
         }
     }
 
-    pub(super) fn chain_stands(&self, facts: &mut Vec<Fact>) {
+    pub(super) fn report_chain_promises(&self, facts: &mut Vec<Fact>) {
         let Some(chain) = &self.chain else { return };
         for range in self.setup.ring.ranges_of(self.id) {
             let (key, promise) = (config_key(range), chain.promised(range));
-            facts.push(Fact::Stands { at: self.id, key, promise });
+            facts.push(Fact::PromiseInForce { at: self.id, key, promise });
         }
     }
 }

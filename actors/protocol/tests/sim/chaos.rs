@@ -1,9 +1,9 @@
-//! How unkind a run is: each seed draws its own mixture, so that some runs are nearly quiet and
-//! others lack a whole kind of fault ("swarm testing", Groce et al., ISSTA '12).
+//! Fault rates of a run. Each seed draws its own mix, so some runs are almost quiet and others omit
+//! a kind of fault entirely ("swarm testing", Groce et al., ISSTA '12).
 
 use super::rng::Rng;
 
-/// Rates of a run. Chances are in a thousand, times in microseconds.
+/// Probabilities are per mille. Times are in microseconds unless noted.
 #[derive(Clone, Debug)]
 pub struct Chaos {
     pub nodes: usize,
@@ -17,21 +17,21 @@ pub struct Chaos {
     pub slow_delay: u64,
     pub sync: u64,
     pub stall: u64,
-    /// Between two faults; none where there are no faults.
+    /// Typical interval between faults; `None` for no faults.
     pub fault_every: Option<u64>,
-    /// Which kinds of fault, by weight: crash, pause, cut, wipe.
+    /// Weights of the fault kinds: crash, pause, cut, wipe.
     pub weights: [u64; 4],
     pub fault_lasts: u64,
-    /// Until a client is told something at the latest.
+    /// The router's deadline for an operation.
     pub deadline: u64,
-    /// Milliseconds that wall clocks differ at most.
+    /// Maximum skew of the wall clocks, in milliseconds.
     pub skew: u64,
     pub time_to_live: u64,
     pub compare: u64,
     pub drop_idle: u64,
-    /// One fault at a time and no loss: then every operation must succeed.
+    /// One fault at a time and no message loss, so every operation must succeed.
     pub single: bool,
-    /// The least wait before a request is hedged.
+    /// Minimum wait before a request is hedged.
     pub hedge: u64,
 }
 
@@ -63,7 +63,7 @@ impl Chaos {
             hedge: some(&[1_000, 10_000, 1_000_000]),
         };
         if some(&[0, 0, 0, 0, 0, 1]) == 1 {
-            chaos.hasty()
+            chaos.with_frequent_wipes()
         } else if chaos.single {
             Chaos {
                 loss: 0,
@@ -78,9 +78,9 @@ impl Chaos {
         }
     }
 
-    /// Stores are lost and learned again while messages of the former life are under way, slow disks
-    /// hold others up, and nothing is so quick as a learner.
-    pub fn hasty(self) -> Chaos {
+    /// Nodes often lose their stores and catch up quickly, while slow links and disks keep messages
+    /// from their earlier incarnations in flight.
+    pub fn with_frequent_wipes(self) -> Chaos {
         Chaos {
             nodes: 3,
             operations: 20,

@@ -1,4 +1,5 @@
-//! Clients: each does one operation after the other through random nodes and notes what it saw.
+//! Simulated clients. Each runs operations in sequence through random nodes and records the
+//! history.
 
 use super::{
     chaos::Chaos,
@@ -19,31 +20,30 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A key with many unknown writes can take for ever to decide; after so many configurations it is
-/// left to the other rules. About one key in a hundred thousand.
+/// Search limit of the linearizability checker. A key with many unknown writes can exceed it (about
+/// one in 100,000), and is then covered only by the invariants.
 const CONFIGURATIONS_MAX: usize = 500_000;
 
 #[derive(Clone, Debug)]
 struct Client {
     left: u32,
-    /// Where its operation is under way, and its place in the history.
+    /// The operation in flight: its node, its id and its index in the history.
     at: Option<(NodeId, OpId, usize)>,
     done: u32,
     seen: BTreeMap<Key, Value>,
-    /// What it has to do at the end.
+    /// The client's share of the final check.
     script: VecDeque<(NodeId, Key, Command)>,
 }
 
-/// All clients and what they saw.
 pub struct Clients {
     clients: Vec<Client>,
     keys: Vec<Key>,
     time_to_live: u64,
     skew: u64,
     operations: Vec<Operation>,
-    /// From here on every operation must succeed.
-    peace: Option<usize>,
-    /// Operations whose node crashed under the client.
+    /// Operations from this index on must succeed.
+    must_succeed_from: Option<usize>,
+    /// Operations whose node crashed before it replied.
     abandoned: BTreeSet<usize>,
 }
 
@@ -62,7 +62,7 @@ impl Clients {
             time_to_live: chaos.time_to_live,
             skew: chaos.skew,
             operations: Vec::new(),
-            peace: chaos.single.then_some(0),
+            must_succeed_from: chaos.single.then_some(0),
             abandoned: BTreeSet::new(),
         }
     }
@@ -75,25 +75,25 @@ impl Clients {
         self.clients.iter().all(|client| client.at.is_none() && client.left == 0)
     }
 
-    /// Gives every client its part of a last look: a write and a read of each key at each node.
-    pub fn inspect(&mut self, keys: &[Key], nodes: Vec<NodeId>) {
-        self.peace = self.peace.or(Some(self.operations.len()));
+    /// Distributes the final check among the clients: a write and a read of each key at each node.
+    pub fn plan_final_check(&mut self, keys: &[Key], nodes: Vec<NodeId>) {
+        self.must_succeed_from = self.must_succeed_from.or(Some(self.operations.len()));
         let count = self.clients.len();
         let all = keys.iter().flat_map(|key| nodes.iter().map(move |node| (*node, key.clone())));
-        for (place, (node, key)) in all.enumerate() {
+        for (index, (node, key)) in all.enumerate() {
             let write = if key == self.keys[0] {
                 Command::IncrBy(1)
             } else {
                 Command::Append(Value::from("."))
             };
-            let client = &mut self.clients[place % count];
+            let client = &mut self.clients[index % count];
             client.script.push_back((node, key.clone(), write));
             client.script.push_back((node, key, Command::Get));
             client.left += 2;
         }
     }
 
-    /// The client's next operation and where it asks.
+    /// The client's next operation and the node to send it to.
     fn next(
         &mut self,
         client: u32,
@@ -158,14 +158,14 @@ impl Clients {
         });
     }
 
-    /// Takes the end of an operation; gives the client it belongs to.
+    /// Records the outcome of an operation, and returns its client.
     pub fn finish(&mut self, now: u64, node: NodeId, op: OpId, verdict: Verdict) -> Option<u32> {
         let client = self
             .clients
             .iter()
             .position(|client| client.at.is_some_and(|(at, of, _)| (at, of) == (node, op)))?;
-        let (_, _, place) = self.clients[client].at.take()?;
-        let operation = &mut self.operations[place];
+        let (_, _, index) = self.clients[client].at.take()?;
+        let operation = &mut self.operations[index];
         operation.returned = Some(now);
         operation.outcome = match verdict {
             Verdict::Reply(reply) => Outcome::Reply(reply),
@@ -178,14 +178,14 @@ impl Clients {
         Some(client as u32)
     }
 
-    /// The node is gone: whoever waits there does not know.
+    /// Ends the operations at a crashed node with unknown outcomes, and returns their clients.
     pub fn abandon(&mut self, now: u64, node: NodeId) -> Vec<u32> {
         let mut left = Vec::new();
         for (number, client) in self.clients.iter_mut().enumerate() {
             if client.at.is_some_and(|(at, _, _)| at == node) {
-                let (_, _, place) = client.at.take().expect("just seen");
-                self.operations[place].returned = Some(now);
-                self.abandoned.insert(place);
+                let (_, _, index) = client.at.take().expect("checked above");
+                self.operations[index].returned = Some(now);
+                self.abandoned.insert(index);
                 left.push(number as u32);
             }
         }
@@ -196,13 +196,13 @@ impl Clients {
         self.operations.iter().cloned().collect()
     }
 
-    /// Linearizability of every key, and success of all that was asked in peace. Gives the number
-    /// of keys left undecided.
-    pub fn judge(&self) -> Result<usize, Violation> {
-        let peace = self.peace.unwrap_or(self.operations.len());
-        for (place, operation) in self.operations.iter().enumerate().skip(peace) {
+    /// Checks that every key is linearizable, and that the operations required to succeed did.
+    /// Returns the number of undecided keys.
+    pub fn check(&self) -> Result<usize, Violation> {
+        let must_succeed_from = self.must_succeed_from.unwrap_or(self.operations.len());
+        for (index, operation) in self.operations.iter().enumerate().skip(must_succeed_from) {
             let replied = matches!(operation.outcome, Outcome::Reply(_));
-            if !replied && !self.abandoned.contains(&place) {
+            if !replied && !self.abandoned.contains(&index) {
                 return Err(Violation { rule: "success", text: format!("{operation:?}") });
             }
         }
@@ -235,7 +235,6 @@ impl Clients {
     }
 }
 
-/// Whether a command makes a value expire.
 fn expires(command: &Command) -> bool {
     matches!(command, Command::Set { expiry: Expiry::At(_), .. })
 }
@@ -251,14 +250,14 @@ impl World {
             return Ok(());
         };
         if self.paused.contains_key(&node) {
-            // Its connection is open, but nobody reads it: the operation is asked later.
+            // The connection is open, but the node does not read from it. Try again later.
             self.clients.put_back(client);
             self.after(7_000, Event::Client(client));
             return Ok(());
         }
-        let (of, asked) = (key.clone(), command.clone());
-        // The operation is known before its first effects are judged.
-        let op = self.with(node, |node, around| node.submit(&of, asked, around))?;
+        let (of, submitted) = (key.clone(), command.clone());
+        // The invariants learn of the operation before they check its first effects.
+        let op = self.with(node, |node, cx| node.submit(&of, submitted, cx))?;
         self.clients.call(client, self.now, node, op, key, command);
         Ok(())
     }

@@ -103,8 +103,8 @@ impl Tamper {
         match self.answers.remove(&state.ask) {
             Some((first, other)) if first != from && stamp(&other) != stamp(&state) => {
                 let larger = if stamp(&other) > stamp(&state) { other } else { state };
-                let whole = matches!(larger.held, Held::Record(_) | Held::Same(_));
-                assert!(whole, "nothing is below everything");
+                let has_record = matches!(larger.held, Held::Record(_) | Held::Same(_));
+                assert!(has_record, "the newer of two answers has a record");
                 vec![(first, larger.clone().into()), (from, larger.into())]
             }
             _ => {
@@ -158,7 +158,7 @@ impl Tamper {
 
     /// After a timeout, returns the coordinator's state from before the proposal, and the requests
     /// to submit again.
-    pub fn relapse(
+    pub fn state_to_reuse(
         &mut self,
         key: &Key,
         known: &Known,

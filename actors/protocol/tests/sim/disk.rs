@@ -1,5 +1,5 @@
-//! A node's store: what is written is kept only once it is synced, and whatever was to be sent
-//! behind a write leaves only then. A crash loses the writes and all that waited behind them.
+//! Simulated disk. A write is durable only after a sync, and messages queued behind it wait for
+//! that sync. A crash loses the unsynced writes and the waiting messages.
 
 use simpledynamo_protocol::{
     chain,
@@ -9,24 +9,23 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// Why a record is stored.
+/// How a record reached the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It was accepted.
+    /// From an accept.
     Accepted,
-    /// Anti-entropy brought it.
+    /// From anti-entropy.
     Installed,
 }
 
-/// What survives a crash.
 #[derive(Clone, Debug, Default)]
-pub struct Kept {
+pub struct Contents {
     pub rows: BTreeMap<Key, Record>,
     pub durable: Durable,
     pub chain: chain::Kept,
 }
 
-impl Kept {
+impl Contents {
     fn apply(&mut self, write: &Write) {
         match write {
             Write::Put(key, record) => {
@@ -40,107 +39,106 @@ impl Kept {
             Write::Config(range, record) => {
                 self.chain.configs.insert(*range, record.clone());
             }
-            Write::MemberState(range, seat) => {
-                self.chain.seats.insert(*range, seat.clone());
+            Write::MemberState(range, member) => {
+                self.chain.seats.insert(*range, member.clone());
             }
         }
     }
 }
 
-/// One step of the queue to the disk.
+/// An entry of the write queue.
 #[derive(Clone, Debug)]
-enum Step<T> {
+enum Entry<T> {
     Write(Write, Origin),
     Release(T),
 }
 
-/// The store; `T` is what waits behind writes.
+/// `T` is the type of the items that wait behind writes.
 #[derive(Clone, Debug)]
 pub struct Disk<T> {
-    kept: Kept,
-    /// `kept` with all that is not yet synced: what the replica sees.
-    view: Kept,
-    queue: VecDeque<Step<T>>,
+    synced: Contents,
+    /// `synced` plus the unsynced writes: the state that the replica reads.
+    view: Contents,
+    queue: VecDeque<Entry<T>>,
     unsynced: usize,
 }
 
 impl<T> Default for Disk<T> {
     fn default() -> Self {
-        Disk { kept: Kept::default(), view: Kept::default(), queue: VecDeque::new(), unsynced: 0 }
+        Disk {
+            synced: Contents::default(),
+            view: Contents::default(),
+            queue: VecDeque::new(),
+            unsynced: 0,
+        }
     }
 }
 
 impl<T> Disk<T> {
-    /// A disk that holds this.
-    pub fn of(kept: Kept) -> Disk<T> {
-        Disk { view: kept.clone(), kept, ..Disk::default() }
+    pub fn of(synced: Contents) -> Disk<T> {
+        Disk { view: synced.clone(), synced, ..Disk::default() }
     }
 
-    /// The record as the replica sees it.
+    /// The latest record, synced or not.
     pub fn get(&self, key: &Key) -> Option<&Record> {
         self.view.rows.get(key)
     }
 
-    /// All that is written, synced or not.
-    pub fn view(&self) -> &Kept {
+    pub fn view(&self) -> &Contents {
         &self.view
     }
 
-    /// What would survive a crash now.
-    pub fn kept(&self) -> &Kept {
-        &self.kept
+    /// The contents that would survive a crash now.
+    pub fn synced(&self) -> &Contents {
+        &self.synced
     }
 
-    /// Whether anything waits for a sync.
     pub fn is_dirty(&self) -> bool {
         self.unsynced > 0
     }
 
-    /// Queues a write.
     pub fn write(&mut self, write: Write, origin: Origin) {
         self.view.apply(&write);
         self.unsynced += 1;
-        self.queue.push_back(Step::Write(write, origin));
+        self.queue.push_back(Entry::Write(write, origin));
     }
 
-    /// Queues something behind all writes so far; gives it back where there is none to wait for.
+    /// Queues an item behind all unsynced writes. Returns it immediately if there are none.
     pub fn release(&mut self, item: T) -> Option<T> {
         if self.unsynced == 0 {
             return Some(item);
         }
-        self.queue.push_back(Step::Release(item));
+        self.queue.push_back(Entry::Release(item));
         None
     }
 
-    /// Syncs the first `count` writes: what became durable, and what may leave.
+    /// Syncs the first `count` writes. Returns them, and the items that no longer have to wait.
     pub fn sync(&mut self, count: usize) -> (Vec<(Write, Origin)>, Vec<T>) {
         let (mut writes, mut released) = (Vec::new(), Vec::new());
-        while let Some(step) = self.queue.pop_front() {
-            match step {
-                Step::Write(..) if writes.len() == count => {
-                    self.queue.push_front(step);
+        while let Some(entry) = self.queue.pop_front() {
+            match entry {
+                Entry::Write(..) if writes.len() == count => {
+                    self.queue.push_front(entry);
                     break;
                 }
-                Step::Write(write, origin) => {
-                    self.kept.apply(&write);
+                Entry::Write(write, origin) => {
+                    self.synced.apply(&write);
                     self.unsynced -= 1;
                     writes.push((write, origin));
                 }
-                Step::Release(item) => released.push(item),
+                Entry::Release(item) => released.push(item),
             }
         }
         (writes, released)
     }
 
-    /// How many writes wait.
     pub fn unsynced(&self) -> usize {
         self.unsynced
     }
 
-    /// Loses what is not synced.
     pub fn crash(&mut self) {
         self.queue.clear();
         self.unsynced = 0;
-        self.view = self.kept.clone();
+        self.view = self.synced.clone();
     }
 }

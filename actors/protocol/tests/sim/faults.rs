@@ -1,8 +1,8 @@
-//! What breaks, and how it is mended.
+//! Fault injection and recovery.
 //!
-//! A crash loses memory and unsynced writes. A pause keeps a node's messages and timers for later.
-//! A cut loses or holds up what one node sends another. A wipe is a crash whose disk comes back
-//! empty; one at a time, and only while all others vote: more is beyond what three copies bear.
+//! A crash loses memory and unsynced writes. A pause holds back a node's messages and timers. A cut
+//! loses or delays the messages from one node to another. A wipe is a crash that also empties the
+//! disk. It happens only while all nodes vote, because three replicas tolerate only one such loss.
 
 use super::{
     invariants::{Fact, Violation},
@@ -27,7 +27,7 @@ impl World {
         let every = self.chaos.fault_every.unwrap_or(u64::MAX);
         let after = self.rng.between(every / 2, every * 2);
         self.after(after, Event::Fault);
-        if self.chaos.single && !self.is_whole() {
+        if self.chaos.single && !self.is_fault_free() {
             return Ok(());
         }
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -43,7 +43,7 @@ impl World {
         match kind {
             Some(0) if self.nodes[&id].up && !self.paused.contains_key(&id) => {
                 self.crash(id);
-                let learning = self.nodes[&id].standing() != VoterState::Voter;
+                let learning = self.nodes[&id].voter_state() != VoterState::Voter;
                 self.after(lasts, Event::Restart { node: id, wiped: learning });
                 if learning {
                     self.wipe(id)?;
@@ -59,7 +59,7 @@ impl World {
                 for (from, to) in [(id, other), (other, id)].into_iter().take(1 + usize::from(both))
                 {
                     if from != to && self.cut.insert((from, to)) {
-                        self.after(lasts, Event::Mend { from, to });
+                        self.after(lasts, Event::HealLink { from, to });
                     }
                 }
             }
@@ -73,24 +73,23 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is broken at the moment.
-    fn is_whole(&self) -> bool {
-        self.nodes.values().all(|node| node.up && node.is_well())
+    fn is_fault_free(&self) -> bool {
+        self.nodes.values().all(|node| node.up && node.is_healthy())
             && self.paused.is_empty()
             && self.cut.is_empty()
     }
 
     fn may_wipe(&self, id: NodeId) -> bool {
-        let voting = |id: &NodeId| self.nodes[id].standing() == VoterState::Voter;
+        let voting = |id: &NodeId| self.nodes[id].voter_state() == VoterState::Voter;
         self.nodes[&id].up
             && !self.paused.contains_key(&id)
             && self.nodes.keys().all(voting)
-            && self.is_spare(id)
+            && self.is_redundant(id)
     }
 
     fn crash(&mut self, id: NodeId) {
         self.forget_wake(id);
-        self.nodes.get_mut(&id).expect("a node of the ring").crash();
+        self.nodes.get_mut(&id).expect("a known node").crash();
         for client in self.clients.abandon(self.now, id) {
             let think = self.rng.below(self.chaos.think);
             self.after(think, Event::Client(client));
@@ -98,32 +97,32 @@ impl World {
     }
 
     fn wipe(&mut self, id: NodeId) -> Result<(), Violation> {
-        let node = self.nodes.get_mut(&id).expect("a node of the ring");
+        let node = self.nodes.get_mut(&id).expect("a known node");
         node.disk = Default::default();
-        // It counts as not voting from now on.
-        node.forget();
-        self.judge(&Fact::Wiped { at: id })
+        // The node stops voting now, not only at its restart.
+        node.lose_store();
+        self.check_fact(&Fact::Wiped { at: id })
     }
 
     pub(super) fn restart(&mut self, id: NodeId, wiped: bool) -> Result<(), Violation> {
         if self.nodes[&id].up {
             return Ok(());
         }
-        self.with(id, |node, around| node.start(wiped, around))
+        self.with(id, |node, cx| node.start(wiped, cx))
     }
 
     pub(super) fn resume(&mut self, id: NodeId) {
         let backlog = self.paused.remove(&id).unwrap_or_default();
-        // A timer that was due comes before or after the messages that have waited.
+        // Due timers fire either before or after the waiting messages.
         let timers_first = self.rng.chance(500);
-        for (place, event) in backlog.into_iter().enumerate() {
+        for (index, event) in backlog.into_iter().enumerate() {
             let timer = matches!(event, Event::Wake { .. } | Event::Tick { .. });
-            let after = if timer && timers_first { 0 } else { 1 + place as u64 };
+            let after = if timer && timers_first { 0 } else { 1 + index as u64 };
             self.after(after, event);
         }
     }
 
-    /// Mends everything, for good.
+    /// Ends all faults and injects no new ones.
     pub(super) fn heal(&mut self) -> Result<(), Violation> {
         self.healed = true;
         self.cut.clear();
@@ -134,7 +133,7 @@ impl World {
         let down: Vec<_> =
             self.nodes.values().filter(|node| !node.up).map(|node| node.id).collect();
         for id in down {
-            let wiped = self.nodes[&id].standing() != VoterState::Voter;
+            let wiped = self.nodes[&id].voter_state() != VoterState::Voter;
             self.restart(id, wiped)?;
         }
         Ok(())
@@ -144,8 +143,8 @@ impl World {
 // --- chains -------------------------------------------------------------------------------------
 
 impl World {
-    /// In every chain that stands or may come to stand there is another member that holds all.
-    fn is_spare(&self, id: NodeId) -> bool {
+    /// Whether every current or proposed chain of this node has another member that is in sync.
+    fn is_redundant(&self, id: NodeId) -> bool {
         if self.strategy == Strategy::Quorum {
             return true;
         }
@@ -158,32 +157,34 @@ impl World {
             _ => false,
         };
         let quiet = self.paused.is_empty() && !self.events().any(accept);
-        quiet && ring.ranges_of(id).into_iter().all(|range| self.is_spare_in(id, range))
+        quiet && ring.ranges_of(id).into_iter().all(|range| self.is_redundant_in(id, range))
     }
 
-    fn is_spare_in(&self, id: NodeId, range: RangeId) -> bool {
+    fn is_redundant_in(&self, id: NodeId, range: RangeId) -> bool {
         let replicas = self.nodes[&id].setup.ring.preference_list(range);
-        let kept = |node: &NodeId| &self.nodes[node].disk.view().chain;
-        let seat =
-            |node: &NodeId| kept(node).seats.get(&range).cloned().unwrap_or_else(MemberState::lost);
+        let stored = |node: &NodeId| &self.nodes[node].disk.view().chain;
+        let member = |node: &NodeId| {
+            stored(node).seats.get(&range).cloned().unwrap_or_else(MemberState::lost)
+        };
         let changing = |node: &NodeId| {
             self.nodes[node].chain.as_ref().is_some_and(|chain| chain.is_changing(range))
         };
-        let newest = replicas.iter().map(|node| seat(node).config.epoch).max().unwrap_or(0);
+        let newest = replicas.iter().map(|node| member(node).config.epoch).max().unwrap_or(0);
         let accepted = replicas
             .iter()
-            .filter_map(|node| Config::parse(kept(node).configs.get(&range)?.datum.value()?));
-        let seated = replicas.iter().map(|node| seat(node).config);
-        let mut stands = accepted.chain(seated).filter(|config| config.epoch >= newest);
+            .filter_map(|node| Config::parse(stored(node).configs.get(&range)?.datum.value()?));
+        let installed = replicas.iter().map(|node| member(node).config);
+        let mut current = accepted.chain(installed).filter(|config| config.epoch >= newest);
         let holds = |config: &Config, node: &NodeId| {
-            node != &id && config.since(*node) == Some(seat(node).level)
+            node != &id && config.since(*node) == Some(member(node).level)
         };
         !replicas.iter().any(changing)
-            && stands.all(|config| replicas.iter().any(|node| holds(&config, node)))
+            && current.all(|config| replicas.iter().any(|node| holds(&config, node)))
     }
 
-    /// Of each key a level member holds, durably, at least what its successor holds.
-    pub(super) fn judge_order(&self) -> Result<(), Violation> {
+    /// The `order` invariant: for each key, an in-sync member's durable record is at least as new
+    /// as its successor's.
+    pub(super) fn check_order(&self) -> Result<(), Violation> {
         if self.strategy == Strategy::Quorum {
             return Ok(());
         }
@@ -192,27 +193,27 @@ impl World {
             let range = ring.range_of(key);
             let replicas = ring.preference_list(range);
             for before in &replicas {
-                let Some(seat) = self.nodes[before].disk.kept().chain.seats.get(&range) else {
+                let Some(member) = self.nodes[before].disk.synced().chain.seats.get(&range) else {
                     continue;
                 };
-                let Some(after) = seat.config.after(*before).filter(|_| seat.is_level(*before))
+                let Some(after) = member.config.after(*before).filter(|_| member.is_level(*before))
                 else {
                     continue;
                 };
-                let held = |node: &NodeId| self.nodes[node].disk.kept().rows.get(key);
+                let record_of = |node: &NodeId| self.nodes[node].disk.synced().rows.get(key);
                 let same = self.nodes[&after]
                     .disk
-                    .kept()
+                    .synced()
                     .chain
                     .seats
                     .get(&range)
-                    .is_some_and(|other| other.config == seat.config);
-                if same && stamp_of(held(before)) < stamp_of(held(&after)) {
+                    .is_some_and(|other| other.config == member.config);
+                if same && stamp_of(record_of(before)) < stamp_of(record_of(&after)) {
                     let text = format!(
                         "{key} {}: {before} {:?}, {after} {:?}",
-                        seat.config,
-                        held(before),
-                        held(&after)
+                        member.config,
+                        record_of(before),
+                        record_of(&after)
                     );
                     return Err(Violation { rule: "order", text });
                 }

@@ -1,22 +1,14 @@
-//! A seeded simulation of a whole cluster around the protocol's own state machines.
+//! Deterministic simulation of a cluster. Each node runs the production state machines (routing,
+//! suspicion, proposer, acceptor, chain). Time, network, disks and clients are simulated.
 //!
-//! Each simulated node runs the production [`routing`], [`suspicion`], [`proposer`] and
-//! [`acceptor`]; what is simulated is what surrounds them: time, network, disk, crashes, clients.
-//! A run is a function of its seed.
-//!
-//! | module | part |
+//! | module | contents |
 //! |---|---|
-//! | [`world`], [`faults`], [`chaos`] | events in order of time; what breaks; how much |
-//! | [`node`], [`disk`], [`catchup`] | one node, its store, its anti-entropy |
-//! | [`clients`], [`ttl`] | what is asked and seen; linearizability where values expire |
-//! | [`invariants`] | what must hold after each step, one rule a file |
-//! | [`chained`] | a node with chains |
-//! | [`mutant`], [`chain_mutant`] | rules broken on purpose |
-//!
-//! [`routing`]: simpledynamo_protocol::routing
-//! [`suspicion`]: simpledynamo_protocol::node::suspicion
-//! [`proposer`]: simpledynamo_protocol::register::proposer
-//! [`acceptor`]: simpledynamo_protocol::register::acceptor
+//! | [`world`], [`faults`], [`chaos`] | event loop and network; fault injection; fault rates |
+//! | [`node`], [`disk`], [`catch_up`] | a node, its store, its anti-entropy |
+//! | [`chain_node`] | the parts of a node that use chain replication |
+//! | [`clients`] | workload, history and linearizability check |
+//! | [`invariants`] | checks after each step, one per file |
+//! | [`controls`], [`chain_controls`] | negative controls |
 
 pub mod catch_up;
 pub mod chain_controls;

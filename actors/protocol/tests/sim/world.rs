@@ -1,12 +1,12 @@
-//! The simulated cluster: one queue of events in order of time, a network that delays, loses,
-//! duplicates and cuts, and the rules that judge every step.
+//! Event loop of the simulation: a time-ordered queue, a network that delays, loses and duplicates
+//! messages, and invariant checks after every step.
 
 use super::{
     chaos::Chaos,
     clients::Clients,
     controls::Rule,
     invariants::{Fact, Invariants, Violation},
-    node::{Around, Node, Out, Setup, Strategy},
+    node::{Node, Output, Setup, StepContext, Strategy},
     rng::Rng,
 };
 use crate::fixtures::router_config;
@@ -24,45 +24,42 @@ use std::{
     time::Duration,
 };
 
-/// Unix time at the run's start, milliseconds.
+/// Unix time at the start of a run, in milliseconds.
 pub const WALL_START: u64 = 1_700_000_000_000;
 
-/// Simulated time after which a run that has not come to rest is stuck, microseconds.
+/// A run that lasts longer than this many simulated microseconds is stuck.
 const STUCK: u64 = 120_000_000;
 
-/// Between two looks of a node at its peers, microseconds.
+/// Interval of a node's periodic work, in microseconds.
 const TICK: u64 = 40_000;
 
-/// What may happen.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
-    /// A message arrives; a local one only in the life it was sent in.
+    /// A message arrives. A local message names its `incarnation`, and arrives only in that one.
     Deliver {
-        life: Option<u64>,
-        /// The sender's life.
+        incarnation: Option<u64>,
+        /// The sender's incarnation.
         sent_in: u64,
         envelope: Envelope,
     },
-    /// The disk has synced something.
+    /// The disk completes a sync.
     Sync {
         node: NodeId,
-        life: u64,
+        incarnation: u64,
     },
-    /// A timer.
+    /// A timer fires.
     Wake {
         node: NodeId,
-        life: u64,
+        incarnation: u64,
     },
-    /// The node looks around.
+    /// Periodic work: probes, greetings and anti-entropy.
     Tick {
         node: NodeId,
     },
-    /// The client goes on.
+    /// The client starts its next operation.
     Client(u32),
-    /// Something breaks.
     Fault,
-    /// It is mended.
     Restart {
         node: NodeId,
         wiped: bool,
@@ -70,13 +67,13 @@ pub(super) enum Event {
     Resume {
         node: NodeId,
     },
-    Mend {
+    HealLink {
         from: NodeId,
         to: NodeId,
     },
 }
 
-/// A run.
+/// One run of the simulation.
 pub struct World {
     pub(super) rng: Rng,
     pub(super) chaos: Chaos,
@@ -84,7 +81,7 @@ pub struct World {
     queue: BTreeMap<(u64, u64), Event>,
     next: u64,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    /// Events that wait for a paused node.
+    /// Events held back for paused nodes.
     pub(super) paused: BTreeMap<NodeId, Vec<Event>>,
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     wakes: BTreeMap<NodeId, u64>,
@@ -94,20 +91,20 @@ pub struct World {
     invariants: Invariants,
     pub(super) healed: bool,
     pub(super) strategy: Strategy,
-    /// Rules that are not to object.
-    pub without: &'static [&'static str],
+    /// Invariants whose violations are ignored.
+    pub ignored: &'static [&'static str],
     pub steps: u64,
-    /// Every event, where wanted.
+    /// If set, collects every event.
     pub log: Option<Vec<String>>,
 }
 
-/// What a run came to.
+/// The result of a run without violations.
 #[derive(Debug)]
-pub struct Ended {
+pub struct Summary {
     pub history: History,
     pub steps: u64,
     pub chosen: usize,
-    /// Keys with too many unknown writes to tell.
+    /// Keys that the checker could not decide, because too many writes have unknown outcomes.
     pub undecided: usize,
 }
 
@@ -116,8 +113,8 @@ impl World {
         let mut rng = Rng::new(seed);
         let mut chaos = Chaos::draw(&mut rng);
         if broken == Some(Rule::LostVotesDropped) {
-            // Only there is it likely enough.
-            chaos = chaos.hasty();
+            // Other fault mixes rarely catch this control.
+            chaos = chaos.with_frequent_wipes();
         }
         let ids = [5554, 5556, 5558, 5560, 5562].into_iter().take(chaos.nodes).map(NodeId);
         let keys: Vec<Key> = ["n", "x", "y", "t"].into_iter().map(Key::from).collect();
@@ -151,14 +148,14 @@ impl World {
             invariants: Invariants::default(),
             healed: false,
             strategy,
-            without: &[],
+            ignored: &[],
             steps: 0,
             log: None,
             rng,
             chaos,
         };
         for id in ids {
-            world.with(id, |node, around| node.start(false, around)).unwrap();
+            world.with(id, |node, cx| node.start(false, cx)).unwrap();
             let at = world.rng.below(TICK);
             world.after(at, Event::Tick { node: id });
         }
@@ -172,31 +169,29 @@ impl World {
         world
     }
 
-    /// What is still to happen.
     pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
         self.queue.values()
     }
 
-    /// How unkind this run is.
     pub fn chaos(&self) -> &Chaos {
         &self.chaos
     }
 
-    /// Runs to the end: faults until the clients are done, then peace, in which everything must
-    /// work and the replicas come to the same state.
-    pub fn run(&mut self) -> Result<Ended, Violation> {
+    /// Injects faults until the clients finish, then heals the cluster. After that, every operation
+    /// must succeed and the replicas must converge.
+    pub fn run(&mut self) -> Result<Summary, Violation> {
         while !self.clients.done() {
             self.step()?;
         }
         self.heal()?;
-        while !self.nodes.values().all(Node::is_well) {
+        while !self.nodes.values().all(Node::is_healthy) {
             self.step()?;
         }
         let rest = self.now + 1_000_000;
         while self.now < rest {
             self.step()?;
         }
-        self.clients.inspect(&self.keys, self.nodes.keys().copied().collect());
+        self.clients.plan_final_check(&self.keys, self.nodes.keys().copied().collect());
         for client in 0..self.clients.count() {
             self.after(0, Event::Client(client));
         }
@@ -211,24 +206,24 @@ impl World {
             }
             self.compare_all()?;
         }
-        let undecided = self.clients.judge()?;
+        let undecided = self.clients.check()?;
         let chosen = self.invariants.chosen_states();
-        Ok(Ended { history: self.clients.history(), steps: self.steps, chosen, undecided })
+        Ok(Summary { history: self.clients.history(), steps: self.steps, chosen, undecided })
     }
 
-    /// Two replicas of a key that do not hold the same.
+    /// Describes a key whose replicas differ, if there is one.
     fn differ(&self) -> Option<String> {
         self.keys.iter().find_map(|key| {
             let ring = &self.nodes.values().next()?.setup.ring;
-            let held: Vec<_> = ring
+            let records: Vec<_> = ring
                 .replicas_of(key)
                 .iter()
-                .map(|id| self.nodes[id].disk.kept().rows.get(key).cloned())
+                .map(|id| self.nodes[id].disk.synced().rows.get(key).cloned())
                 .collect();
-            let same = held
+            let same = records
                 .windows(2)
                 .all(|pair| stamp_of(pair[0].as_ref()) == stamp_of(pair[1].as_ref()));
-            (!same).then(|| format!("{key}: {held:?}"))
+            (!same).then(|| format!("{key}: {records:?}"))
         })
     }
 
@@ -248,33 +243,36 @@ impl World {
         Ok(())
     }
 
-    /// Takes the next event.
+    /// Processes the next event.
     pub fn step(&mut self) -> Result<(), Violation> {
         let Some(((at, _), event)) = self.queue.pop_first() else {
-            return Err(Violation { rule: "progress", text: "nothing left to happen".to_owned() });
+            return Err(Violation {
+                rule: "progress",
+                text: "the event queue is empty".to_owned(),
+            });
         };
         self.now = at;
         self.steps += 1;
         if at > STUCK {
-            let text = format!("not at rest after {STUCK} µs");
+            let text = format!("not finished after {STUCK} µs");
             return Err(Violation { rule: "progress", text });
         }
-        let whose = match &event {
+        let target = match &event {
             Event::Deliver { envelope, .. } => Some(envelope.to),
             Event::Sync { node, .. } | Event::Wake { node, .. } | Event::Tick { node } => {
                 Some(*node)
             }
             _ => None,
         };
-        if let Some(backlog) = whose.and_then(|node| self.paused.get_mut(&node)) {
+        if let Some(backlog) = target.and_then(|node| self.paused.get_mut(&node)) {
             backlog.push(event);
             return Ok(());
         }
-        self.note(&event);
-        self.happen(event)
+        self.log_event(&event);
+        self.handle(event)
     }
 
-    fn note(&mut self, event: &Event) {
+    fn log_event(&mut self, event: &Event) {
         let now = Time(self.now);
         if let Some(log) = &mut self.log {
             log.push(match event {
@@ -284,24 +282,24 @@ impl World {
         }
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Violation> {
+    fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
-            Event::Deliver { life, sent_in, envelope: Envelope { from, to, message } } => {
+            Event::Deliver { incarnation, sent_in, envelope: Envelope { from, to, message } } => {
                 let node = &self.nodes[&to];
-                if !node.up || life.is_some_and(|life| life != node.life) {
+                if !node.up || incarnation.is_some_and(|it| it != node.incarnation) {
                     return Ok(());
                 }
-                let standing = node.standing();
-                self.with(to, |node, around| node.deliver(from, sent_in, message, around))?;
-                // A learner loses no time.
-                let now = self.nodes[&to].standing();
-                if now == VoterState::Learner && standing != now {
+                let before = node.voter_state();
+                self.with(to, |node, cx| node.deliver(from, sent_in, message, cx))?;
+                // A new learner starts copying immediately.
+                let now = self.nodes[&to].voter_state();
+                if now == VoterState::Learner && before != now {
                     self.compare_some(to);
                 }
                 Ok(())
             }
-            Event::Sync { node, life } => {
-                if self.nodes[&node].life != life || !self.nodes[&node].up {
+            Event::Sync { node, incarnation } => {
+                if self.nodes[&node].incarnation != incarnation || !self.nodes[&node].up {
                     return Ok(());
                 }
                 let all = self.nodes[&node].disk.unsynced();
@@ -310,18 +308,18 @@ impl World {
                 } else {
                     self.rng.below(all as u64 + 1) as usize
                 };
-                self.with(node, |node, around| node.synced(part.max(1), around))?;
+                self.with(node, |node, cx| node.synced(part.max(1), cx))?;
                 if self.nodes[&node].disk.is_dirty() {
                     self.schedule_sync(node);
                 }
                 Ok(())
             }
-            Event::Wake { node, life } => {
-                if self.nodes[&node].life != life || !self.nodes[&node].up {
+            Event::Wake { node, incarnation } => {
+                if self.nodes[&node].incarnation != incarnation || !self.nodes[&node].up {
                     return Ok(());
                 }
                 self.wakes.remove(&node);
-                self.with(node, |node, around| node.wake(around))
+                self.with(node, |node, cx| node.wake(cx))
             }
             Event::Tick { node } => self.tick(node),
             Event::Client(client) => self.client(client),
@@ -331,7 +329,7 @@ impl World {
                 self.resume(node);
                 Ok(())
             }
-            Event::Mend { from, to } => {
+            Event::HealLink { from, to } => {
                 self.cut.remove(&(from, to));
                 Ok(())
             }
@@ -343,11 +341,11 @@ impl World {
         if !self.nodes[&id].up {
             return Ok(());
         }
-        self.with(id, |node, around| {
-            node.probe(around);
-            node.greet(around);
+        self.with(id, |node, cx| {
+            node.probe(cx);
+            node.greet(cx);
         })?;
-        let learner = self.nodes[&id].standing() == VoterState::Learner;
+        let learner = self.nodes[&id].voter_state() == VoterState::Learner;
         if learner || self.rng.chance(self.chaos.compare) {
             self.compare_some(id);
         }
@@ -361,43 +359,43 @@ impl World {
         }
     }
 
-    /// Two questions at two times.
+    /// Fetches the key from both other replicas, at different times.
     fn compare(&mut self, id: NodeId, key: &Key) {
         let questions = self.nodes.get_mut(&id).map(|node| node.compare(key)).unwrap_or_default();
-        let mut later = 0;
+        let mut extra_delay = 0;
         for (to, fetch) in questions {
             let envelope = Envelope { from: id, to, message: fetch.into() };
-            self.transmit(envelope, later);
-            later = if self.healed { 0 } else { self.rng.below(60_000) };
+            self.transmit(envelope, extra_delay);
+            extra_delay = if self.healed { 0 } else { self.rng.below(60_000) };
         }
     }
 
-    /// Lets a node do something, then carries out and judges what came of it.
+    /// Runs one step of a node, checks the invariants and applies the step's outputs.
     pub(super) fn with<T>(
         &mut self,
         id: NodeId,
-        act: impl FnOnce(&mut Node, &mut Around<'_>) -> T,
+        act: impl FnOnce(&mut Node, &mut StepContext<'_>) -> T,
     ) -> Result<T, Violation> {
         let (mut facts, mut out) = (Vec::new(), Vec::new());
         let steady = WALL_START + self.now / 1000;
         let now = Now { mono: Time(self.now), wall: steady + self.skews[&id], steady };
-        let node = self.nodes.get_mut(&id).expect("a node of the ring");
-        let mut around = Around { now, rng: &mut self.rng, facts: &mut facts, out: &mut out };
-        let value = act(node, &mut around);
-        node.stands(&mut facts);
+        let node = self.nodes.get_mut(&id).expect("a known node");
+        let mut cx = StepContext { now, rng: &mut self.rng, facts: &mut facts, out: &mut out };
+        let value = act(node, &mut cx);
+        node.report_promises(&mut facts);
         let dirty = node.disk.is_dirty();
         for fact in &facts {
-            self.judge(fact)?;
+            self.check_fact(fact)?;
         }
-        if dirty || facts.iter().any(|fact| !matches!(fact, Fact::Stands { .. })) {
-            self.judge_order_unless_told()?;
+        if dirty || facts.iter().any(|fact| !matches!(fact, Fact::PromiseInForce { .. })) {
+            self.check_order_unless_ignored()?;
         }
         for out in out {
             match out {
-                Out::Send { to, message } => {
+                Output::Send { to, message } => {
                     self.transmit(Envelope { from: id, to, message }, 0);
                 }
-                Out::Finish { op, verdict } => {
+                Output::Finish { op, verdict } => {
                     if let Some(client) = self.clients.finish(self.now, id, op, verdict) {
                         let think = self.rng.below(self.chaos.think);
                         self.after(think, Event::Client(client));
@@ -413,12 +411,12 @@ impl World {
     }
 
     fn schedule_sync(&mut self, node: NodeId) {
-        let life = self.nodes[&node].life;
+        let incarnation = self.nodes[&node].incarnation;
         let mut after = self.rng.between(50, 50 + self.chaos.sync);
         if !self.healed && self.rng.chance(self.chaos.stall) {
             after += self.rng.below(500_000);
         }
-        self.after(after, Event::Sync { node, life });
+        self.after(after, Event::Sync { node, incarnation });
     }
 
     fn schedule_wake(&mut self, node: NodeId) {
@@ -428,38 +426,41 @@ impl World {
         }
         self.wakes.insert(node, at);
         let late = if self.rng.chance(100) { self.rng.below(5_000) } else { self.rng.below(100) };
-        let life = self.nodes[&node].life;
+        let incarnation = self.nodes[&node].incarnation;
         let wait = at.saturating_sub(self.now) + late;
-        self.after(wait, Event::Wake { node, life });
+        self.after(wait, Event::Wake { node, incarnation });
     }
 
     pub(super) fn forget_wake(&mut self, node: NodeId) {
         self.wakes.remove(&node);
     }
 
-    /// Sends a message on its way, after `later`.
-    fn transmit(&mut self, envelope: Envelope, later: u64) {
+    /// Sends a message with `extra_delay` on top of the network's delay.
+    fn transmit(&mut self, envelope: Envelope, extra_delay: u64) {
         let Envelope { from, to, .. } = envelope;
-        let sent_in = self.nodes[&from].life;
+        let sent_in = self.nodes[&from].incarnation;
         if from == to {
-            let life = Some(self.nodes[&to].life);
+            let incarnation = Some(self.nodes[&to].incarnation);
             let after = self.rng.between(1, 60);
-            return self.after(after, Event::Deliver { life, sent_in, envelope });
+            return self.after(after, Event::Deliver { incarnation, sent_in, envelope });
         }
         let calm = self.healed;
         let cut = !calm && self.cut.contains(&(from, to));
         if !calm && (cut || self.rng.chance(self.chaos.loss)) && self.rng.chance(800) {
             return;
         }
-        // A request is a frame of a connection: delivered at most once.
+        // Connections deliver requests and answers at most once.
         let once = matches!(envelope.message, Message::Request(_) | Message::Answer(_));
         let copies = if !calm && !once && self.rng.chance(self.chaos.duplication) { 2 } else { 1 };
         for _ in 0..copies {
-            let mut after = later + self.rng.between(100, 100 + self.chaos.delay);
+            let mut after = extra_delay + self.rng.between(100, 100 + self.chaos.delay);
             if !calm && (cut || self.rng.chance(self.chaos.slow)) {
                 after += self.rng.below(self.chaos.slow_delay);
             }
-            self.after(after, Event::Deliver { life: None, sent_in, envelope: envelope.clone() });
+            self.after(
+                after,
+                Event::Deliver { incarnation: None, sent_in, envelope: envelope.clone() },
+            );
         }
     }
 
@@ -468,13 +469,13 @@ impl World {
         self.queue.insert((self.now + after, self.next), event);
     }
 
-    fn judge_order_unless_told(&self) -> Result<(), Violation> {
-        if self.without.contains(&"order") { Ok(()) } else { self.judge_order() }
+    fn check_order_unless_ignored(&self) -> Result<(), Violation> {
+        if self.ignored.contains(&"order") { Ok(()) } else { self.check_order() }
     }
 
-    pub(super) fn judge(&mut self, fact: &Fact) -> Result<(), Violation> {
+    pub(super) fn check_fact(&mut self, fact: &Fact) -> Result<(), Violation> {
         match self.invariants.check(fact) {
-            Err(violation) if self.without.contains(&violation.rule) => Ok(()),
+            Err(violation) if self.ignored.contains(&violation.rule) => Ok(()),
             judged => judged,
         }
     }

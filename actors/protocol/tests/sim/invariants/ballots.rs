@@ -1,15 +1,15 @@
-//! No ballot is given out twice, not even after a restart, and only its node writes under it
-//! (CASPaxos; Rystsov, 2018, §2.2).
+//! Unique ballots: no ballot is issued twice, even across restarts, and only its own node proposes
+//! under it (CASPaxos; Rystsov, 2018, §2.2).
 
-use super::{Fact, Violation, object};
+use super::{Fact, Violation, violation};
 use simpledynamo_protocol::record::ballot::Ballot;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
 pub struct Ballots {
-    /// Given out.
     begun: BTreeSet<Ballot>,
-    /// Seen by somebody else: a wiped node has forgotten the others, and so has everyone.
+    /// Ballots that another node has promised or accepted. A wiped node may reuse the rest, because
+    /// no trace of them remains.
     shared: BTreeSet<Ballot>,
 }
 
@@ -18,31 +18,34 @@ impl Ballots {
         match fact {
             Fact::Began { ballot } => {
                 if !self.begun.insert(*ballot) {
-                    return object("ballots", format!("{ballot} was given out before"));
+                    return violation("ballots", format!("{ballot} was issued before"));
                 }
             }
             Fact::Proposed { by, key, record } => {
                 let ballot = record.stamp.ballot;
                 if ballot.node != *by || !self.begun.contains(&ballot) {
-                    return object("ballots", format!("{by} proposes {key} {record} unowned"));
+                    return violation(
+                        "ballots",
+                        format!("{by} proposes {key} {record} without its ballot"),
+                    );
                 }
             }
-            Fact::Told { by, ballot, .. } if ballot.node != *by => {
+            Fact::Promised { by, ballot, .. } if ballot.node != *by => {
                 self.shared.insert(*ballot);
             }
             Fact::Wiped { at } => {
                 let shared = &self.shared;
                 self.begun.retain(|ballot| ballot.node != *at || shared.contains(ballot));
             }
-            Fact::Asked { .. }
-            | Fact::Learns { .. }
+            Fact::Submitted { .. }
+            | Fact::Welcomed { .. }
             | Fact::Stored { .. }
             | Fact::Committed { .. }
-            | Fact::Seated { .. }
+            | Fact::Configured { .. }
             | Fact::Accepted { .. }
             | Fact::Installed { .. }
-            | Fact::Told { .. }
-            | Fact::Stands { .. } => {}
+            | Fact::Promised { .. }
+            | Fact::PromiseInForce { .. } => {}
         }
         Ok(())
     }

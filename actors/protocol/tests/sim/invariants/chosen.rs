@@ -1,9 +1,9 @@
-//! Chosen states are contained in later ones. A state is chosen once a majority of the replicas has
-//! accepted it durably; among chosen states in order of their stamps the version never goes down,
-//! one version is one content, and no operation that one remembers is new to a later one, nor does
-//! its result change. Source: CASPaxos (Rystsov, 2018), appendix A; RIFL (Lee et al., 2015), §3.
+//! Chosen states extend each other. A state is chosen once a majority has durably accepted it. In
+//! stamp order, the version never decreases, each version has one content, and later states never
+//! treat an applied operation as new or change its result. Sources: CASPaxos (Rystsov, 2018),
+//! appendix A; RIFL (Lee et al., 2015), §3.
 
-use super::{Fact, Violation, known, object};
+use super::{Fact, Violation, known, violation};
 use simpledynamo_protocol::{
     record::{
         Key, Record,
@@ -14,7 +14,7 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of three replicas.
+/// A majority of three replicas.
 const MAJORITY: usize = 2;
 
 #[derive(Debug, Default)]
@@ -25,10 +25,10 @@ pub struct Chosen {
 }
 
 impl Chosen {
-    /// Gives the state that this fact made chosen.
+    /// Returns the state that this fact made chosen, if any.
     pub fn check(&mut self, fact: &Fact) -> Result<Option<(Key, Record)>, Violation> {
         match fact {
-            Fact::Asked { key, op, .. } => {
+            Fact::Submitted { key, op, .. } => {
                 self.ops.entry(key.clone()).or_default().insert(*op);
             }
             Fact::Accepted { at, key, record } => {
@@ -38,8 +38,8 @@ impl Chosen {
                     return Ok(Some((key.clone(), record.clone())));
                 }
             }
-            Fact::Learns { at } => {
-                // Votes that are gone count only where they were counted before.
+            Fact::Welcomed { at } => {
+                // A lost vote still counts only if it was already part of a majority.
                 for voters in self.accepted.values_mut().filter(|voters| voters.len() < MAJORITY) {
                     voters.remove(at);
                 }
@@ -50,11 +50,11 @@ impl Chosen {
             }
             Fact::Began { .. }
             | Fact::Stored { .. }
-            | Fact::Seated { .. }
+            | Fact::Configured { .. }
             | Fact::Proposed { .. }
             | Fact::Installed { .. }
-            | Fact::Told { .. }
-            | Fact::Stands { .. }
+            | Fact::Promised { .. }
+            | Fact::PromiseInForce { .. }
             | Fact::Wiped { .. } => {}
         }
         Ok(None)
@@ -83,7 +83,7 @@ impl Chosen {
 fn contains(key: &Key, old: &Record, new: &Record, ops: &BTreeSet<OpId>) -> Result<(), Violation> {
     let same = (&old.datum, &old.recent) == (&new.datum, &new.recent);
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
-        return object("chosen", format!("{key}: {new} does not follow {old}"));
+        return violation("chosen", format!("{key}: {new} does not follow {old}"));
     }
     for op in known(old, ops) {
         let kept = match (old.recent.seen(*op), new.recent.seen(*op)) {
@@ -92,7 +92,7 @@ fn contains(key: &Key, old: &Record, new: &Record, ops: &BTreeSet<OpId>) -> Resu
             (Seen::Applied(_) | Seen::Stale | Seen::New, _) => false,
         };
         if !kept {
-            return object("chosen", format!("{key}: {op} is in {old}, not so in {new}"));
+            return violation("chosen", format!("{key}: {op} is in {old}, but not in {new}"));
         }
     }
     Ok(())

@@ -1,16 +1,16 @@
-//! A replica holds only what it accepted itself or what is chosen. Otherwise two replicas could
-//! show one state that no quorum chose, and a read that trusts two would return it.
+//! Anti-entropy installs only chosen records. Otherwise two replicas could hold a state that no
+//! quorum accepted, and a read that trusts two equal answers would return it.
 
-use super::{Fact, Violation, chosen::Chosen, object};
+use super::{Fact, Violation, chosen::Chosen, violation};
 
 #[derive(Debug, Default)]
-pub struct Held;
+pub struct Installs;
 
-impl Held {
+impl Installs {
     pub fn check(&self, fact: &Fact, chosen: &Chosen) -> Result<(), Violation> {
         match fact {
             Fact::Installed { at, key, record } if !chosen.is_chosen(key, record.stamp) => {
-                object("held", format!("{at} installed {key} {record}, which is not chosen"))
+                violation("installs", format!("{at} installed {key} {record}, which is not chosen"))
             }
             _ => Ok(()),
         }

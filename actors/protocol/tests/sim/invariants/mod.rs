@@ -1,4 +1,5 @@
-//! What must hold after each step. The simulator reports facts; each file judges by one rule.
+//! Safety invariants, one per file. The simulator reports facts after each step, and every
+//! invariant checks them.
 
 mod ballots;
 mod chosen;
@@ -14,69 +15,65 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeSet;
 
-/// Something that happened and that rules are about.
+/// An event that the invariants observe.
 #[derive(Clone, Debug)]
 pub enum Fact {
-    /// An operation that may change this key was taken from a client.
-    Asked { key: Key, op: OpId, increment: bool },
-    /// A ballot left the replica for its own coordinator.
+    /// A client submitted an operation that may change the key.
+    Submitted { key: Key, op: OpId, increment: bool },
+    /// A replica issued a ballot to its local coordinator.
     Began { ballot: Ballot },
-    /// A coordinator sent this state to be accepted.
+    /// A coordinator sent an accept.
     Proposed { by: NodeId, key: Key, record: Record },
     /// An accepted state became durable.
     Accepted { at: NodeId, key: Key, record: Record },
-    /// Anti-entropy's record became durable.
+    /// A record from anti-entropy became durable.
     Installed { at: NodeId, key: Key, record: Record },
-    /// A promise, or an acknowledgement at this ballot, left the replica.
-    Told { by: NodeId, to: NodeId, key: Key, ballot: Ballot },
-    /// The promise in force, after a step of a replica that takes part.
-    Stands { at: NodeId, key: Key, promise: Ballot },
-    /// Chain: a member's row became durable.
+    /// A replica sent a promise or an acknowledgment for this ballot.
+    Promised { by: NodeId, to: NodeId, key: Key, ballot: Ballot },
+    /// The promise in force after a step of a voter or learner.
+    PromiseInForce { at: NodeId, key: Key, promise: Ballot },
+    /// Chain: a member's record became durable.
     Stored { key: Key, record: Record },
-    /// Chain: a tail's row became durable.
+    /// Chain: the tail's record became durable.
     Committed { key: Key, record: Record },
     /// Chain: a node's newest configuration became durable.
-    Seated { at: NodeId, range: RangeId, config: Config },
-    /// A node lost everything it had stored.
+    Configured { at: NodeId, range: RangeId, config: Config },
+    /// A node lost its store.
     Wiped { at: NodeId },
-    /// It has been welcomed by all others: no vote of its former life may be counted any more.
-    Learns { at: NodeId },
+    /// All peers have welcomed a wiped node. Its earlier votes must no longer count.
+    Welcomed { at: NodeId },
 }
 
-/// A rule that was broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which rule.
+    /// Name of the violated invariant or check.
     pub rule: &'static str,
-    /// How.
     pub text: String,
 }
 
 impl Violation {
-    /// Whether something wrong happened, rather than nothing at all.
-    pub fn is_about_safety(&self) -> bool {
+    /// Whether this is a safety failure rather than a liveness failure.
+    pub fn is_safety(&self) -> bool {
         !["progress", "success", "convergence"].contains(&self.rule)
     }
 }
 
-fn object(rule: &'static str, text: String) -> Result<(), Violation> {
+fn violation(rule: &'static str, text: String) -> Result<(), Violation> {
     Err(Violation { rule, text })
 }
 
-/// All rules.
 #[derive(Debug, Default)]
 pub struct Invariants {
     stamps: stamps::Stamps,
     ballots: ballots::Ballots,
     promises: promises::Promises,
     chosen: chosen::Chosen,
-    held: installs::Held,
+    installs: installs::Installs,
     counts: counts::Counts,
     epochs: epochs::Epochs,
 }
 
 impl Invariants {
-    /// Judges one fact by every rule.
     pub fn check(&mut self, fact: &Fact) -> Result<(), Violation> {
         self.stamps.check(fact)?;
         self.epochs.check(fact)?;
@@ -85,16 +82,16 @@ impl Invariants {
         let newly = self.chosen.check(fact)?;
         self.counts.learn(fact);
         newly.map_or(Ok(()), |(key, record)| self.counts.check(&key, &record))?;
-        self.held.check(fact, &self.chosen)
+        self.installs.check(fact, &self.chosen)
     }
 
-    /// States chosen so far, all keys together.
+    /// Number of states chosen so far, over all keys.
     pub fn chosen_states(&self) -> usize {
         self.chosen.len()
     }
 }
 
-/// The operations of a set that a state remembers or has finished with.
+/// The operations among `ops` that the record's deduplication table marks as applied or stale.
 fn known<'a>(record: &Record, ops: &'a BTreeSet<OpId>) -> Vec<&'a OpId> {
     use simpledynamo_protocol::record::dedup::Seen;
     ops.iter().filter(|op| record.recent.seen(**op) != Seen::New).collect()

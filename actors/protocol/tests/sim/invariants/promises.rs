@@ -1,7 +1,7 @@
-//! The promise in force never goes below what a replica has told anyone, not even after a crash or
-//! the loss of its store (Paxos, P1a).
+//! Promises are kept: the promise in force never falls below a ballot that the replica has promised
+//! or accepted, even after a crash or the loss of its store (Paxos, P1a).
 
-use super::{Fact, Violation, object};
+use super::{Fact, Violation, violation};
 use simpledynamo_protocol::{
     record::{Key, ballot::Ballot},
     ring::NodeId,
@@ -10,40 +10,43 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub struct Promises {
-    told: BTreeMap<(NodeId, Key), Ballot>,
-    /// Of these, told to somebody else: what a replica told only itself is lost with its store.
-    told_others: BTreeMap<(NodeId, Key), Ballot>,
+    promised: BTreeMap<(NodeId, Key), Ballot>,
+    /// The subset sent to other nodes. Promises to the local coordinator are lost with the store.
+    promised_to_peers: BTreeMap<(NodeId, Key), Ballot>,
 }
 
 impl Promises {
     pub fn check(&mut self, fact: &Fact) -> Result<(), Violation> {
         match fact {
-            Fact::Told { by, to, key, ballot } => {
-                let raise = |told: &mut BTreeMap<(NodeId, Key), Ballot>| {
-                    let told = told.entry((*by, key.clone())).or_default();
-                    *told = (*told).max(*ballot);
+            Fact::Promised { by, to, key, ballot } => {
+                let raise = |promised: &mut BTreeMap<(NodeId, Key), Ballot>| {
+                    let promised = promised.entry((*by, key.clone())).or_default();
+                    *promised = (*promised).max(*ballot);
                 };
-                raise(&mut self.told);
+                raise(&mut self.promised);
                 if by != to {
-                    raise(&mut self.told_others);
+                    raise(&mut self.promised_to_peers);
                 }
             }
-            Fact::Stands { at, key, promise } => {
-                let told = self.told.get(&(*at, key.clone())).copied().unwrap_or_default();
-                if *promise < told {
-                    return object("promises", format!("{at} {key}: told {told}, now {promise}"));
+            Fact::PromiseInForce { at, key, promise } => {
+                let promised = self.promised.get(&(*at, key.clone())).copied().unwrap_or_default();
+                if *promise < promised {
+                    return violation(
+                        "promises",
+                        format!("{at} {key}: promised {promised}, now {promise}"),
+                    );
                 }
             }
             Fact::Wiped { at } => {
-                self.told.retain(|(by, _), _| by != at);
-                let others = self.told_others.iter().filter(|((by, _), _)| by == at);
-                self.told.extend(others.map(|(key, ballot)| (key.clone(), *ballot)));
+                self.promised.retain(|(by, _), _| by != at);
+                let others = self.promised_to_peers.iter().filter(|((by, _), _)| by == at);
+                self.promised.extend(others.map(|(key, ballot)| (key.clone(), *ballot)));
             }
-            Fact::Asked { .. }
-            | Fact::Learns { .. }
+            Fact::Submitted { .. }
+            | Fact::Welcomed { .. }
             | Fact::Stored { .. }
             | Fact::Committed { .. }
-            | Fact::Seated { .. }
+            | Fact::Configured { .. }
             | Fact::Began { .. }
             | Fact::Proposed { .. }
             | Fact::Accepted { .. }

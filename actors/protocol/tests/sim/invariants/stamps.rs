@@ -1,13 +1,13 @@
-//! One (ballot, version) never names two contents: otherwise two equal answers would not be one
-//! state (P2 of Paxos; Lamport, "Paxos Made Simple", 2001).
+//! Unique stamps: a (ballot, version) pair never has two contents. Otherwise two answers with equal
+//! stamps could be different states (P2 of Paxos; Lamport, "Paxos Made Simple", 2001).
 
-use super::{Fact, Violation, object};
+use super::{Fact, Violation, violation};
 use simpledynamo_protocol::record::{Key, Record, ballot::Stamp};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub struct Stamps {
-    named: BTreeMap<(Key, Stamp), Record>,
+    first_seen: BTreeMap<(Key, Stamp), Record>,
 }
 
 impl Stamps {
@@ -19,9 +19,10 @@ impl Stamps {
         else {
             return Ok(());
         };
-        let first = self.named.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
+        let first =
+            self.first_seen.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
         if first != record {
-            return object("stamps", format!("{key} {first:?} and {record:?}"));
+            return violation("stamps", format!("{key} {first:?} and {record:?}"));
         }
         Ok(())
     }
