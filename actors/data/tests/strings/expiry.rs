@@ -1,4 +1,4 @@
-//! Expiry: how it is set and read, and that a passed one leaves a tombstone whatever the command.
+//! Expiry: setting and reading it, and the tombstone that any command leaves for an expired value.
 
 use crate::{DELETED, NOW, live, run, run_within, until};
 use proptest::prelude::*;
@@ -8,7 +8,7 @@ use simpledynamo_data::{
 };
 
 #[test]
-fn expireat_heeds_its_option() {
+fn expireat_respects_its_option() {
     use ExpireIf::{Always, Earlier, Later, None as IfNone, Some as IfSome};
     let (none, at_9) = (live("v"), until("v", NOW + 9));
     for (only, current, at, changes) in [
@@ -36,7 +36,7 @@ fn expireat_heeds_its_option() {
 }
 
 #[test]
-fn expireat_with_a_passed_stamp_deletes_where_its_option_holds() {
+fn expireat_in_the_past_deletes_if_its_option_holds() {
     let at_9 = until("v", NOW + 9);
     let expire = |at, only| run(Command::ExpireAt { at, only }, Some(&at_9));
     assert_eq!(expire(NOW, ExpireIf::Always), (Reply::Int(1), DELETED));
@@ -46,7 +46,7 @@ fn expireat_with_a_passed_stamp_deletes_where_its_option_holds() {
 }
 
 #[test]
-fn an_expiry_that_is_already_so_is_no_change() {
+fn setting_the_same_expiry_writes_nothing() {
     let at_9 = until("v", NOW + 9);
     let same = Command::ExpireAt { at: NOW + 9, only: ExpireIf::Always };
     assert_eq!(run(same, Some(&at_9)), (Reply::Int(1), None));
@@ -56,7 +56,7 @@ fn an_expiry_that_is_already_so_is_no_change() {
 }
 
 #[test]
-fn getex_replies_the_value_whatever_it_does_to_the_expiry() {
+fn getex_returns_the_value_for_every_expiry_option() {
     let at_9 = until("v", NOW + 9);
     for (expiry, next) in [
         (Expiry::Keep, None),
@@ -80,7 +80,7 @@ fn persist_removes_an_expiry_once() {
 }
 
 #[test]
-fn ttl_counts_what_is_left_and_rounds_seconds_to_the_nearest() {
+fn ttl_returns_the_remaining_time_and_rounds_to_the_nearest_second() {
     use TtlUnit::{AtMillis, AtSeconds, Millis, Seconds};
     for (left, unit, count) in [
         (1, Seconds, 0),
@@ -104,7 +104,7 @@ fn ttl_counts_what_is_left_and_rounds_seconds_to_the_nearest() {
 }
 
 #[test]
-fn a_value_ends_at_its_stamp_not_after_it() {
+fn a_value_expires_exactly_at_its_time() {
     let ends_now = until("v", NOW);
     assert_eq!(run(Command::Get, Some(&ends_now)), (Reply::Nil, DELETED));
     let ends_next = until("v", NOW + 1);
@@ -115,12 +115,12 @@ fn value() -> impl Strategy<Value = Value> {
     prop_oneof!["[a-c]{0,3}", "-?[0-9]{1,3}", "[0-9]\\.[0-9]"].prop_map(|text| text.as_str().into())
 }
 
-fn stamp() -> impl Strategy<Value = u64> {
+fn timestamp() -> impl Strategy<Value = u64> {
     prop_oneof![NOW - 2..=NOW + 2, any::<u64>()]
 }
 
 fn expiry() -> impl Strategy<Value = Expiry> {
-    prop_oneof![Just(Expiry::Keep), Just(Expiry::Clear), stamp().prop_map(Expiry::At)]
+    prop_oneof![Just(Expiry::Keep), Just(Expiry::Clear), timestamp().prop_map(Expiry::At)]
 }
 
 fn condition() -> impl Strategy<Value = Condition> {
@@ -162,7 +162,7 @@ fn command() -> impl Strategy<Value = Command> {
         value().prop_map(Command::Append),
         (any::<i64>(), -4i64..4).prop_map(|(start, end)| Command::GetRange { start, end }),
         (0u64..40, value()).prop_map(|(offset, value)| Command::SetRange { offset, value }),
-        (stamp(), only).prop_map(|(at, only)| Command::ExpireAt { at, only }),
+        (timestamp(), only).prop_map(|(at, only)| Command::ExpireAt { at, only }),
         unit.prop_map(Command::Ttl),
     ]
 }
@@ -170,15 +170,14 @@ fn command() -> impl Strategy<Value = Command> {
 fn datum() -> impl Strategy<Value = Datum> {
     prop_oneof![
         any::<u64>().prop_map(|at| Datum::Tombstone { at }),
-        (value(), prop::option::of(stamp()))
+        (value(), prop::option::of(timestamp()))
             .prop_map(|(value, expires_at)| Datum::Live { value, expires_at }),
     ]
 }
 
 proptest! {
-    /// The rule of this file: as if nothing had been there, and the tombstone at the least.
     #[test]
-    fn an_expired_value_is_an_absent_one_that_leaves_a_tombstone(
+    fn an_expired_value_acts_as_absent_and_leaves_a_tombstone(
         command in command(), value in value(), at in 0..=NOW,
     ) {
         let (reply, next) = run(command.clone(), Some(&Datum::Live { value, expires_at: Some(at) }));
@@ -188,22 +187,22 @@ proptest! {
     }
 
     #[test]
-    fn a_tombstone_is_as_absent_as_nothing(command in command(), at: u64) {
+    fn a_tombstone_acts_as_an_absent_key(command in command(), at: u64) {
         let deleted = Datum::Tombstone { at };
         prop_assert_eq!(run(command.clone(), Some(&deleted)), run(command, None));
     }
 
     #[test]
-    fn a_read_changes_nothing_that_lives(
-        // Filters, not `prop_assume`: that gives up after 1,024 rejections, which chance can reach.
+    fn a_read_does_not_change_an_unexpired_value(
+        // `prop_assume` would give up after 1,024 rejections, which random inputs can reach.
         command in command().prop_filter("a read", Command::is_read),
-        current in datum().prop_filter("it lives", |datum| !datum.expired(NOW)),
+        current in datum().prop_filter("not expired", |datum| !datum.expired(NOW)),
     ) {
         prop_assert_eq!(run(command, Some(&current)).1, None);
     }
 
     #[test]
-    fn what_is_written_has_not_expired_and_fits(
+    fn a_written_value_is_unexpired_and_within_the_limit(
         command in command(), current in prop::option::of(datum()),
     ) {
         let (reply, next) = run_within(32, command, current.as_ref());

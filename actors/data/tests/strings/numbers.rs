@@ -1,4 +1,4 @@
-//! INCRBY and INCRBYFLOAT on what a key may hold.
+//! `INCRBY` and `INCRBYFLOAT`.
 
 use crate::{TOO_LONG, error, live, run, until};
 use simpledynamo_data::{
@@ -33,7 +33,7 @@ fn counting_keeps_the_expiry() {
 }
 
 #[test]
-fn a_value_that_is_no_integer_is_refused_and_left() {
+fn incrby_refuses_a_non_integer() {
     for value in ["", "abc", "1.0", "01", "+1", " 1", "1 ", "-0", "9223372036854775808"] {
         assert_eq!(run(Command::IncrBy(1), Some(&live(value))), error(NOT_AN_INTEGER), "{value}");
     }
@@ -65,7 +65,7 @@ fn a_decimal_sum_is_printed_as_redis_prints_it() {
 }
 
 #[test]
-fn what_is_no_number_or_gives_none_is_refused_and_left() {
+fn incrbyfloat_refuses_non_numbers_and_infinite_results() {
     let one = live("1");
     for bad in ["", "abc", "nan", " 1", "1 ", "1e", "1e5000"] {
         assert_eq!(run(by(bad), Some(&one)), error(NOT_A_FLOAT), "{bad}");

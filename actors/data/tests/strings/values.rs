@@ -1,4 +1,4 @@
-//! SET and its kin, APPEND and the ranges: replies, error texts and what the key holds afterwards.
+//! `GET`, `SET` and their variants, `APPEND`, `GETRANGE` and `SETRANGE`.
 
 use crate::{DELETED, NOW, TOO_LONG, error, live, run, run_within, until};
 use simpledynamo_data::{
@@ -30,7 +30,7 @@ fn get_and_strlen_and_exists_and_type_read_without_a_change() {
 }
 
 #[test]
-fn set_writes_where_its_condition_holds_and_only_there() {
+fn set_writes_only_if_its_condition_holds() {
     use Condition::{Always, IfAbsent, IfEquals, IfPresent};
     let old = live("old");
     for (condition, on_absent, on_present) in [
@@ -69,7 +69,7 @@ fn set_drops_keeps_or_replaces_the_expiry() {
 }
 
 #[test]
-fn set_with_a_passed_stamp_replies_ok_and_deletes() {
+fn set_with_a_past_expiry_replies_ok_and_deletes() {
     let old = live("old");
     for at in [0, NOW - 1, NOW] {
         let done = run(set(Condition::Always, Expiry::At(at), false), Some(&old));
@@ -84,7 +84,7 @@ fn set_with_a_passed_stamp_replies_ok_and_deletes() {
 }
 
 #[test]
-fn getdel_and_del_and_delifeq_delete_what_is_there() {
+fn getdel_and_del_and_delifeq_delete_an_existing_key() {
     let old = live("old");
     assert_eq!(run(Command::GetDel, Some(&old)), (bulk("old"), DELETED));
     assert_eq!(run(Command::Del, Some(&old)), (Reply::Int(1), DELETED));
@@ -139,7 +139,7 @@ fn append_and_setrange_stop_at_the_largest_value() {
 }
 
 #[test]
-fn getrange_holds_both_positions_to_the_value() {
+fn getrange_clamps_both_positions() {
     let old = live("hello");
     for (start, end, part) in [
         (0, -1, "hello"),
@@ -153,7 +153,7 @@ fn getrange_holds_both_positions_to_the_value() {
         (5, 9, ""),
         (3, 1, ""),
         (-1, -3, ""),
-        // What Redis does with an end before the first byte.
+        // Redis clamps an end that is before the first byte.
         (-100, -99, "h"),
         (0, -100, "h"),
         (1, -100, ""),
@@ -171,7 +171,7 @@ fn getrange_holds_both_positions_to_the_value() {
 }
 
 #[test]
-fn values_are_bytes_of_any_kind() {
+fn values_are_binary_safe() {
     let bytes: Vec<u8> = (250..=255).chain(0..4).collect();
     let old = Datum::Live { value: Value::from(bytes.clone()), expires_at: None };
     let part = Command::GetRange { start: 4, end: 7 };
@@ -180,9 +180,9 @@ fn values_are_bytes_of_any_kind() {
 }
 
 #[test]
-fn rewrite_writes_what_is_there_and_changes_nothing_of_it() {
-    let held = until("v", NOW + 1);
-    assert_eq!(run(Command::Rewrite, Some(&held)), (Reply::Ok, Some(held.clone())));
+fn rewrite_writes_the_current_contents_unchanged() {
+    let current = until("v", NOW + 1);
+    assert_eq!(run(Command::Rewrite, Some(&current)), (Reply::Ok, Some(current.clone())));
     let gone = Datum::Tombstone { at: NOW };
     assert_eq!(run(Command::Rewrite, None), (Reply::Ok, Some(gone)));
 }

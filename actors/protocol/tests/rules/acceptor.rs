@@ -1,4 +1,4 @@
-//! The replica's rules, one test each: it fails when the rule is taken out of `acceptor.rs`.
+//! The Paxos acceptor: one test per rule of `register/acceptor.rs`.
 
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
@@ -17,7 +17,7 @@ const ME: NodeId = NodeId(5554);
 const A: NodeId = NodeId(5556);
 const B: NodeId = NodeId(5558);
 
-/// A replica of one key, whose writes are durable at once.
+/// A replica of one key, whose writes are immediately durable.
 struct Replica {
     acceptor: Acceptor,
     stored: Option<Record>,
@@ -25,9 +25,9 @@ struct Replica {
 }
 
 impl Replica {
-    fn new(standing: VoterState) -> Replica {
+    fn new(voter_state: VoterState) -> Replica {
         let durable = Durable::default();
-        Replica { acceptor: Acceptor::new(ME, durable, standing), stored: None, durable }
+        Replica { acceptor: Acceptor::new(ME, durable, voter_state), stored: None, durable }
     }
 
     fn voter() -> Replica {
@@ -129,27 +129,27 @@ fn names(effects: &Effects) -> Vec<&'static str> {
 }
 
 #[test]
-fn the_ceiling_is_raised_before_the_promise_and_a_step_ahead() {
+fn the_ceiling_is_raised_a_step_ahead_before_the_promise() {
     let mut replica = Replica::voter();
     assert_eq!(names(&replica.prepare(ballot(1, A))), ["ceiling", "Promise"]);
     assert_eq!(replica.durable.ceiling, 1 + CEILING_STEP);
-    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Promise"], "there is room");
+    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Promise"], "still below the ceiling");
     assert_eq!(names(&replica.prepare(ballot(2 + CEILING_STEP, A))), ["ceiling", "Promise"]);
 }
 
 #[test]
-fn only_a_higher_ballot_or_that_very_promise_is_promised() {
+fn only_a_higher_ballot_or_the_current_promise_is_promised() {
     let mut replica = Replica::voter();
     replica.prepare(ballot(2, A));
-    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Promise"], "a copy of the question");
+    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Promise"], "a duplicate prepare");
     let refused = Refused { key: key(), asked: ballot(1, B), promised: ballot(2, A) };
     assert_eq!(answer(&replica.prepare(ballot(1, B))), &Message::Refused(refused));
     assert_eq!(names(&replica.prepare(ballot(2, B))), ["Promise"]);
-    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Refused"], "it stands no more");
+    assert_eq!(names(&replica.prepare(ballot(2, A))), ["Refused"], "the promise was superseded");
 }
 
 #[test]
-fn the_ballot_of_the_stored_record_is_a_promise_but_not_one_to_prepare() {
+fn the_stored_ballot_counts_as_promised_and_cannot_be_prepared_again() {
     let mut replica = Replica::voter();
     replica.accept(state(ballot(3, A), 1));
     assert_eq!(replica.promise(), ballot(3, A));
@@ -157,7 +157,7 @@ fn the_ballot_of_the_stored_record_is_a_promise_but_not_one_to_prepare() {
 }
 
 #[test]
-fn a_promise_shows_what_is_held() {
+fn a_promise_carries_the_stored_record() {
     let mut replica = Replica::voter();
     replica.accept(state(ballot(1, A), 4));
     let expected =
@@ -176,7 +176,7 @@ fn an_accept_below_the_promise_is_refused() {
 }
 
 #[test]
-fn what_the_same_owner_wrote_earlier_is_answered_and_not_stored() {
+fn an_older_write_of_the_same_ballot_is_acknowledged_but_not_stored() {
     let mut replica = Replica::voter();
     replica.accept(state(ballot(1, A), 5));
     assert_eq!(names(&replica.accept(state(ballot(1, A), 4))), ["Accepted"]);
@@ -192,7 +192,7 @@ fn a_higher_ballot_is_stored_though_its_version_is_smaller() {
 }
 
 #[test]
-fn after_a_restart_no_round_up_to_the_ceiling_passes() {
+fn after_a_restart_rounds_up_to_the_ceiling_are_refused() {
     let mut replica = Replica::voter();
     replica.prepare(ballot(7, B));
     replica.restart();
@@ -203,7 +203,7 @@ fn after_a_restart_no_round_up_to_the_ceiling_passes() {
 }
 
 #[test]
-fn a_ballot_of_its_own_is_new_in_every_life() {
+fn local_ballots_increase_across_restarts() {
     let mut replica = Replica::voter();
     let mut last = Ballot::ZERO;
     for above in [0, 0, 9, 0] {
@@ -231,7 +231,7 @@ fn no_two_keys_share_a_round() {
 }
 
 #[test]
-fn a_ballot_of_its_own_is_above_what_it_promised_others() {
+fn a_local_ballot_is_above_all_promises() {
     let mut replica = Replica::voter();
     replica.prepare(ballot(40, A));
     let effects = replica.begin(0);
@@ -240,7 +240,7 @@ fn a_ballot_of_its_own_is_above_what_it_promised_others() {
 }
 
 #[test]
-fn outside_nothing_is_stored_and_nothing_is_voted() {
+fn a_node_that_is_not_admitted_neither_stores_nor_votes() {
     let mut replica = Replica::new(VoterState::Outside);
     assert_eq!(names(&replica.prepare(ballot(1, A))), ["NoVote"]);
     assert_eq!(names(&replica.accept(state(ballot(1, A), 1))), ["NoVote"]);
@@ -253,7 +253,7 @@ fn outside_nothing_is_stored_and_nothing_is_voted() {
 fn a_learner_stores_above_its_floor_and_does_not_vote() {
     let mut replica = Replica::new(VoterState::Outside);
     let entered = replica.act(|acceptor, _, out| acceptor.learn(10, out));
-    assert_eq!(names(&entered), ["ceiling"], "its floor outlives the next restart");
+    assert_eq!(names(&entered), ["ceiling"], "the floor must survive a restart");
     assert!(replica.durable.ceiling >= 10);
     assert_eq!(names(&replica.accept(state(ballot(10, A), 1))), ["Refused"]);
     assert_eq!(names(&replica.accept(state(ballot(11, A), 1))), ["put", "NoVote"]);
@@ -269,45 +269,45 @@ fn a_learner_stores_above_its_floor_and_does_not_vote() {
 }
 
 #[test]
-fn a_query_is_answered_with_what_the_asker_lacks() {
-    let held = |effects: &Effects| match answer(effects) {
+fn a_query_returns_the_record_unless_the_caller_has_it() {
+    let content = |effects: &Effects| match answer(effects) {
         Message::State(state) => state.held.clone(),
         other => panic!("{other}"),
     };
     let mut replica = Replica::voter();
-    assert_eq!(held(&replica.query(None)), Held::Nothing);
+    assert_eq!(content(&replica.query(None)), Held::Nothing);
     let record = state(ballot(1, A), 1);
     replica.accept(record.clone());
-    assert_eq!(held(&replica.query(None)), Held::Record(record.clone()));
-    assert_eq!(held(&replica.query(Some(record.stamp))), Held::Same(record.stamp));
+    assert_eq!(content(&replica.query(None)), Held::Record(record.clone()));
+    assert_eq!(content(&replica.query(Some(record.stamp))), Held::Same(record.stamp));
     let other = Stamp { version: 2, ..record.stamp };
-    assert_eq!(held(&replica.query(Some(other))), Held::Record(record));
+    assert_eq!(content(&replica.query(Some(other))), Held::Record(record));
 }
 
 #[test]
-fn a_chosen_record_is_installed_whatever_is_promised_and_the_promise_stays() {
+fn a_chosen_record_is_installed_below_the_promise_and_leaves_it_unchanged() {
     let mut replica = Replica::voter();
     replica.prepare(ballot(9, B));
     assert_eq!(names(&replica.install(state(ballot(1, A), 1))), ["put"]);
     assert_eq!(replica.promise(), ballot(9, B));
-    assert!(replica.install(state(ballot(1, A), 1)).is_empty(), "it is held already");
-    assert!(replica.install(state(ballot(0, A), 7)).is_empty(), "what is held is newer");
+    assert!(replica.install(state(ballot(1, A), 1)).is_empty(), "already stored");
+    assert!(replica.install(state(ballot(0, A), 7)).is_empty(), "the stored record is newer");
 }
 
 #[test]
-fn only_the_very_tombstone_is_collected() {
+fn only_the_exact_tombstone_is_collected() {
     let mut replica = Replica::voter();
     let dead = tombstone(ballot(3, A), 2);
-    assert!(replica.collect(dead.stamp).is_empty(), "nothing is held");
+    assert!(replica.collect(dead.stamp).is_empty(), "nothing is stored");
     replica.accept(state(ballot(3, A), 1));
-    assert!(replica.collect(Stamp { version: 1, ..dead.stamp }).is_empty(), "it is alive");
+    assert!(replica.collect(Stamp { version: 1, ..dead.stamp }).is_empty(), "not a tombstone");
     replica.accept(dead.clone());
-    assert!(replica.collect(Stamp { version: 1, ..dead.stamp }).is_empty(), "another state");
+    assert!(replica.collect(Stamp { version: 1, ..dead.stamp }).is_empty(), "a different stamp");
     assert_eq!(names(&replica.collect(dead.stamp)), ["absent floor", "remove"]);
 }
 
 #[test]
-fn where_a_tombstone_was_collected_its_round_is_over_in_the_next_life_too() {
+fn the_round_of_a_collected_tombstone_stays_refused_after_a_restart() {
     let mut replica = Replica::voter();
     let dead = tombstone(ballot(3, A), 2);
     replica.accept(dead.clone());
@@ -322,7 +322,7 @@ fn where_a_tombstone_was_collected_its_round_is_over_in_the_next_life_too() {
 }
 
 #[test]
-fn promises_that_no_longer_fit_are_kept_by_the_floor() {
+fn evicted_promises_are_covered_by_the_floor() {
     let mut replica = Replica::voter();
     let mut out = Effects::new();
     for n in 0..=PROMISES_MAX {
@@ -337,8 +337,7 @@ fn promises_that_no_longer_fit_are_kept_by_the_floor() {
     assert_eq!(kept, ballot(last, A), "the newest is still exact");
 }
 
-/// The last message among the effects.
-fn said(effects: &Effects) -> Option<&Message> {
+fn last_message(effects: &Effects) -> Option<&Message> {
     effects.iter().rev().find_map(|effect| match effect {
         Effect::Send { message, .. } => Some(message),
         _ => None,
@@ -346,7 +345,7 @@ fn said(effects: &Effects) -> Option<&Message> {
 }
 
 #[test]
-fn a_disk_that_is_nearly_full_stores_no_new_value_and_gives_no_vote_for_it() {
+fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     let live = |version, value: &str| {
         let stamp = Stamp { ballot: Ballot { round: 1, node: A }, version };
         let datum = Datum::Live { value: Value::from(value), expires_at: None };
@@ -355,19 +354,20 @@ fn a_disk_that_is_nearly_full_stores_no_new_value_and_gives_no_vote_for_it() {
     let mut replica = Replica::voter();
     replica.prepare(Ballot { round: 1, node: A });
     replica.acceptor.set_headroom(Headroom::Low);
-    assert!(matches!(said(&replica.accept(live(1, "new"))), Some(Message::NoVote(_))));
+    assert!(matches!(last_message(&replica.accept(live(1, "new"))), Some(Message::NoVote(_))));
     assert_eq!(replica.stored, None);
     replica.acceptor.set_headroom(Headroom::Ample);
-    assert!(matches!(said(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
+    assert!(matches!(last_message(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
     replica.acceptor.set_headroom(Headroom::Low);
-    assert!(matches!(said(&replica.accept(live(2, "newer"))), Some(Message::NoVote(_))));
-    // What it has it says again, and promises, reads and deletions go on.
-    assert!(matches!(said(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
-    assert!(matches!(said(&replica.query(None)), Some(Message::State(_))));
+    assert!(matches!(last_message(&replica.accept(live(2, "newer"))), Some(Message::NoVote(_))));
+    // It acknowledges the record that it already has, and still serves reads, promises and
+    // deletions.
+    assert!(matches!(last_message(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
+    assert!(matches!(last_message(&replica.query(None)), Some(Message::State(_))));
     let next = Ballot { round: 2, node: B };
-    assert!(matches!(said(&replica.prepare(next)), Some(Message::Promise(_))));
+    assert!(matches!(last_message(&replica.prepare(next)), Some(Message::Promise(_))));
     let stamp = Stamp { ballot: next, version: 3 };
     let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, recent: DedupTable::default() };
-    assert!(matches!(said(&replica.accept(gone.clone())), Some(Message::Accepted(_))));
+    assert!(matches!(last_message(&replica.accept(gone.clone())), Some(Message::Accepted(_))));
     assert_eq!(replica.stored, Some(gone));
 }

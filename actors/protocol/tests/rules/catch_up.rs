@@ -1,5 +1,5 @@
-//! Catching up, as a state machine between three replicas in memory: what is copied, what is
-//! repaired, what is left alone, and when a replica calls itself level.
+//! Catch-up between three in-memory replicas: which records are copied, repaired or left alone, and
+//! when a replica is in sync.
 
 use crate::{
     fixtures::ring,
@@ -19,47 +19,47 @@ use simpledynamo_protocol::{
 };
 use std::collections::VecDeque;
 
-/// Time-outs after which a replica that is not level never will be.
+/// A replica that is not in sync after this many timeouts never will be.
 const WAKES_MAX: u32 = 60;
 
-/// A's catch-up and what it did.
-struct Bench {
+/// The catch-up state machine of replica A, with a record of its actions.
+struct Fixture {
     stores: Stores,
     catch_up: CatchUp,
     now: Time,
-    asked: Vec<(NodeId, Message)>,
+    sent: Vec<(NodeId, Message)>,
     installed: Vec<(Key, Record)>,
     repaired: Vec<Key>,
 }
 
-impl Bench {
-    fn new(stores: Stores, learner: bool) -> Bench {
-        let mut bench = Bench {
+impl Fixture {
+    fn new(stores: Stores, learner: bool) -> Fixture {
+        let mut fx = Fixture {
             stores,
             catch_up: CatchUp::new(A, ring(), learner, Ask::default()),
             now: Time(0),
-            asked: Vec::new(),
+            sent: Vec::new(),
             installed: Vec::new(),
             repaired: Vec::new(),
         };
         if learner {
             let mut out = Effects::new();
-            let a = bench.stores.get_mut(&A).expect("A");
+            let a = fx.stores.get_mut(&A).expect("A");
             a.acceptor = Acceptor::new(A, Durable::default(), VoterState::Outside);
             a.acceptor.learn(1 << 20, &mut out);
         }
-        bench
+        fx
     }
 
     fn run(&mut self) -> Option<(u64, u64)> {
         self.run_with(|_, _, _| true)
     }
 
-    /// Runs until level; none where that does not come. `passes` may change the stores before a
-    /// message is delivered, and says whether it is.
+    /// Runs until A is in sync, and returns the numbers of copied and repaired keys; `None` if it
+    /// never is. `filter` decides whether a message is delivered, and may change the stores first.
     fn run_with(
         &mut self,
-        mut passes: impl FnMut(&mut Stores, NodeId, &Message) -> bool,
+        mut filter: impl FnMut(&mut Stores, NodeId, &Message) -> bool,
     ) -> Option<(u64, u64)> {
         let mut out = Vec::new();
         self.catch_up.start(self.now, &mut out);
@@ -68,8 +68,8 @@ impl Bench {
             while let Some(step) = steps.pop_front() {
                 match step {
                     Step::Send { to, message } => {
-                        self.asked.push((to, message.clone()));
-                        if !passes(&mut self.stores, to, &message) {
+                        self.sent.push((to, message.clone()));
+                        if !filter(&mut self.stores, to, &message) {
                             continue;
                         }
                         let answer = self.stores.get_mut(&to).and_then(|to| to.answer(&message));
@@ -84,8 +84,8 @@ impl Bench {
                     Step::Repair { key } => {
                         let votes = |store: &&Store| store.acceptor.standing() == VoterState::Voter;
                         let voters = self.stores.values().filter(votes);
-                        let held = voters.filter_map(|store| store.get(&key));
-                        let state = held.max_by_key(|record| record.stamp).cloned();
+                        let records = voters.filter_map(|store| store.get(&key));
+                        let state = records.max_by_key(|record| record.stamp).cloned();
                         let state = state.unwrap_or_else(|| tombstone(1, 0, 0));
                         let stamp = stamp((1 << 21) + 1, state.stamp.version + 1);
                         hold(&mut self.stores, &[A, B, C], &key, &Record { stamp, ..state });
@@ -103,10 +103,10 @@ impl Bench {
     }
 
     fn count(&self, name: &str) -> usize {
-        self.asked.iter().filter(|(_, message)| message.name() == name).count()
+        self.sent.iter().filter(|(_, message)| message.name() == name).count()
     }
 
-    fn held(&self, id: NodeId, key: &Key) -> Option<&Record> {
+    fn stored(&self, id: NodeId, key: &Key) -> Option<&Record> {
         self.stores[&id].get(key)
     }
 }
@@ -120,7 +120,7 @@ fn key() -> Key {
 }
 
 #[test]
-fn a_restarted_replica_copies_exactly_what_differs() {
+fn a_restarted_replica_copies_exactly_the_differing_keys() {
     let (mut stores, keys) = (stores(), keys(300));
     for key in &keys {
         hold(&mut stores, &[A, B, C], key, &live(1, 1));
@@ -128,39 +128,39 @@ fn a_restarted_replica_copies_exactly_what_differs() {
     for key in &keys[..7] {
         hold(&mut stores, &[B, C], key, &live(1, 2));
     }
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run(), Some((7, 0)));
-    let mut installed: Vec<_> = bench.installed.iter().map(|(key, _)| key.clone()).collect();
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run(), Some((7, 0)));
+    let mut installed: Vec<_> = fx.installed.iter().map(|(key, _)| key.clone()).collect();
     installed.sort();
     assert_eq!(installed, keys[..7]);
-    assert!(keys[..7].iter().all(|key| bench.held(A, key) == Some(&live(1, 2))));
+    assert!(keys[..7].iter().all(|key| fx.stored(A, key) == Some(&live(1, 2))));
 }
 
 #[test]
-fn what_is_equal_is_not_listed() {
+fn equal_buckets_are_not_listed() {
     let mut stores = stores();
     for key in &keys(300) {
         hold(&mut stores, &[A, B, C], key, &live(1, 1));
     }
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run(), Some((0, 0)));
-    assert_eq!((bench.count("AskList"), bench.count("Fetch")), (0, 0));
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run(), Some((0, 0)));
+    assert_eq!((fx.count("AskList"), fx.count("Fetch")), (0, 0));
 }
 
 #[test]
-fn unequal_others_lead_to_a_repair_and_to_no_install() {
+fn differing_peers_cause_a_repair_instead_of_an_install() {
     let mut stores = stores();
     hold(&mut stores, &[A, B], &key(), &live(1, 1));
     hold(&mut stores, &[C], &key(), &live(2, 2));
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run(), Some((0, 1)));
-    assert_eq!((bench.repaired.len(), bench.installed.len()), (1, 0));
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run(), Some((0, 1)));
+    assert_eq!((fx.repaired.len(), fx.installed.len()), (1, 0));
 }
 
 #[test]
-fn an_absent_floor_is_no_vote_for_a_tombstone() {
+fn an_absent_floor_is_not_a_vote_for_a_tombstone() {
     let mut stores = stores();
-    // B has collected something, of another key; only C holds the tombstone.
+    // B has collected the tombstone of another key. Only C holds this key's tombstone.
     let other = Key::from("other");
     hold(&mut stores, &[B], &other, &tombstone(50, 1, 1));
     let collect = simpledynamo_protocol::message::Collect { key: other, stamp: stamp(50, 1) };
@@ -168,142 +168,142 @@ fn an_absent_floor_is_no_vote_for_a_tombstone() {
     assert_eq!(stores[&B].acceptor.absent_floor(), 50);
     hold(&mut stores, &[A], &key(), &live(10, 1));
     hold(&mut stores, &[C], &key(), &tombstone(11, 2, 1));
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run(), Some((0, 1)));
-    assert!(bench.installed.is_empty(), "{:?}", bench.installed);
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run(), Some((0, 1)));
+    assert!(fx.installed.is_empty(), "{:?}", fx.installed);
 }
 
 #[test]
 fn a_learner_needs_both_others() {
     let mut stores = stores();
     hold(&mut stores, &[B, C], &key(), &live(1, 1));
-    let mut bench = Bench::new(stores, true);
-    assert_eq!(bench.run_with(|_, to, _| to != C), None);
-    assert!(bench.installed.is_empty());
-    let mut bench = Bench::new(std::mem::take(&mut bench.stores), true);
-    assert_eq!(bench.run(), Some((1, 0)));
+    let mut fx = Fixture::new(stores, true);
+    assert_eq!(fx.run_with(|_, to, _| to != C), None);
+    assert!(fx.installed.is_empty());
+    let mut fx = Fixture::new(std::mem::take(&mut fx.stores), true);
+    assert_eq!(fx.run(), Some((1, 0)));
 }
 
 #[test]
-fn a_learner_is_never_level_with_a_learner() {
-    // Whether their digests differ or not.
+fn a_learner_cannot_catch_up_from_another_learner() {
+    // This holds whether or not their digests differ.
     for holders in [&[B, C][..], &[A, B, C]] {
         let mut stores = stores();
         hold(&mut stores, holders, &key(), &live(1, 1));
         let c = &mut stores.get_mut(&C).expect("C").acceptor;
         *c = Acceptor::new(C, Durable::default(), VoterState::Learner);
-        assert_eq!(Bench::new(stores, true).run(), None);
+        assert_eq!(Fixture::new(stores, true).run(), None);
     }
 }
 
 #[test]
-fn a_learner_repairs_what_the_others_hold_unequally_even_if_it_holds_the_newest() {
+fn a_learner_repairs_differing_peers_even_if_it_has_the_newest_record() {
     let mut stores = stores();
     hold(&mut stores, &[A, B], &key(), &live(2, 2));
     hold(&mut stores, &[C], &key(), &live(1, 1));
-    assert_eq!(Bench::new(stores, true).run(), Some((0, 1)));
+    assert_eq!(Fixture::new(stores, true).run(), Some((0, 1)));
 }
 
-/// It was deleted while the learner's store was elsewhere, and the tombstone was removed.
+/// The key was deleted, and its tombstone collected, while the learner's store was offline.
 #[test]
-fn a_learner_has_a_key_deleted_that_it_alone_holds() {
+fn a_learner_deletes_a_key_that_only_it_holds() {
     let mut stores = stores();
     hold(&mut stores, &[A], &key(), &live(1, 1));
-    let mut bench = Bench::new(stores, true);
-    assert_eq!(bench.run(), Some((0, 1)));
-    assert!(bench.held(A, &key()).is_some_and(|record| record.datum.value().is_none()));
+    let mut fx = Fixture::new(stores, true);
+    assert_eq!(fx.run(), Some((0, 1)));
+    assert!(fx.stored(A, &key()).is_some_and(|record| record.datum.value().is_none()));
 }
 
 #[test]
-fn a_bucket_of_several_pages_is_copied_whole() {
+fn a_bucket_of_several_pages_is_copied_completely() {
     let ring = ring();
-    let place = |key: &Key| {
+    let bucket = |key: &Key| {
         let range = ring.range_of(key);
         (range, digest::bucket_of(&ring, range, Position::of(key).prefix()))
     };
-    let first = place(&key());
+    let first = bucket(&key());
     let count = LIST_ROWS as usize + 100;
     let all = (0u64..).map(|i| Key::from(format!("k{i}").as_str()));
-    let keys: Vec<_> = all.filter(|key| place(key) == first).take(count).collect();
+    let keys: Vec<_> = all.filter(|key| bucket(key) == first).take(count).collect();
     let mut stores = stores();
     for key in &keys {
         hold(&mut stores, &[B, C], key, &live(1, 1));
     }
-    // Pages of the two end at different places.
+    // The pages of B and C end at different positions.
     stores.get_mut(&C).expect("C").rows_max = 90;
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run(), Some((count as u64, 0)));
-    assert!(keys.iter().all(|key| bench.held(A, key).is_some()));
-    assert!(bench.count("AskList") > 3 * 2);
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run(), Some((count as u64, 0)));
+    assert!(keys.iter().all(|key| fx.stored(A, key).is_some()));
+    assert!(fx.count("AskList") > 3 * 2);
 }
 
 #[test]
-fn records_that_do_not_fit_an_answer_are_asked_for_again() {
+fn records_that_do_not_fit_an_answer_are_fetched_again() {
     let (mut stores, keys) = (stores(), keys(20));
     for key in &keys {
         hold(&mut stores, &[B, C], key, &live(1, 1));
     }
     stores.values_mut().for_each(|store| store.records_max = 1);
-    assert_eq!(Bench::new(stores, false).run(), Some((20, 0)));
+    assert_eq!(Fixture::new(stores, false).run(), Some((20, 0)));
 }
 
 #[test]
-fn a_record_that_moved_on_between_listing_and_fetch_is_not_installed() {
+fn a_record_that_changed_between_listing_and_fetch_is_not_installed() {
     let mut stores = stores();
     hold(&mut stores, &[B, C], &key(), &live(1, 1));
-    let mut bench = Bench::new(stores, false);
+    let mut fx = Fixture::new(stores, false);
     let mut moved = false;
-    let level = bench.run_with(|stores, _, message| {
+    let result = fx.run_with(|stores, _, message| {
         if matches!(message, Message::Fetch(_)) && !moved {
             moved = true;
-            // An accept that has reached only these so far: nobody knows whether it is chosen.
+            // Each accept has reached only one replica, so neither is known to be chosen.
             hold(stores, &[B], &key(), &live(1, 2));
             hold(stores, &[C], &key(), &live(2, 2));
         }
         true
     });
-    assert!(moved && bench.installed.is_empty(), "{:?}", bench.installed);
-    assert_eq!(level, Some((0, 1)), "the next look finds and repairs it");
+    assert!(moved && fx.installed.is_empty(), "{:?}", fx.installed);
+    assert_eq!(result, Some((0, 1)), "the next comparison repairs it");
 }
 
 #[test]
-fn lost_answers_are_asked_for_again() {
+fn unanswered_requests_are_resent() {
     for name in ["AskDigests", "AskList", "Fetch"] {
         let mut stores = stores();
         hold(&mut stores, &[B, C], &key(), &live(1, 1));
-        let mut bench = Bench::new(stores, true);
+        let mut fx = Fixture::new(stores, true);
         let mut lost = false;
-        let level = bench.run_with(|_, to, message| {
+        let result = fx.run_with(|_, to, message| {
             let lose = !lost && to != A && message.name() == name;
             lost |= lose;
             !lose
         });
         assert!(lost, "{name}");
-        assert_eq!(level, Some((1, 0)), "{name}");
-        assert_eq!(bench.held(A, &key()), Some(&live(1, 1)), "{name}");
+        assert_eq!(result, Some((1, 0)), "{name}");
+        assert_eq!(fx.stored(A, &key()), Some(&live(1, 1)), "{name}");
     }
 }
 
 #[test]
-fn level_is_told_only_once_all_owed_is_held() {
+fn a_replica_is_not_in_sync_until_its_fetches_complete() {
     let mut stores = stores();
     hold(&mut stores, &[B, C], &key(), &live(1, 1));
-    let mut bench = Bench::new(stores, false);
-    let level = bench.run_with(|_, _, message| !matches!(message, Message::Fetch(_)));
-    assert_eq!((level, bench.installed.len()), (None, 0));
+    let mut fx = Fixture::new(stores, false);
+    let result = fx.run_with(|_, _, message| !matches!(message, Message::Fetch(_)));
+    assert_eq!((result, fx.installed.len()), (None, 0));
 }
 
 #[test]
-fn with_one_other_nothing_is_copied_unseen_and_it_is_not_level() {
+fn with_one_reachable_peer_nothing_is_copied_and_it_is_not_in_sync() {
     let mut stores = stores();
     hold(&mut stores, &[B, C], &key(), &live(1, 1));
-    let mut bench = Bench::new(stores, false);
-    assert_eq!(bench.run_with(|_, to, _| to != C), None);
-    assert!(bench.installed.is_empty());
+    let mut fx = Fixture::new(stores, false);
+    assert_eq!(fx.run_with(|_, to, _| to != C), None);
+    assert!(fx.installed.is_empty());
 }
 
 #[test]
-fn while_the_disk_is_nearly_full_only_deletions_are_copied_and_nobody_is_level() {
+fn a_nearly_full_disk_copies_only_deletions_and_is_not_in_sync() {
     for learner in [false, true] {
         let (mut stores, keys) = (stores(), keys(20));
         let (alive, deleted) = keys.split_at(10);
@@ -316,17 +316,17 @@ fn while_the_disk_is_nearly_full_only_deletions_are_copied_and_nobody_is_level()
         for key in deleted {
             hold(&mut stores, &[B, C], key, &tombstone(1, 2, 0));
         }
-        // Nobody knows whether this one is chosen.
+        // This record is not known to be chosen.
         hold(&mut stores, &[B], &key(), &live(1, 3));
-        let mut bench = Bench::new(stores, learner);
-        bench.catch_up.spare_disk(true);
-        assert_eq!(bench.run(), None, "it is not level, learner: {learner}");
-        assert_eq!(bench.repaired, []);
-        assert!(bench.installed.iter().all(|(key, _)| deleted.contains(key)));
-        assert_eq!(bench.installed.len(), deleted.len());
-        bench.catch_up.spare_disk(false);
-        assert!(bench.run().is_some(), "with room it becomes level");
-        assert_eq!(bench.repaired, [key()]);
-        assert!(keys.iter().all(|key| bench.held(A, key) == bench.held(B, key)));
+        let mut fx = Fixture::new(stores, learner);
+        fx.catch_up.spare_disk(true);
+        assert_eq!(fx.run(), None, "not in sync, learner: {learner}");
+        assert_eq!(fx.repaired, []);
+        assert!(fx.installed.iter().all(|(key, _)| deleted.contains(key)));
+        assert_eq!(fx.installed.len(), deleted.len());
+        fx.catch_up.spare_disk(false);
+        assert!(fx.run().is_some(), "with free space it catches up");
+        assert_eq!(fx.repaired, [key()]);
+        assert!(keys.iter().all(|key| fx.stored(A, key) == fx.stored(B, key)));
     }
 }

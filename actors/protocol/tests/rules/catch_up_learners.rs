@@ -1,4 +1,5 @@
-//! A voter does not wait for learners, which copy from it; a learner needs both others to vote.
+//! Catch-up among learners: a voter does not wait for them, because they copy from it. A learner
+//! needs both other replicas to be voters.
 
 use simpledynamo_protocol::{
     message::{AskDigests, Digests, Message},
@@ -10,7 +11,7 @@ use simpledynamo_protocol::{
 const ME: NodeId = NodeId(5554);
 const LEARNER: NodeId = NodeId(5558);
 
-/// Answers every question for digests, all alike, and gives the last steps.
+/// Answers every digest request with equal digests, and returns the last steps.
 fn pass(learner: bool, votes: impl Fn(NodeId) -> bool) -> Vec<Step> {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let mut catch_up = CatchUp::new(ME, ring, learner, Default::default());
@@ -39,21 +40,21 @@ fn pass(learner: bool, votes: impl Fn(NodeId) -> bool) -> Vec<Step> {
 }
 
 #[test]
-fn a_voter_is_level_with_those_who_vote() {
-    let level = Some(&Step::Level { copied: 0, repaired: 0 });
-    assert_eq!(pass(false, |_| true).last(), level);
-    assert_eq!(pass(false, |node| node != LEARNER).last(), level);
-    assert_eq!(pass(false, |node| node == ME).last(), level);
+fn a_voter_compares_only_with_voters() {
+    let in_sync = Some(&Step::Level { copied: 0, repaired: 0 });
+    assert_eq!(pass(false, |_| true).last(), in_sync);
+    assert_eq!(pass(false, |node| node != LEARNER).last(), in_sync);
+    assert_eq!(pass(false, |node| node == ME).last(), in_sync);
 }
 
 #[test]
-fn a_learner_needs_all_to_vote() {
-    assert!(pass(true, |node| node != ME).last().is_some_and(is_level));
-    assert!(!pass(true, |node| node == NodeId(5556)).iter().any(is_level));
+fn a_learner_needs_both_peers_to_be_voters() {
+    assert!(pass(true, |node| node != ME).last().is_some_and(is_in_sync));
+    assert!(!pass(true, |node| node == NodeId(5556)).iter().any(is_in_sync));
 }
 
 #[test]
-fn silence_is_no_word_of_a_learner() {
+fn a_silent_peer_is_not_taken_for_a_learner() {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let mut catch_up = CatchUp::new(ME, ring, false, Default::default());
     let mut steps = Vec::new();
@@ -63,9 +64,9 @@ fn silence_is_no_word_of_a_learner() {
         now = now + ASK_TIMEOUT;
         catch_up.wake(now, &mut steps);
     }
-    assert!(!steps.iter().any(is_level));
+    assert!(!steps.iter().any(is_in_sync));
 }
 
-fn is_level(step: &Step) -> bool {
+fn is_in_sync(step: &Step) -> bool {
     matches!(step, Step::Level { .. })
 }

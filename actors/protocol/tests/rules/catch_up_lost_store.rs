@@ -1,5 +1,5 @@
-//! What a replica showed before it lost its store is no vote: the range it belongs to is looked at
-//! again, and the pass is not called complete.
+//! Catch-up when a peer loses its store: the peer's earlier answers are discarded, the pass ends
+//! incomplete, and the next pass compares the range again.
 
 use simpledynamo_protocol::{
     message::{Ask, Message},
@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
 
 const ME: NodeId = NodeId(5554);
 
-fn asked(steps: &[Step]) -> Vec<RangeId> {
+fn requested_ranges(steps: &[Step]) -> Vec<RangeId> {
     let mut ranges: Vec<_> = steps
         .iter()
         .filter_map(|step| match step {
@@ -23,28 +23,28 @@ fn asked(steps: &[Step]) -> Vec<RangeId> {
 }
 
 #[test]
-fn its_range_is_given_up_and_comes_again() {
+fn a_range_of_the_wiped_peer_is_skipped_and_retried() {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let ranges = ring.ranges_of(ME);
     let ask = Ask { incarnation: 1, asker: 1, n: 0 };
     let mut catch_up = CatchUp::new(ME, ring, false, ask);
     let (mut steps, now) = (Vec::new(), Time(0));
     catch_up.start(now, &mut steps);
-    assert_eq!(asked(&steps), ranges[..1]);
+    assert_eq!(requested_ranges(&steps), ranges[..1]);
     for range in &ranges[1..] {
         steps.clear();
         catch_up.forget(now, NodeId(5558), &mut steps);
-        assert_eq!(asked(&steps), [*range]);
+        assert_eq!(requested_ranges(&steps), [*range]);
     }
     steps.clear();
     catch_up.forget(now, NodeId(5558), &mut steps);
     assert!(steps.is_empty(), "the pass is over, and not complete: {steps:?}");
     catch_up.wake(catch_up.next_wake().expect("another pass"), &mut steps);
-    assert_eq!(asked(&steps), ranges[..1]);
+    assert_eq!(requested_ranges(&steps), ranges[..1]);
 }
 
 #[test]
-fn a_range_that_it_holds_no_part_of_goes_on() {
+fn a_range_without_the_wiped_peer_continues() {
     let ids = [5554, 5556, 5558, 5560, 5562].map(NodeId);
     let ring = Ring::new(ids, 3);
     let range = ring.ranges_of(ME)[0];

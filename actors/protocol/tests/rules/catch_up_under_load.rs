@@ -1,6 +1,8 @@
-//! A pass under load lists the buckets in which something is missing, and hardly any others.
+//! Catch-up under load: a pass lists the buckets with missing records, and few of those that differ
+//! only by writes in flight.
 //!
-//! The model: one replica is ahead in some buckets for good. Each answer also differs in a random tenth of the buckets.
+//! One replica is permanently ahead in some buckets. Each answer also differs in a random tenth of
+//! the buckets.
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
@@ -18,8 +20,8 @@ const ME: NodeId = NodeId(5554);
 const AHEAD: NodeId = NodeId(5558);
 const MISSING: [usize; 3] = [0, 77, 255];
 
-/// The buckets that a pass lists in the ranges in which it has heard a vote of [`AHEAD`]. That node
-/// withholds its vote from its first `unvoted` answers.
+/// The buckets that a pass lists, for each range in which [`AHEAD`] answered as a voter. That node
+/// is not a voter in its first `unvoted` answers.
 fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>> {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let mut catch_up = CatchUp::new(ME, ring.clone(), learner, Default::default());
@@ -27,21 +29,22 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
     catch_up.start(Time(0), &mut steps);
     while let Some(Step::Send { to, message }) = steps.pop() {
         let answer = match message {
-            Message::AskDigests(asked) => {
+            Message::AskDigests(request) => {
                 let votes = to != AHEAD || unvoted == 0;
                 unvoted -= u32::from(!votes);
-                heard.extend((to == AHEAD && votes).then_some(asked.range));
+                heard.extend((to == AHEAD && votes).then_some(request.range));
                 let digest = |bucket| match splitmix::next(&mut seed) {
                     noise if noise % 10 == 0 => noise,
                     _ => u64::from(to == AHEAD && MISSING.contains(&bucket)),
                 };
                 let buckets = (0..BUCKETS).map(digest).collect();
-                Digests { ask: asked.ask, range: asked.range, buckets, votes, live: 1 << 20 }.into()
+                Digests { ask: request.ask, range: request.range, buckets, votes, live: 1 << 20 }
+                    .into()
             }
-            Message::AskList(asked) => {
-                listed.push((asked.range, bucket_of(&ring, asked.range, asked.from)));
+            Message::AskList(request) => {
+                listed.push((request.range, bucket_of(&ring, request.range, request.from)));
                 Listed {
-                    ask: asked.ask,
+                    ask: request.ask,
                     rows: Vec::new(),
                     next: None,
                     votes: true,
@@ -49,7 +52,7 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
                 }
                 .into()
             }
-            other => panic!("nothing was listed that could be copied: {other}"),
+            other => panic!("unexpected message after an empty listing: {other}"),
         };
         catch_up.message(Time(0), to, answer, &mut steps);
     }
@@ -60,7 +63,7 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
 }
 
 #[test]
-fn what_is_missing_is_listed_and_little_else() {
+fn a_voter_lists_the_missing_buckets_and_few_others() {
     for (seed, unvoted) in (0..200).zip([0, 1].into_iter().cycle()) {
         for buckets in listed(seed, false, unvoted) {
             assert!(
@@ -72,7 +75,7 @@ fn what_is_missing_is_listed_and_little_else() {
 }
 
 #[test]
-fn a_learner_lists_whatever_differs_once() {
+fn a_learner_lists_every_bucket_that_differs_once() {
     for buckets in listed(1, true, 0) {
         assert!(buckets.is_superset(&MISSING.into()) && buckets.len() > 40, "{buckets:?}");
     }

@@ -1,9 +1,9 @@
-//! A prepare that overlaps the collection of a tombstone: the real sweep, proposer and acceptors,
-//! for every moment at which the round can begin.
+//! A prepare that races with the collection of a tombstone. Runs the real sweep, proposer and
+//! acceptors for every moment at which the round can begin.
 //!
-//! One replica has missed a deletion. It promises its own coordinator a ballot with the old value,
-//! and then copies the tombstone. The prepare is delayed. If the sweep removes the tombstone
-//! meanwhile, another replica promises with "nothing", and the old value wins.
+//! One replica has missed a deletion. It promises a ballot to its local coordinator, reporting the
+//! old value, and then copies the tombstone. The prepare is delayed. If the sweep removes the
+//! tombstone meanwhile, another replica promises with no record, and the old value wins.
 
 use crate::{
     fixtures::{proposer_config, ring},
@@ -26,7 +26,7 @@ use std::{collections::VecDeque, time::Duration};
 
 const TICK: Duration = Duration::from_millis(100);
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
-/// Ticks by which the prepare is delayed: the most that a round allows.
+/// Delay of the prepare in ticks: the longest that the round timeout allows.
 const DELAY: u32 = 4;
 
 fn key() -> Key {
@@ -41,19 +41,19 @@ fn at(tick: u32) -> Now {
     Now { mono: Time(0) + TICK * tick, wall: 1 << 40, steady: 0 }
 }
 
-struct Scene {
+struct Scenario {
     stores: Stores,
     sweep: Sweep,
     proposer: Proposer,
-    /// The replica that has missed the deletion, and coordinates.
+    /// The replica that missed the deletion. It is also the coordinator.
     lagging: NodeId,
-    /// The control: the lagging replica lists the tombstone before it holds it, so the watch begins
-    /// when the sweeping node first sees its own.
-    watches_early: bool,
+    /// Negative control: the lagging replica lists the tombstone before it holds it. The sweep's
+    /// waiting period then starts as soon as the sweeping node sees its own tombstone.
+    waits_from_first_copy: bool,
 }
 
-impl Scene {
-    fn new(watches_early: bool) -> Scene {
+impl Scenario {
+    fn new(waits_from_first_copy: bool) -> Scenario {
         let replicas = ring().replicas_of(&key());
         let (first, lagging) = (replicas[0], replicas[2]);
         let mut stores = stores();
@@ -66,7 +66,7 @@ impl Scene {
         let sweep = Sweep::new(first, ring(), ages, Ask::default()).unwrap();
         let config = Config { round_timeout: ROUND_TIMEOUT, ..proposer_config(lagging, &replicas) };
         let proposer = Proposer::new(key(), config, Known::default(), Ask::default(), 1);
-        Scene { stores, sweep, proposer, lagging, watches_early }
+        Scenario { stores, sweep, proposer, lagging, waits_from_first_copy }
     }
 
     fn sweep(&mut self, now: Now) {
@@ -75,14 +75,14 @@ impl Scene {
         while let Some(Step::Send { to, message }) = steps.pop() {
             let answer = self.stores.get_mut(&to).unwrap().answer(&message);
             let Some(Message::Listed(mut listed)) = answer else { continue };
-            for row in listed.rows.iter_mut().filter(|_| self.watches_early) {
+            for row in listed.rows.iter_mut().filter(|_| self.waits_from_first_copy) {
                 (row.stamp, row.deleted_at) = (deletion().stamp, Some(0));
             }
             self.sweep.message(now, to, listed, &mut steps);
         }
     }
 
-    /// Delivers one effect of the proposer, and returns the proposer's next ones.
+    /// Applies one effect of the proposer, and returns the proposer's next effects.
     fn deliver(&mut self, now: Now, effect: Effect) -> Effects {
         let (mut answers, mut next) = (Effects::new(), Effects::new());
         let to = if let Effect::Send { to, .. } = effect { to } else { self.lagging };
@@ -107,7 +107,7 @@ impl Scene {
         next
     }
 
-    /// The reply to `APPEND k +`, whose round begins at this tick.
+    /// The reply to an `APPEND k +` whose round begins at the given tick.
     fn append_at(mut self, begins: u32) -> Reply {
         (0..=begins).for_each(|tick| self.sweep(at(tick)));
         let request = Request {
@@ -127,7 +127,7 @@ impl Scene {
         }
         self.stores.get_mut(&self.lagging).unwrap().install(&key(), deletion());
         (begins + 1..=begins + DELAY).for_each(|tick| self.sweep(at(tick)));
-        // The prepare for the sweeping node is lost.
+        // The prepare to the sweeping node is lost.
         let first = ring().replicas_of(&key())[0];
         delayed.retain(|effect| !matches!(effect, Effect::Send { to, .. } if *to == first));
         while let Some(effect) = delayed.pop_front() {
@@ -138,13 +138,15 @@ impl Scene {
             }
             delayed.extend(self.deliver(at(begins + DELAY), effect));
         }
-        panic!("the round that began at tick {begins} has no end")
+        panic!("the round that began at tick {begins} does not finish")
     }
 }
 
-/// The ticks of three rounds of the sweep at which an APPEND finds the deleted value.
-fn revivals(watches_early: bool) -> Vec<u32> {
-    (0..310).filter(|tick| Scene::new(watches_early).append_at(*tick) != Reply::Int(1)).collect()
+/// The ticks, within three rounds of the sweep, at which an `APPEND` finds the deleted value.
+fn revivals(waits_from_first_copy: bool) -> Vec<u32> {
+    (0..310)
+        .filter(|tick| Scenario::new(waits_from_first_copy).append_at(*tick) != Reply::Int(1))
+        .collect()
 }
 
 #[test]
@@ -153,6 +155,6 @@ fn the_deleted_value_stays_deleted_whenever_the_round_begins() {
 }
 
 #[test]
-fn control_the_watch_begins_before_all_replicas_hold_the_tombstone() {
+fn control_the_wait_starts_before_all_replicas_hold_the_tombstone() {
     assert!(!revivals(true).is_empty());
 }

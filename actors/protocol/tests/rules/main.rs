@@ -1,4 +1,4 @@
-//! Protocol tests: each state machine by itself, the exhaustive models and the checker.
+//! Protocol tests: the individual state machines, the model checks and the linearizability checker.
 
 #![allow(
     clippy::unwrap_used,
@@ -6,8 +6,8 @@
     clippy::indexing_slicing,
     reason = "a test fails by panicking"
 )]
-#![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
-#![allow(unreachable_pub, reason = "modules of a test")]
+#![allow(clippy::print_stdout, reason = "statistics, shown with --nocapture")]
+#![allow(unreachable_pub, reason = "test modules")]
 
 #[path = "../fixtures/mod.rs"]
 mod fixtures;
@@ -31,6 +31,6 @@ mod tombstones;
 mod transaction_reads;
 mod transactions;
 
-/// The allocator of the nodes. These tests allocate so much that it saves a good part of their time.
+/// The production allocator. It speeds up these tests, which allocate heavily.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,4 +1,5 @@
-//! The router's rules, one test each: it fails when the rule is taken out of `routing.rs`.
+//! The router's basic rules, one test each: which coordinator it picks, and which outcome it
+//! reports.
 
 use crate::fixtures::router_config;
 use simpledynamo_protocol::{
@@ -11,13 +12,13 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// No replica of `x`.
+/// Not a replica of `x`.
 const ME: NodeId = NodeId(5560);
 
-/// The router's wall clock, milliseconds.
+/// The router's wall clock, in milliseconds.
 const WALL: u64 = 5_000;
 
-/// A router of the shipped ring with its clock.
+/// A router in a five-node cluster, with its clock.
 struct Router {
     routing: Routing,
     now: Time,
@@ -64,7 +65,7 @@ impl Router {
     }
 }
 
-fn asked(steps: &[Step]) -> Vec<(NodeId, Request)> {
+fn requests(steps: &[Step]) -> Vec<(NodeId, Request)> {
     let ask = |step: &Step| match step {
         Step::Ask { to, request, .. } => Some((*to, request.clone())),
         _ => None,
@@ -95,20 +96,20 @@ fn recorded(reply: Reply) -> Outcome {
 #[test]
 fn the_first_coordinator_is_the_keys_owner() {
     let (op, steps) = Router::new().submit("x", Command::Get);
-    let (to, request) = asked(&steps)[0].clone();
+    let (to, request) = requests(&steps)[0].clone();
     assert_eq!(to, Router::replicas("x")[0]);
     assert_eq!((request.op, request.attempt), (op, 1));
-    assert_eq!(request.expires, WALL + 60_000, "nobody applies it later");
+    assert_eq!(request.expires, WALL + 60_000, "the request expires after its lifetime");
     assert_eq!((op.router, op.incarnation), (ME, 7));
 }
 
 #[test]
-fn a_suspected_coordinator_is_passed_over() {
+fn a_suspected_coordinator_is_skipped() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     router.suspected = vec![replicas[0]];
     let (_, steps) = router.submit("x", Command::Get);
-    assert_eq!(asked(&steps)[0].0, replicas[1]);
+    assert_eq!(requests(&steps)[0].0, replicas[1]);
 }
 
 #[test]
@@ -116,32 +117,32 @@ fn every_replica_is_tried_before_one_is_tried_twice() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     let (_, first) = router.submit("x", Command::Get);
-    let mut tried = asked(&first);
-    tried.extend([100, 200, 300].iter().flat_map(|at| asked(&router.wake_at(*at))));
+    let mut tried = requests(&first);
+    tried.extend([100, 200, 300].iter().flat_map(|at| requests(&router.wake_at(*at))));
     let tried: Vec<_> = tried.into_iter().map(|(to, _)| to).collect();
     assert_eq!(tried, [replicas[0], replicas[1], replicas[2], replicas[0]]);
 }
 
 #[test]
-fn a_suspected_replica_is_asked_only_while_all_are_suspected() {
+fn a_suspected_replica_is_tried_only_while_all_are_suspected() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     router.suspected = vec![replicas[0], replicas[2]];
     let (_, first) = router.submit("x", Command::Get);
-    assert_eq!(asked(&first)[0].0, replicas[1]);
-    assert_eq!(asked(&router.wake_at(100))[0].0, replicas[1]);
+    assert_eq!(requests(&first)[0].0, replicas[1]);
+    assert_eq!(requests(&router.wake_at(100))[0].0, replicas[1]);
     router.suspected = replicas.clone();
-    assert_eq!(asked(&router.wake_at(200))[0].0, replicas[0]);
+    assert_eq!(requests(&router.wake_at(200))[0].0, replicas[0]);
 }
 
 #[test]
-fn the_time_to_the_next_attempt_doubles_with_each_time_round_the_replicas() {
+fn the_timeout_doubles_after_each_cycle_through_the_replicas() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     let mut times = Vec::new();
     while let Some(at) = router.routing.next_wake() {
         let steps = router.wake_at(at.0 / 1_000);
-        times.extend(asked(&steps).iter().map(|_| at.0 / 1_000));
+        times.extend(requests(&steps).iter().map(|_| at.0 / 1_000));
     }
     assert_eq!(times, [100, 200, 300, 500, 700, 900]);
 }
@@ -150,13 +151,13 @@ fn the_time_to_the_next_attempt_doubles_with_each_time_round_the_replicas() {
 fn coordinators_give_up_before_the_router_does() {
     let mut router = Router::new();
     let (_, first) = router.submit("x", Command::Get);
-    assert_eq!(asked(&first)[0].1.patience, 900);
-    assert_eq!(asked(&router.wake_at(100))[0].1.patience, 810);
-    assert_eq!(asked(&router.wake_at(900))[0].1.patience, 75);
+    assert_eq!(requests(&first)[0].1.patience, 900);
+    assert_eq!(requests(&router.wake_at(100))[0].1.patience, 810);
+    assert_eq!(requests(&router.wake_at(900))[0].1.patience, 75);
 }
 
 #[test]
-fn the_client_is_told_at_the_deadline_whatever_is_due_later() {
+fn the_deadline_takes_precedence_over_later_timers() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     router.wake_at(950);
@@ -164,12 +165,12 @@ fn the_client_is_told_at_the_deadline_whatever_is_due_later() {
 }
 
 #[test]
-fn silence_is_reported_with_the_time_the_request_left() {
+fn a_timeout_is_reported_with_the_send_time() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     let steps = router.wake_at(100);
     let node = Router::replicas("x")[0];
-    let [(_, ref request)] = asked(&steps)[..] else { panic!("{steps:?}") };
+    let [(_, ref request)] = requests(&steps)[..] else { panic!("{steps:?}") };
     assert_eq!(
         steps[0],
         Step::TimedOut { op: request.op, node, by: Asked::Coordinator, sent: Time(0) }
@@ -181,13 +182,13 @@ fn from_the_second_attempt_on_a_write_is_recorded_and_a_read_is_not() {
     for (command, expected) in [(set_nx(), true), (Command::Get, false)] {
         let mut router = Router::new();
         let (_, first) = router.submit("x", command);
-        assert!(!asked(&first)[0].1.record);
-        assert_eq!(asked(&router.wake_at(100))[0].1.record, expected);
+        assert!(!requests(&first)[0].1.record);
+        assert_eq!(requests(&router.wake_at(100))[0].1.record, expected);
     }
 }
 
 #[test]
-fn a_failed_condition_that_left_no_trace_is_believed_if_nobody_else_was_asked() {
+fn an_unrecorded_result_is_final_after_a_single_attempt() {
     let mut router = Router::new();
     let (op, _) = router.submit("x", set_nx());
     let steps = router.answer(Router::replicas("x")[0], op, 1, unrecorded(Reply::Nil));
@@ -195,7 +196,7 @@ fn a_failed_condition_that_left_no_trace_is_believed_if_nobody_else_was_asked() 
 }
 
 #[test]
-fn a_failed_condition_that_left_no_trace_waits_for_the_other_attempt() {
+fn an_unrecorded_result_waits_for_the_other_attempt() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     let (op, _) = router.submit("x", set_nx());
@@ -207,7 +208,7 @@ fn a_failed_condition_that_left_no_trace_waits_for_the_other_attempt() {
 }
 
 #[test]
-fn a_failed_condition_that_left_no_trace_is_believed_once_the_others_never_proposed() {
+fn an_unrecorded_result_is_final_if_no_other_attempt_proposed() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     let (op, _) = router.submit("x", set_nx());
@@ -219,14 +220,14 @@ fn a_failed_condition_that_left_no_trace_is_believed_once_the_others_never_propo
 }
 
 #[test]
-fn not_applied_is_said_only_if_every_coordinator_said_so() {
+fn not_applied_is_reported_if_no_coordinator_proposed() {
     let mut router = Router::new();
     let (op, _) = router.submit("x", Command::IncrBy(1));
     for (attempt, node) in (1..).zip(Router::replicas("x")) {
         router.answer(node, op, attempt, Outcome::NotProposed(Reason::Overloaded));
     }
-    let said = verdict(&router.wake_at(1_000));
-    assert_eq!(said, Some(Verdict::NotApplied(Reason::Overloaded)));
+    let result = verdict(&router.wake_at(1_000));
+    assert_eq!(result, Some(Verdict::NotApplied(Reason::Overloaded)));
 }
 
 #[test]
@@ -240,7 +241,7 @@ fn one_coordinator_that_did_not_answer_makes_a_write_unknown() {
 }
 
 #[test]
-fn a_read_that_nobody_answered_was_not_applied() {
+fn an_unanswered_read_is_reported_as_not_applied() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     router.wake_at(100);
@@ -248,7 +249,7 @@ fn a_read_that_nobody_answered_was_not_applied() {
 }
 
 #[test]
-fn unknown_stale_and_lost_results_are_never_told_as_not_applied() {
+fn unknown_stale_and_lost_results_are_never_reported_as_not_applied() {
     let replicas = Router::replicas("x");
     for outcome in [Outcome::Unknown, Outcome::NotProposed(Reason::Stale)] {
         let mut router = Router::new();
@@ -265,20 +266,20 @@ fn unknown_stale_and_lost_results_are_never_told_as_not_applied() {
 }
 
 #[test]
-fn a_coordinator_that_turns_away_is_followed_at_once_by_the_next_then_after_a_pause() {
+fn a_rejected_request_moves_on_immediately_and_pauses_after_a_full_cycle() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     let (op, _) = router.submit("x", Command::Get);
     let never = || Outcome::NotProposed(Reason::Overloaded);
-    assert_eq!(asked(&router.answer(replicas[0], op, 1, never()))[0].0, replicas[1]);
-    assert_eq!(asked(&router.answer(replicas[1], op, 2, never()))[0].0, replicas[2]);
-    assert!(asked(&router.answer(replicas[2], op, 3, never())).is_empty());
+    assert_eq!(requests(&router.answer(replicas[0], op, 1, never()))[0].0, replicas[1]);
+    assert_eq!(requests(&router.answer(replicas[1], op, 2, never()))[0].0, replicas[2]);
+    assert!(requests(&router.answer(replicas[2], op, 3, never())).is_empty());
     assert_eq!(router.routing.next_wake(), Some(Time(0) + RETRY_PAUSE));
-    assert_eq!(asked(&router.wake_at(20))[0].0, replicas[0]);
+    assert_eq!(requests(&router.wake_at(20))[0].0, replicas[0]);
 }
 
 #[test]
-fn answers_that_are_not_to_the_question_do_not_count() {
+fn answers_to_other_requests_do_not_count() {
     let replicas = Router::replicas("x");
     let mut router = Router::new();
     let (op, _) = router.submit("x", Command::Get);
@@ -286,63 +287,63 @@ fn answers_that_are_not_to_the_question_do_not_count() {
     assert!(router.answer(replicas[1], op, 1, done()).is_empty(), "from another node");
     assert!(router.answer(replicas[0], op, 2, done()).is_empty(), "of another attempt");
     let former = OpId { incarnation: 6, ..op };
-    assert!(router.answer(replicas[0], former, 1, done()).is_empty(), "of another life");
+    assert!(router.answer(replicas[0], former, 1, done()).is_empty(), "of another incarnation");
     assert!(verdict(&router.answer(replicas[0], op, 1, done())).is_some());
     assert!(router.answer(replicas[0], op, 1, done()).is_empty(), "once only");
 }
 
 #[test]
-fn done_below_is_the_oldest_operation_in_flight_on_that_very_key() {
+fn done_below_is_the_oldest_operation_in_flight_on_the_same_key() {
     let mut router = Router::new();
     let (first, _) = router.submit("x", Command::IncrBy(1));
     let (_, other) = router.submit("y", Command::IncrBy(1));
     let (third, second) = router.submit("x", Command::IncrBy(1));
-    assert_eq!(asked(&other)[0].1.done_below, 2, "operations on other keys do not count");
-    assert_eq!(asked(&second)[0].1.done_below, first.seq);
+    assert_eq!(requests(&other)[0].1.done_below, 2, "operations on other keys do not count");
+    assert_eq!(requests(&second)[0].1.done_below, first.seq);
     router.answer(Router::replicas("x")[0], first, 1, recorded(Reply::Int(1)));
-    let retry = asked(&router.wake_at(100));
+    let retry = requests(&router.wake_at(100));
     let retried = retry.iter().find(|(_, request)| request.op == third).unwrap();
     assert_eq!(retried.1.done_below, third.seq);
 }
 
 #[test]
-fn time_that_this_node_stood_still_is_given_back() {
+fn a_stall_of_the_router_extends_its_timeouts() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     router.now = Time(5_000_000);
     router.routing.stood_still(Duration::from_millis(4_900));
-    assert!(router.wake_at(4_999).is_empty(), "nobody is blamed, nothing is given up");
-    assert_eq!(asked(&router.wake_at(5_000)).len(), 1);
+    assert!(router.wake_at(4_999).is_empty(), "nothing times out");
+    assert_eq!(requests(&router.wake_at(5_000)).len(), 1);
     assert_eq!(verdict(&router.wake_at(5_900)), Some(Verdict::NotApplied(Reason::NoQuorum)));
 }
 
 #[test]
-fn a_coordinator_that_answers_others_is_slow_and_keeps_its_request_for_a_while() {
+fn a_coordinator_that_answers_other_requests_gets_more_time() {
     let mut router = Router::new();
     let owner = Router::replicas("x")[0];
     router.submit("x", Command::Get);
     router.routing.heard(Time(50_000), owner);
-    assert!(router.wake_at(100).is_empty(), "it answers: it is not blamed and not robbed");
+    assert!(router.wake_at(100).is_empty(), "a responsive coordinator keeps the request");
     router.routing.heard(Time(190_000), owner);
     assert!(router.wake_at(200).is_empty());
     router.routing.heard(Time(290_000), owner);
     let steps = router.wake_at(300);
-    assert_eq!(asked(&steps).len(), 1, "this very request may be lost: {steps:?}");
+    assert_eq!(requests(&steps).len(), 1, "this one request may have been lost: {steps:?}");
 }
 
 #[test]
-fn a_coordinator_that_fell_silent_is_left_after_one_time_out() {
+fn a_silent_coordinator_is_abandoned_after_one_timeout() {
     let mut router = Router::new();
     router.routing.heard(Time(0), Router::replicas("x")[0]);
     router.submit("x", Command::Get);
-    assert_eq!(asked(&router.wake_at(100)).len(), 1);
+    assert_eq!(requests(&router.wake_at(100)).len(), 1);
 }
 
 #[test]
-fn what_a_restarted_node_was_asked_is_asked_again_at_once() {
+fn a_request_to_a_restarted_node_is_retried_immediately() {
     let mut router = Router::new();
     let owner = Router::replicas("x")[0];
     router.submit("x", Command::Get);
     router.routing.restarted(Time(10_000), owner);
-    assert_eq!(asked(&router.wake_at(10)).len(), 1);
+    assert_eq!(requests(&router.wake_at(10)).len(), 1);
 }

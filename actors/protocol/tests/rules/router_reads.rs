@@ -1,4 +1,4 @@
-//! Reads that a router makes itself: the rules, one test each. It fails when the rule is taken out of
+//! Quorum reads that the router performs without a coordinator: one test per rule of
 //! `routing/reading.rs`.
 
 use crate::fixtures::{TIMEOUT, router_config};
@@ -32,8 +32,8 @@ fn replicas() -> Vec<NodeId> {
     ring().replicas_of(b"x")
 }
 
-/// Of no replica of `x`.
-fn stranger() -> NodeId {
+/// A node that is not a replica of `x`.
+fn non_replica() -> NodeId {
     let mut all = [5554, 5556, 5558, 5560, 5562].map(NodeId).into_iter();
     all.find(|node| !replicas().contains(node)).unwrap()
 }
@@ -42,13 +42,13 @@ fn stamp(version: u64) -> Stamp {
     Stamp { ballot: Ballot { round: 1, node: replicas()[0] }, version }
 }
 
-/// What replicas hold after so many writes.
-fn holds(version: u64) -> Held {
+/// A replica's state after `version` writes.
+fn state_at(version: u64) -> Held {
     let value = Value::from(version.to_string().as_str());
-    expiring(version, Datum::Live { value, expires_at: None })
+    state_with(version, Datum::Live { value, expires_at: None })
 }
 
-fn expiring(version: u64, datum: Datum) -> Held {
+fn state_with(version: u64, datum: Datum) -> Held {
     Held::Record(Record { stamp: stamp(version), datum, recent: Default::default() })
 }
 
@@ -56,39 +56,38 @@ fn value(version: u64) -> Option<Verdict> {
     Some(Verdict::Reply(Reply::Bulk(Value::from(version.to_string().as_str()))))
 }
 
-/// A router and what it wants done.
-struct Bench {
+/// A router and its pending steps.
+struct Fixture {
     routing: Routing,
     now: Time,
     suspected: Vec<NodeId>,
     steps: Vec<Step>,
 }
 
-impl Bench {
-    fn new(me: NodeId) -> Bench {
-        Bench::of(me, 3)
+impl Fixture {
+    fn new(me: NodeId) -> Fixture {
+        Fixture::with_replicas(me, 3)
     }
 
-    /// With so many replicas of a key.
-    fn of(me: NodeId, replicas: usize) -> Bench {
+    fn with_replicas(me: NodeId, replicas: usize) -> Fixture {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), replicas);
         let routing = Routing::new(me, 7, ring, config(replicas));
-        Bench { routing, now: Time(0), suspected: Vec::new(), steps: Vec::new() }
+        Fixture { routing, now: Time(0), suspected: Vec::new(), steps: Vec::new() }
     }
 
-    /// One whose reads take a millisecond as a rule.
-    fn measured(me: NodeId) -> Bench {
-        let mut bench = Bench::new(me);
+    /// A router that has measured a read latency of 1 ms.
+    fn measured(me: NodeId) -> Fixture {
+        let mut fx = Fixture::new(me);
         for _ in 0..20 {
-            bench.submit(Command::Get);
-            let asked = bench.asked();
-            bench.now = bench.now + Duration::from_millis(1);
-            for (to, query) in asked {
-                bench.says(to, &query, holds(1));
+            fx.submit(Command::Get);
+            let queries = fx.take_queries();
+            fx.now = fx.now + Duration::from_millis(1);
+            for (to, query) in queries {
+                fx.reply_state(to, &query, state_at(1));
             }
-            assert_eq!(bench.told(), value(1));
+            assert_eq!(fx.take_verdict(), value(1));
         }
-        bench
+        fx
     }
 
     fn submit(&mut self, command: Command) -> OpId {
@@ -97,614 +96,618 @@ impl Bench {
         self.routing.submit(now, Key::from("x"), command, suspected, &mut self.steps)
     }
 
-    fn tell(&mut self, from: NodeId, message: Message) {
+    fn receive(&mut self, from: NodeId, message: Message) {
         let now = Now { mono: self.now, wall: WALL, steady: WALL };
         let suspected = |node| self.suspected.contains(&node);
         self.routing.told(now, from, message, suspected, &mut self.steps);
     }
 
-    fn says(&mut self, from: NodeId, query: &Query, held: Held) {
-        self.tell(from, State { key: query.key.clone(), ask: query.ask, held }.into());
+    fn reply_state(&mut self, from: NodeId, query: &Query, held: Held) {
+        self.receive(from, State { key: query.key.clone(), ask: query.ask, held }.into());
     }
 
     fn refuses(&mut self, from: NodeId, query: &Query) {
         let round = Round::Query(query.ask);
-        self.tell(from, NoVote { key: query.key.clone(), round, reason: Reason::Learning }.into());
+        self.receive(
+            from,
+            NoVote { key: query.key.clone(), round, reason: Reason::Learning }.into(),
+        );
     }
 
-    /// At so many milliseconds.
     fn wake_at(&mut self, millis: u64) {
         self.now = Time(millis * 1_000);
         let suspected = |node| self.suspected.contains(&node);
         self.routing.wake(self.now, suspected, &mut self.steps);
     }
 
-    /// The replicas that are asked what they hold.
-    fn asked(&mut self) -> Vec<(NodeId, Query)> {
+    /// Takes the queries sent to replicas.
+    fn take_queries(&mut self) -> Vec<(NodeId, Query)> {
         let query = |step: &Step| match step {
             Step::Query { to, query, .. } => Some((*to, query.clone())),
             _ => None,
         };
-        let asked = self.steps.iter().filter_map(query).collect();
+        let queries = self.steps.iter().filter_map(query).collect();
         self.steps.retain(|step| query(step).is_none());
-        asked
+        queries
     }
 
-    fn asked_whom(&mut self) -> Vec<NodeId> {
-        self.asked().into_iter().map(|(to, _)| to).collect()
+    fn queried_nodes(&mut self) -> Vec<NodeId> {
+        self.take_queries().into_iter().map(|(to, _)| to).collect()
     }
 
-    /// The coordinators that are asked.
+    /// The coordinators that received a request.
     fn coordinators(&mut self) -> Vec<NodeId> {
-        let asked = self.steps.iter().filter_map(|step| match step {
+        let queries = self.steps.iter().filter_map(|step| match step {
             Step::Ask { to, .. } => Some(*to),
             _ => None,
         });
-        asked.collect()
+        queries.collect()
     }
 
-    /// Why a coordinator is asked.
-    fn why(&self) -> Option<&'static str> {
+    /// The reason for falling back to a coordinator.
+    fn fallback_reason(&self) -> Option<&'static str> {
         self.steps.iter().find_map(|step| match step {
             Step::Ask { why, .. } => *why,
             _ => None,
         })
     }
 
-    fn told(&mut self) -> Option<Verdict> {
-        let told = self.steps.iter().find_map(|step| match step {
+    fn take_verdict(&mut self) -> Option<Verdict> {
+        let verdict = self.steps.iter().find_map(|step| match step {
             Step::Finish { verdict, .. } => Some(verdict.clone()),
             _ => None,
         });
         self.steps.clear();
-        told
+        verdict
     }
 }
 
 #[test]
-fn two_replicas_that_agree_answer() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    let whom: Vec<_> = asked.iter().map(|(to, _)| *to).collect();
-    assert_eq!(whom, replicas()[..2]);
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    assert_eq!(bench.told(), None, "one is no quorum");
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    assert_eq!(bench.told(), value(3));
-    assert_eq!(bench.routing.in_flight(), 0);
+fn two_agreeing_replicas_complete_a_read() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    let nodes: Vec<_> = queries.iter().map(|(to, _)| *to).collect();
+    assert_eq!(nodes, replicas()[..2]);
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    assert_eq!(fx.take_verdict(), None, "one answer is not a quorum");
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
+    assert_eq!(fx.routing.in_flight(), 0);
 }
 
 #[test]
-fn the_own_replica_is_asked_first_and_another_what_it_has_beyond_that() {
+fn the_local_replica_is_queried_first_and_its_stamp_is_passed_on() {
     for me in replicas() {
-        let mut bench = Bench::new(me);
+        let mut fx = Fixture::new(me);
         let other = replicas().into_iter().find(|node| *node != me).unwrap();
-        for theirs in [Held::Same(stamp(3)), holds(3)] {
-            bench.submit(Command::Get);
-            let own = bench.asked();
+        for remote in [Held::Same(stamp(3)), state_at(3)] {
+            fx.submit(Command::Get);
+            let own = fx.take_queries();
             assert_eq!((own.len(), own[0].0, own[0].1.have), (1, me, None));
-            bench.says(me, &own[0].1, holds(3));
-            let asked = bench.asked();
-            assert_eq!((asked.len(), asked[0].0, asked[0].1.have), (1, other, Some(stamp(3))));
-            bench.says(other, &asked[0].1, theirs);
-            assert_eq!(bench.told(), value(3));
+            fx.reply_state(me, &own[0].1, state_at(3));
+            let queries = fx.take_queries();
+            assert_eq!(
+                (queries.len(), queries[0].0, queries[0].1.have),
+                (1, other, Some(stamp(3)))
+            );
+            fx.reply_state(other, &queries[0].1, remote);
+            assert_eq!(fx.take_verdict(), value(3));
         }
     }
 }
 
 #[test]
-fn the_same_as_something_else_is_no_answer() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    for (to, query) in bench.asked() {
-        bench.says(to, &query, Held::Same(stamp(3)));
+fn same_counts_only_for_the_stamp_that_was_sent() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    for (to, query) in fx.take_queries() {
+        fx.reply_state(to, &query, Held::Same(stamp(3)));
     }
-    assert_eq!(bench.told(), None);
+    assert_eq!(fx.take_verdict(), None);
 
-    // Nor as something that the own replica does not hold.
+    // `Same` also does not count for a stamp that the local replica does not hold.
     let me = replicas()[0];
-    let mut bench = Bench::new(me);
-    bench.submit(Command::Get);
-    let own = bench.asked().remove(0);
-    bench.says(me, &own.1, holds(3));
-    let other = bench.asked().remove(0);
-    bench.says(other.0, &other.1, holds(4));
-    let third = bench.asked().remove(0);
-    bench.says(third.0, &third.1, Held::Same(stamp(4)));
-    assert_eq!(bench.told(), None);
+    let mut fx = Fixture::new(me);
+    fx.submit(Command::Get);
+    let own = fx.take_queries().remove(0);
+    fx.reply_state(me, &own.1, state_at(3));
+    let other = fx.take_queries().remove(0);
+    fx.reply_state(other.0, &other.1, state_at(4));
+    let third = fx.take_queries().remove(0);
+    fx.reply_state(third.0, &third.1, Held::Same(stamp(4)));
+    assert_eq!(fx.take_verdict(), None);
 }
 
 #[test]
-fn a_node_that_learns_does_not_ask_itself() {
+fn a_learner_does_not_query_itself() {
     let me = replicas()[0];
-    let mut bench = Bench::new(me);
-    bench.suspected = vec![me];
-    bench.submit(Command::Get);
-    assert_eq!(bench.asked_whom(), replicas()[1..]);
+    let mut fx = Fixture::new(me);
+    fx.suspected = vec![me];
+    fx.submit(Command::Get);
+    assert_eq!(fx.queried_nodes(), replicas()[1..]);
 }
 
 #[test]
-fn the_own_replica_owes_nothing() {
-    let mut bench = Bench::new(replicas()[0]);
-    bench.submit(Command::Get);
-    bench.asked();
-    bench.wake_at(100);
-    assert!(!bench.steps.iter().any(|step| matches!(step, Step::TimedOut { .. })));
+fn the_local_replica_is_never_reported_as_timed_out() {
+    let mut fx = Fixture::new(replicas()[0]);
+    fx.submit(Command::Get);
+    fx.take_queries();
+    fx.wake_at(100);
+    assert!(!fx.steps.iter().any(|step| matches!(step, Step::TimedOut { .. })));
 }
 
 #[test]
-fn what_is_agreed_on_is_told() {
-    let mut bench = Bench::new(stranger());
-    let op = bench.submit(Command::Get);
-    for (to, query) in bench.asked() {
-        bench.says(to, &query, holds(3));
+fn the_result_carries_the_agreed_stamp() {
+    let mut fx = Fixture::new(non_replica());
+    let op = fx.submit(Command::Get);
+    for (to, query) in fx.take_queries() {
+        fx.reply_state(to, &query, state_at(3));
     }
-    let Step::Finish { op: ended, agreed, .. } = &bench.steps[0] else {
-        panic!("{:?}", bench.steps)
-    };
+    let Step::Finish { op: ended, agreed, .. } = &fx.steps[0] else { panic!("{:?}", fx.steps) };
     assert_eq!((*ended, *agreed), (op, Some(stamp(3))));
 }
 
 #[test]
 fn of_five_replicas_three_must_agree() {
-    let mut bench = Bench::of(NodeId(1), 5);
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    assert_eq!(asked.len(), 3);
-    for ((to, query), version) in asked.iter().zip([3, 4, 4]) {
-        bench.says(*to, query, holds(version));
+    let mut fx = Fixture::with_replicas(NodeId(1), 5);
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    assert_eq!(queries.len(), 3);
+    for ((to, query), version) in queries.iter().zip([3, 4, 4]) {
+        fx.reply_state(*to, query, state_at(version));
     }
-    let fourth = bench.asked();
+    let fourth = fx.take_queries();
     assert_eq!(fourth.len(), 1);
-    bench.says(fourth[0].0, &fourth[0].1, holds(3));
-    let fifth = bench.asked();
-    assert_eq!((fifth.len(), bench.coordinators()), (1, vec![]));
-    bench.says(fifth[0].0, &fifth[0].1, holds(4));
-    assert_eq!(bench.told(), value(4));
+    fx.reply_state(fourth[0].0, &fourth[0].1, state_at(3));
+    let fifth = fx.take_queries();
+    assert_eq!((fifth.len(), fx.coordinators()), (1, vec![]));
+    fx.reply_state(fifth[0].0, &fifth[0].1, state_at(4));
+    assert_eq!(fx.take_verdict(), value(4));
 
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.refuses(asked[0].0, &asked[0].1);
-    let fourth = bench.asked();
-    bench.refuses(asked[1].0, &asked[1].1);
-    let fifth = bench.asked();
-    for (to, query) in [&asked[2], &fourth[0], &fifth[0]] {
-        bench.says(*to, query, holds(4));
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.refuses(queries[0].0, &queries[0].1);
+    let fourth = fx.take_queries();
+    fx.refuses(queries[1].0, &queries[1].1);
+    let fifth = fx.take_queries();
+    for (to, query) in [&queries[2], &fourth[0], &fifth[0]] {
+        fx.reply_state(*to, query, state_at(4));
     }
-    assert_eq!(bench.told(), value(4));
+    assert_eq!(fx.take_verdict(), value(4));
 }
 
 #[test]
-fn nothing_anywhere_is_an_answer() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    for (to, query) in bench.asked() {
-        bench.says(to, &query, Held::Nothing);
+fn a_key_absent_at_a_quorum_reads_as_nil() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    for (to, query) in fx.take_queries() {
+        fx.reply_state(to, &query, Held::Nothing);
     }
-    assert_eq!(bench.told(), Some(Verdict::Reply(Reply::Nil)));
+    assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Nil)));
 }
 
 #[test]
-fn one_replica_that_says_it_twice_is_one() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let (to, query) = bench.asked().remove(0);
-    bench.says(to, &query, holds(3));
-    bench.says(to, &query, holds(3));
-    assert_eq!(bench.told(), None);
-    bench.says(replicas()[2], &query, holds(3));
-    assert_eq!(bench.told(), None, "it was not asked");
+fn a_duplicate_answer_counts_once() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let (to, query) = fx.take_queries().remove(0);
+    fx.reply_state(to, &query, state_at(3));
+    fx.reply_state(to, &query, state_at(3));
+    assert_eq!(fx.take_verdict(), None);
+    fx.reply_state(replicas()[2], &query, state_at(3));
+    assert_eq!(fx.take_verdict(), None, "the third replica was not queried");
 }
 
 #[test]
-fn where_two_differ_the_third_decides() {
+fn if_two_differ_the_third_decides() {
     for third in [3, 4] {
-        let mut bench = Bench::new(stranger());
-        bench.submit(Command::Get);
-        for ((to, query), version) in bench.asked().into_iter().zip([3, 4]) {
-            bench.says(to, &query, holds(version));
+        let mut fx = Fixture::new(non_replica());
+        fx.submit(Command::Get);
+        for ((to, query), version) in fx.take_queries().into_iter().zip([3, 4]) {
+            fx.reply_state(to, &query, state_at(version));
         }
-        let asked = bench.asked();
-        assert_eq!(asked[0].0, replicas()[2]);
-        bench.says(asked[0].0, &asked[0].1, holds(third));
-        assert_eq!(bench.told(), value(third));
+        let queries = fx.take_queries();
+        assert_eq!(queries[0].0, replicas()[2]);
+        fx.reply_state(queries[0].0, &queries[0].1, state_at(third));
+        assert_eq!(fx.take_verdict(), value(third));
     }
 }
 
 #[test]
-fn where_none_agree_the_coordinator_is_asked_and_believed() {
-    let mut bench = Bench::new(stranger());
-    let op = bench.submit(Command::Get);
-    for ((to, query), version) in bench.asked().into_iter().zip([3, 4]) {
-        bench.says(to, &query, holds(version));
+fn if_none_agree_the_coordinator_decides() {
+    let mut fx = Fixture::new(non_replica());
+    let op = fx.submit(Command::Get);
+    for ((to, query), version) in fx.take_queries().into_iter().zip([3, 4]) {
+        fx.reply_state(to, &query, state_at(version));
     }
-    let (to, query) = bench.asked().remove(0);
-    bench.says(to, &query, holds(5));
-    assert_eq!(bench.coordinators(), replicas()[..1]);
-    assert_eq!(bench.told(), None, "the largest is no answer");
+    let (to, query) = fx.take_queries().remove(0);
+    fx.reply_state(to, &query, state_at(5));
+    assert_eq!(fx.coordinators(), replicas()[..1]);
+    assert_eq!(fx.take_verdict(), None, "the newest state is not known to be chosen");
     let outcome = Outcome::Done { reply: Reply::Nil, recorded: false };
-    let now = bench.now;
+    let now = fx.now;
     let answer = Answer { op, attempt: 1, outcome };
-    bench.routing.answer(now, replicas()[0], answer, |_| false, &mut bench.steps);
-    assert_eq!(bench.told(), Some(Verdict::Reply(Reply::Nil)));
+    fx.routing.answer(now, replicas()[0], answer, |_| false, &mut fx.steps);
+    assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Nil)));
 }
 
 #[test]
-fn one_that_does_not_vote_is_replaced_at_once() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.refuses(asked[0].0, &asked[0].1);
-    let (third, query) = bench.asked().remove(0);
-    bench.says(third, &query, holds(3));
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    assert_eq!(bench.told(), value(3));
+fn a_non_voter_is_replaced_immediately() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.refuses(queries[0].0, &queries[0].1);
+    let (third, query) = fx.take_queries().remove(0);
+    fx.reply_state(third, &query, state_at(3));
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
 }
 
 #[test]
-fn where_too_few_vote_a_coordinator_is_asked() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.refuses(asked[0].0, &asked[0].1);
-    assert_eq!(bench.coordinators(), []);
-    bench.refuses(asked[1].0, &asked[1].1);
-    assert_eq!(bench.coordinators().len(), 1);
+fn with_too_few_voters_the_read_goes_to_a_coordinator() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.refuses(queries[0].0, &queries[0].1);
+    assert_eq!(fx.coordinators(), []);
+    fx.refuses(queries[1].0, &queries[1].1);
+    assert_eq!(fx.coordinators().len(), 1);
     let why = "too few replicas to ask";
-    assert_eq!(bench.why(), Some(why));
+    assert_eq!(fx.fallback_reason(), Some(why));
 }
 
 #[test]
-fn a_value_that_expired_is_the_coordinators() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    for (to, query) in bench.asked() {
+fn an_expired_value_goes_to_the_coordinator() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    for (to, query) in fx.take_queries() {
         let datum = Datum::Live { value: Value::from("old"), expires_at: Some(WALL) };
-        bench.says(to, &query, expiring(3, datum));
+        fx.reply_state(to, &query, state_with(3, datum));
     }
-    assert_eq!(bench.coordinators(), replicas()[..1], "who writes the tombstone");
-    assert_eq!(bench.told(), None);
+    assert_eq!(fx.coordinators(), replicas()[..1], "the coordinator writes the tombstone");
+    assert_eq!(fx.take_verdict(), None);
 
-    // Once it is asked, another late answer does not ask it again.
-    let mut bench = Bench::measured(stranger());
-    let from = bench.now.0 / 1_000;
-    bench.submit(Command::Get);
-    let mut asked = bench.asked();
-    bench.wake_at(from + 10);
-    asked.extend(bench.asked());
-    for (to, query) in asked {
+    // A further late answer does not cause a second request to the coordinator.
+    let mut fx = Fixture::measured(non_replica());
+    let from = fx.now.0 / 1_000;
+    fx.submit(Command::Get);
+    let mut queries = fx.take_queries();
+    fx.wake_at(from + 10);
+    queries.extend(fx.take_queries());
+    for (to, query) in queries {
         let datum = Datum::Live { value: Value::from("old"), expires_at: Some(WALL) };
-        bench.says(to, &query, expiring(3, datum));
+        fx.reply_state(to, &query, state_with(3, datum));
     }
-    assert_eq!(bench.coordinators().len(), 1);
+    assert_eq!(fx.coordinators().len(), 1);
 }
 
 #[test]
-fn writes_and_what_comes_beside_others_of_the_key_are_the_coordinators() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::IncrBy(1));
-    bench.submit(Command::Get);
-    assert_eq!(bench.asked(), []);
-    assert_eq!(bench.coordinators(), [replicas()[0]; 2]);
+fn writes_and_concurrent_reads_of_a_key_go_to_the_coordinator() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::IncrBy(1));
+    fx.submit(Command::Get);
+    assert_eq!(fx.take_queries(), []);
+    assert_eq!(fx.coordinators(), [replicas()[0]; 2]);
 }
 
 #[test]
-fn suspected_replicas_are_not_asked() {
-    let mut bench = Bench::new(stranger());
-    bench.suspected = vec![replicas()[0]];
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    assert_eq!(asked.iter().map(|(to, _)| *to).collect::<Vec<_>>(), replicas()[1..]);
-    for ((to, query), version) in asked.into_iter().zip([3, 4]) {
-        bench.says(to, &query, holds(version));
+fn suspected_replicas_are_not_queried() {
+    let mut fx = Fixture::new(non_replica());
+    fx.suspected = vec![replicas()[0]];
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    assert_eq!(queries.iter().map(|(to, _)| *to).collect::<Vec<_>>(), replicas()[1..]);
+    for ((to, query), version) in queries.into_iter().zip([3, 4]) {
+        fx.reply_state(to, &query, state_at(version));
     }
-    assert_eq!(bench.coordinators(), [replicas()[1]], "not even to decide");
+    assert_eq!(fx.coordinators(), [replicas()[1]], "a suspected replica does not break a tie");
 
-    let mut bench = Bench::new(stranger());
-    bench.suspected = replicas()[..2].to_vec();
-    bench.submit(Command::Get);
-    assert_eq!((bench.asked(), bench.coordinators()), (vec![], vec![replicas()[2]]));
+    let mut fx = Fixture::new(non_replica());
+    fx.suspected = replicas()[..2].to_vec();
+    fx.submit(Command::Get);
+    assert_eq!((fx.take_queries(), fx.coordinators()), (vec![], vec![replicas()[2]]));
 }
 
 #[test]
-fn answers_to_other_questions_do_not_count() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    let right = asked[0].1.clone();
+fn answers_to_other_queries_do_not_count() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    let right = queries[0].1.clone();
     let mut wrong = vec![right.clone(); 4];
     wrong[0].ask.incarnation += 1;
     wrong[1].ask.asker += 1;
     wrong[2].ask.n += 1;
     wrong[3].key = Key::from("y");
     for query in wrong {
-        for (to, _) in &asked {
-            bench.says(*to, &query, holds(3));
-            bench.refuses(*to, &query);
+        for (to, _) in &queries {
+            fx.reply_state(*to, &query, state_at(3));
+            fx.refuses(*to, &query);
         }
-        assert_eq!(bench.steps, [], "{query:?}");
+        assert_eq!(fx.steps, [], "{query:?}");
     }
 }
 
 #[test]
-fn what_a_node_said_before_it_lost_its_store_is_forgotten() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    bench.routing.forget(bench.now, asked[0].0);
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    assert_eq!(bench.told(), None);
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    assert_eq!(bench.told(), None, "nor is it asked again");
+fn answers_from_a_lost_store_are_discarded() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    fx.routing.forget(fx.now, queries[0].0);
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    assert_eq!(fx.take_verdict(), None);
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    assert_eq!(fx.take_verdict(), None, "a repeated answer does not count either");
 
-    // After a coordinator was asked, too.
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let mut asked = bench.asked();
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    bench.wake_at(100);
-    asked.extend(bench.asked());
-    bench.wake_at(200);
-    assert_eq!(bench.coordinators().len(), 1);
-    bench.routing.forget(bench.now, asked[0].0);
-    bench.steps.clear();
-    bench.wake_at(200);
-    assert_eq!(bench.steps, [], "the coordinator has its time");
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    assert_eq!(bench.told(), None);
-    bench.says(asked[2].0, &asked[2].1, holds(3));
-    assert_eq!(bench.told(), value(3));
+    // The same holds after the read has fallen back to a coordinator.
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let mut queries = fx.take_queries();
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    fx.wake_at(100);
+    queries.extend(fx.take_queries());
+    fx.wake_at(200);
+    assert_eq!(fx.coordinators().len(), 1);
+    fx.routing.forget(fx.now, queries[0].0);
+    fx.steps.clear();
+    fx.wake_at(200);
+    assert_eq!(fx.steps, [], "the coordinator keeps its full timeout");
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    assert_eq!(fx.take_verdict(), None);
+    fx.reply_state(queries[2].0, &queries[2].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
 }
 
 #[test]
-fn who_has_not_answered_is_asked_again_when_a_connection_with_it_is_new() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    for (node, question) in &asked {
-        bench.routing.reconnected(bench.now, *node, &mut bench.steps);
-        let again = bench.asked();
-        let waited = *node == asked[0].0;
-        assert_eq!(again, if waited { vec![(*node, question.clone())] } else { vec![] });
+fn an_unanswered_query_is_resent_after_a_reconnect() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    for (node, query) in &queries {
+        fx.routing.reconnected(fx.now, *node, &mut fx.steps);
+        let again = fx.take_queries();
+        let waited = *node == queries[0].0;
+        assert_eq!(again, if waited { vec![(*node, query.clone())] } else { vec![] });
     }
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    assert_eq!(bench.told(), value(3));
-    bench.routing.reconnected(bench.now, asked[0].0, &mut bench.steps);
-    assert_eq!(bench.steps, [], "nothing is in flight");
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
+    fx.routing.reconnected(fx.now, queries[0].0, &mut fx.steps);
+    assert_eq!(fx.steps, [], "nothing is in flight");
 }
 
 #[test]
-fn a_node_that_starts_anew_is_not_waited_for() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    bench.routing.restarted(bench.now, asked[0].0);
-    bench.wake_at(0);
-    let (third, query) = bench.asked().remove(0);
-    bench.says(third, &query, holds(3));
-    assert_eq!(bench.told(), value(3));
+fn a_restarted_node_is_not_waited_for() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    fx.routing.restarted(fx.now, queries[0].0);
+    fx.wake_at(0);
+    let (third, query) = fx.take_queries().remove(0);
+    fx.reply_state(third, &query, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
 }
 
-/// A read of which the second node that is asked holds version 3 and the first says nothing; gives the
-/// question to the third, after 10 ms and not before.
-fn third_beside_a_silent_one(bench: &mut Bench) -> (NodeId, Query) {
-    let from = bench.now.0 / 1_000;
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    bench.wake_at(from + 9);
-    assert_eq!(bench.asked(), []);
-    bench.wake_at(from + 10);
-    bench.asked().remove(0)
-}
-
-#[test]
-fn where_one_is_silent_the_third_is_asked_as_well() {
-    let mut bench = Bench::measured(stranger());
-    let third = third_beside_a_silent_one(&mut bench);
-    assert_eq!((third.0, bench.routing.hedges()), (replicas()[2], 1));
-    bench.says(third.0, &third.1, holds(3));
-    assert_eq!(bench.told(), value(3));
+/// Starts a read in which the first replica is silent and the second holds version 3. Returns the
+/// query to the third replica, which is sent after exactly 10 ms.
+fn hedge_past_a_silent_replica(fx: &mut Fixture) -> (NodeId, Query) {
+    let from = fx.now.0 / 1_000;
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    fx.wake_at(from + 9);
+    assert_eq!(fx.take_queries(), []);
+    fx.wake_at(from + 10);
+    fx.take_queries().remove(0)
 }
 
 #[test]
-fn where_two_differ_a_third_that_is_silent_is_not_waited_for_long() {
-    for mut bench in [Bench::new(stranger()), Bench::measured(stranger())] {
-        let from = bench.now.0 / 1_000;
-        bench.submit(Command::Get);
-        for ((to, query), version) in bench.asked().into_iter().zip([3, 4]) {
-            bench.says(to, &query, holds(version));
+fn a_silent_replica_is_hedged_with_the_third() {
+    let mut fx = Fixture::measured(non_replica());
+    let third = hedge_past_a_silent_replica(&mut fx);
+    assert_eq!((third.0, fx.routing.hedges()), (replicas()[2], 1));
+    fx.reply_state(third.0, &third.1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
+}
+
+#[test]
+fn if_two_differ_a_silent_third_gets_a_short_wait() {
+    for mut fx in [Fixture::new(non_replica()), Fixture::measured(non_replica())] {
+        let from = fx.now.0 / 1_000;
+        fx.submit(Command::Get);
+        for ((to, query), version) in fx.take_queries().into_iter().zip([3, 4]) {
+            fx.reply_state(to, &query, state_at(version));
         }
-        assert_eq!(bench.asked().len(), 1);
-        bench.wake_at(from + 9);
-        assert_eq!(bench.coordinators(), []);
-        bench.wake_at(from + 10);
-        assert_eq!(bench.coordinators(), replicas()[..1]);
+        assert_eq!(fx.take_queries().len(), 1);
+        fx.wake_at(from + 9);
+        assert_eq!(fx.coordinators(), []);
+        fx.wake_at(from + 10);
+        assert_eq!(fx.coordinators(), replicas()[..1]);
     }
 }
 
-/// The other order: one is silent, the third that is asked in its place says something else.
+/// The reverse order: one replica is silent, and its substitute returns a different version.
 #[test]
-fn where_two_differ_the_first_that_is_silent_is_not_waited_for_long_either() {
-    let mut bench = Bench::measured(stranger());
-    let from = bench.now.0 / 1_000;
-    let third = third_beside_a_silent_one(&mut bench);
-    bench.says(third.0, &third.1, holds(4));
-    bench.wake_at(from + 19);
-    assert_eq!(bench.coordinators(), []);
-    bench.wake_at(from + 20);
-    assert_eq!(bench.coordinators().len(), 1);
+fn if_two_differ_a_silent_first_gets_a_short_wait() {
+    let mut fx = Fixture::measured(non_replica());
+    let from = fx.now.0 / 1_000;
+    let third = hedge_past_a_silent_replica(&mut fx);
+    fx.reply_state(third.0, &third.1, state_at(4));
+    fx.wake_at(from + 19);
+    assert_eq!(fx.coordinators(), []);
+    fx.wake_at(from + 20);
+    assert_eq!(fx.coordinators().len(), 1);
 }
 
 #[test]
 fn a_dead_node_does_not_make_the_next_reads_wait_longer() {
-    let mut bench = Bench::measured(stranger());
+    let mut fx = Fixture::measured(non_replica());
     for _ in 0..50 {
-        let third = third_beside_a_silent_one(&mut bench);
-        bench.now = bench.now + Duration::from_millis(1);
-        bench.says(third.0, &third.1, holds(3));
-        assert_eq!(bench.told(), value(3));
+        let third = hedge_past_a_silent_replica(&mut fx);
+        fx.now = fx.now + Duration::from_millis(1);
+        fx.reply_state(third.0, &third.1, state_at(3));
+        assert_eq!(fx.take_verdict(), value(3));
     }
 }
 
 #[test]
-fn late_answers_have_others_asked_within_a_budget() {
-    let mut bench = Bench::measured(stranger());
+fn hedges_are_limited_by_a_budget() {
+    let mut fx = Fixture::measured(non_replica());
     let mut hedged = |reads: usize| {
-        let before = bench.routing.hedges();
+        let before = fx.routing.hedges();
         for _ in 0..reads {
-            let from = bench.now.0 / 1_000;
-            bench.submit(Command::Get);
-            let asked = bench.asked();
-            bench.wake_at(from + 10);
-            bench.asked();
-            // Not one of the times that are measured: they would make it wait longer.
-            asked.iter().for_each(|(to, query)| bench.refuses(*to, query));
-            bench.wake_at(from + 2_100);
-            bench.steps.clear();
+            let from = fx.now.0 / 1_000;
+            fx.submit(Command::Get);
+            let queries = fx.take_queries();
+            fx.wake_at(from + 10);
+            fx.take_queries();
+            // Refusals are not latency samples. Slow answers would raise the hedge delay.
+            queries.iter().for_each(|(to, query)| fx.refuses(*to, query));
+            fx.wake_at(from + 2_100);
+            fx.steps.clear();
         }
-        bench.routing.hedges() - before
+        fx.routing.hedges() - before
     };
-    assert_eq!(hedged(600), 512 + 599 / 20, "what was saved up, and one for every twenty reads");
+    assert_eq!(hedged(600), 512 + 599 / 20, "the initial budget, plus one per twenty reads");
     assert_eq!(hedged(100), 100 / 20);
 }
 
 #[test]
-fn who_does_not_vote_is_not_silent() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.refuses(asked[0].0, &asked[0].1);
-    bench.asked();
-    bench.wake_at(100);
+fn a_non_voter_is_not_reported_as_timed_out() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.refuses(queries[0].0, &queries[0].1);
+    fx.take_queries();
+    fx.wake_at(100);
     let silent = |step: &Step| match step {
         Step::TimedOut { node, .. } => Some(*node),
         _ => None,
     };
-    let silent: BTreeSet<_> = bench.steps.iter().filter_map(silent).collect();
+    let silent: BTreeSet<_> = fx.steps.iter().filter_map(silent).collect();
     assert_eq!(silent, replicas()[1..].iter().copied().collect());
 }
 
 #[test]
-fn after_the_time_out_the_third_is_asked_and_then_a_coordinator_that_owes_nothing() {
-    let mut bench = Bench::new(stranger());
-    let op = bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    bench.wake_at(99);
-    assert_eq!(bench.steps, []);
-    // The other's answer is too old to say that it is only slow.
-    bench.wake_at(100);
-    let third = bench.asked();
-    let silent = Step::TimedOut { op, node: asked[0].0, by: Asked::Replica, sent: Time(0) };
-    assert_eq!(bench.steps, [silent], "the other has answered");
-    assert_eq!((third[0].0, bench.routing.hedges()), (replicas()[2], 0));
-    bench.wake_at(199);
-    assert_eq!(bench.coordinators(), []);
-    bench.wake_at(200);
-    assert_eq!(bench.coordinators(), [replicas()[1]]);
+fn timeouts_lead_to_the_third_replica_and_then_to_a_responsive_coordinator() {
+    let mut fx = Fixture::new(non_replica());
+    let op = fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    fx.wake_at(99);
+    assert_eq!(fx.steps, []);
+    // The second replica answered too long ago for the read to count as merely slow.
+    fx.wake_at(100);
+    let third = fx.take_queries();
+    let silent = Step::TimedOut { op, node: queries[0].0, by: Asked::Replica, sent: Time(0) };
+    assert_eq!(fx.steps, [silent], "only the silent replica times out");
+    assert_eq!((third[0].0, fx.routing.hedges()), (replicas()[2], 0));
+    fx.wake_at(199);
+    assert_eq!(fx.coordinators(), []);
+    fx.wake_at(200);
+    assert_eq!(fx.coordinators(), [replicas()[1]]);
     let why = "the replicas asked do not answer";
-    assert_eq!(bench.why(), Some(why));
-    // Whatever comes first is believed; what decides nothing changes nothing.
-    bench.steps.clear();
-    bench.says(third[0].0, &third[0].1, holds(4));
-    assert_eq!(bench.steps, []);
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    assert_eq!(bench.told(), value(3));
+    assert_eq!(fx.fallback_reason(), Some(why));
+    // Replicas can still complete the read before the coordinator does. An answer that completes no
+    // quorum has no effect.
+    fx.steps.clear();
+    fx.reply_state(third[0].0, &third[0].1, state_at(4));
+    assert_eq!(fx.steps, []);
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
 }
 
 #[test]
-fn one_more_is_waited_for_as_long_as_the_first() {
-    let mut bench = Bench::measured(stranger());
-    let from = bench.now.0 / 1_000;
-    bench.submit(Command::Get);
-    bench.wake_at(from + 5);
-    for ((to, query), version) in bench.asked().into_iter().zip([3, 4]) {
-        bench.says(to, &query, holds(version));
+fn an_additional_replica_gets_the_full_hedge_delay() {
+    let mut fx = Fixture::measured(non_replica());
+    let from = fx.now.0 / 1_000;
+    fx.submit(Command::Get);
+    fx.wake_at(from + 5);
+    for ((to, query), version) in fx.take_queries().into_iter().zip([3, 4]) {
+        fx.reply_state(to, &query, state_at(version));
     }
-    bench.asked();
-    bench.wake_at(from + 14);
-    assert_eq!(bench.coordinators(), []);
-    bench.wake_at(from + 15);
-    assert_eq!(bench.coordinators(), replicas()[..1]);
+    fx.take_queries();
+    fx.wake_at(from + 14);
+    assert_eq!(fx.coordinators(), []);
+    fx.wake_at(from + 15);
+    assert_eq!(fx.coordinators(), replicas()[..1]);
 }
 
 #[test]
-fn nobody_is_asked_in_place_of_the_late_where_the_third_is_suspected() {
-    let mut bench = Bench::measured(stranger());
-    let from = bench.now.0 / 1_000;
-    bench.suspected = vec![replicas()[2]];
-    bench.submit(Command::Get);
-    bench.asked();
-    bench.wake_at(from + 10);
-    assert_eq!((bench.asked(), bench.routing.hedges()), (vec![], 0));
+fn a_read_is_not_hedged_to_a_suspected_replica() {
+    let mut fx = Fixture::measured(non_replica());
+    let from = fx.now.0 / 1_000;
+    fx.suspected = vec![replicas()[2]];
+    fx.submit(Command::Get);
+    fx.take_queries();
+    fx.wake_at(from + 10);
+    assert_eq!((fx.take_queries(), fx.routing.hedges()), (vec![], 0));
 }
 
 #[test]
-fn those_that_answer_others_are_slow_and_waited_for() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    let others_answered = |bench: &mut Bench, millis: u64, who: &[(NodeId, Query)]| {
-        bench.now = Time(millis * 1_000 - 1);
-        who.iter().for_each(|(node, _)| bench.routing.heard(bench.now, *node));
-        bench.wake_at(millis);
-        bench.asked().len()
+fn replicas_that_answer_other_requests_get_more_time() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    let others_answered = |fx: &mut Fixture, millis: u64, nodes: &[(NodeId, Query)]| {
+        fx.now = Time(millis * 1_000 - 1);
+        nodes.iter().for_each(|(node, _)| fx.routing.heard(fx.now, *node));
+        fx.wake_at(millis);
+        fx.take_queries().len()
     };
     for millis in [100, 200, 300, 400] {
-        assert_eq!(others_answered(&mut bench, millis, &asked), 0, "at {millis} ms");
+        assert_eq!(others_answered(&mut fx, millis, &queries), 0, "at {millis} ms");
     }
-    assert_eq!(others_answered(&mut bench, 500, &asked), 1, "not for ever");
+    assert_eq!(others_answered(&mut fx, 500, &queries), 1, "the extension is limited");
 
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    assert_eq!(others_answered(&mut bench, 100, &asked[..1]), 1, "both must");
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    assert_eq!(others_answered(&mut fx, 100, &queries[..1]), 1, "both replicas must be responsive");
 }
 
 #[test]
-fn a_standstill_of_the_router_gives_its_time_back() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let asked = bench.asked();
-    bench.routing.stood_still(Duration::from_secs(5));
-    bench.wake_at(5_099);
-    assert_eq!(bench.steps, []);
-    bench.says(asked[1].0, &asked[1].1, holds(3));
-    // It is not late beyond all measure, as it would be were it counted from the beginning.
-    bench.routing.heard(Time(5_099_000), asked[0].0);
-    bench.wake_at(5_100);
-    assert_eq!(bench.coordinators(), []);
-    bench.says(asked[0].0, &asked[0].1, holds(3));
-    assert_eq!(bench.told(), value(3));
+fn a_stall_of_the_router_extends_its_timeouts() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let queries = fx.take_queries();
+    fx.routing.stood_still(Duration::from_secs(5));
+    fx.wake_at(5_099);
+    assert_eq!(fx.steps, []);
+    fx.reply_state(queries[1].0, &queries[1].1, state_at(3));
+    // The read's age excludes the stall, so the router still waits for a responsive replica.
+    fx.routing.heard(Time(5_099_000), queries[0].0);
+    fx.wake_at(5_100);
+    assert_eq!(fx.coordinators(), []);
+    fx.reply_state(queries[0].0, &queries[0].1, state_at(3));
+    assert_eq!(fx.take_verdict(), value(3));
 }
 
 #[test]
-fn a_read_ends_in_time_however_much_its_replicas_answer_others() {
-    let mut bench = Bench::new(stranger());
-    bench.routing =
-        Routing::new(stranger(), 7, ring(), Config { deadline: TIMEOUT / 2, ..config(3) });
-    bench.submit(Command::Get);
-    bench.asked();
-    bench.wake_at(49);
-    assert_eq!(bench.told(), None);
-    bench.wake_at(50);
-    assert_eq!(bench.told(), Some(Verdict::NotApplied(Reason::NoQuorum)));
-    assert_eq!(bench.routing.in_flight(), 0);
+fn the_deadline_ends_a_read_that_waits_for_replicas() {
+    let mut fx = Fixture::new(non_replica());
+    fx.routing =
+        Routing::new(non_replica(), 7, ring(), Config { deadline: TIMEOUT / 2, ..config(3) });
+    fx.submit(Command::Get);
+    fx.take_queries();
+    fx.wake_at(49);
+    assert_eq!(fx.take_verdict(), None);
+    fx.wake_at(50);
+    assert_eq!(fx.take_verdict(), Some(Verdict::NotApplied(Reason::NoQuorum)));
+    assert_eq!(fx.routing.in_flight(), 0);
 }
 
 #[test]
-fn a_read_that_nobody_answers_was_not_applied() {
-    let mut bench = Bench::new(stranger());
-    bench.submit(Command::Get);
-    let mut told = None;
+fn an_unanswered_read_is_reported_as_not_applied() {
+    let mut fx = Fixture::new(non_replica());
+    fx.submit(Command::Get);
+    let mut verdict = None;
     for millis in (0..=2_000).step_by(5) {
-        bench.wake_at(millis);
-        told = told.or(bench.told());
+        fx.wake_at(millis);
+        verdict = verdict.or(fx.take_verdict());
     }
-    assert_eq!(told, Some(Verdict::NotApplied(Reason::NoQuorum)));
+    assert_eq!(verdict, Some(Verdict::NotApplied(Reason::NoQuorum)));
 }

@@ -1,4 +1,4 @@
-//! The router's decisions: whom it asks, how often, how long, and what it tells.
+//! The router's retries: backoff, deadlines, stalls, hedging and resending after a reconnect.
 
 use crate::fixtures::router_config;
 use simpledynamo_protocol::{
@@ -11,11 +11,10 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// No replica of `x`.
+/// Not a replica of `x`.
 const ROUTER: NodeId = NodeId(5560);
 const WALL: u64 = 1_700_000_000_000;
 
-/// Of every operation here.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn ms(ms: u64) -> Time {
@@ -27,28 +26,28 @@ fn write() -> Command {
     Command::Set { value, condition, expiry: Expiry::Clear, get: false }
 }
 
-struct Bench {
+struct Fixture {
     routing: Routing,
     replicas: Vec<NodeId>,
     steps: Vec<Step>,
 }
 
-impl Bench {
-    /// A router with one write submitted at time 0, that never hedges.
-    fn new(deadline: Duration, suspected: impl Fn(NodeId) -> bool) -> Bench {
-        Bench::hedging(Duration::MAX, deadline, suspected)
+impl Fixture {
+    /// A router that never hedges, with one write submitted at time 0.
+    fn new(deadline: Duration, suspected: impl Fn(NodeId) -> bool) -> Fixture {
+        Fixture::hedging(Duration::MAX, deadline, suspected)
     }
 
-    fn hedging(hedge: Duration, deadline: Duration, suspected: impl Fn(NodeId) -> bool) -> Bench {
-        Bench::of(false, hedge, deadline, suspected)
+    fn hedging(hedge: Duration, deadline: Duration, suspected: impl Fn(NodeId) -> bool) -> Fixture {
+        Fixture::with(false, hedge, deadline, suspected)
     }
 
-    fn of(
+    fn with(
         chains: bool,
         hedge: Duration,
         deadline: Duration,
         suspected: impl Fn(NodeId) -> bool,
-    ) -> Bench {
+    ) -> Fixture {
         let ring = Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3);
         let key = Key::from("x");
         let replicas = ring.replicas_of(&key);
@@ -57,19 +56,19 @@ impl Bench {
         let mut steps = Vec::new();
         let now = Now { mono: Time(0), wall: WALL, steady: WALL };
         routing.submit(now, key, write(), suspected, &mut steps);
-        Bench { routing, replicas, steps }
+        Fixture { routing, replicas, steps }
     }
 
-    /// What was asked since.
-    fn asked(&mut self) -> Vec<(NodeId, Request)> {
-        let asked = |step| match step {
+    /// Takes the requests sent since the last call.
+    fn take_requests(&mut self) -> Vec<(NodeId, Request)> {
+        let request = |step| match step {
             Step::Ask { to, request, .. } => Some((to, request)),
             _ => None,
         };
-        std::mem::take(&mut self.steps).into_iter().filter_map(asked).collect()
+        std::mem::take(&mut self.steps).into_iter().filter_map(request).collect()
     }
 
-    fn told(&mut self) -> Option<Verdict> {
+    fn take_verdict(&mut self) -> Option<Verdict> {
         std::mem::take(&mut self.steps).into_iter().find_map(|step| match step {
             Step::Finish { verdict, .. } => Some(verdict),
             _ => None,
@@ -82,14 +81,13 @@ impl Bench {
         self.routing.answer(now, ask.0, answer, |_| false, &mut self.steps);
     }
 
-    /// Wakes it whenever it wants to be, until it says how the operation ended; gives the times and
-    /// targets of all attempts.
+    /// Fires timers until the operation ends. Returns all attempts and the end time.
     fn run(
         &mut self,
         suspected: impl Fn(NodeId) -> bool + Copy,
     ) -> (Vec<(Time, Request, NodeId)>, Time) {
         let mut attempts: Vec<_> =
-            self.asked().into_iter().map(|(to, request)| (Time(0), request, to)).collect();
+            self.take_requests().into_iter().map(|(to, request)| (Time(0), request, to)).collect();
         loop {
             let now = self.routing.next_wake().expect("an operation in flight");
             self.routing.wake(now, suspected, &mut self.steps);
@@ -106,30 +104,30 @@ impl Bench {
 
 #[test]
 fn a_write_is_not_sent_to_a_suspected_node_while_a_trusted_replica_is_left() {
-    let replicas = Bench::new(DEADLINE, |_| false).replicas;
+    let replicas = Fixture::new(DEADLINE, |_| false).replicas;
     for trusted in &replicas {
         let suspected = |node| node != *trusted;
-        let (attempts, _) = Bench::new(DEADLINE, suspected).run(suspected);
+        let (attempts, _) = Fixture::new(DEADLINE, suspected).run(suspected);
         assert!(attempts.len() > 3);
         assert!(attempts.iter().all(|(_, _, to)| to == trusted), "{attempts:?}");
     }
     let suspected = |node| node == replicas[0];
-    let (attempts, _) = Bench::new(DEADLINE, suspected).run(suspected);
+    let (attempts, _) = Fixture::new(DEADLINE, suspected).run(suspected);
     let order: Vec<_> = attempts.iter().map(|(_, _, to)| *to).take(4).collect();
     assert_eq!(order, [replicas[1], replicas[2], replicas[1], replicas[2]]);
 }
 
 #[test]
-fn while_all_are_suspected_all_are_asked_in_ring_order() {
-    let mut bench = Bench::new(DEADLINE, |_| true);
-    let (attempts, _) = bench.run(|_| true);
+fn while_all_are_suspected_all_are_tried_in_ring_order() {
+    let mut fx = Fixture::new(DEADLINE, |_| true);
+    let (attempts, _) = fx.run(|_| true);
     let order: Vec<_> = attempts.iter().map(|(_, _, to)| *to).take(3).collect();
-    assert_eq!(order, bench.replicas);
+    assert_eq!(order, fx.replicas);
 }
 
 #[test]
-fn the_pause_doubles_each_time_round_all_replicas() {
-    let (attempts, _) = Bench::new(DEADLINE, |_| false).run(|_| false);
+fn the_backoff_doubles_per_cycle_up_to_a_limit() {
+    let (attempts, _) = Fixture::new(DEADLINE, |_| false).run(|_| false);
     let pauses: Vec<_> =
         attempts.windows(2).map(|pair| pair[1].0.since(pair[0].0).as_millis()).take(16).collect();
     let expected =
@@ -140,7 +138,7 @@ fn the_pause_doubles_each_time_round_all_replicas() {
 #[test]
 fn a_coordinator_gives_up_before_its_router() {
     for deadline in [100, 250, 2_000, 20_000].map(Duration::from_millis) {
-        let (attempts, ended) = Bench::new(deadline, |_| false).run(|_| false);
+        let (attempts, ended) = Fixture::new(deadline, |_| false).run(|_| false);
         assert_eq!(ended, Time(0) + deadline);
         for (sent, request, _) in attempts {
             let left = ended.since(sent);
@@ -152,113 +150,111 @@ fn a_coordinator_gives_up_before_its_router() {
 }
 
 #[test]
-fn every_attempt_carries_the_same_end_by_the_wall_clock() {
-    let (attempts, _) = Bench::new(DEADLINE, |_| false).run(|_| false);
+fn every_attempt_carries_the_same_wall_clock_expiry() {
+    let (attempts, _) = Fixture::new(DEADLINE, |_| false).run(|_| false);
     assert!(attempts.iter().all(|(_, request, _)| request.expires == WALL + 1_800_000));
 }
 
 #[test]
-fn a_standstill_gives_its_time_back() {
-    let mut bench = Bench::new(Duration::from_secs(2), |_| false);
-    let first = bench.asked();
-    bench.routing.stood_still(Duration::from_secs(5));
-    // Not due at once: the answer may lie here unread.
-    bench.routing.wake(ms(5_099), |_| false, &mut bench.steps);
-    assert!(bench.steps.is_empty());
-    bench.answer(ms(5_099), &first[0], Outcome::Done { reply: Reply::Ok, recorded: true });
-    assert_eq!(bench.told(), Some(Verdict::Reply(Reply::Ok)));
+fn a_stall_extends_the_timeout_and_the_deadline() {
+    let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
+    let first = fx.take_requests();
+    fx.routing.stood_still(Duration::from_secs(5));
+    // The timeout is not due right after the stall: the answer may be waiting unread.
+    fx.routing.wake(ms(5_099), |_| false, &mut fx.steps);
+    assert!(fx.steps.is_empty());
+    fx.answer(ms(5_099), &first[0], Outcome::Done { reply: Reply::Ok, recorded: true });
+    assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Ok)));
 
-    let mut bench = Bench::new(Duration::from_secs(2), |_| false);
-    bench.routing.stood_still(Duration::from_secs(5));
-    assert_eq!(bench.run(|_| false).1, ms(7_000));
+    let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
+    fx.routing.stood_still(Duration::from_secs(5));
+    assert_eq!(fx.run(|_| false).1, ms(7_000));
 }
 
 #[test]
-fn a_silence_in_a_standstill_is_not_held_against_the_coordinator() {
-    let mut bench = Bench::new(Duration::from_secs(2), |_| false);
-    bench.asked();
-    bench.routing.stood_still(Duration::from_secs(5));
-    bench.routing.wake(ms(5_100), |_| false, &mut bench.steps);
-    let [Step::TimedOut { node, sent, .. }, ..] = bench.steps[..] else {
-        panic!("{:?}", bench.steps)
-    };
-    assert_eq!((node, sent), (bench.replicas[0], ms(5_000)));
+fn a_stall_does_not_count_as_silence_of_the_coordinator() {
+    let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
+    fx.take_requests();
+    fx.routing.stood_still(Duration::from_secs(5));
+    fx.routing.wake(ms(5_100), |_| false, &mut fx.steps);
+    let [Step::TimedOut { node, sent, .. }, ..] = fx.steps[..] else { panic!("{:?}", fx.steps) };
+    assert_eq!((node, sent), (fx.replicas[0], ms(5_000)));
 }
 
 #[test]
-fn standstills_give_back_no_more_than_their_most() {
-    let mut bench = Bench::new(Duration::from_secs(2), |_| false);
+fn the_extension_for_stalls_is_limited() {
+    let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
     for _ in 1..=10 {
-        bench.routing.stood_still(Duration::from_secs(10));
+        fx.routing.stood_still(Duration::from_secs(10));
     }
     let now = ms(100_000);
-    bench.routing.wake(now, |_| false, &mut bench.steps);
-    assert_eq!(bench.told(), Some(Verdict::Unknown));
+    fx.routing.wake(now, |_| false, &mut fx.steps);
+    assert_eq!(fx.take_verdict(), Some(Verdict::Unknown));
 
-    let mut bench = Bench::new(Duration::from_secs(2), |_| false);
-    bench.routing.stood_still(Duration::from_secs(3_600));
-    assert_eq!(bench.run(|_| false).1, Time(0) + Duration::from_secs(2) + STANDSTILL_MAX);
+    let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
+    fx.routing.stood_still(Duration::from_secs(3_600));
+    assert_eq!(fx.run(|_| false).1, Time(0) + Duration::from_secs(2) + STANDSTILL_MAX);
 }
 
 #[test]
-fn all_that_turn_it_away_are_asked_at_once_and_then_at_a_pace() {
-    let mut bench = Bench::new(DEADLINE, |_| false);
-    let mut asked = bench.asked();
+fn rejections_are_retried_immediately_for_one_cycle_and_then_paced() {
+    let mut fx = Fixture::new(DEADLINE, |_| false);
+    let mut requests = fx.take_requests();
     for expected in 1..3 {
         let outcome = Outcome::NotProposed(Reason::Overloaded);
-        bench.answer(ms(expected), &asked[0], outcome);
-        asked = bench.asked();
-        assert_eq!(asked[0].0, bench.replicas[expected as usize]);
+        fx.answer(ms(expected), &requests[0], outcome);
+        requests = fx.take_requests();
+        assert_eq!(requests[0].0, fx.replicas[expected as usize]);
     }
-    bench.answer(ms(3), &asked[0], Outcome::NotProposed(Reason::Overloaded));
-    assert!(bench.asked().is_empty());
-    assert_eq!(bench.routing.next_wake(), Some(ms(3) + RETRY_PAUSE));
+    fx.answer(ms(3), &requests[0], Outcome::NotProposed(Reason::Overloaded));
+    assert!(fx.take_requests().is_empty());
+    assert_eq!(fx.routing.next_wake(), Some(ms(3) + RETRY_PAUSE));
 }
 
 #[test]
-fn not_applied_is_said_only_when_all_have_said_so() {
+fn not_applied_is_reported_only_if_every_attempt_was_not_proposed() {
     let ends = [
         (Outcome::NotProposed(Reason::NoQuorum), Verdict::NotApplied(Reason::NoQuorum)),
-        // Too late to be recognised: an earlier attempt may have been applied.
+        // The request is too old to deduplicate, so an earlier attempt may have been applied.
         (Outcome::NotProposed(Reason::Stale), Verdict::Unknown),
         (Outcome::Unknown, Verdict::Unknown),
     ];
-    for (outcome, verdict) in ends {
-        let mut bench = Bench::new(Duration::from_millis(100), |_| true);
-        let (mut told, mut now) = (None, Time(0));
-        while told.is_none() {
-            let mut asked = Vec::new();
-            for step in std::mem::take(&mut bench.steps) {
+    for (outcome, expected) in ends {
+        let mut fx = Fixture::new(Duration::from_millis(100), |_| true);
+        let (mut result, mut now) = (None, Time(0));
+        while result.is_none() {
+            let mut requests = Vec::new();
+            for step in std::mem::take(&mut fx.steps) {
                 match step {
-                    Step::Ask { to, request, .. } => asked.push((to, request)),
-                    Step::Finish { verdict, .. } => told = Some(verdict),
+                    Step::Ask { to, request, .. } => requests.push((to, request)),
+                    Step::Finish { verdict, .. } => result = Some(verdict),
                     Step::Query { .. } | Step::TimedOut { .. } => {}
                 }
             }
-            if let Some(ask) = asked.first() {
-                bench.answer(now, ask, outcome.clone());
-            } else if let Some(at) = bench.routing.next_wake() {
+            if let Some(ask) = requests.first() {
+                fx.answer(now, ask, outcome.clone());
+            } else if let Some(at) = fx.routing.next_wake() {
                 now = at;
-                bench.routing.wake(now, |_| true, &mut bench.steps);
+                fx.routing.wake(now, |_| true, &mut fx.steps);
             }
         }
-        assert_eq!(told, Some(verdict), "{outcome:?}");
+        assert_eq!(result, Some(expected), "{outcome:?}");
     }
 }
 
-/// A router that has measured a latency of a millisecond and has just asked again.
-fn measured() -> (Bench, (NodeId, Request)) {
-    let mut bench = Bench::hedging(Duration::from_millis(10), DEADLINE, |_| false);
+/// A router that has measured a latency of 1 ms, and has just sent another request.
+fn measured() -> (Fixture, (NodeId, Request)) {
+    let mut fx = Fixture::hedging(Duration::from_millis(10), DEADLINE, |_| false);
     for at in 0..10 {
-        let ask = bench.asked().pop().unwrap();
-        assert_eq!(ask.0, bench.replicas[0]);
-        bench.answer(ms(at * 10 + 1), &ask, done());
-        bench.steps.clear();
+        let ask = fx.take_requests().pop().unwrap();
+        assert_eq!(ask.0, fx.replicas[0]);
+        fx.answer(ms(at * 10 + 1), &ask, done());
+        fx.steps.clear();
         let now = Now { mono: ms(at * 10 + 10), wall: WALL, steady: WALL };
-        bench.routing.submit(now, Key::from("x"), write(), |_| false, &mut bench.steps);
+        fx.routing.submit(now, Key::from("x"), write(), |_| false, &mut fx.steps);
     }
-    let ask = bench.asked().pop().unwrap();
-    (bench, ask)
+    let ask = fx.take_requests().pop().unwrap();
+    (fx, ask)
 }
 
 fn done() -> Outcome {
@@ -266,202 +262,210 @@ fn done() -> Outcome {
 }
 
 #[test]
-fn a_request_that_is_late_at_a_silent_node_is_hedged_once() {
-    let (mut bench, first) = measured();
-    let at = bench.routing.next_wake().unwrap();
-    assert_eq!(at, ms(110), "submitted at 100, no latency near the least wait");
-    bench.routing.wake(at, |_| false, &mut bench.steps);
-    let hedge = bench.asked().pop().expect("a second coordinator is asked");
-    assert_eq!((hedge.0, hedge.1.attempt, hedge.1.op), (bench.replicas[1], 2, first.1.op));
-    assert!(hedge.1.record, "a second attempt leaves a trace");
-    bench.routing.wake(ms(150), |_| false, &mut bench.steps);
-    assert!(bench.steps.is_empty(), "one hedge, and nobody is suspected before the time-out");
-    bench.answer(ms(151), &hedge, done());
-    assert_eq!(bench.told(), Some(Verdict::Reply(Reply::Ok)));
-    assert_eq!(bench.routing.next_wake(), Some(ms(200)), "the first still owes an answer");
-    bench.routing.wake(ms(200), |_| false, &mut bench.steps);
-    let dunned =
+fn a_late_request_at_a_silent_node_is_hedged_once() {
+    let (mut fx, first) = measured();
+    let at = fx.routing.next_wake().unwrap();
+    assert_eq!(at, ms(110), "submitted at 100 ms, plus the minimum hedge delay");
+    fx.routing.wake(at, |_| false, &mut fx.steps);
+    let hedge = fx.take_requests().pop().expect("a request to a second coordinator");
+    assert_eq!((hedge.0, hedge.1.attempt, hedge.1.op), (fx.replicas[1], 2, first.1.op));
+    assert!(hedge.1.record, "a second attempt is recorded");
+    fx.routing.wake(ms(150), |_| false, &mut fx.steps);
+    assert!(fx.steps.is_empty(), "no second hedge, and no timeout yet");
+    fx.answer(ms(151), &hedge, done());
+    assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Ok)));
+    assert_eq!(fx.routing.next_wake(), Some(ms(200)), "the first attempt can still time out");
+    fx.routing.wake(ms(200), |_| false, &mut fx.steps);
+    let timed_out =
         Step::TimedOut { op: first.1.op, node: first.0, by: Asked::Coordinator, sent: ms(100) };
-    assert_eq!(std::mem::take(&mut bench.steps), [dunned]);
-    bench.routing.wake(ms(900), |_| false, &mut bench.steps);
-    assert!(bench.steps.is_empty(), "each debt is named once");
+    assert_eq!(std::mem::take(&mut fx.steps), [timed_out]);
+    fx.routing.wake(ms(900), |_| false, &mut fx.steps);
+    assert!(fx.steps.is_empty(), "each timeout is reported once");
 }
 
 #[test]
-fn a_request_that_is_late_at_a_node_that_answers_others_is_not_hedged() {
-    let (mut bench, first) = measured();
+fn a_late_request_at_a_responsive_node_is_not_hedged() {
+    let (mut fx, first) = measured();
     for at in (104..190).step_by(5) {
-        bench.routing.heard(ms(at), first.0);
-        bench.routing.wake(ms(at + 1), |_| false, &mut bench.steps);
+        fx.routing.heard(ms(at), first.0);
+        fx.routing.wake(ms(at + 1), |_| false, &mut fx.steps);
     }
-    assert!(bench.asked().is_empty());
-    bench.routing.wake(ms(205), |_| false, &mut bench.steps);
-    assert!(bench.steps.is_empty(), "nor does it owe anything");
+    assert!(fx.take_requests().is_empty());
+    fx.routing.wake(ms(205), |_| false, &mut fx.steps);
+    assert!(fx.steps.is_empty(), "the node is not reported as timed out");
 }
 
-/// A router that has asked a coordinator at 100 ms, and once more at 120, when their connection was new.
-fn asked_twice() -> (Bench, (NodeId, Request), (NodeId, Request)) {
-    let (mut bench, first) = measured();
-    bench.routing.heard(ms(119), first.0);
-    bench.routing.reconnected(ms(120), first.0, &mut bench.steps);
-    let again = bench.asked().pop().expect("a second attempt");
+/// A router that sent a request at 100 ms, and resent it after a reconnect at 120 ms.
+fn sent_twice() -> (Fixture, (NodeId, Request), (NodeId, Request)) {
+    let (mut fx, first) = measured();
+    fx.routing.heard(ms(119), first.0);
+    fx.routing.reconnected(ms(120), first.0, &mut fx.steps);
+    let again = fx.take_requests().pop().expect("a second attempt");
     assert_eq!((again.0, again.1.attempt, again.1.op), (first.0, 2, first.1.op));
-    assert!(again.1.record, "it leaves a trace");
-    (bench, first, again)
+    assert!(again.1.record, "the second attempt is recorded");
+    (fx, first, again)
 }
 
 #[test]
-fn what_a_node_has_not_answered_is_asked_for_again_when_a_connection_with_it_is_new() {
-    let (mut bench, first, again) = asked_twice();
-    let other = bench.replicas[1];
-    bench.routing.reconnected(ms(121), other, &mut bench.steps);
-    assert!(bench.asked().is_empty(), "{other} was asked nothing");
+fn an_unanswered_request_is_resent_after_a_reconnect() {
+    let (mut fx, first, again) = sent_twice();
+    let other = fx.replicas[1];
+    fx.routing.reconnected(ms(121), other, &mut fx.steps);
+    assert!(fx.take_requests().is_empty(), "no request went to {other}");
     for attempt in 3..=9 {
-        bench.routing.reconnected(ms(122), first.0, &mut bench.steps);
-        let next = bench.asked().pop().expect("it broke again, or in the other direction");
+        fx.routing.reconnected(ms(122), first.0, &mut fx.steps);
+        let next = fx.take_requests().pop().expect("one resend per reconnect");
         assert_eq!((next.0, next.1.attempt), (first.0, attempt));
     }
-    bench.routing.reconnected(ms(123), first.0, &mut bench.steps);
-    assert!(bench.asked().is_empty(), "connections that break all the time make no storm");
-    bench.answer(ms(124), &again, done());
-    assert_eq!(bench.told(), Some(Verdict::Reply(Reply::Ok)));
-    bench.routing.reconnected(ms(125), first.0, &mut bench.steps);
-    assert!(bench.asked().is_empty(), "nothing is in flight");
+    fx.routing.reconnected(ms(123), first.0, &mut fx.steps);
+    assert!(fx.take_requests().is_empty(), "resends are limited");
+    fx.answer(ms(124), &again, done());
+    assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Ok)));
+    fx.routing.reconnected(ms(125), first.0, &mut fx.steps);
+    assert!(fx.take_requests().is_empty(), "nothing is in flight");
 }
 
 #[test]
-fn the_head_is_asked_again_when_a_connection_with_the_tail_is_new() {
-    let mut bench = Bench::of(true, Duration::MAX, DEADLINE, |_| false);
-    let &[head, middle, tail] = bench.replicas.as_slice() else { panic!("{:?}", bench.replicas) };
-    assert_eq!(bench.asked().pop().map(|(to, _)| to), Some(head));
-    bench.routing.reconnected(ms(1), middle, &mut bench.steps);
-    assert!(bench.asked().is_empty(), "{middle} answers no router");
+fn a_reconnect_with_the_tail_resends_to_the_head() {
+    let mut fx = Fixture::with(true, Duration::MAX, DEADLINE, |_| false);
+    let &[head, middle, tail] = fx.replicas.as_slice() else { panic!("{:?}", fx.replicas) };
+    assert_eq!(fx.take_requests().pop().map(|(to, _)| to), Some(head));
+    fx.routing.reconnected(ms(1), middle, &mut fx.steps);
+    assert!(fx.take_requests().is_empty(), "{middle} never answers routers");
     for (attempt, node) in [(2, tail), (3, head)] {
-        bench.routing.reconnected(ms(2), node, &mut bench.steps);
-        let again = bench.asked().pop().map(|(to, request)| (to, request.attempt));
+        fx.routing.reconnected(ms(2), node, &mut fx.steps);
+        let again = fx.take_requests().pop().map(|(to, request)| (to, request.attempt));
         assert_eq!(again, Some((head, attempt)));
     }
 }
 
 #[test]
-fn who_is_asked_twice_keeps_the_request_no_longer_than_who_is_asked_once() {
-    let (mut bench, first, _) = asked_twice();
+fn a_resend_does_not_extend_the_time_of_a_slow_coordinator() {
+    let (mut fx, first, _) = sent_twice();
     let mut others = Vec::new();
     for at in (125..5_190).step_by(5) {
-        bench.routing.heard(ms(at), first.0);
+        fx.routing.heard(ms(at), first.0);
         if at == 2_000 {
-            bench.routing.reconnected(ms(at), first.0, &mut bench.steps);
-            assert_eq!(bench.asked().len(), 1);
+            fx.routing.reconnected(ms(at), first.0, &mut fx.steps);
+            assert_eq!(fx.take_requests().len(), 1);
         }
-        bench.routing.wake(ms(at + 1), |_| false, &mut bench.steps);
-        others.extend(bench.asked().into_iter().map(|(to, _)| (at, to)));
+        fx.routing.wake(ms(at + 1), |_| false, &mut fx.steps);
+        others.extend(fx.take_requests().into_iter().map(|(to, _)| (at, to)));
     }
     let [(at, to)] = others.as_slice() else { panic!("{others:?}") };
     assert!((5_099..5_205).contains(at), "a quarter of the deadline after the first: {at}");
-    assert_eq!(*to, bench.replicas[1]);
+    assert_eq!(*to, fx.replicas[1]);
 }
 
 #[test]
-fn who_is_asked_twice_and_turns_one_away_may_be_at_work_on_the_other() {
-    for turned in [false, true] {
-        let (mut bench, first, again) = asked_twice();
-        let (one, other) = if turned { (&again, &first) } else { (&first, &again) };
-        let away = || Outcome::NotProposed(Reason::Overloaded);
-        bench.answer(ms(121), one, away());
-        assert!(bench.asked().is_empty(), "it is not robbed");
+fn a_coordinator_that_rejects_one_of_two_attempts_keeps_the_other() {
+    for second_first in [false, true] {
+        let (mut fx, first, again) = sent_twice();
+        let (one, other) = if second_first { (&again, &first) } else { (&first, &again) };
+        let rejected = || Outcome::NotProposed(Reason::Overloaded);
+        fx.answer(ms(121), one, rejected());
+        assert!(fx.take_requests().is_empty(), "the coordinator keeps the operation");
         for at in (122..1_000).step_by(5) {
-            bench.routing.heard(ms(at), first.0);
-            bench.routing.wake(ms(at), |_| false, &mut bench.steps);
+            fx.routing.heard(ms(at), first.0);
+            fx.routing.wake(ms(at), |_| false, &mut fx.steps);
         }
-        assert!(bench.asked().is_empty(), "nor later, while it answers others");
-        bench.answer(ms(1_000), other, away());
-        let next = bench.asked().pop().expect("it has nothing of it any more");
-        assert_eq!(next.0, bench.replicas[1]);
+        assert!(fx.take_requests().is_empty(), "it keeps the operation while it is responsive");
+        fx.answer(ms(1_000), other, rejected());
+        let next = fx.take_requests().pop().expect("a retry after both attempts were rejected");
+        assert_eq!(next.0, fx.replicas[1]);
     }
 }
 
 #[test]
-fn who_turns_every_repeat_away_is_left_at_once() {
-    let (mut bench, first, again) = asked_twice();
-    bench.routing.reconnected(ms(121), first.0, &mut bench.steps);
-    let third = bench.asked().pop().expect("a third attempt");
+fn a_coordinator_that_rejects_every_attempt_is_abandoned_immediately() {
+    let (mut fx, first, again) = sent_twice();
+    fx.routing.reconnected(ms(121), first.0, &mut fx.steps);
+    let third = fx.take_requests().pop().expect("a third attempt");
     assert_eq!(third.1.attempt, 3, "as many as there are replicas");
     for ask in [&first, &again, &third] {
-        assert!(bench.asked().is_empty());
-        bench.answer(ms(122), ask, Outcome::NotProposed(Reason::Overloaded));
+        assert!(fx.take_requests().is_empty());
+        fx.answer(ms(122), ask, Outcome::NotProposed(Reason::Overloaded));
     }
-    assert_eq!(bench.asked().pop().map(|(to, _)| to), Some(bench.replicas[1]));
+    assert_eq!(fx.take_requests().pop().map(|(to, _)| to), Some(fx.replicas[1]));
 }
 
 #[test]
-fn repeats_do_not_change_whose_turn_it_is() {
-    let mut bench = Bench::new(DEADLINE, |_| false);
+fn resends_do_not_change_the_order_of_coordinators() {
+    let mut fx = Fixture::new(DEADLINE, |_| false);
     for at in 1..=3 {
-        bench.routing.reconnected(ms(at), bench.replicas[0], &mut bench.steps);
+        fx.routing.reconnected(ms(at), fx.replicas[0], &mut fx.steps);
     }
-    assert_eq!(bench.asked().len(), 4);
-    let (attempts, _) = bench.run(|_| false);
+    assert_eq!(fx.take_requests().len(), 4);
+    let (attempts, _) = fx.run(|_| false);
     let order: Vec<_> = attempts.iter().map(|(_, _, to)| *to).take(3).collect();
-    assert_eq!(order, [bench.replicas[1], bench.replicas[2], bench.replicas[0]]);
+    assert_eq!(order, [fx.replicas[1], fx.replicas[2], fx.replicas[0]]);
 }
 
 #[test]
-fn a_connection_that_is_new_again_and_again_gives_a_silent_node_no_more_time() {
+fn repeated_reconnects_give_a_silent_node_no_more_time() {
     for hedge in [false, true] {
-        let (mut bench, first) = if hedge { measured() } else { unmeasured() };
+        let (mut fx, first) = if hedge { measured() } else { unmeasured() };
         let begun = if hedge { 100 } else { 0 };
         let mut others = Vec::new();
         for at in begun + 1..begun + 150 {
             if at % 5 == 0 && at < begun + 10 || at % 30 == 0 {
-                bench.routing.reconnected(ms(at), first.0, &mut bench.steps);
+                fx.routing.reconnected(ms(at), first.0, &mut fx.steps);
             }
-            bench.routing.wake(ms(at), |_| false, &mut bench.steps);
-            let asked = bench.asked().into_iter().filter(|(to, _)| *to != first.0);
-            others.extend(asked.map(|(to, _)| (at - begun, to)));
+            fx.routing.wake(ms(at), |_| false, &mut fx.steps);
+            let requests = fx.take_requests().into_iter().filter(|(to, _)| *to != first.0);
+            others.extend(requests.map(|(to, _)| (at - begun, to)));
         }
         let after = if hedge { 15 } else { 100 };
-        assert_eq!(others.first(), Some(&(after, bench.replicas[1])), "hedges: {hedge}");
+        assert_eq!(others.first(), Some(&(after, fx.replicas[1])), "hedges: {hedge}");
     }
 }
 
-fn unmeasured() -> (Bench, (NodeId, Request)) {
-    let mut bench = Bench::new(DEADLINE, |_| false);
-    let ask = bench.asked().pop().unwrap();
-    (bench, ask)
+fn unmeasured() -> (Fixture, (NodeId, Request)) {
+    let mut fx = Fixture::new(DEADLINE, |_| false);
+    let ask = fx.take_requests().pop().unwrap();
+    (fx, ask)
 }
 
 #[test]
-fn a_standstill_is_held_against_neither_of_two_attempts() {
-    let (mut bench, first, _) = asked_twice();
-    bench.routing.heard(ms(215), first.0);
-    bench.routing.stood_still(Duration::from_secs(6));
-    bench.routing.wake(ms(6_230), |_| false, &mut bench.steps);
-    assert!(bench.asked().is_empty(), "{} is left", first.0);
+fn a_stall_extends_both_of_two_attempts() {
+    let (mut fx, first, _) = sent_twice();
+    fx.routing.heard(ms(215), first.0);
+    fx.routing.stood_still(Duration::from_secs(6));
+    fx.routing.wake(ms(6_230), |_| false, &mut fx.steps);
+    assert!(fx.take_requests().is_empty(), "{} was abandoned", first.0);
 }
 
 #[test]
-fn what_another_router_of_the_node_was_answered_counts_from_then() {
-    let (mut bench, first) = measured();
+fn an_answer_to_another_local_router_counts_from_its_arrival() {
+    let (mut fx, first) = measured();
     for at in (104..190).step_by(5) {
-        bench.routing.heard_elsewhere(ms(at), first.0);
-        bench.routing.wake(ms(at + 1), |_| false, &mut bench.steps);
+        fx.routing.heard_elsewhere(ms(at), first.0);
+        fx.routing.wake(ms(at + 1), |_| false, &mut fx.steps);
     }
-    assert!(bench.asked().is_empty(), "it answers others");
-    bench.routing.heard_elsewhere(ms(120), first.0);
-    assert_eq!(bench.routing.last_heard(first.0), Some(ms(189)), "what is known late is not newer");
-    let (mut bench, first) = measured();
-    bench.routing.heard_elsewhere(ms(99), first.0);
-    bench.routing.wake(ms(200), |_| false, &mut bench.steps);
-    let dunned =
+    assert!(fx.take_requests().is_empty(), "the node is responsive");
+    fx.routing.heard_elsewhere(ms(120), first.0);
+    assert_eq!(
+        fx.routing.last_heard(first.0),
+        Some(ms(189)),
+        "a late report does not move the time back"
+    );
+    let (mut fx, first) = measured();
+    fx.routing.heard_elsewhere(ms(99), first.0);
+    fx.routing.wake(ms(200), |_| false, &mut fx.steps);
+    let timed_out =
         Step::TimedOut { op: first.1.op, node: first.0, by: Asked::Coordinator, sent: ms(100) };
-    assert_eq!(bench.steps.first(), Some(&dunned), "an answer before the request is none to it");
+    assert_eq!(
+        fx.steps.first(),
+        Some(&timed_out),
+        "an answer from before the request does not count"
+    );
 }
 
 #[test]
-fn a_hedge_goes_to_no_suspected_node() {
-    let (mut bench, first) = measured();
+fn a_request_is_not_hedged_to_a_suspected_node() {
+    let (mut fx, first) = measured();
     let suspected = |node| node != first.0;
-    bench.routing.wake(ms(112), suspected, &mut bench.steps);
-    assert!(bench.asked().is_empty());
-    assert_eq!(bench.routing.next_wake(), Some(ms(200)));
+    fx.routing.wake(ms(112), suspected, &mut fx.steps);
+    assert!(fx.take_requests().is_empty());
+    assert_eq!(fx.routing.next_wake(), Some(ms(200)));
 }

@@ -1,5 +1,5 @@
-//! The sweep, as a state machine between three replicas in memory: which tombstones are collected,
-//! and that expired keys are read.
+//! The sweep between three in-memory replicas: which tombstones it collects, and which expired keys
+//! it reads.
 
 use crate::{
     fixtures::ring,
@@ -19,7 +19,7 @@ use std::{collections::VecDeque, time::Duration};
 
 const GRACE: Duration = Duration::from_secs(3_600);
 
-/// When the sweep begins; [`OLD`] is just past the grace period, [`YOUNG`] just within.
+/// Wall time of the sweep. [`OLD`] is just past the grace period, and [`YOUNG`] just within it.
 const WALL: u64 = 1_700_000_000_000;
 const OLD: u64 = WALL - 3_600_001;
 const YOUNG: u64 = WALL - 3_500_000;
@@ -28,28 +28,28 @@ fn key() -> Key {
     Key::from("k")
 }
 
-/// Runs some rounds at the node that sweeps the key; gives the keys read as expired.
-fn sweep(stores: &mut Stores, passes: impl Fn(u64, NodeId, &Message) -> bool) -> Vec<Key> {
-    sweep_for(4, Duration::ZERO, stores, passes)
+/// Runs four rounds at the node that sweeps the key. Returns the keys that it read as expired.
+fn sweep(stores: &mut Stores, filter: impl Fn(u64, NodeId, &Message) -> bool) -> Vec<Key> {
+    sweep_for(4, Duration::ZERO, stores, filter)
 }
 
-/// The same for so many rounds, while requests live so long.
+/// Like [`sweep`], with a given number of rounds and request lifetime.
 fn sweep_for(
     rounds: u32,
     lifetime: Duration,
     stores: &mut Stores,
-    passes: impl Fn(u64, NodeId, &Message) -> bool,
+    filter: impl Fn(u64, NodeId, &Message) -> bool,
 ) -> Vec<Key> {
-    sweep_while(rounds, lifetime, stores, passes, |_, _| ())
+    sweep_while(rounds, lifetime, stores, filter, |_, _| ())
 }
 
-/// The same while something happens to the stores in each round.
+/// Like [`sweep_for`]; `change` may modify the stores before each step.
 fn sweep_while(
     rounds: u32,
     lifetime: Duration,
     stores: &mut Stores,
-    passes: impl Fn(u64, NodeId, &Message) -> bool,
-    mut happens: impl FnMut(u64, &mut Stores),
+    filter: impl Fn(u64, NodeId, &Message) -> bool,
+    mut change: impl FnMut(u64, &mut Stores),
 ) -> Vec<Key> {
     let me = ring().replicas_of(&key())[0];
     let mut sweep =
@@ -59,13 +59,13 @@ fn sweep_while(
     let round = u64::try_from(ROUND_EVERY.as_micros()).expect("short");
     while sweep.next_wake() < end {
         let mono = sweep.next_wake();
-        happens(mono.0 / round, stores);
+        change(mono.0 / round, stores);
         let now = Now { mono, wall: WALL, steady: WALL };
         sweep.wake(now, &mut out);
         let mut steps = VecDeque::from(std::mem::take(&mut out));
         while let Some(step) = steps.pop_front() {
             match step {
-                Step::Send { to, message } if passes(mono.0 / round, to, &message) => {
+                Step::Send { to, message } if filter(mono.0 / round, to, &message) => {
                     let answer = stores.get_mut(&to).and_then(|to| to.answer(&message));
                     if let Some(Message::Listed(listed)) = answer {
                         sweep.message(now, to, listed, &mut out);
@@ -94,29 +94,29 @@ fn an_old_tombstone_that_all_hold_is_collected() {
 }
 
 #[test]
-fn a_young_one_is_not() {
+fn a_tombstone_within_the_grace_period_stays() {
     let mut stores = stores();
     hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, YOUNG));
     sweep(&mut stores, |_, _, _| true);
     assert_eq!(holders(&stores), [A, B, C]);
 }
 
-/// The wall clocks say that they are old enough, and are hours off.
+/// The wall clocks may be off by hours, so the request lifetime is measured on the monotonic clock.
 #[test]
-fn one_that_a_request_may_still_outlast_is_not_whatever_the_clocks_say() {
+fn a_tombstone_outlives_the_request_lifetime_despite_wrong_clocks() {
     let lifetime = ROUND_EVERY * 2;
     for deleted in [OLD, WALL + 7_200_000] {
-        for (rounds, held) in [(1, 3), (4, 3), (7, 0)] {
+        for (rounds, expected) in [(1, 3), (4, 3), (7, 0)] {
             let mut stores = stores();
             hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, deleted));
             sweep_for(rounds, lifetime, &mut stores, |_, _, _| true);
-            assert_eq!(holders(&stores).len(), held, "after {rounds} rounds");
+            assert_eq!(holders(&stores).len(), expected, "after {rounds} rounds");
         }
     }
 }
 
 #[test]
-fn a_tombstone_that_takes_the_place_of_another_is_watched_anew() {
+fn the_wait_restarts_when_the_tombstone_is_replaced() {
     let mut stores = stores();
     let mut deleted = 0;
     let again = |round, stores: &mut Stores| {
@@ -130,8 +130,8 @@ fn a_tombstone_that_takes_the_place_of_another_is_watched_anew() {
 }
 
 #[test]
-fn the_watch_begins_again_when_a_replica_is_seen_without_the_tombstone() {
-    for (rounds, held) in [(6, 3), (9, 0)] {
+fn the_wait_restarts_when_a_replica_lacks_the_tombstone() {
+    for (rounds, expected) in [(6, 3), (9, 0)] {
         let mut stores = stores();
         hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
         let last = ring().replicas_of(&key())[2];
@@ -141,12 +141,12 @@ fn the_watch_begins_again_when_a_replica_is_seen_without_the_tombstone() {
             _ => {}
         };
         sweep_while(rounds, ROUND_EVERY, &mut stores, |_, _, _| true, falls_behind);
-        assert_eq!(holders(&stores).len(), held, "after {rounds} rounds");
+        assert_eq!(holders(&stores).len(), expected, "after {rounds} rounds");
     }
 }
 
 #[test]
-fn one_that_a_replica_does_not_hold_or_that_does_not_answer_stays() {
+fn a_tombstone_stays_if_a_replica_lacks_it_or_is_silent() {
     for other in [None, Some(live(3, 1)), Some(tombstone(3, 2, OLD)), Some(live(5, 3))] {
         let mut stores = stores();
         hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
@@ -164,7 +164,7 @@ fn one_that_a_replica_does_not_hold_or_that_does_not_answer_stays() {
 }
 
 #[test]
-fn what_a_learner_holds_proves_nothing() {
+fn a_learners_copy_does_not_count() {
     let mut stores = stores();
     hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
     let last = ring().replicas_of(&key())[2];
@@ -175,7 +175,7 @@ fn what_a_learner_holds_proves_nothing() {
 }
 
 #[test]
-fn a_replica_that_missed_the_word_collects_in_a_later_round() {
+fn a_replica_that_missed_the_collect_gets_it_in_a_later_round() {
     for missed in [0, 1, 2] {
         let mut stores = stores();
         hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
@@ -188,7 +188,7 @@ fn a_replica_that_missed_the_word_collects_in_a_later_round() {
 }
 
 #[test]
-fn the_own_row_goes_last() {
+fn the_sweeping_node_collects_its_copy_last() {
     let mut stores = stores();
     hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
     let [me, second, third] = ring().replicas_of(&key())[..] else { panic!("three") };
@@ -197,7 +197,7 @@ fn the_own_row_goes_last() {
     });
     let mut left = vec![me, third];
     left.sort();
-    assert_eq!(holders(&stores), left, "{second} has forgotten it");
+    assert_eq!(holders(&stores), left, "{second} has collected it");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn expired_keys_are_read_and_no_others() {
         ..live(1, 1)
     };
     hold(&mut stores, &[A, B, C], &key(), &expires(WALL));
-    assert_eq!(sweep(&mut stores, |_, _, _| true), vec![key(); 4], "once a round");
+    assert_eq!(sweep(&mut stores, |_, _, _| true), vec![key(); 4], "once per round");
     hold(&mut stores, &[A, B, C], &key(), &expires(WALL + 1));
     assert!(sweep(&mut stores, |_, _, _| true).is_empty());
 }

@@ -24,39 +24,39 @@ use std::{
     task::{Context as Poller, Poll, Waker},
 };
 
-/// What the key's coordinator does with the fingerprint of a tombstone.
+/// How the key's coordinator treats the fingerprint of a tombstone.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Fingerprints {
     #[default]
     Compared,
-    /// The control: only the version counts.
+    /// Negative control: only the version is compared.
     Ignored,
-    /// An older node.
+    /// The coordinator runs an older release.
     Refused,
 }
 
-/// Registers that answer at once.
+/// Registers that answer immediately.
 #[derive(Default)]
-struct Scene {
+struct Scenario {
     rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
     clock: Cell<u64>,
-    names: Cell<u64>,
+    last_id: Cell<u64>,
     fingerprints: Fingerprints,
     /// Milliseconds that each round of requests takes.
     latency: u64,
-    /// Runs whose removal was scheduled.
+    /// Attempts whose cleanup was scheduled.
     scheduled: RefCell<Vec<TxnId>>,
-    /// Happens once, after the transaction's first reads.
-    after_reads: Cell<Option<fn(&Scene)>>,
+    /// Runs once, after the transaction's first reads.
+    after_reads: Cell<Option<fn(&Scenario)>>,
 }
 
-impl Scene {
-    /// The counter `n` has been incremented and then changed by `second`: its version is 2.
-    fn with_counter(fingerprints: Fingerprints, second: Command) -> Scene {
-        let scene = Scene { fingerprints, ..Scene::default() };
-        scene.apply("n".into(), &Command::IncrBy(1));
-        scene.apply("n".into(), &second);
-        scene
+impl Scenario {
+    /// Increments `n` and then applies `second`, so that `n` has version 2.
+    fn with_counter(fingerprints: Fingerprints, second: Command) -> Scenario {
+        let scenario = Scenario { fingerprints, ..Scenario::default() };
+        scenario.apply("n".into(), &Command::IncrBy(1));
+        scenario.apply("n".into(), &second);
+        scenario
     }
 
     fn apply(&self, key: Key, command: &Command) -> Reply {
@@ -70,7 +70,7 @@ impl Scene {
         applied.reply
     }
 
-    /// The row of `n` is collected, and two writes bring the key back to version 2, with 100.
+    /// Collects the record of `n`. Two writes then bring it back to version 2, with the value 100.
     fn collect_and_rewrite(&self) {
         self.rows.borrow_mut().remove(&Key::from("n"));
         for _ in 0..2 {
@@ -80,16 +80,18 @@ impl Scene {
 
     /// Runs `command` and an increment of another key as one transaction. Returns the first reply.
     fn transact(&self, command: &[&'static str]) -> Frame {
-        let command: Vec<Bytes> = command.iter().map(|word| Bytes::from(*word)).collect();
+        let command: Vec<Bytes> = command.iter().map(|arg| Bytes::from(*arg)).collect();
         let args = exec_arguments(&[], &[command, vec!["INCR".into(), "other".into()]]);
         let keys = [Key::from("n"), Key::from("other")];
-        let run = pin!(async {
+        let task = pin!(async {
             let context = Context::new(self.clock.get(), 1 << 20);
-            let whole = execute(self, &args, Database::ZERO, keys, context, 0).await.unwrap();
-            finish(self, &whole.committed.unwrap()).await;
-            whole.reply.into_parts().unwrap().remove(0)
+            let result = execute(self, &args, Database::ZERO, keys, context, 0).await.unwrap();
+            finish(self, &result.committed.unwrap()).await;
+            result.reply.into_parts().unwrap().remove(0)
         });
-        let Poll::Ready(reply) = run.poll(&mut Poller::from_waker(Waker::noop())) else { panic!() };
+        let Poll::Ready(reply) = task.poll(&mut Poller::from_waker(Waker::noop())) else {
+            panic!()
+        };
         reply
     }
 
@@ -110,7 +112,7 @@ impl Scene {
     }
 }
 
-impl Registers for Scene {
+impl Registers for Scenario {
     async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let answers = asks.into_iter().map(|(key, command)| self.answer(key, command)).collect();
         self.clock.set(self.clock.get() + self.latency);
@@ -125,8 +127,8 @@ impl Registers for Scene {
     }
 
     fn name(&self) -> TxnId {
-        self.names.set(self.names.get() + 1);
-        TxnId(0, self.names.get())
+        self.last_id.set(self.last_id.get() + 1);
+        TxnId(0, self.last_id.get())
     }
 
     async fn pause(&self, tries: u32) -> bool {
@@ -137,69 +139,72 @@ impl Registers for Scene {
         Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
     }
 
-    fn forget_later(&self, run: TxnId, _: Vec<Key>) {
-        self.scheduled.borrow_mut().push(run);
+    fn forget_later(&self, txn: TxnId, _: Vec<Key>) {
+        self.scheduled.borrow_mut().push(txn);
     }
 
     fn forget_soon(&self, _: TxnId, _: &[Key]) {}
 }
 
 #[test]
-fn a_vote_tells_a_tombstone_from_a_later_state_with_its_version() {
+fn a_vote_distinguishes_a_tombstone_from_a_later_state_with_the_same_version() {
     for (fingerprints, count) in [(Fingerprints::Compared, 101), (Fingerprints::Ignored, 1)] {
-        let scene = Scene::with_counter(fingerprints, Command::Del);
-        scene.after_reads.set(Some(Scene::collect_and_rewrite));
-        assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(count));
+        let scenario = Scenario::with_counter(fingerprints, Command::Del);
+        scenario.after_reads.set(Some(Scenario::collect_and_rewrite));
+        assert_eq!(scenario.transact(&["INCR", "n"]), Frame::Int(count));
     }
 }
 
 #[test]
-fn a_transaction_commits_at_a_node_that_knows_no_fingerprints() {
-    let scene = Scene::with_counter(Fingerprints::Refused, Command::Del);
-    assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(1));
+fn a_transaction_commits_at_a_node_without_fingerprint_support() {
+    let scenario = Scenario::with_counter(Fingerprints::Refused, Command::Del);
+    assert_eq!(scenario.transact(&["INCR", "n"]), Frame::Int(1));
 }
 
 #[test]
 fn a_router_that_was_paused_reads_again() {
-    let noticed: fn(&Scene) = |scene| {
-        scene.collect_and_rewrite();
-        scene.clock.set(u64::try_from(READS_VALID.as_millis()).unwrap());
+    let noticed: fn(&Scenario) = |scenario| {
+        scenario.collect_and_rewrite();
+        scenario.clock.set(u64::try_from(READS_VALID.as_millis()).unwrap());
     };
     // In the control the router's clock does not show the pause, and two increments are lost.
-    for (pause, count) in [(noticed, 101), (Scene::collect_and_rewrite, 3)] {
-        let scene = Scene::with_counter(Fingerprints::Compared, Command::IncrBy(1));
-        scene.after_reads.set(Some(pause));
-        assert_eq!(scene.transact(&["INCR", "n"]), Frame::Int(count));
+    for (pause, count) in [(noticed, 101), (Scenario::collect_and_rewrite, 3)] {
+        let scenario = Scenario::with_counter(Fingerprints::Compared, Command::IncrBy(1));
+        scenario.after_reads.set(Some(pause));
+        assert_eq!(scenario.transact(&["INCR", "n"]), Frame::Int(count));
     }
 }
 
 #[test]
 fn the_time_of_a_transaction_is_taken_after_its_reads() {
-    let scene = Scene::default();
-    scene.after_reads.set(Some(|scene| scene.clock.set(7_000)));
-    assert_eq!(scene.transact(&["TIME"]), Frame::Array(vec![Frame::text("7"), Frame::text("0")]));
+    let scenario = Scenario::default();
+    scenario.after_reads.set(Some(|scenario| scenario.clock.set(7_000)));
+    assert_eq!(
+        scenario.transact(&["TIME"]),
+        Frame::Array(vec![Frame::text("7"), Frame::text("0")])
+    );
 }
 
 #[test]
-fn a_script_may_name_a_key_after_the_time() {
-    let scene = Scene { latency: 1, ..Scene::default() };
+fn a_script_may_derive_a_key_name_from_the_time() {
+    let scenario = Scenario { latency: 1, ..Scenario::default() };
     let script = "return redis.call('INCR', 'at:' .. redis.call('TIME')[2])";
-    assert_eq!(scene.transact(&["EVAL", script, "0"]), Frame::Int(1));
+    assert_eq!(scenario.transact(&["EVAL", script, "0"]), Frame::Int(1));
 }
 
 #[test]
 fn a_refusal_that_was_never_chosen_does_not_remove_a_commit_marker() {
-    let (scene, key) = (Scene::default(), Key::from("n"));
+    let (scenario, key) = (Scenario::default(), Key::from("n"));
     let (committed, refused) = (TxnId(1, 1), TxnId(1, 2));
     let (first, keys) = (key.clone(), vec![key.clone()]);
     let intention = Intent { run: committed, first, keys, write: None, finished: false };
-    scene.apply(key.clone(), &TxnStep::Vote { intention, seen: 0 }.into());
-    scene.apply(key.clone(), &TxnStep::Finish { run: committed, committed: true }.into());
+    scenario.apply(key.clone(), &TxnStep::Vote { intention, seen: 0 }.into());
+    scenario.apply(key.clone(), &TxnStep::Finish { run: committed, committed: true }.into());
     let (datum, intentions) = (Datum::Tombstone { at: 0 }, Vec::new());
     let local = LockedKey { datum, written: 0, intentions, refused: vec![committed, refused] };
-    for run in local.runs() {
-        let recovery = pin!(recover(&scene, &key, &local, run));
+    for txn in local.runs() {
+        let recovery = pin!(recover(&scenario, &key, &local, txn));
         assert!(recovery.poll(&mut Poller::from_waker(Waker::noop())).is_ready());
     }
-    assert_eq!(scene.scheduled.take(), [refused]);
+    assert_eq!(scenario.scheduled.take(), [refused]);
 }

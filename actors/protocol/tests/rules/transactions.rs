@@ -1,9 +1,10 @@
-//! Transactions over several keys, with messages that are lost or late and nodes that die: each takes effect as a
-//! whole or not at all, in one order at all keys.
+//! Multi-key transactions under lost and late messages and crashed nodes: each is atomic, and all
+//! keys see them in one order.
 //!
-//! Every key is one register on which a command takes effect once, which is what the rest of the protocol promises.
-//! Clients append numbers to several lists, to one list after they have counted another one, and read several lists at once. So the lists themselves tell which
-//! transactions took effect, and in which order. Each rule has a control: without it a wrong schedule is found.
+//! Each key is modeled as a register that applies a command exactly once, as the rest of the
+//! protocol guarantees. A transaction appends its id to several lists, counts one list and appends
+//! to others, or reads several lists. The final lists therefore show which transactions took
+//! effect, and in which order. Each rule has a negative control.
 
 use bytes::Bytes;
 use simpledynamo_data::{
@@ -38,36 +39,36 @@ const KEYS: u64 = 4;
 const CLIENTS: usize = 5;
 const OPERATIONS: u64 = 6;
 
-/// A rule taken out.
+/// The fault that a negative control injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Broken {
     Nothing,
-    /// A no is told and not stored.
-    NoIsForgotten,
-    /// A finished intention leaves no mark.
-    NoMarks,
-    /// A key votes yes whatever was written since the look.
+    /// A no vote is returned but not stored.
+    NoVoteNotStored,
+    /// A finished intent leaves no commit marker.
+    NoCommitMarkers,
+    /// A key votes yes even if it was written after the read.
     AnyVersion,
-    /// A run that writes nothing looks once.
-    OneLook,
+    /// A read-only attempt does not read a second time to validate.
+    SingleRead,
     /// Keys that were only read do not vote.
     ReadersDoNotVote,
-    /// A refused vote does not tell which run is in the way.
-    NobodyIsNamed,
-    /// What a run has left is removed while its router may still ask for it.
-    ForgottenAtOnce,
+    /// A refused vote does not name the conflicting attempt.
+    ConflictNotNamed,
+    /// An attempt's markers are removed while its router may still need them.
+    EarlyCleanup,
     /// No key can be reserved.
     NoReservations,
-    /// A router does not notice that it was paused for longer than runs are remembered.
+    /// A router does not notice that it was paused for longer than attempts are remembered.
     PauseUnnoticed,
-    /// Only requests recover runs.
+    /// Only requests recover attempts.
     NoSweep,
 }
 
-struct Dice(Cell<u64>);
+struct Rng(Cell<u64>);
 
-impl Dice {
-    fn roll(&self) -> u64 {
+impl Rng {
+    fn next(&self) -> u64 {
         let mut state = self.0.get();
         let number = splitmix::next(&mut state);
         self.0.set(state);
@@ -75,33 +76,33 @@ impl Dice {
     }
 
     fn one_in(&self, n: u64) -> bool {
-        self.roll().is_multiple_of(n)
+        self.next().is_multiple_of(n)
     }
 }
 
 struct World {
-    dice: Dice,
+    rng: Rng,
     rows: RefCell<BTreeMap<Key, (Option<Datum>, u64)>>,
-    /// Commands that their senders have given up, and that may still arrive.
+    /// Commands that timed out at their senders and may still arrive.
     late: RefCell<Vec<(Key, Command)>>,
-    /// Whether messages are lost.
+    /// Whether messages are lost and nodes crash.
     faults: Cell<bool>,
-    /// Whether routers are paused between votes, and a sweep recovers runs.
+    /// Whether routers pause between votes, and a sweep recovers attempts.
     has_pauses: Cell<bool>,
     broken: Broken,
-    names: Cell<u64>,
-    /// Runs whose routers may still ask for them.
+    last_id: Cell<u64>,
+    /// Attempts whose routers may still send requests.
     open: RefCell<BTreeSet<TxnId>>,
-    /// Runs that are to be forgotten.
+    /// Attempts whose markers and refusals are due for removal.
     to_forget: RefCell<Vec<(TxnId, Vec<Key>)>>,
-    /// How many of them have to wait for minutes.
-    forgotten_late: Cell<u64>,
+    /// How many attempts needed the delayed cleanup, which takes minutes.
+    delayed_cleanups: Cell<u64>,
 }
 
-/// Ready after some polls.
-struct Later(u64);
+/// Becomes ready after this many polls.
+struct Delay(u64);
 
-impl Future for Later {
+impl Future for Delay {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, _: &mut Poller<'_>) -> Poll<()> {
         self.0 = self.0.saturating_sub(1);
@@ -145,16 +146,16 @@ impl World {
         let reply = self.apply(key, &command);
         let Command::Step(step) = command else { return reply };
         match *step {
-            TxnStep::Vote { .. } if self.broken == Broken::NobodyIsNamed => {
+            TxnStep::Vote { .. } if self.broken == Broken::ConflictNotNamed => {
                 let busy =
                     matches!(&reply, Reply::Word(word) if matches!(**word, TxnReply::Busy { .. }));
                 return if busy { TxnReply::No.into() } else { reply };
             }
-            TxnStep::Settle(run) if self.broken == Broken::NoIsForgotten => {
-                self.apply(key, &TxnStep::Forget(run).into());
+            TxnStep::Settle(txn) if self.broken == Broken::NoVoteNotStored => {
+                self.apply(key, &TxnStep::Forget(txn).into());
             }
-            TxnStep::Finish { run, .. } if self.broken == Broken::NoMarks => {
-                self.apply(key, &TxnStep::Forget(run).into());
+            TxnStep::Finish { run: txn, .. } if self.broken == Broken::NoCommitMarkers => {
+                self.apply(key, &TxnStep::Forget(txn).into());
             }
             _ => {}
         }
@@ -163,57 +164,66 @@ impl World {
 }
 
 impl World {
-    /// Forgets a run of which no message can come any more.
+    /// Picks a random attempt, and cleans it up if no message for it can still arrive.
     fn forget_one(&self) {
         let waiting = self.to_forget.borrow().len() as u64;
-        let Some(at) = self.dice.roll().checked_rem(waiting) else { return };
-        let (run, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
+        let Some(at) = self.rng.next().checked_rem(waiting) else { return };
+        let (txn, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intention, .. } => intention.run == run,
-                TxnStep::Settle(other) | TxnStep::Forget(other) => *other == run,
-                TxnStep::Finish { run: other, .. } => *other == run,
+                TxnStep::Vote { intention, .. } => intention.run == txn,
+                TxnStep::Settle(other) | TxnStep::Forget(other) => *other == txn,
+                TxnStep::Finish { run: other, .. } => *other == txn,
                 TxnStep::Look => false,
             },
             _ => false,
         };
-        let is_over = !self.open.borrow().contains(&run)
+        let is_over = !self.open.borrow().contains(&txn)
             && !self.late.borrow().iter().any(|(_, command)| is_about(command));
-        if is_over || self.broken == Broken::ForgottenAtOnce {
+        if is_over || self.broken == Broken::EarlyCleanup {
             for key in keys {
-                self.apply(&key, &TxnStep::Forget(run).into());
+                self.apply(&key, &TxnStep::Forget(txn).into());
             }
         } else {
-            self.to_forget.borrow_mut().push((run, keys));
+            self.to_forget.borrow_mut().push((txn, keys));
         }
     }
 }
 
-/// By so much the names of half the nodes are ahead: clocks differ.
+/// Half of the nodes have fast clocks, so their attempt ids are higher by this much.
 const AHEAD: u64 = 1 << 40;
 
-/// A node, with what it was shown at its last look, its run, what its clock is ahead, and its steady clock.
-struct Node(Rc<World>, RefCell<BTreeMap<Key, Reply>>, Cell<Option<TxnId>>, u64, Cell<u64>);
+struct Node {
+    world: Rc<World>,
+    /// The results of its last reads, for the control `SingleRead`.
+    reads: RefCell<BTreeMap<Key, Reply>>,
+    txn: Cell<Option<TxnId>>,
+    /// Zero or [`AHEAD`].
+    id_offset: u64,
+    steady_clock: Cell<u64>,
+}
 
 impl Node {
     fn new(world: &Rc<World>) -> Node {
-        let ahead = if world.dice.one_in(2) { AHEAD } else { 0 };
-        Node(Rc::clone(world), RefCell::default(), Cell::default(), ahead, Cell::new(0))
+        let id_offset = if world.rng.one_in(2) { AHEAD } else { 0 };
+        let (reads, txn, steady_clock) = Default::default();
+        Node { world: Rc::clone(world), reads, txn, id_offset, steady_clock }
     }
 
-    /// Stalls for so long that other nodes may forget its run.
+    /// Stalls for so long that other nodes may forget the current attempt.
     async fn stall(&self) {
         self.begin(None);
-        Later(400).await;
-        if self.0.broken != Broken::PauseUnnoticed {
-            self.4.set(self.4.get() + u64::try_from(2 * REMEMBERED.as_millis()).unwrap());
+        Delay(400).await;
+        if self.world.broken != Broken::PauseUnnoticed {
+            self.steady_clock
+                .set(self.steady_clock.get() + u64::try_from(2 * REMEMBERED.as_millis()).unwrap());
         }
     }
 
-    fn begin(&self, run: Option<TxnId>) {
-        let mut open = self.0.open.borrow_mut();
-        open.extend(run);
-        if let Some(before) = self.2.replace(run) {
+    fn begin(&self, txn: Option<TxnId>) {
+        let mut open = self.world.open.borrow_mut();
+        open.extend(txn);
+        if let Some(before) = self.txn.replace(txn) {
             open.remove(&before);
         }
     }
@@ -225,7 +235,7 @@ impl Drop for Node {
     }
 }
 
-fn told(reply: Reply) -> KeyAnswer {
+fn to_answer(reply: Reply) -> KeyAnswer {
     match reply {
         Reply::Word(word) => KeyAnswer::Word(*word),
         reply => KeyAnswer::Reply(reply),
@@ -234,37 +244,37 @@ fn told(reply: Reply) -> KeyAnswer {
 
 impl Registers for Node {
     async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let world = &self.0;
+        let world = &self.world;
         let mut order: Vec<usize> = (0..asks.len()).collect();
         for at in 1..order.len() {
-            order.swap(at, usize::try_from(world.dice.roll()).unwrap_or(0) % (at + 1));
+            order.swap(at, usize::try_from(world.rng.next()).unwrap_or(0) % (at + 1));
         }
         let mut answers: Vec<Option<KeyAnswer>> = vec![None; asks.len()];
         for at in order {
-            Later(1 + world.dice.roll() % 4).await;
+            Delay(1 + world.rng.next() % 4).await;
             let (key, command) = asks[at].clone();
             let is_vote =
                 matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
-            if world.has_pauses.get() && world.faults.get() && is_vote && world.dice.one_in(10) {
+            if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
             }
-            if world.broken == Broken::OneLook && command == TxnStep::Look.into() {
-                // The second look repeats what the first one showed.
-                let known = self.1.borrow_mut().remove(&key);
+            if world.broken == Broken::SingleRead && command == TxnStep::Look.into() {
+                // The second read repeats the result of the first.
+                let known = self.reads.borrow_mut().remove(&key);
                 let reply = known.unwrap_or_else(|| {
                     let reply = world.perform(&key, command);
-                    self.1.borrow_mut().insert(key, reply.clone());
+                    self.reads.borrow_mut().insert(key, reply.clone());
                     reply
                 });
-                answers[at] = Some(told(reply));
+                answers[at] = Some(to_answer(reply));
                 continue;
             }
-            answers[at] = Some(if !world.faults.get() || !world.dice.one_in(12) {
-                told(world.perform(&key, command))
-            } else if command.is_read() || world.dice.one_in(3) {
+            answers[at] = Some(if !world.faults.get() || !world.rng.one_in(12) {
+                to_answer(world.perform(&key, command))
+            } else if command.is_read() || world.rng.one_in(3) {
                 KeyAnswer::NotApplied("NOQUORUM".into())
             } else {
-                if world.dice.one_in(2) {
+                if world.rng.one_in(2) {
                     world.perform(&key, command);
                 } else {
                     world.late.borrow_mut().push((key, command));
@@ -280,32 +290,32 @@ impl Registers for Node {
     }
 
     fn name(&self) -> TxnId {
-        self.0.names.set(self.0.names.get() + 1);
-        let run = TxnId(0, self.0.names.get() + self.3);
-        self.begin(Some(run));
-        run
+        self.world.last_id.set(self.world.last_id.get() + 1);
+        let txn = TxnId(0, self.world.last_id.get() + self.id_offset);
+        self.begin(Some(txn));
+        txn
     }
 
     fn now(&self) -> Now {
-        Now { mono: Time(0), wall: World::context(0).wall, steady: self.4.get() }
+        Now { mono: Time(0), wall: World::context(0).wall, steady: self.steady_clock.get() }
     }
 
-    fn forget_later(&self, run: TxnId, keys: Vec<Key>) {
+    fn forget_later(&self, txn: TxnId, keys: Vec<Key>) {
         if keys.is_empty() {
             return;
         }
-        self.0.forgotten_late.set(self.0.forgotten_late.get() + 1);
-        self.0.to_forget.borrow_mut().push((run, keys));
+        self.world.delayed_cleanups.set(self.world.delayed_cleanups.get() + 1);
+        self.world.to_forget.borrow_mut().push((txn, keys));
     }
 
-    fn forget_soon(&self, run: TxnId, keys: &[Key]) {
-        self.0.to_forget.borrow_mut().push((run, keys.to_vec()));
+    fn forget_soon(&self, txn: TxnId, keys: &[Key]) {
+        self.world.to_forget.borrow_mut().push((txn, keys.to_vec()));
     }
 
     async fn pause(&self, tries: u32) -> bool {
-        Later(1 + self.0.dice.roll() % u64::from(4 * tries.min(8))).await;
-        // Without faults everybody has all the time that he needs.
-        !self.0.faults.get() || tries < 60
+        Delay(1 + self.world.rng.next() % u64::from(4 * tries.min(8))).await;
+        // Without faults there is no deadline.
+        !self.world.faults.get() || tries < 60
     }
 }
 
@@ -313,13 +323,12 @@ fn key(number: u64) -> Bytes {
     format!("k{number}").into()
 }
 
-/// What a client saw.
-enum Saw {
-    /// This transaction at these keys: whether it took effect, none where that is unknown.
+enum Observation {
+    /// A transaction, the keys that it appends to, and whether it took effect, if that is known.
     Wrote(u64, BTreeSet<Bytes>, Option<bool>),
-    /// This transaction found so many elements in this key, which it did not write.
+    /// A transaction, a list that it did not write, and the length that it found.
     Counted(u64, Bytes, usize),
-    /// These contents, at one moment.
+    /// A snapshot of several lists.
     Read(BTreeMap<Bytes, Vec<u64>>),
 }
 
@@ -332,17 +341,17 @@ fn numbers(frame: &Frame) -> Vec<u64> {
     elements.iter().map(number).collect()
 }
 
-async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Saw>>>) {
+async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>>>) {
     let node = Node::new(&world);
     for operation in 0..OPERATIONS {
         let mut keys: BTreeSet<Bytes> = BTreeSet::new();
         while keys.len() < 2 {
-            keys.insert(key(world.dice.roll() % KEYS));
-            keys.insert(key(world.dice.roll() % KEYS));
+            keys.insert(key(world.rng.next() % KEYS));
+            keys.insert(key(world.rng.next() % KEYS));
         }
         let id = number * 1_000 + operation;
-        let writes = world.dice.one_in(2);
-        let counted = keys.first().cloned().filter(|_| writes && world.dice.one_in(2));
+        let writes = world.rng.one_in(2);
+        let counted = keys.first().cloned().filter(|_| writes && world.rng.one_in(2));
         let command = |key: &Bytes| -> Vec<Bytes> {
             if counted.as_ref() == Some(key) {
                 vec!["LLEN".into(), key.clone()]
@@ -361,13 +370,13 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Saw>>>) {
                 let Frame::Array(parts) = reply else { panic!("{reply:?}") };
                 if let (Some(key), Frame::Int(count)) = (&counted, &parts[0]) {
                     let count = usize::try_from(*count).unwrap();
-                    seen.borrow_mut().push(Saw::Counted(id, key.clone(), count));
+                    seen.borrow_mut().push(Observation::Counted(id, key.clone(), count));
                     keys.remove(key);
                 }
                 seen.borrow_mut().push(if writes {
-                    Saw::Wrote(id, keys, Some(true))
+                    Observation::Wrote(id, keys, Some(true))
                 } else {
-                    Saw::Read(keys.into_iter().zip(parts.iter().map(numbers)).collect())
+                    Observation::Read(keys.into_iter().zip(parts.iter().map(numbers)).collect())
                 });
                 committed
             }
@@ -377,29 +386,29 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Saw>>>) {
                     keys.remove(key);
                 });
                 if writes {
-                    seen.borrow_mut().push(Saw::Wrote(id, keys, known));
+                    seen.borrow_mut().push(Observation::Wrote(id, keys, known));
                 }
                 None
             }
         };
         if let Some(committed) = committed
-            && !world.dice.one_in(4)
+            && !world.rng.one_in(4)
         {
             finish(&node, &committed).await;
         }
     }
 }
 
-/// Recovers the runs at each key, so many times, from a state that is out of date by then.
+/// Recovers the attempts at each key `rounds` times, each time from an outdated state.
 async fn sweep(world: Rc<World>, rounds: u64) {
     let node = Node::new(&world);
     for number in (0..rounds * KEYS).filter(|_| world.broken != Broken::NoSweep) {
         let key = Key::from(&key(number % KEYS)[..]);
         let datum = world.rows.borrow().get(&key).and_then(|(datum, _)| datum.clone());
-        Later(world.dice.roll() % 40).await;
-        let Some(Datum::Held(held)) = datum else { continue };
-        for run in held.runs().collect::<Vec<_>>() {
-            recover(&node, &key, &held, run).await;
+        Delay(world.rng.next() % 40).await;
+        let Some(Datum::Held(locked)) = datum else { continue };
+        for txn in locked.runs().collect::<Vec<_>>() {
+            recover(&node, &key, &locked, txn).await;
         }
     }
 }
@@ -412,26 +421,26 @@ fn sweep_all(world: &Rc<World>, poller: &mut Poller<'_>) -> Result<(), String> {
         world.forget_one();
     }
     for (key, (datum, _)) in world.rows.borrow().iter() {
-        if matches!(datum, Some(Datum::Held(held)) if held.runs().next().is_some()) {
+        if matches!(datum, Some(Datum::Held(locked)) if locked.runs().next().is_some()) {
             return Err(format!("{key} keeps {datum:?}"));
         }
     }
     Ok(())
 }
 
-/// One schedule. The error says what is wrong with it.
-fn play(seed: u64, broken: Broken) -> Result<(), String> {
-    play_in(World::new(seed, broken))
+/// Runs one random schedule. The error describes the violation.
+fn run_schedule(seed: u64, broken: Broken) -> Result<(), String> {
+    run_world(World::new(seed, broken))
 }
 
-/// One schedule with paused routers and a sweep.
-fn play_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
+/// Runs one schedule with paused routers and a sweep.
+fn run_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
     let world = World::new(seed, broken);
     world.has_pauses.set(true);
-    play_in(world)
+    run_world(world)
 }
 
-fn play_in(world: Rc<World>) -> Result<(), String> {
+fn run_world(world: Rc<World>) -> Result<(), String> {
     let seen = Rc::new(RefCell::new(Vec::new()));
     let mut tasks: Vec<Option<Pin<Box<dyn Future<Output = ()>>>>> = (0..CLIENTS)
         .map(|n| Some(Box::pin(client(Rc::clone(&world), n as u64, Rc::clone(&seen))) as _))
@@ -444,23 +453,23 @@ fn play_in(world: Rc<World>) -> Result<(), String> {
     while tasks.iter().any(Option::is_some) {
         polls += 1;
         if polls > 2_000_000 {
-            return Err("without an end".into());
+            return Err("the schedule does not finish".into());
         }
         if polls == 20_000 {
             world.faults.set(false);
         }
-        let at = usize::try_from(world.dice.roll()).unwrap_or(0) % tasks.len();
+        let at = usize::try_from(world.rng.next()).unwrap_or(0) % tasks.len();
         let Some(task) = &mut tasks[at] else { continue };
         if task.as_mut().poll(&mut poller).is_ready() {
             tasks[at] = None;
-        } else if world.faults.get() && world.dice.one_in(400) {
-            // The node dies in the middle; what it has sent may arrive.
+        } else if world.faults.get() && world.rng.one_in(400) {
+            // The node crashes mid-transaction. Its messages may still arrive.
             tasks[at] = None;
         }
-        if world.dice.one_in(8) {
+        if world.rng.one_in(8) {
             world.forget_one();
         }
-        if world.dice.one_in(8) {
+        if world.rng.one_in(8) {
             let late = world.late.borrow_mut().pop();
             if let Some((key, command)) = late {
                 world.perform(&key, command);
@@ -470,7 +479,7 @@ fn play_in(world: Rc<World>) -> Result<(), String> {
     for (key, command) in world.late.take() {
         world.perform(&key, command);
     }
-    // The faults are over: whoever comes by finishes what was left.
+    // The faults end. Later transactions recover the unfinished attempts.
     world.faults.set(false);
     if world.has_pauses.get() {
         sweep_all(&world, &mut poller)?;
@@ -495,20 +504,20 @@ fn play_in(world: Rc<World>) -> Result<(), String> {
         while read.as_mut().poll(&mut poller).is_pending() {
             polls += 1;
             if polls > 100_000 {
-                return Err(format!("{key:?} is held for ever"));
+                return Err(format!("{key:?} stays locked"));
             }
         }
         end.insert(key, seen.take());
     }
-    let seen = Rc::try_unwrap(seen).map_err(|_| "a client lives")?.into_inner();
-    judge(&end, &seen)
+    let seen = Rc::try_unwrap(seen).map_err(|_| "a client is still running")?.into_inner();
+    check(&end, &seen)
 }
 
-/// One more transaction writes every key. It must end, whatever was left there.
+/// Writes every key in a final transaction, which must finish despite any leftover intents.
 fn write_all(
     world: &Rc<World>,
     poller: &mut Poller<'_>,
-    seen: &Rc<RefCell<Vec<Saw>>>,
+    seen: &Rc<RefCell<Vec<Observation>>>,
 ) -> Result<(), String> {
     const LAST: u64 = 999_999;
     let keys: BTreeSet<Bytes> = (0..KEYS).map(key).collect();
@@ -517,39 +526,40 @@ fn write_all(
     let wanted: Vec<Key> = keys.iter().map(|key| Key::from(&key[..])).collect();
     let node = Node::new(world);
     let mut write = Box::pin(async move {
-        let whole =
+        let result =
             execute(&node, &args, Database::ZERO, wanted, World::context(0), 0).await.unwrap();
-        finish(&node, &whole.committed.unwrap()).await;
+        finish(&node, &result.committed.unwrap()).await;
     });
     for _ in 0..100_000 {
         if write.as_mut().poll(poller).is_ready() {
-            seen.borrow_mut().push(Saw::Wrote(LAST, keys, Some(true)));
+            seen.borrow_mut().push(Observation::Wrote(LAST, keys, Some(true)));
             return Ok(());
         }
     }
     Err("the keys cannot be written any more".into())
 }
 
-fn judge(end: &BTreeMap<Bytes, Vec<u64>>, seen: &[Saw]) -> Result<(), String> {
-    let place = |key: &Bytes, id: u64| end[key].iter().position(|other| *other == id);
+fn check(end: &BTreeMap<Bytes, Vec<u64>>, seen: &[Observation]) -> Result<(), String> {
+    let position = |key: &Bytes, id: u64| end[key].iter().position(|other| *other == id);
     for list in end.values() {
         let once: BTreeSet<_> = list.iter().collect();
         if once.len() != list.len() {
-            return Err(format!("twice: {list:?}"));
+            return Err(format!("applied twice: {list:?}"));
         }
     }
-    // All numbers in one order at all keys: an order of each list, together without a circle.
+    // All keys must agree on one order: the precedence graph of the transactions has no cycle.
     let mut after: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for list in end.values() {
         for pair in list.windows(2) {
             after.entry(pair[0]).or_default().insert(pair[1]);
         }
     }
-    for saw in seen {
-        let Saw::Counted(id, key, count) = saw else { continue };
+    for observation in seen {
+        let Observation::Counted(id, key, count) = observation else { continue };
         let list = &end[key];
         if let Some(before) = count.checked_sub(1) {
-            let before = list.get(before).ok_or_else(|| format!("{key:?} was never so long"))?;
+            let before =
+                list.get(before).ok_or_else(|| format!("{key:?} never had that length"))?;
             after.entry(*before).or_default().insert(*id);
         }
         after.entry(*id).or_default().extend(list.get(*count));
@@ -560,25 +570,28 @@ fn judge(end: &BTreeMap<Bytes, Vec<u64>>, seen: &[Saw]) -> Result<(), String> {
             left.iter().flat_map(|id| after.get(id).into_iter().flatten()).copied().collect();
         let free: Vec<u64> = left.difference(&followed).copied().collect();
         if free.is_empty() {
-            return Err(format!("no order: {end:?}"));
+            return Err(format!("not serializable: {end:?}"));
         }
         free.iter().for_each(|id| {
             left.remove(id);
         });
     }
     let mut keys_of: BTreeMap<u64, &BTreeSet<Bytes>> = BTreeMap::new();
-    for saw in seen {
-        if let Saw::Wrote(id, keys, known) = saw {
+    for observation in seen {
+        if let Observation::Wrote(id, keys, known) = observation {
             keys_of.insert(*id, keys);
-            let there = keys.iter().filter(|key| place(key, *id).is_some()).count();
-            let whole = there == 0 || there == keys.len();
-            if !whole || known.is_some_and(|known| known != (there > 0)) {
-                return Err(format!("{id} at {there} of {} keys, told {known:?}", keys.len()));
+            let there = keys.iter().filter(|key| position(key, *id).is_some()).count();
+            let atomic = there == 0 || there == keys.len();
+            if !atomic || known.is_some_and(|known| known != (there > 0)) {
+                return Err(format!(
+                    "{id} is at {there} of {} keys, reported {known:?}",
+                    keys.len()
+                ));
             }
         }
     }
-    for saw in seen {
-        let Saw::Read(shown) = saw else { continue };
+    for observation in seen {
+        let Observation::Read(shown) = observation else { continue };
         for (key, list) in shown {
             if !end[key].starts_with(list) {
                 return Err(format!("{key:?} showed {list:?}, and holds {:?}", end[key]));
@@ -599,23 +612,23 @@ fn judge(end: &BTreeMap<Bytes, Vec<u64>>, seen: &[Saw]) -> Result<(), String> {
 impl World {
     fn new(seed: u64, broken: Broken) -> Rc<World> {
         Rc::new(World {
-            dice: Dice(Cell::new(seed)),
+            rng: Rng(Cell::new(seed)),
             rows: RefCell::default(),
             late: RefCell::default(),
             faults: Cell::new(true),
             has_pauses: Cell::new(false),
             broken,
-            names: Cell::new(0),
+            last_id: Cell::new(0),
             open: RefCell::default(),
             to_forget: RefCell::default(),
-            forgotten_late: Cell::new(0),
+            delayed_cleanups: Cell::new(0),
         })
     }
 }
 
-/// How often the others write while one transaction over three keys, that reads or writes, comes to its end. They write
-/// single keys, or two in a transaction, again and again.
-fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
+/// Counts the competing writes that commit before one transaction over three keys finishes. That
+/// transaction reads or writes. The competitors keep writing one key, or two in a transaction.
+fn competing_writes(seed: u64, broken: Broken) -> u64 {
     const WRITERS: u64 = 6;
     const WRITES_MAX: u64 = 10_000;
     let world = World::new(seed, broken);
@@ -625,13 +638,13 @@ fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
         let node = Node::new(&world);
         async move {
             let command = |number| vec![command.into(), key(number)];
-            // It watches a key that nobody ever writes.
+            // The transaction watches a key that is never written.
             let watched = WatchedKey { database: None, key: key(3), version: 0 };
             let args = exec_arguments(&[watched], &[command(0), command(1), command(2)]);
             let keys = (0..4).map(|number| Key::from(&key(number)[..]));
-            let whole =
+            let result =
                 execute(&node, &args, Database::ZERO, keys, World::context(0), 0).await.unwrap();
-            assert_ne!(whole.reply, Frame::NilArray, "its own votes changed what it watches");
+            assert_ne!(result.reply, Frame::NilArray, "its own votes changed what it watches");
         }
     });
     let written = Rc::new(Cell::new(0));
@@ -647,10 +660,10 @@ fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
                 }
                 let keys: Vec<_> = commands.iter().map(|args| Key::from(&args[1][..])).collect();
                 let args = exec_arguments(&[], &commands);
-                let whole = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
+                let result = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
                     .await
                     .unwrap();
-                finish(&node, &whole.committed.unwrap()).await;
+                finish(&node, &result.committed.unwrap()).await;
                 written.set(written.get() + 1);
             }
         }
@@ -659,7 +672,7 @@ fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
         (0..WRITERS).map(|number| Box::pin(writer(number)) as _).collect();
     let mut poller = Poller::from_waker(Waker::noop());
     while written.get() < WRITES_MAX {
-        let at = usize::try_from(world.dice.roll() % (WRITERS + 1)).unwrap();
+        let at = usize::try_from(world.rng.next() % (WRITERS + 1)).unwrap();
         let ready = match writers.get_mut(at) {
             Some(writer) => writer.as_mut().poll(&mut poller).is_ready(),
             None => one.as_mut().poll(&mut poller).is_ready(),
@@ -667,7 +680,7 @@ fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
         if ready {
             break;
         }
-        if world.dice.one_in(8) {
+        if world.rng.one_in(8) {
             world.forget_one();
         }
     }
@@ -675,14 +688,14 @@ fn writes_until_the_end(seed: u64, broken: Broken) -> u64 {
 }
 
 #[test]
-fn nobody_is_kept_from_the_end_by_others() {
-    let most = (0..60).map(|seed| writes_until_the_end(seed, Broken::Nothing)).max();
+fn a_transaction_is_not_starved_by_competing_writes() {
+    let most = (0..60).map(|seed| competing_writes(seed, Broken::Nothing)).max();
     assert!(most < Some(400), "{most:?}");
 }
 
-/// Eight nodes write the same two keys, without faults. How many of the runs leave something there for minutes, and how
-/// many transactions each node has finished.
-fn crowd(seed: u64) -> (u64, Vec<u64>) {
+/// Eight nodes write the same two keys, without faults. Returns the number of attempts that needed
+/// delayed cleanup, and the number of transactions that each node finished.
+fn contend(seed: u64) -> (u64, Vec<u64>) {
     let world = World::new(seed, Broken::Nothing);
     world.faults.set(false);
     let finished = Rc::new(RefCell::new(vec![0; 8]));
@@ -693,10 +706,10 @@ fn crowd(seed: u64) -> (u64, Vec<u64>) {
             let args = exec_arguments(&[], &[0, 1].map(|at| vec!["INCR".into(), key(at)]));
             while finished.borrow().iter().sum::<u64>() < 1_000 {
                 let keys = [0, 1].map(|at| Key::from(&key(at)[..]));
-                let whole = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
+                let result = execute(&node, &args, Database::ZERO, keys, World::context(0), 0)
                     .await
                     .unwrap();
-                finish(&node, &whole.committed.unwrap()).await;
+                finish(&node, &result.committed.unwrap()).await;
                 finished.borrow_mut()[number] += 1;
             }
         }
@@ -708,91 +721,97 @@ fn crowd(seed: u64) -> (u64, Vec<u64>) {
         writers.retain_mut(|writer| writer.as_mut().poll(&mut poller).is_pending());
         world.forget_one();
     }
-    (world.forgotten_late.get(), finished.take())
+    (world.delayed_cleanups.get(), finished.take())
 }
 
 #[test]
-fn crowd_leaves_nothing_behind_and_nobody_out() {
+fn contention_starves_no_node_and_needs_little_delayed_cleanup() {
     for seed in 0..10 {
-        let (left, finished) = crowd(seed);
-        assert!(left < 10, "1,000 transactions left {left} runs behind");
+        let (left, finished) = contend(seed);
+        assert!(left < 10, "{left} attempts needed delayed cleanup");
         assert!(finished.iter().all(|number| *number > 20), "{finished:?}");
     }
 }
 
 #[test]
-fn control_nobody_can_reserve() {
-    let most = (0..60).map(|seed| writes_until_the_end(seed, Broken::NoReservations)).max();
+fn control_no_reservations() {
+    let most = (0..60).map(|seed| competing_writes(seed, Broken::NoReservations)).max();
     assert!(most > Some(2_000), "{most:?}");
 }
 
 #[test]
-fn every_transaction_is_whole_and_in_one_order() {
+fn every_transaction_is_atomic_and_serializable() {
     for seed in 0..3_000 {
-        if let Err(wrong) = play(seed, Broken::Nothing) {
-            panic!("seed {seed}: {wrong}");
+        if let Err(violation) = run_schedule(seed, Broken::Nothing) {
+            panic!("seed {seed}: {violation}");
         }
     }
 }
 
 #[test]
-fn paused_routers_and_the_sweep_keep_transactions_whole_and_leave_nothing() {
+fn paused_routers_and_the_sweep_preserve_atomicity_and_leave_no_intents() {
     for seed in 0..500 {
-        if let Err(wrong) = play_with_pauses(seed, Broken::Nothing) {
-            panic!("seed {seed}: {wrong}");
+        if let Err(violation) = run_with_pauses(seed, Broken::Nothing) {
+            panic!("seed {seed}: {violation}");
         }
     }
 }
 
 #[test]
 fn control_a_paused_router_trusts_its_votes() {
-    let wrong = (0..500).find_map(|seed| play_with_pauses(seed, Broken::PauseUnnoticed).err());
-    assert!(wrong.as_ref().is_some_and(|wrong| !wrong.contains(" keeps ")), "{wrong:?}");
+    let violation = (0..500).find_map(|seed| run_with_pauses(seed, Broken::PauseUnnoticed).err());
+    assert!(
+        violation.as_ref().is_some_and(|violation| !violation.contains(" keeps ")),
+        "{violation:?}"
+    );
 }
 
 #[test]
 fn control_no_sweep() {
-    let wrong = (0..500).find_map(|seed| play_with_pauses(seed, Broken::NoSweep).err());
-    assert!(wrong.as_ref().is_some_and(|wrong| wrong.contains(" keeps ")), "{wrong:?}");
+    let violation = (0..500).find_map(|seed| run_with_pauses(seed, Broken::NoSweep).err());
+    assert!(
+        violation.as_ref().is_some_and(|violation| violation.contains(" keeps ")),
+        "{violation:?}"
+    );
 }
 
 #[track_caller]
-fn is_found(broken: Broken) {
-    let found = (0..20_000).find(|seed| play(*seed, broken).is_err());
-    assert!(found.is_some(), "{broken:?} is never noticed");
+fn assert_caught(broken: Broken) {
+    let found = (0..20_000).find(|seed| run_schedule(*seed, broken).is_err());
+    assert!(found.is_some(), "{broken:?} is never caught");
 }
 
 #[test]
-fn control_a_no_that_is_not_stored() {
-    is_found(Broken::NoIsForgotten);
+fn control_a_no_vote_is_not_stored() {
+    assert_caught(Broken::NoVoteNotStored);
 }
 
 #[test]
-fn control_no_mark_is_left() {
-    is_found(Broken::NoMarks);
+fn control_no_commit_marker() {
+    assert_caught(Broken::NoCommitMarkers);
 }
 
 #[test]
 fn control_a_vote_for_any_version() {
-    is_found(Broken::AnyVersion);
+    assert_caught(Broken::AnyVersion);
 }
 
 #[test]
-fn control_one_look_at_each_key() {
-    is_found(Broken::OneLook);
+fn control_reads_are_not_validated() {
+    assert_caught(Broken::SingleRead);
 }
 
 #[test]
 fn control_readers_that_do_not_vote() {
-    is_found(Broken::ReadersDoNotVote);
+    assert_caught(Broken::ReadersDoNotVote);
 }
 
 #[test]
-fn control_a_refused_vote_names_nobody() {
-    is_found(Broken::NobodyIsNamed);
+fn control_a_refused_vote_does_not_name_the_conflict() {
+    assert_caught(Broken::ConflictNotNamed);
 }
 
 #[test]
-fn control_forgotten_while_its_router_may_ask() {
-    is_found(Broken::ForgottenAtOnce);
+fn control_cleanup_while_the_router_may_still_ask() {
+    assert_caught(Broken::EarlyCleanup);
 }

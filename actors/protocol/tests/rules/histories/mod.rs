@@ -1,5 +1,4 @@
-//! Histories for tests: written by hand, or recorded from a true atomic register that a random
-//! schedule drives.
+//! Test histories: built explicitly, or recorded from atomic registers under a random schedule.
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
@@ -25,8 +24,7 @@ pub fn bulk(value: &str) -> Reply {
     Reply::Bulk(value.into())
 }
 
-/// An operation with a reply.
-pub fn saw(client: u32, times: (u64, u64), command: Command, reply: Reply) -> Operation {
+pub fn replied(client: u32, times: (u64, u64), command: Command, reply: Reply) -> Operation {
     Operation {
         client,
         key: "x".into(),
@@ -37,28 +35,26 @@ pub fn saw(client: u32, times: (u64, u64), command: Command, reply: Reply) -> Op
     }
 }
 
-/// An operation without one.
 pub fn lost(client: u32, call: u64, command: Command) -> Operation {
     Operation { client, key: "x".into(), command, call, returned: None, outcome: Outcome::Unknown }
 }
 
 pub const CONTEXT: Context = Context::new(0, 1024 * 1024);
 
-/// The content after a command, and its reply.
+/// Returns the contents after a command, and its reply.
 pub fn step(state: Option<&Datum>, command: &Command) -> (Option<Datum>, Reply) {
     let applied = apply(command, state, CONTEXT);
     (applied.next.or_else(|| state.cloned()), applied.reply)
 }
 
-/// SplitMix64: tests need chance, not a dependency.
-pub struct Chance(pub u64);
+pub struct Generator(pub u64);
 
-impl Chance {
+impl Generator {
     pub fn below(&mut self, end: u64) -> u64 {
         splitmix::next(&mut self.0) % end
     }
 
-    /// A command; `tag` makes the values of blind writes unlike each other.
+    /// A random command. `tag` is the value that it writes, if any.
     pub fn command(&mut self, tag: u64) -> Command {
         match self.below(12) {
             0..=3 => Command::Get,
@@ -72,53 +68,53 @@ impl Chance {
     }
 }
 
-/// What drives [`record`].
-pub struct Run {
+/// Parameters of [`record`].
+pub struct Workload {
     pub seed: u64,
     pub clients: u64,
     pub keys: u64,
     pub operations: u64,
-    /// Of a hundred operations, how many are given up by their client.
+    /// Percentage of operations that their clients abandon.
     pub lost: u64,
-    /// Whether blind writes all write something else.
-    pub unlike: bool,
+    /// Whether every write has a different value.
+    pub distinct: bool,
 }
 
-/// A history of true atomic registers under a random schedule: at each tick one client calls, one
-/// operation takes effect, or one returns.
-pub fn record(run: &Run) -> History {
-    let mut chance = Chance(run.seed);
+/// Records a history of atomic registers. At each tick, one operation is called, takes effect or
+/// returns.
+pub fn record(workload: &Workload) -> History {
+    let mut rng = Generator(workload.seed);
     let mut registers: BTreeMap<u64, Datum> = BTreeMap::new();
-    // By client: the operation in flight, its key, and its reply once it took effect.
-    let mut flying: BTreeMap<u64, (usize, u64, Option<Reply>)> = BTreeMap::new();
-    let mut wandering: Vec<(usize, u64)> = Vec::new();
+    // For each client: the operation in flight, its key, and its reply once it has taken effect.
+    let mut in_flight: BTreeMap<u64, (usize, u64, Option<Reply>)> = BTreeMap::new();
+    let mut abandoned: Vec<(usize, u64)> = Vec::new();
     let mut history = History::default();
     let mut tick = 0;
-    while (history.operations.len() as u64) < run.operations || !flying.is_empty() {
+    while (history.operations.len() as u64) < workload.operations || !in_flight.is_empty() {
         tick += 1;
-        if !wandering.is_empty() && chance.below(8) == 0 {
-            let (op, key) = wandering.swap_remove(chance.below(wandering.len() as u64) as usize);
-            // Half of what was given up never takes effect.
-            if chance.below(2) == 0 {
+        if !abandoned.is_empty() && rng.below(8) == 0 {
+            let (op, key) = abandoned.swap_remove(rng.below(abandoned.len() as u64) as usize);
+            // Half of the abandoned operations never take effect.
+            if rng.below(2) == 0 {
                 take_effect(&mut registers, key, &history.operations[op].command);
             }
             continue;
         }
-        let client = chance.below(run.clients);
-        match flying.remove(&client) {
-            None if (history.operations.len() as u64) < run.operations => {
-                let key = chance.below(run.keys);
-                let tag = if run.unlike { tick } else { chance.below(3) };
-                let mut operation = lost(client as u32, tick, chance.command(tag));
+        let client = rng.below(workload.clients);
+        match in_flight.remove(&client) {
+            None if (history.operations.len() as u64) < workload.operations => {
+                let key = rng.below(workload.keys);
+                let tag = if workload.distinct { tick } else { rng.below(3) };
+                let mut operation = lost(client as u32, tick, rng.command(tag));
                 operation.key = format!("k{key}").as_str().into();
-                flying.insert(client, (history.operations.len(), key, None));
+                in_flight.insert(client, (history.operations.len(), key, None));
                 history.operations.push(operation);
             }
             None => {}
-            Some((op, key, None)) if chance.below(100) < run.lost => wandering.push((op, key)),
+            Some((op, key, None)) if rng.below(100) < workload.lost => abandoned.push((op, key)),
             Some((op, key, None)) => {
                 let reply = take_effect(&mut registers, key, &history.operations[op].command);
-                flying.insert(client, (op, key, Some(reply)));
+                in_flight.insert(client, (op, key, Some(reply)));
             }
             Some((op, _, Some(reply))) => {
                 history.operations[op].returned = Some(tick);
@@ -137,8 +133,8 @@ fn take_effect(registers: &mut BTreeMap<u64, Datum>, key: u64, command: &Command
     reply
 }
 
-/// Whether any permutation explains the history of one key: nothing left out, nothing remembered.
-pub fn some_permutation(history: &History) -> bool {
+/// Reference checker: tries every permutation of one key's history, without pruning or caching.
+pub fn is_linearizable_by_brute_force(history: &History) -> bool {
     let required: Vec<&Operation> = history.operations.iter().collect();
     permute(None, &required)
 }
@@ -154,7 +150,7 @@ fn permute(state: Option<&Datum>, left: &[&Operation]) -> bool {
         });
         let (next, reply) = step(state, &operation.command);
         let fits = match &operation.outcome {
-            Outcome::Reply(saw) => *saw == reply,
+            Outcome::Reply(observed) => *observed == reply,
             Outcome::NotApplied => false,
             Outcome::Unknown => true,
         };

@@ -1,23 +1,15 @@
-//! Every schedule of a small chain: three nodes, a few operations, one of which may be tried at
-//! another member, and time-outs.
+//! Model of a chain of three members, with a few operations, retries and timeouts.
 //!
-//! The state machines are the production ones. What a node says may arrive at any later moment or
-//! never, so loss and reordering need no events of their own; what it says to itself, and what is
-//! durable, comes at once, and so do the answers to surveys and of the register, or they are lost.
-//! Time is abstract: a node's time-outs may come at any moment. Acknowledgements are left out: they
-//! only let members forget what they would send again.
+//! A message may arrive at any later moment or never, so loss and reordering need no actions of
+//! their own. Local messages and writes take effect immediately. Replies to surveys and from the
+//! configuration register arrive immediately or are lost. One node's timers fire once, at any
+//! moment, which is enough to change the chain. Acknowledgments are omitted: they only let members
+//! forget writes that they would resend.
 //!
-//! | bound | value |
-//! |---|---|
-//! | nodes, chain | 3, of three members |
-//! | time-outs | of one node, once: enough to change the chain |
-//! | operations | see [`Scenario`] |
+//! Invariants: each epoch has one chain, each stamp has one content, no member is ahead of its
+//! predecessor in the same epoch, and the clients' history is linearizable.
 //!
-//! Checked in every state: one epoch, one chain; one stamp, one content; of each member and its
-//! successor in one epoch the successor never holds more; what the clients were told is explained by
-//! some order (all orders are tried).
-//!
-//! Caveat: no crashes, no copying, no doubled frames: the simulation has all three.
+//! Crashes, copying and duplicated messages are left to the simulation.
 
 use super::{
     Rule, SAFE,
@@ -42,7 +34,7 @@ use simpledynamo_protocol::{
 use stateright::{Model, Property};
 use std::collections::BTreeMap;
 
-/// More than any of a node's time-outs, microseconds.
+/// Longer than any timeout of a node, in microseconds.
 const LONG: u64 = 250_000;
 
 /// Index of the only node whose timers fire.
@@ -59,22 +51,22 @@ struct Cluster {
     chains: Vec<CopyOnWrite<Chain>>,
     rows: Vec<CopyOnWrite<Option<Record>>>,
     clocks: Vec<u64>,
-    /// By a hash, so that its order does not depend on the way here.
+    /// Keyed by hash, so that the order does not depend on the path to this state.
     network: BTreeMap<u64, CopyOnWrite<Envelope>>,
 
     timers: u8,
     clients: Clients,
-    named: CopyOnWrite<BTreeMap<Stamp, Record>>,
+    records: CopyOnWrite<BTreeMap<Stamp, Record>>,
     epochs: CopyOnWrite<BTreeMap<u64, Config>>,
-    wrong: Option<&'static str>,
-    /// Whether answers that come at once come in this step.
-    answered: bool,
+    violation: Option<&'static str>,
+    /// Whether the immediate replies arrive in this step.
+    replies_arrive: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Action {
-    Try(usize),
-    /// The message arrives; the answer arrives at once, or is lost.
+    Attempt(usize),
+    /// Delivers a message. Its immediate reply is lost unless the flag is set.
     Deliver(u64, bool),
     TimeOut,
 }
@@ -90,10 +82,11 @@ impl Model for Scenario {
     fn init_states(&self) -> Vec<Cluster> {
         let chain = |me| {
             let settings = chain_settings(me, ring());
-            let (durable, kept) = (Durable::default(), chain::Kept::first(&ring(), me));
-            // As if it had compared itself with its predecessor long ago.
+            let (durable, stored) = (Durable::default(), chain::Kept::first(&ring(), me));
+            // A start time far in the future keeps the periodic comparison with the predecessor out
+            // of the model.
             let now = Time(LONG * 1_000);
-            Chain::new(settings, 1, durable, &kept, VoterState::Voter, now).into()
+            Chain::new(settings, 1, durable, &stored, VoterState::Voter, now).into()
         };
         vec![Cluster {
             chains: NODES.into_iter().map(chain).collect(),
@@ -103,18 +96,18 @@ impl Model for Scenario {
 
             timers: 0,
             clients: Clients::new(&self.workload),
-            named: CopyOnWrite::default(),
+            records: CopyOnWrite::default(),
             epochs: CopyOnWrite::default(),
-            wrong: None,
-            answered: true,
+            violation: None,
+            replies_arrive: true,
         }]
     }
 
     fn actions(&self, state: &Cluster, actions: &mut Vec<Action>) {
-        if state.wrong.is_some() {
+        if state.violation.is_some() {
             return;
         }
-        actions.extend(state.clients.sendable(&self.workload).map(Action::Try));
+        actions.extend(state.clients.sendable(&self.workload).map(Action::Attempt));
         for (hash, envelope) in &state.network {
             actions.push(Action::Deliver(*hash, true));
             let accept = |round: &ConfigRound| matches!(round.body, RegisterMessage::Accept(_));
@@ -129,12 +122,12 @@ impl Model for Scenario {
 
     fn next_state(&self, last: &Cluster, action: Action) -> Option<Cluster> {
         let mut state = last.clone();
-        state.answered = true;
+        state.replies_arrive = true;
         match action {
-            Action::Try(number) => self.ask(&mut state, number),
-            Action::Deliver(hash, answered) => {
+            Action::Attempt(number) => self.send_attempt(&mut state, number),
+            Action::Deliver(hash, replies_arrive) => {
                 let envelope = (*state.network.remove(&hash)?).clone();
-                state.answered = answered;
+                state.replies_arrive = replies_arrive;
                 self.deliver(&mut state, envelope);
             }
             Action::TimeOut => {
@@ -143,16 +136,16 @@ impl Model for Scenario {
                 self.act(&mut state, TIMED, |chain, now, rows, out| chain.wake(now, rows, out));
             }
         }
-        state.answered = true;
-        Self::forget_what_cannot_matter(&mut state);
-        self.judge(&mut state);
+        state.replies_arrive = true;
+        Self::prune_network(&mut state);
+        self.check_order(&mut state);
         (state != *last).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(SAFE, |_, state: &Cluster| state.wrong.is_none()),
-            Property::sometimes("every operation can end", |_, state: &Cluster| {
+            Property::always(SAFE, |_, state: &Cluster| state.violation.is_none()),
+            Property::sometimes("every operation can finish", |_, state: &Cluster| {
                 state.clients.all_have_replies()
             }),
             Property::sometimes("the chain can change", |_, state: &Cluster| {
@@ -163,7 +156,7 @@ impl Model for Scenario {
 }
 
 impl Scenario {
-    fn ask(&self, state: &mut Cluster, number: usize) {
+    fn send_attempt(&self, state: &mut Cluster, number: usize) {
         let request = state.clients.send(&self.workload, number, chain_key());
         let to = NODES[self.workload.attempts[number].node];
         self.deliver(state, Envelope { from: ROUTER, to, message: request.into() });
@@ -175,12 +168,12 @@ impl Scenario {
         self.act(state, at, |chain, now, rows, out| chain.message(now, from, message, rows, out));
     }
 
-    /// Drops questions and news of epochs that their receiver has left behind: all that comes of them
-    /// is that somebody is told of the present one, and everyone is, or is not, by other messages.
-    fn forget_what_cannot_matter(state: &mut Cluster) {
+    /// Drops requests and announcements from epochs that their receiver has left. They could only
+    /// inform a node of the current epoch, which other messages already cover.
+    fn prune_network(state: &mut Cluster) {
         let Cluster { network, chains, .. } = state;
         let epoch = |node: NodeId| {
-            chains[index(node)].seat(chain_range()).map_or(0, |seat| seat.config.epoch)
+            chains[index(node)].seat(chain_range()).map_or(0, |member| member.config.epoch)
         };
         network.retain(|_, envelope| match (&envelope.message, envelope.to) {
             (Message::Survey(survey), to) => survey.config.epoch >= epoch(to),
@@ -200,36 +193,36 @@ impl Scenario {
         let now = Now { mono: Time(state.clocks[at]), wall: 0, steady: 0 };
         let (row, mut effects) = ((*state.rows[at]).clone(), Effects::new());
         act(&mut state.chains[at], now, &mut |_| row.clone(), &mut effects);
-        self.carry_out(state, at, effects);
+        self.apply(state, at, effects);
         let (row, mut effects) = ((*state.rows[at]).clone(), Effects::new());
         state.chains[at].flush(now, &mut |_| row.clone(), &mut effects);
-        self.carry_out(state, at, effects);
+        self.apply(state, at, effects);
     }
 
-    fn carry_out(&self, state: &mut Cluster, at: usize, effects: Effects) {
+    fn apply(&self, state: &mut Cluster, at: usize, effects: Effects) {
         for effect in effects {
             match effect {
                 Effect::Persist(Write::Put(_, mut record)) => {
                     if self.broken == Some(Rule::ExactlyOnce) {
                         record.recent = Default::default();
                     }
-                    let first = state.named.entry(record.stamp).or_insert_with(|| record.clone());
+                    let first = state.records.entry(record.stamp).or_insert_with(|| record.clone());
                     if *first != record {
-                        state.wrong = Some("one stamp names two contents");
+                        state.violation = Some("one stamp has two contents");
                     }
                     state.rows[at] = Some(record).into();
                 }
-                Effect::Persist(Write::MemberState(of, seat)) if of == chain_range() => {
-                    let epoch = seat.config.epoch;
-                    let first = state.epochs.entry(epoch).or_insert_with(|| seat.config.clone());
-                    if *first != seat.config {
-                        state.wrong = Some("one epoch names two chains");
+                Effect::Persist(Write::MemberState(of, member)) if of == chain_range() => {
+                    let epoch = member.config.epoch;
+                    let first = state.epochs.entry(epoch).or_insert_with(|| member.config.clone());
+                    if *first != member.config {
+                        state.violation = Some("one epoch has two chains");
                     }
                 }
                 Effect::Persist(_) => {}
                 Effect::Send { to, message } => self.send(state, NODES[at], to, message),
                 Effect::Begin { .. } | Effect::List { .. } | Effect::Note(_) => {
-                    unreachable!("chains begin their ballots themselves, and note nothing")
+                    unreachable!("chains do not produce these effects")
                 }
             }
         }
@@ -238,7 +231,7 @@ impl Scenario {
     fn send(&self, state: &mut Cluster, from: NodeId, to: NodeId, mut message: Message) {
         match &mut message {
             Message::Answer(answer) => {
-                state.wrong = state.clients.receive(&self.workload, answer).or(state.wrong);
+                state.violation = state.clients.receive(&self.workload, answer).or(state.violation);
                 return;
             }
             Message::Confirm(confirm) if self.broken == Some(Rule::TailConfirms) => {
@@ -255,7 +248,7 @@ impl Scenario {
             Message::Announce(_) if from == to || to == ROUTER => return,
             _ => {}
         }
-        let at_once = match &message {
+        let immediate = match &message {
             Message::Present(_) => true,
             Message::ConfigRound(round) => !matches!(
                 round.body,
@@ -267,29 +260,30 @@ impl Scenario {
             _ => false,
         };
         let envelope = Envelope { from, to, message };
-        if from == to || (at_once && state.answered) {
+        if from == to || (immediate && state.replies_arrive) {
             self.deliver(state, envelope);
-        } else if !at_once {
+        } else if !immediate {
             let envelope = CopyOnWrite::from(envelope);
             state.network.insert(envelope.digest(), envelope);
         }
     }
 
-    /// No successor holds more than its predecessor of the same epoch.
-    fn judge(&self, state: &mut Cluster) {
+    /// Checks that no member is ahead of its predecessor in the same epoch.
+    fn check_order(&self, state: &mut Cluster) {
         for (at, node) in NODES.into_iter().enumerate() {
             let config = &state.chains[at].seat(chain_range()).expect("a replica").config;
             let Some(after) = config.after(node).map(index) else { continue };
             let same =
                 state.chains[after].seat(chain_range()).is_some_and(|it| it.config == *config);
-            let held = |at: usize| stamp_of(state.rows[at].as_ref());
-            if same && held(at) < held(after) {
-                state.wrong = Some("a successor holds more than its predecessor");
+            let stamp = |at: usize| stamp_of(state.rows[at].as_ref());
+            if same && stamp(at) < stamp(after) {
+                state.violation = Some("a member is ahead of its predecessor");
             }
         }
     }
 
-    /// The head becomes unresponsive. The increment is retried at the second member, which takes over.
+    /// The head becomes unresponsive. The increment is retried at the second member, which takes
+    /// over.
     fn head_is_lost() -> Scenario {
         Scenario { workload: Workload::retried_increment(), broken: None }
     }
@@ -310,7 +304,7 @@ impl Scenario {
     }
 
     fn explore(self) -> Option<&'static str> {
-        verdict(self.checker().spawn_dfs(), |state| state.wrong)
+        verdict(self.checker().spawn_dfs(), |state| state.violation)
     }
 }
 

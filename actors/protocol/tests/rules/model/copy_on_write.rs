@@ -1,7 +1,7 @@
 //! Copy-on-write parts of a model's state, with a cached hash.
 //!
-//! A model checker clones, compares and hashes a whole state for each step, but a step changes few of its parts. A
-//! part that is wrapped here costs those three only when it has changed.
+//! The model checker clones, compares and hashes the whole state at each step, but a step changes
+//! few parts. A wrapped part incurs those costs only when it has changed.
 
 use foldhash::quality::FixedState;
 use std::{
@@ -62,7 +62,7 @@ impl<T: PartialEq> PartialEq for CopyOnWrite<T> {
 impl<T: Eq> Eq for CopyOnWrite<T> {}
 
 #[test]
-fn change_of_a_copy_renews_its_hash_and_spares_the_original() {
+fn changing_a_copy_renews_its_hash_and_leaves_the_original() {
     let original = CopyOnWrite::from(vec![1]);
     let (before, mut copy) = (original.digest(), original.clone());
     copy.push(2);

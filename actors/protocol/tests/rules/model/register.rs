@@ -1,22 +1,20 @@
-//! Every schedule of a small cluster: three replicas, two of them coordinators, a few operations.
+//! Model of the quorum register: three replicas, two of which coordinate, and a few operations.
 //!
-//! The state machines are the production ones. The network is a set: what a coordinator asks may
-//! arrive at any later moment, any number of times, or never, so loss, duplication and reordering
-//! need no events of their own. The answer arrives at once or is lost; a copy of the question is
-//! answered again, and so late answers come. Time is abstract: whatever timer is set may fire at
-//! any moment. What a node sends itself arrives at once, and a replica's writes are durable at once.
+//! The network is a set. A coordinator's request may arrive at any later moment, any number of
+//! times, or never, so loss, duplication and reordering need no actions of their own. A reply
+//! arrives immediately or is lost; delivering the request again models a late reply. Any pending
+//! timer may fire at any moment. Local messages and writes take effect immediately.
 //!
-//! | bound | value |
+//! | limit | value |
 //! |---|---|
-//! | replicas, coordinators | 3, 2 |
-//! | rounds | up to 3 in the scenarios `retry` and `duel`, up to 2 in the others |
-//! | timers that fire | one a coordinator, none in the scenarios with three tries |
-//! | operations | see [`Scenario`]; a retry runs at the other coordinator, hedged |
+//! | rounds | 3 in the scenarios `retry` and `duel`, 2 in the others |
+//! | timers that fire | one per coordinator in `retry` and `duel`, none in the others |
+//! | operations | see [`Scenario`]; a retry is hedged to the other coordinator |
 //!
-//! Checked in every state: one stamp, one content; chosen states follow one another; what the
-//! clients were told is explained by some order (all orders are tried).
+//! Invariants: each stamp has one content, chosen states extend each other, and the clients'
+//! history is linearizable.
 //!
-//! Caveat: no crashes, and no delay between a node and its own replica: the simulation has both.
+//! Crashes and delays between a node and its local replica are left to the simulation.
 
 use super::{
     Rule, SAFE,
@@ -44,7 +42,7 @@ use simpledynamo_protocol::{
 use stateright::{Model, Property};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Replicas; the first two coordinate.
+/// The replicas. The first two also coordinate.
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const COORDINATORS: usize = 2;
 
@@ -63,25 +61,25 @@ struct Cluster {
     acceptors: Vec<CopyOnWrite<Acceptor>>,
     rows: Vec<CopyOnWrite<Option<Record>>>,
     proposers: Vec<CopyOnWrite<Proposer>>,
-    /// By a hash, so that its order does not depend on the way here.
+    /// Keyed by hash, so that the order does not depend on the path to this state.
     network: BTreeMap<u64, CopyOnWrite<Envelope>>,
 
     clients: Clients,
-    /// Of each coordinator: its latest ballot and question, and the timers that have fired.
+    /// For each coordinator: its latest ballot and query, and the number of timers fired.
     latest: Vec<(Ballot, Ask, u8)>,
-    /// Who stored each state.
+    /// Each proposed state, with the bit set of the replicas that stored it.
     votes: CopyOnWrite<BTreeMap<Stamp, (CopyOnWrite<Record>, u8)>>,
-    wrong: Option<&'static str>,
-    /// Whether what a replica says arrives in this step.
-    answered: bool,
-    /// A ballot beyond the bound was asked for.
-    beyond: bool,
+    violation: Option<&'static str>,
+    /// Whether replies arrive in this step.
+    replies_arrive: bool,
+    /// A ballot exceeded the round limit, so this state is pruned.
+    pruned: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Action {
-    Try(usize),
-    /// The message arrives; the answer arrives at once, or is lost.
+    Attempt(usize),
+    /// Delivers a message. Its immediate reply is lost unless the flag is set.
     Deliver(u64, bool),
     Wake(usize),
 }
@@ -105,7 +103,7 @@ impl Model for Scenario {
         let config = |me| Config {
             read_quorum: quorum,
             write_quorum: quorum,
-            // Any moment is late enough.
+            // A timeout may fire at any moment.
             round_timeout: Duration::ZERO,
             ..proposer_config(me, &NODES)
         };
@@ -127,18 +125,18 @@ impl Model for Scenario {
             latest: vec![(Ballot::ZERO, ask, 0); COORDINATORS],
             clients: Clients::new(&self.workload),
             votes: CopyOnWrite::default(),
-            wrong: None,
-            answered: true,
-            beyond: false,
+            violation: None,
+            replies_arrive: true,
+            pruned: false,
         }]
     }
 
     fn actions(&self, state: &Cluster, actions: &mut Vec<Action>) {
-        if state.wrong.is_some() {
+        if state.violation.is_some() {
             return;
         }
         let open = |at: &usize| !state.clients.has_reply(self.workload.attempts[*at].op);
-        actions.extend(state.clients.sendable(&self.workload).filter(open).map(Action::Try));
+        actions.extend(state.clients.sendable(&self.workload).filter(open).map(Action::Attempt));
         for hash in state.network.keys() {
             actions.push(Action::Deliver(*hash, true));
             actions.push(Action::Deliver(*hash, false));
@@ -152,12 +150,12 @@ impl Model for Scenario {
     fn next_state(&self, last: &Cluster, action: Action) -> Option<Cluster> {
         let mut state = last.clone();
         match action {
-            Action::Try(number) => self.ask(&mut state, number),
-            Action::Deliver(hash, answered) => {
+            Action::Attempt(number) => self.send_attempt(&mut state, number),
+            Action::Deliver(hash, replies_arrive) => {
                 let envelope = (*last.network[&hash]).clone();
-                state.answered = answered;
+                state.replies_arrive = replies_arrive;
                 self.deliver(&mut state, envelope);
-                state.answered = true;
+                state.replies_arrive = true;
             }
             Action::Wake(coordinator) => {
                 state.latest[coordinator].2 += 1;
@@ -165,17 +163,17 @@ impl Model for Scenario {
                 let now = Now { mono: proposer.next_wake()?, ..NOW };
                 let mut effects = Effects::new();
                 proposer.wake(now, &mut effects);
-                self.carry_out(&mut state, NODES[coordinator], effects);
+                self.apply(&mut state, NODES[coordinator], effects);
             }
         }
-        Self::forget_what_cannot_matter(&mut state);
-        (!state.beyond && state != *last).then_some(state)
+        Self::prune_network(&mut state);
+        (!state.pruned && state != *last).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(SAFE, |_, state: &Cluster| state.wrong.is_none()),
-            Property::sometimes("every operation can end", |_, state: &Cluster| {
+            Property::always(SAFE, |_, state: &Cluster| state.violation.is_none()),
+            Property::sometimes("every operation can finish", |_, state: &Cluster| {
                 state.clients.all_have_replies()
             }),
         ]
@@ -183,12 +181,12 @@ impl Model for Scenario {
 }
 
 impl Scenario {
-    fn ask(&self, state: &mut Cluster, number: usize) {
+    fn send_attempt(&self, state: &mut Cluster, number: usize) {
         let coordinator = self.workload.attempts[number].node;
         let request = state.clients.send(&self.workload, number, key());
         let mut effects = Effects::new();
         state.proposers[coordinator].request(NOW, request, &mut effects);
-        self.carry_out(state, NODES[coordinator], effects);
+        self.apply(state, NODES[coordinator], effects);
     }
 
     fn deliver(&self, state: &mut Cluster, envelope: Envelope) {
@@ -210,13 +208,13 @@ impl Scenario {
             }
             message => state.proposers[at].message(NOW, from, message, &mut effects),
         }
-        self.carry_out(state, to, effects);
+        self.apply(state, to, effects);
     }
 
-    /// Drops messages whose arrival changes nothing: questions that their coordinator has left, and
-    /// what a replica would refuse to such a coordinator. (A late refusal could still raise the
-    /// round at which a coordinator begins; that is left out.)
-    fn forget_what_cannot_matter(state: &mut Cluster) {
+    /// Drops messages that can no longer have an effect: queries that their coordinator has
+    /// abandoned, and abandoned prepares and accepts that the replica would not act on. A late
+    /// refusal could still raise the coordinator's next round; the model ignores that.
+    fn prune_network(state: &mut Cluster) {
         let Cluster { network, latest, acceptors, rows, .. } = state;
         network.retain(|_, envelope| {
             let Envelope { from, to, message } = &**envelope;
@@ -228,15 +226,15 @@ impl Scenario {
                 Message::Prepare(m) => m.ballot == ballot || m.ballot > promise,
                 Message::Accept(m) => {
                     let stamp = m.record.stamp;
-                    let news = stamp_of(stored) < Some(stamp);
-                    stamp.ballot == ballot || (stamp.ballot >= promise && news)
+                    let newer = stamp_of(stored) < Some(stamp);
+                    stamp.ballot == ballot || (stamp.ballot >= promise && newer)
                 }
                 _ => true,
             }
         });
     }
 
-    fn carry_out(&self, state: &mut Cluster, id: NodeId, effects: Effects) {
+    fn apply(&self, state: &mut Cluster, id: NodeId, effects: Effects) {
         for effect in effects {
             match effect {
                 Effect::Persist(Write::Put(_, record)) => Self::store(state, id, record),
@@ -248,7 +246,7 @@ impl Scenario {
                     let stored = (*state.rows[at]).clone();
                     let mut effects = Effects::new();
                     state.acceptors[at].begin(&key, above, stored.as_ref(), &mut effects);
-                    self.carry_out(state, id, effects);
+                    self.apply(state, id, effects);
                 }
                 Effect::Send { to, message } => self.send(state, id, to, message),
             }
@@ -258,11 +256,11 @@ impl Scenario {
     fn send(&self, state: &mut Cluster, from: NodeId, to: NodeId, mut message: Message) {
         match &mut message {
             Message::Answer(answer) => {
-                state.wrong = state.clients.receive(&self.workload, answer).or(state.wrong);
+                state.violation = state.clients.receive(&self.workload, answer).or(state.violation);
                 return;
             }
             Message::Promise(promise) if from == to => {
-                state.beyond |= promise.ballot.round > self.rounds;
+                state.pruned |= promise.ballot.round > self.rounds;
                 state.latest[index(from)].0 = promise.ballot;
             }
             Message::Query(query) => state.latest[index(from)].1 = query.ask,
@@ -274,7 +272,7 @@ impl Scenario {
                 let first =
                     state.votes.entry(record.stamp).or_insert_with(|| (record.clone().into(), 0));
                 if *first.0 != *record {
-                    state.wrong = Some("one stamp names two contents");
+                    state.violation = Some("one stamp has two contents");
                 }
             }
             _ => {}
@@ -288,7 +286,7 @@ impl Scenario {
                 | Message::NoVote(_)
         );
         let envelope = Envelope { from, to, message };
-        if from == to || (is_answer && state.answered) {
+        if from == to || (is_answer && state.replies_arrive) {
             self.deliver(state, envelope);
         } else if !is_answer {
             let envelope = CopyOnWrite::from(envelope);
@@ -307,7 +305,7 @@ impl Scenario {
             let same = (&before.datum, &before.recent) == (&next.datum, &next.recent);
             let (old, new) = (before.stamp.version, next.stamp.version);
             if new < old || (new == old && !same) {
-                state.wrong = Some("a chosen state is not contained in a later one");
+                state.violation = Some("a chosen state is not contained in a later one");
             }
             before = next.clone();
         }
@@ -345,7 +343,7 @@ impl Scenario {
     }
 
     fn explore(self) -> Option<&'static str> {
-        verdict(self.checker().spawn_bfs(), |state| state.wrong)
+        verdict(self.checker().spawn_bfs(), |state| state.violation)
     }
 }
 

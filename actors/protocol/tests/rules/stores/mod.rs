@@ -1,5 +1,5 @@
-//! Three replicas in memory that answer anti-entropy's questions as production's do: the real
-//! acceptor and digests around a map in order of position.
+//! Three in-memory replicas that answer anti-entropy requests. Each has the production acceptor and
+//! digests, and a map ordered by ring position.
 
 use crate::fixtures::{NODES, ring, row};
 use simpledynamo_protocol::{
@@ -35,12 +35,11 @@ pub fn tombstone(round: u64, version: u64, at: u64) -> Record {
     Record { datum: Datum::Tombstone { at }, ..live(round, version) }
 }
 
-/// One replica.
 pub struct Store {
     rows: BTreeMap<(u64, Key), Record>,
     pub acceptor: Acceptor,
     digests: Digests,
-    /// Rows and records an answer has room for.
+    /// Maximum rows and records per answer.
     pub rows_max: usize,
     pub records_max: usize,
 }
@@ -61,11 +60,11 @@ impl Store {
     }
 
     pub fn set(&mut self, key: &Key, new: Option<Record>) {
-        let place = (Position::of(key).prefix(), key.clone());
-        let old = self.rows.remove(&place);
+        let position = (Position::of(key).prefix(), key.clone());
+        let old = self.rows.remove(&position);
         self.digests.change(key, old.as_ref(), new.as_ref());
         if let Some(new) = new {
-            self.rows.insert(place, new);
+            self.rows.insert(position, new);
         }
     }
 
@@ -86,14 +85,14 @@ impl Store {
     }
 
     fn list(&self, ask: &message::AskList) -> Listed {
-        let most = self.rows_max.min(ask.rows as usize);
+        let limit = self.rows_max.min(ask.rows as usize);
         let (mut rows, mut next, mut last) = (Vec::new(), None, None);
         for ((prefix, key), record) in &self.rows {
             let within = (ask.from..=ask.to).contains(prefix) && ring().range_of(key) == ask.range;
             if !within {
                 continue;
             }
-            if rows.len() >= most && last != Some(*prefix) {
+            if rows.len() >= limit && last != Some(*prefix) {
                 next = Some(*prefix);
                 break;
             }
@@ -104,7 +103,6 @@ impl Store {
         Listed { ask: ask.ask, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
     }
 
-    /// What it answers, if anything.
     pub fn answer(&mut self, message: &Message) -> Option<Message> {
         match message {
             Message::AskDigests(ask) => {
@@ -116,8 +114,8 @@ impl Store {
             }
             Message::AskList(ask) => Some(self.list(ask).into()),
             Message::Fetch(ask) => {
-                let held = |key: &Key| Some((key.clone(), self.get(key)?.clone()));
-                let records = ask.keys.iter().filter_map(held).take(self.records_max).collect();
+                let entry = |key: &Key| Some((key.clone(), self.get(key)?.clone()));
+                let records = ask.keys.iter().filter_map(entry).take(self.records_max).collect();
                 Some(Records { ask: ask.ask, records }.into())
             }
             Message::Collect(ask) => {
@@ -126,19 +124,18 @@ impl Store {
                 self.persist(out);
                 None
             }
-            other => panic!("no question of anti-entropy: {other}"),
+            other => panic!("not an anti-entropy request: {other}"),
         }
     }
 }
 
-/// The three of them.
 pub type Stores = BTreeMap<NodeId, Store>;
 
 pub fn stores() -> Stores {
     [A, B, C].into_iter().map(|id| (id, Store::new(id))).collect()
 }
 
-/// Makes `ids` hold this.
+/// Stores the record at the given replicas.
 pub fn hold(stores: &mut Stores, ids: &[NodeId], key: &Key, record: &Record) {
     for id in ids {
         stores.get_mut(id).expect("one of three").set(key, Some(record.clone()));
