@@ -7,7 +7,9 @@
 //! comes back is told that it missed messages, so that it compares digests at once: a node that was
 //! merely paused could not know.
 
-use self::lines::Lines;
+mod log_filter;
+
+use self::log_filter::Lines;
 use crate::{
     bridge::BridgeSender,
     common::{clock::Clock, metrics::Metrics},
@@ -22,8 +24,6 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 use std::{collections::HashMap, sync::Arc, time::Duration};
-
-mod lines;
 
 /// How often due probes are looked for; probes themselves go out every
 /// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).

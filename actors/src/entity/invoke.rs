@@ -3,7 +3,7 @@
 //! The coordinator of the entity's key comes here through `actors/data/src/families/entities.rs`, which finds the type
 //! and the stored state.
 
-use super::{Cx, Entity, Handle, Look, Takes, bounds::bounded, guard::guarded};
+use super::{Cx, Entity, Handle, Look, Takes, catch_panic::guarded, time_limit::bounded};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{BodyForm, Handled, Handling, HandlingError, MessageType};
 use std::marker::PhantomData;

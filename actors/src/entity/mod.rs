@@ -39,14 +39,14 @@
 //! only. A state whose fields change gets a new version, see [`entity!`](crate::entity!). A message whose
 //! fields change gets a new name.
 
-mod bounds;
-mod guard;
-mod handling;
+mod catch_panic;
+mod invoke;
 pub(crate) mod outbox;
+mod time_limit;
 
-pub use guard::is_handling;
+pub use catch_panic::is_handling;
 #[doc(hidden)]
-pub use handling::{Tied, ViaHandle, ViaLook, shown};
+pub use invoke::{Tied, ViaHandle, ViaLook, shown};
 pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 
 use bytes::Bytes;
@@ -221,7 +221,7 @@ pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
 /// Where this program does not know its form.
 pub fn state<E: Entity>(seen: &SeenState) -> Result<E, String> {
     let stored = (seen.form > 0).then_some((seen.form, &seen.state[..]));
-    handling::read(stored).ok_or_else(|| {
+    invoke::read(stored).ok_or_else(|| {
         format!("{}: the state has version {}, and this program cannot read it", E::NAME, seen.form)
     })
 }

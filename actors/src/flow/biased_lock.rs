@@ -5,7 +5,7 @@
 //! somebody does, which it sees at its next record, and at each tick of its router
 //! ([`super::Recorder::rest`]). Where several threads take records down, none keeps it.
 
-use super::memory::Memory;
+use super::ring_buffer::Memory;
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
 use std::{
     cell::Cell,

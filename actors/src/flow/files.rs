@@ -11,7 +11,7 @@
 //! write.
 
 use super::{
-    line,
+    json,
     message_log::MessageLog,
     record::{Event, Record},
     recorder::Shared,
@@ -58,11 +58,11 @@ pub(super) fn spawn(
             let Some(files) = &mut files else { continue };
             text.clear();
             for record in &records {
-                line::write(record, shared.node.0, shared.incarnation, &mut text);
+                json::write(record, shared.node.0, shared.incarnation, &mut text);
             }
             if missed > 0 {
                 let lost = lost(records.last(), missed);
-                line::write(&lost, shared.node.0, shared.incarnation, &mut text);
+                json::write(&lost, shared.node.0, shared.incarnation, &mut text);
             }
             let written = if space.is_short() {
                 Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"))

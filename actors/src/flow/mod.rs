@@ -34,24 +34,24 @@
 //! dropped because of no connection are recorded when they are forgotten; those lost with a
 //! connection show as sent and never received.
 
+mod biased_lock;
 mod describe;
 pub mod files;
-mod hold;
-mod line;
-mod memory;
+mod intern;
+mod json;
 mod message_log;
-mod outgoing;
 mod packed;
 mod record;
 mod recorder;
-mod tables;
+mod ring_buffer;
 mod trace;
+mod write_queue;
 
-pub use line::VERSION;
-pub use memory::{Counts, Filter};
+pub use intern::Name;
+pub use json::VERSION;
 pub use message_log::LOG_TARGET;
 pub use packed::Draft;
 pub use record::{Actor, Cause, Event, KEY_BYTES, Place, Record, RecordId, ShortKey, request_id};
 pub use recorder::{Origin, Reader, Recorder, Twin};
-pub use tables::Name;
+pub use ring_buffer::{Counts, Filter};
 pub use trace::{Told, Trace};

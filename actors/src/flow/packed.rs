@@ -5,8 +5,8 @@
 //! are named by their places in [`Tables`], and its number is not kept: records lie in its order.
 
 use super::{
+    intern::{Name, Tables},
     record::{Actor, Event, Place, Record, ShortKey},
-    tables::{Name, Tables},
 };
 use simpledynamo_protocol::{
     record::{

@@ -1,12 +1,12 @@
 //! One flow record: something that happened at a node, in a fixed size.
 //!
 //! A record is `Copy` and holds no pointer to what a request owns, so that taking one down allocates
-//! nothing and the memory of recent ones pins no buffers. As JSON it is a line, [`super::line`].
+//! nothing and the memory of recent ones pins no buffers. As JSON it is a line, [`super::json`].
 //!
 //! Caveat: of a key longer than [`KEY_BYTES`] only the beginning is kept, with its length and a
 //! CRC-32 of the whole: two keys that are equal in all three count as one.
 
-use super::tables::Name;
+use super::intern::Name;
 use serde::{Deserialize, Serialize};
 pub use simpledynamo_protocol::message::Actor;
 use simpledynamo_protocol::{

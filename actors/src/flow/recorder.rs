@@ -20,15 +20,15 @@
 //! - That replicas agree on a read of their router: the reply says it, with `type` and stamp.
 
 use super::{
+    biased_lock::{self, Hold, Kept},
     files,
-    hold::{self, Hold, Kept},
-    memory::{ANCHOR_EVERY, Counts, Filter, Memory},
+    intern::Name,
     message_log::{self, MessageLog},
-    outgoing::Outgoing,
     packed::{Draft, Packed},
     record::{Cause, Event, Record, RecordId, ShortKey},
-    tables::Name,
+    ring_buffer::{ANCHOR_EVERY, Counts, Filter, Memory},
     trace::{Told, Trace},
+    write_queue::Outgoing,
 };
 use crate::{
     common::clock::Clock,
@@ -275,7 +275,7 @@ impl Recorder {
     /// occasion.
     pub fn rest(&self) {
         if self.is_on() {
-            hold::compact();
+            biased_lock::compact();
         }
     }
 
@@ -511,7 +511,7 @@ impl Reader {
         let records = shared.memory.lock().filtered(filter, shared.incarnation);
         let mut out = Vec::new();
         for record in &records {
-            super::line::write(record, shared.node.0, shared.incarnation, &mut out);
+            super::json::write(record, shared.node.0, shared.incarnation, &mut out);
         }
         out
     }
@@ -525,7 +525,7 @@ impl Reader {
         let records = shared.memory.lock().select(most, wanted);
         let mut out = Vec::new();
         for record in &records {
-            super::line::write(record, shared.node.0, shared.incarnation, &mut out);
+            super::json::write(record, shared.node.0, shared.incarnation, &mut out);
         }
         out
     }

@@ -1,17 +1,17 @@
 //! What a recorder keeps: recent records in a ring of bounded size.
 //!
 //! The node's thread takes them down, and those of shards, where it has some; http reads now and then:
-//! [`super::hold`].
+//! [`super::biased_lock`].
 //!
 //! A record is first put down beside the ring and moved there with others of its time
 //! ([`STAGED_MAX`]): the place in the ring has left the caches since it was last used.
 
 use super::{
-    line,
-    outgoing::{Outgoing, OutgoingCounts},
+    intern::{Name, Tables},
+    json,
     packed::{self, Draft, Packed},
     record::{Event, Record, ShortKey},
-    tables::{Name, Tables},
+    write_queue::{Outgoing, OutgoingCounts},
 };
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{collections::BTreeSet, sync::Arc};
@@ -275,12 +275,12 @@ impl Memory {
     pub(super) fn dump(&mut self, node: NodeId, incarnation: u64, crash: &mut Record) -> Vec<u8> {
         let mut out = Vec::new();
         for record in self.select(usize::MAX, |_| true) {
-            line::write(&record, node.0, incarnation, &mut out);
+            json::write(&record, node.0, incarnation, &mut out);
         }
         crash.seq = self.seq + 1;
         crash.event = Event::Crash;
         crash.wall = self.offset.wrapping_add(crash.mono);
-        line::write(crash, node.0, incarnation, &mut out);
+        json::write(crash, node.0, incarnation, &mut out);
         out
     }
 }

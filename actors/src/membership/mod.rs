@@ -13,9 +13,9 @@
 //! It also exchanges [`conditions`](crate::common::peer_status) with every peer.
 
 mod availability;
-mod exchange;
+mod status_exchange;
 
-pub use exchange::Exchange;
+pub use status_exchange::Exchange;
 
 use availability::Looks;
 

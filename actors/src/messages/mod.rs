@@ -7,10 +7,10 @@
 
 mod batch;
 pub mod errors;
-mod inside;
+mod internal;
 
 pub use batch::{MessageBatch, MessageBatcher};
-pub use inside::*;
+pub use internal::*;
 pub use simpledynamo_protocol::routing::Verdict;
 
 use crate::{

@@ -23,18 +23,18 @@
 
 pub mod anti_entropy;
 mod chain;
-mod front;
-mod inventory;
+mod handle;
 mod listing;
 mod overlay;
 mod protocol;
 mod queue;
+mod startup_scan;
 pub mod timer_index;
 pub mod watchers;
 mod writer;
 
 pub use chain::Chains;
-pub use front::Front;
+pub use handle::Front;
 pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
 pub use writer::{Watch, Writer};

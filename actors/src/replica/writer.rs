@@ -10,11 +10,11 @@
 //! Listings and digests are answered here, too, after the commit of what came before them.
 
 use super::{
-    Committed, Out, Replica, inventory, listing,
+    Committed, Out, Replica, listing,
     overlay::{BatchRows, Overlay},
     protocol::ReplicaProtocol,
     queue::{Queue, QueueReceiver, Shared, Work},
-    waited,
+    startup_scan, waited,
 };
 use crate::{
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, threads::claim_thread},
@@ -126,7 +126,7 @@ impl Writer {
         fatal: Fatal,
         watch: Watch,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
-        let digests = inventory::read(&*store, ring.clone(), &watch.due)?;
+        let digests = startup_scan::read(&*store, ring.clone(), &watch.due)?;
         let (queue, shared, intake) = Queue::new(voice.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {

@@ -44,16 +44,16 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-mod apart;
 mod coordinators;
-mod finished;
 mod pool;
 mod reads;
 pub mod scan;
+mod siblings;
 mod statistics;
 mod trace;
+mod watermarks;
 
-pub use apart::RouterPart;
+pub use siblings::RouterPart;
 
 /// How often time-outs are checked. A retry is late by half of it on average.
 const TICK: Duration = Duration::from_millis(5);

@@ -1,10 +1,8 @@
 //! Peers whose addresses are names or change, and secrets that change.
 
-use super::{
-    super::{BridgeHandle, PeerIdentity, net::Net},
-    support::*,
-};
+use super::support::*;
 use crate::{
+    bridge::{BridgeHandle, PeerIdentity, net::Net},
     flow::Cause,
     settings::{Peer, Settings, address::Address},
 };

@@ -1,8 +1,8 @@
 //! Tests of the bridge: its bytes, and its behaviour over a network in memory and over TCP.
 
+mod addresses;
 mod codec;
 mod connections;
 mod golden;
-mod places;
-mod strangers;
 mod support;
+mod unauthenticated;

@@ -1,14 +1,15 @@
 //! Whoever is no peer: bounded memory, a closed connection, and the peers are served as before.
 
-use super::{
-    super::{
+use super::support::*;
+use crate::{
+    bridge::{
         Sent,
         handshake::HandshakeError,
         hello::{Credentials, MAGIC, Refusal},
     },
-    support::*,
+    common::open_files::UNPROVEN_MAX,
+    flow::Cause,
 };
-use crate::{common::open_files::UNPROVEN_MAX, flow::Cause};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 

@@ -22,10 +22,10 @@
 //! Caveat: `requests` and `coordinators` are divided evenly: where one key takes all the load, only its
 //! shard's part counts.
 
-mod pulse;
+mod heartbeat;
 
-pub(crate) use pulse::BEAT;
-pub use pulse::Pulse;
+pub(crate) use heartbeat::BEAT;
+pub use heartbeat::Pulse;
 
 use actix::{Actor, AsyncContext, Context, fut::wrap_future};
 use simpledynamo_protocol::{message::Message, ring::Position};

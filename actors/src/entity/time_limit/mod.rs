@@ -7,9 +7,9 @@
 //!
 //! Caveats. A thread that was given up goes on until its handler returns. A message that was always quick and then
 //! does not end holds up the thread that trusted it; other nodes get the message as one in doubt, and do not trust it.
-//! [`watch`](self::watch) has the log say so.
+//! [`watch`](self::watchdog) has the log say so.
 
-mod watch;
+mod watchdog;
 
 use crate::common::log_limit::LogLimiter;
 use simpledynamo_data::entity::{
@@ -24,7 +24,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use watch::WatchedHandler;
+use watchdog::WatchedHandler;
 
 /// For so long a handler may hold up a thread of its node.
 const SHARED_MAX: Duration = Duration::from_millis(50);

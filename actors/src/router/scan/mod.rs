@@ -10,6 +10,8 @@
 //! Caveat: pages are cut at the leading 64 bits of positions. A key whose prefix is that of a node's
 //! position (one in 2⁶¹ for five nodes) and that belongs to the range after it is not listed.
 
+mod export;
+
 use crate::{
     bridge::BridgeSender,
     common::{clock::Clock, shards::Shards},
@@ -31,8 +33,6 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::sync::oneshot;
-
-mod chosen;
 
 /// How often it is looked which questions are over, and which to ask again.
 const TICK: Duration = Duration::from_millis(100);
