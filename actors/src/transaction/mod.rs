@@ -3,43 +3,43 @@
 //! Transactions of one node at the same keys go one after the other. Those of different nodes may get in each
 //! other's way; then one of them is refused at a key and runs again after a moment that grows.
 
+mod cleanup;
+mod compute;
+mod driver;
+mod key_locks;
+mod single_key;
+
 use crate::{
     common::{clock::Clock, shards::Shards},
-    messages::{Completed, Execute, Verdict, errors},
+    messages::Execute,
 };
 use actix::Recipient;
 use bytes::Bytes;
-use futures::future::join_all;
+use compute::LONG_SCRIPTS_MAX;
+use key_locks::Turns;
 use simpledynamo_data::{
-    commands::execution::{STEPS_ALONE, STEPS_BETWEEN},
     common::{args::Failure, splitmix},
-    dispatch::table,
-    frame::Frame,
-    operation::{Command, Context, Reply},
+    operation::Context,
     value::{
         Key,
         database::Database,
-        intent::{LockedKey, TxnId, TxnReply},
+        intent::{LockedKey, TxnId},
     },
 };
 use simpledynamo_protocol::{
     ring::NodeId,
-    time::{Now, WallMillis},
-    transaction::{
-        self, Done, KeyAnswer, KeyReads, Obstacle, Patience, REMEMBERED, Registers, TxnResult,
-        TxnWork,
-    },
+    time::WallMillis,
+    transaction::{self, KeyReads, REMEMBERED, TxnResult},
 };
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     pin::pin,
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 use tokio::{
-    sync::{Mutex, OwnedMutexGuard, Semaphore, oneshot},
+    sync::Semaphore,
     time::{Instant, timeout},
 };
 
@@ -49,38 +49,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const NO_TURN: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
-/// The longest pause between two tries, milliseconds.
-const PAUSE_MAX: u64 = 32;
-/// For so long marks are gathered, to be removed from a key by one write.
-const MARKS_GATHERED: Duration = Duration::from_millis(100);
-/// Commit markers and refusals that wait for their removal. The sweep finds further ones later.
-const TO_FORGET_MAX: usize = 65_536;
-/// Long scripts that run at the same time. Each can take a core and some 250 MiB.
-const LONG_SCRIPTS_MAX: usize = 2;
-/// Time for all executions of one transaction. A script is restarted for keys that it did not declare.
-const COMPUTE_MAX: Duration = Duration::from_secs(15);
-
-/// Who is at which key: one transaction of this node at a time.
-#[derive(Default)]
-struct Turns(RefCell<BTreeMap<Key, Arc<Mutex<()>>>>);
-
-impl Turns {
-    /// Waits until nobody else of this node is at these keys, which come in their order.
-    async fn take(&self, keys: &[Key]) -> Vec<OwnedMutexGuard<()>> {
-        let mut taken = Vec::with_capacity(keys.len());
-        for key in keys {
-            let turn = self.0.borrow_mut().entry(key.clone()).or_default().clone();
-            taken.push(turn.lock_owned().await);
-        }
-        taken
-    }
-
-    /// Forgets keys at which nobody is.
-    fn tidy(&self) {
-        self.0.borrow_mut().retain(|_, turn| Arc::strong_count(turn) > 1);
-    }
-}
-
 /// Who makes transactions at a node. Names of runs tell them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Maker {
@@ -131,21 +99,7 @@ pub struct AtomicCommand {
     pub keep: bool,
 }
 
-/// One transaction's way to the keys.
-struct KeyWay {
-    shared: Rc<Making>,
-    keep: bool,
-    until: Instant,
-    /// Time that the transaction's commands have been executing.
-    computed: Cell<Duration>,
-}
-
 impl Making {
-    fn way(self: &Rc<Self>, keep: bool, patience: Duration) -> KeyWay {
-        let until = Instant::now() + patience;
-        KeyWay { shared: self.clone(), keep, until, computed: Cell::default() }
-    }
-
     /// The next name. Its second number is the time, and always more than the last one was; with the node, the maker and
     /// the time of its start that is a name of its own.
     fn next_name(&self) -> TxnId {
@@ -161,125 +115,6 @@ impl Making {
         let rolled = splitmix::next(&mut state);
         self.dice.set(state);
         rolled
-    }
-
-    /// Removes marks, for as long as some of their keys do not answer and might.
-    async fn forget(self: Rc<Self>, marks: Vec<(Key, TxnId)>) {
-        let way = self.way(false, REMEMBERED);
-        let (mut left, mut tries) = (marks, 0);
-        while !left.is_empty() && way.pause(tries).await {
-            left = transaction::forget(&way, left).await;
-            tries += 1;
-        }
-    }
-}
-
-impl Registers for KeyWay {
-    async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let ends = asks.into_iter().map(|(key, command)| {
-            let read = command.is_read();
-            let end = errors::check_key(&key).map(|()| self.start(key, command));
-            async move {
-                match end {
-                    Ok(end) => answer(end.await.ok(), read),
-                    Err(text) => KeyAnswer::NotApplied(text),
-                }
-            }
-        });
-        join_all(ends).await
-    }
-
-    async fn compute(&self, work: TxnWork) -> Done {
-        if self.computed.get() > COMPUTE_MAX {
-            // A script fails without steps. Other commands need none.
-            return work.carry_out(0);
-        }
-        let began = Instant::now();
-        let done = work.carry_out(STEPS_BETWEEN);
-        self.computed.set(self.computed.get() + began.elapsed());
-        if !done.takes_too_long() {
-            return done;
-        }
-        // A slow handler of an entity has a thread of its own, and this one only waits for it.
-        let spec = work.args.first().and_then(|name| table::find(name));
-        let is_entity = spec.is_some_and(|spec| spec.group == "entity");
-        let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
-        let began = Instant::now();
-        let alone = tokio::task::spawn_blocking(move || work.carry_out(STEPS_ALONE)).await;
-        if !is_entity {
-            self.computed.set(self.computed.get() + began.elapsed());
-        }
-        alone.unwrap_or(done)
-    }
-
-    fn name(&self) -> TxnId {
-        self.shared.next_name()
-    }
-
-    async fn pause(&self, tries: u32) -> bool {
-        let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
-        tokio::time::sleep(Duration::from_micros(self.shared.roll() % most)).await;
-        Instant::now() < self.until
-    }
-
-    fn now(&self) -> Now {
-        self.shared.clock.now()
-    }
-
-    fn forget_later(&self, run: TxnId, keys: Vec<Key>) {
-        let mut scheduled = self.shared.to_forget.borrow_mut();
-        let mut marks: Vec<_> = keys.into_iter().map(|key| (key, run)).collect();
-        marks.retain(|mark| scheduled.len() < TO_FORGET_MAX && scheduled.insert(mark.clone()));
-        if marks.is_empty() {
-            return;
-        }
-        let shared = self.shared.clone();
-        tokio::task::spawn_local(async move {
-            // Twice the time, since a helper may come late.
-            tokio::time::sleep(2 * REMEMBERED).await;
-            shared.clone().forget(marks.clone()).await;
-            let mut scheduled = shared.to_forget.borrow_mut();
-            for mark in &marks {
-                scheduled.remove(mark);
-            }
-        });
-    }
-
-    fn forget_soon(&self, run: TxnId, keys: &[Key]) {
-        let mut marks = self.shared.marks.borrow_mut();
-        let is_first = marks.is_empty();
-        marks.extend(keys.iter().map(|key| (key.clone(), run)));
-        if is_first {
-            let shared = self.shared.clone();
-            tokio::task::spawn_local(async move {
-                tokio::time::sleep(MARKS_GATHERED).await;
-                let marks = shared.marks.take();
-                shared.forget(marks).await;
-            });
-        }
-    }
-}
-
-impl KeyWay {
-    fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
-        let (reply, end) = oneshot::channel();
-        let keep = self.keep;
-        self.shared.execute.do_send(Execute { key, command, keep, reply });
-        end
-    }
-}
-
-fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
-    let told = |end| errors::told(end, read).err().unwrap_or_default();
-    match end {
-        Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
-            KeyAnswer::Word(*word)
-        }
-        Some(Completed { verdict: Verdict::Reply(reply), .. }) => KeyAnswer::Reply(reply),
-        None | Some(Completed { verdict: Verdict::Unknown, .. }) if !read => {
-            KeyAnswer::Unknown(told(end))
-        }
-        end => KeyAnswer::NotApplied(told(end)),
     }
 }
 
@@ -385,89 +220,4 @@ impl Transactions {
             transaction::recover(&self.0.way(false, PATIENCE), key, held, run).await;
         }
     }
-
-    /// Executes a command on one key, whatever transactions are there.
-    ///
-    /// # Errors
-    /// An error for the client.
-    pub async fn ask(
-        &self,
-        key: &Key,
-        command: Command,
-        (context, keep): (Context, bool),
-        known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let read = command.is_read();
-        let end = self.0.way(keep, PATIENCE).start(key.clone(), command.clone()).await.ok();
-        match errors::told(end, read)? {
-            Reply::Word(word) => self.go_on(key, &command, *word, (context, keep), known).await,
-            reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
-        }
-    }
-
-    /// Goes on with a command on one key whose coordinator had a word for this node in place of a reply.
-    ///
-    /// # Errors
-    /// An error for the client.
-    pub async fn go_on(
-        &self,
-        key: &Key,
-        command: &Command,
-        word: TxnReply,
-        (context, keep): (Context, bool),
-        known: impl FnOnce(&[Key]) + 'static,
-    ) -> Result<TxnResult, Failure> {
-        let way = self.0.way(keep, PATIENCE);
-        let (mut word, mut patience) = (word, Patience::default());
-        for tries in 1.. {
-            let other = match word {
-                TxnReply::Busy { run, first } => {
-                    let in_the_way = vec![Obstacle { key: key.clone(), run, first }];
-                    if !patience.wait(&way, tries, in_the_way).await {
-                        return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
-                    }
-                    None
-                }
-                TxnReply::Needs(other) => Some(Some(other)),
-                TxnReply::Alone => Some(None),
-                _ => return Err("ERR a key told something that nobody asked".into()),
-            };
-            if let Some(other) = other {
-                let whole = with_more_keys(key, command, other, context, keep)?;
-                return self.execute(whole, known).await;
-            }
-            let mut answers = way.ask(vec![(key.clone(), command.clone())]).await;
-            match answers.pop() {
-                Some(KeyAnswer::Word(next)) => word = next,
-                Some(KeyAnswer::Reply(reply)) => {
-                    let reply = Frame::from(reply);
-                    return Ok(TxnResult { reply, committed: None, published: Vec::new() });
-                }
-                Some(KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text)) => return Err(text),
-                None => break,
-            }
-        }
-        Err(Failure::default())
-    }
-}
-
-/// A command on one key that turned out to need others.
-fn with_more_keys(
-    key: &Key,
-    command: &Command,
-    other: Option<Key>,
-    context: Context,
-    keep: bool,
-) -> Result<AtomicCommand, Failure> {
-    let Command::Call(call) = command else {
-        return Err("ERR the command needs another key".into());
-    };
-    let args = call.args().ok_or("ERR the arguments cannot be read")?;
-    // The coordinator knows the client's names only.
-    let database = Database::of(key).0;
-    let mut keys = vec![key.clone()];
-    keys.extend(other.map(|name| database.key(&name)));
-    keys.sort_unstable();
-    keys.dedup();
-    Ok(AtomicCommand { args, database, keys, context, keep })
 }
