@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Long scripts that run at the same time. Each can take a core and some 250 MiB.
 pub(super) const LONG_SCRIPTS_MAX: usize = 2;
 /// Time for all executions of one transaction. A script is restarted for keys that it did not declare.
-const COMPUTE_MAX: Duration = Duration::from_secs(15);
+pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 
 impl KeyWay {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> Done {

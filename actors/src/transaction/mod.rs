@@ -8,6 +8,8 @@ mod compute;
 mod driver;
 mod key_locks;
 mod single_key;
+#[cfg(test)]
+mod tests;
 
 use crate::{
     common::{clock::Clock, shards::Shards},

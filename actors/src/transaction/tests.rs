@@ -1,0 +1,105 @@
+//! Tests of the limits on scripts.
+
+use super::{Maker, PATIENCE, Transactions, compute::COMPUTE_MAX, driver::KeyWay};
+use crate::{common::clock::Clock, messages::Execute};
+use actix::{Actor, AsyncContext, Handler};
+use futures::future::poll_immediate;
+use simpledynamo_data::{frame::Frame, operation::Context, value::database::Database};
+use simpledynamo_protocol::{ring::NodeId, transaction};
+use std::sync::mpsc;
+use tokio::sync::oneshot;
+
+const SHORT_SCRIPT: &str = "return 1";
+/// Exceeds the budget of the node's thread.
+const LONG_SCRIPT: &str = "for i = 1, 2500000 do end return 1";
+
+/// Stands in for the router, which scripts without keys do not use.
+struct UnusedRouter;
+
+impl Actor for UnusedRouter {
+    type Context = actix::Context<Self>;
+}
+
+impl Handler<Execute> for UnusedRouter {
+    type Result = ();
+
+    fn handle(&mut self, _: Execute, _: &mut Self::Context) {}
+}
+
+/// Runs a test with one blocking thread, so that blocking tasks run in the order of their spawning.
+fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().max_blocking_threads(1).build().unwrap();
+    let router = actix::Context::<UnusedRouter>::new().address().recipient();
+    let transactions = Transactions::new(NodeId(1), router.into(), Clock::system(), Maker::Clients);
+    runtime.block_on(test(transactions));
+}
+
+/// Queues a task that occupies the blocking thread until the sender is dropped. The receiver
+/// reports that the task has started.
+fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
+    let ((release, released), (start, started)) = (mpsc::channel(), oneshot::channel());
+    tokio::task::spawn_blocking(move || {
+        let _ = start.send(());
+        let _ = released.recv();
+    });
+    (release, started)
+}
+
+/// Executes a script within the limits of `way`. Returns whether it ran to its end.
+async fn completes(way: &KeyWay, script: &'static str) -> bool {
+    let args = ["EVAL".into(), script.into(), "0".into()];
+    let context = Context::new(0, 1024 * 1024);
+    let result = transaction::execute(way, &args, Database::ZERO, [].into_iter(), context, 0).await;
+    result.is_ok_and(|result| result.reply == Frame::Int(1))
+}
+
+#[test]
+fn a_third_long_script_waits_until_one_of_two_has_ended() {
+    with_one_blocking_thread(async |transactions| {
+        let ways = [(); 3].map(|()| transactions.0.way(false, PATIENCE));
+        let mut scripts = ways.each_ref().map(|way| Box::pin(completes(way, LONG_SCRIPT)));
+        let (before, _) = block_thread();
+        for script in &mut scripts {
+            assert_eq!(poll_immediate(script).await, None);
+        }
+        // Every script that was allowed to start is queued ahead of this task.
+        let (after, reached) = block_thread();
+        drop(before);
+        reached.await.unwrap();
+        let [first, second, mut third] = scripts;
+        assert_eq!(poll_immediate(first).await, Some(true));
+        assert_eq!(poll_immediate(second).await, Some(true));
+        assert_eq!(poll_immediate(&mut third).await, None, "three long scripts were started");
+        drop(after);
+        assert!(third.await);
+    });
+}
+
+#[test]
+fn a_restart_fails_once_short_executions_have_used_up_the_time_limit() {
+    with_one_blocking_thread(async |transactions| {
+        let way = transactions.0.way(false, PATIENCE);
+        way.computed.set(COMPUTE_MAX);
+        assert!(completes(&way, SHORT_SCRIPT).await);
+        assert!(!completes(&way, SHORT_SCRIPT).await);
+        let other = transactions.0.way(false, PATIENCE);
+        assert!(completes(&other, SHORT_SCRIPT).await, "each transaction has its own limit");
+    });
+}
+
+#[cfg(feature = "harness")]
+#[test]
+fn time_on_the_blocking_thread_counts_toward_the_time_limit() {
+    with_one_blocking_thread(async |transactions| {
+        tokio::time::pause();
+        let way = transactions.0.way(false, PATIENCE);
+        let (blocked, _) = block_thread();
+        let mut script = Box::pin(completes(&way, LONG_SCRIPT));
+        assert_eq!(poll_immediate(&mut script).await, None);
+        tokio::time::advance(COMPUTE_MAX + std::time::Duration::from_secs(1)).await;
+        drop(blocked);
+        assert!(script.await);
+        assert!(!completes(&way, SHORT_SCRIPT).await);
+    });
+}
