@@ -1,43 +1,42 @@
-//! A gate for log lines that can repeat without an end: a few pass at once, then one now and then, with how many
-//! were left out. A stranger who rings a thousand times a second must not fill the disk, nor a peer that comes and
-//! goes for days.
+//! Rate limit for repeating log lines, so that a flood of bad connections or a flapping peer cannot
+//! fill the disk. After a short burst, one line per interval is logged, with the number of
+//! suppressed lines.
 
 use parking_lot::Mutex;
 use std::{panic::Location, time::Duration};
 use tokio::time::Instant;
 
-/// In the long run at most one line a gate in this time.
+/// The sustained rate: one line per limiter in this time.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
-/// One kind of line.
+/// Limits one kind of log line.
 #[derive(Default)]
 pub struct LogLimiter {
-    /// How far the lines that passed may be ahead of that pace.
+    /// The burst allowance, as time by which lines may run ahead of the sustained rate.
     ahead: Duration,
-    passed: Mutex<Passed>,
+    passed: Mutex<LimiterState>,
 }
 
 #[derive(Default)]
-struct Passed {
-    /// When the next line would pass if none were allowed ahead.
+struct LimiterState {
+    /// When the next line is due at the sustained rate.
     due: Option<Instant>,
     left_out: u64,
 }
 
 impl LogLimiter {
-    /// A gate for events that are news one by one, such as a peer's coming and going: so many lines pass at once.
+    /// A limiter that allows a burst of this many lines.
     #[must_use]
     pub fn of(lines: u32) -> LogLimiter {
         LogLimiter { ahead: LINE_EVERY * lines.saturating_sub(1), ..LogLimiter::default() }
     }
 
-    /// Logs a warning of the calling module unless one was logged a short time ago.
+    /// Logs a warning with the caller's module as its target, unless the limit is reached.
     #[track_caller]
     pub fn warn(&self, line: impl FnOnce() -> String) {
         self.log(log::Level::Warn, Location::caller(), line);
     }
 
-    /// The same for what is nothing to worry about.
     #[track_caller]
     pub fn info(&self, line: impl FnOnce() -> String) {
         self.log(log::Level::Info, Location::caller(), line);
@@ -48,12 +47,12 @@ impl LogLimiter {
             let module = module(caller.file());
             match left_out {
                 0 => log::log!(target: &module, level, "{}", line()),
-                n => log::log!(target: &module, level, "{} ({n} lines like it left out)", line()),
+                n => log::log!(target: &module, level, "{} ({n} similar lines suppressed)", line()),
             }
         }
     }
 
-    /// How many were left out, if this one passes.
+    /// Returns the number of suppressed lines if this line may be logged.
     fn pass(&self, now: Instant) -> Option<u64> {
         let mut passed = self.passed.lock();
         let due = passed.due.unwrap_or(now);
@@ -66,7 +65,7 @@ impl LogLimiter {
     }
 }
 
-/// The module of a source file, as log records name it.
+/// The log target for a source file.
 fn module(file: &str) -> String {
     let (package, file) = file.rsplit_once("src/").unwrap_or(("", file));
     let package = if package.ends_with("actors/") { "simpledynamo_actors" } else { "simpledynamo" };
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_of_the_module_that_speaks() {
+    fn the_log_target_is_the_calling_module() {
         assert_eq!(module(file!()), module_path!().trim_end_matches("::tests"));
         assert_eq!(module("actors/src/replica/mod.rs"), "simpledynamo_actors::replica");
         assert_eq!(module("/anywhere/src/resp/server.rs"), "simpledynamo::resp::server");
@@ -87,18 +86,18 @@ mod tests {
 
     #[test]
     fn one_line_passes_and_the_others_are_counted() {
-        let (gate, start) = (LogLimiter::default(), Instant::now());
-        assert_eq!(gate.pass(start), Some(0));
-        assert_eq!(gate.pass(start + LINE_EVERY / 2), None);
-        assert_eq!(gate.pass(start + LINE_EVERY / 2), None);
-        assert_eq!(gate.pass(start + LINE_EVERY), Some(2));
-        assert_eq!(gate.pass(start + LINE_EVERY), None);
+        let (limiter, start) = (LogLimiter::default(), Instant::now());
+        assert_eq!(limiter.pass(start), Some(0));
+        assert_eq!(limiter.pass(start + LINE_EVERY / 2), None);
+        assert_eq!(limiter.pass(start + LINE_EVERY / 2), None);
+        assert_eq!(limiter.pass(start + LINE_EVERY), Some(2));
+        assert_eq!(limiter.pass(start + LINE_EVERY), None);
     }
 
     #[test]
-    fn some_pass_at_once_and_no_more_in_the_long_run() {
-        let (gate, start) = (LogLimiter::of(3), Instant::now());
-        let passed = |at| gate.pass(at).is_some();
+    fn a_burst_passes_and_then_the_sustained_rate_applies() {
+        let (limiter, start) = (LogLimiter::of(3), Instant::now());
+        let passed = |at| limiter.pass(at).is_some();
         assert_eq!([0; 5].map(|_| passed(start)), [true, true, true, false, false]);
         let later = (0..1_000).filter(|n| passed(start + LINE_EVERY * *n / 10)).count();
         assert_eq!(later, 99);

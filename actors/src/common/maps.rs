@@ -1,10 +1,9 @@
-//! Maps whose hash is quick.
+//! Hash maps with a fast hasher.
 //!
-//! A write looks a dozen times for its key, and SipHash took a twentieth of all instructions. Clients choose the keys:
-//! each map has a random seed, so that they do not choose the places, too.
+//! A write looks its key up a dozen times, and SipHash would cost 5 % of all instructions. Clients
+//! choose the keys, so each map has a random seed against hash flooding.
 
 use foldhash::quality::RandomState;
 use std::collections::HashMap;
 
-/// A map whose order means nothing.
-pub(crate) type QuickMap<K, V> = HashMap<K, V, RandomState>;
+pub(crate) type FastMap<K, V> = HashMap<K, V, RandomState>;

@@ -1,14 +1,12 @@
-//! What a node counts about itself: per-node handles to plain atomics, read by whoever shows them.
+//! Metrics: a node's counters and histograms, as relaxed atomics.
 //!
-//! Counting costs a few relaxed additions and never waits. A [`Histogram`] has fixed buckets, eight to
-//! each power of two, so that it takes the same memory after a week as after a second, and any two
-//! readings of it can be subtracted: a quantile of the last seconds is that of a difference. Nothing
-//! here is global: a simulation runs many nodes in one process, each with [`Metrics`] of its own.
+//! A [`Histogram`] has eight fixed buckets per power of two. Its memory is constant, and
+//! subtracting two snapshots gives the quantiles of the interval between them. Nothing is global,
+//! because a simulation runs many nodes in one process.
 //!
-//! Caveats. A reading is not one moment: counters move while they are read. A quantile is the upper end
-//! of its bucket, so up to an eighth too large. Which round is a write-back is told from the
-//! versions that travel ([`RoundWatch`]): under two coordinators that fight for a key, one may be counted
-//! as fast.
+//! Caveats. A snapshot is not atomic. A quantile is the upper bound of its bucket, so it is up to
+//! an eighth too large. [`RoundClassifier`] infers write-backs from versions, and may count one as
+//! a fast round when two coordinators compete for a key.
 
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
@@ -23,14 +21,14 @@ use std::{
     time::Duration,
 };
 
-/// Buckets of a power of two.
+/// Buckets per power of two.
 const STEPS: u64 = 8;
-/// The largest number told apart: as microseconds 71 minutes.
+/// Larger values are clamped to this: 71 minutes in microseconds.
 const LARGEST: u64 = u32::MAX as u64;
-/// Buckets of a histogram: the numbers below eight, then eight for each of 29 powers.
+/// One bucket for each value below eight, then eight for each of 29 powers of two.
 pub const BUCKETS: usize = 240;
 
-/// The commands told apart, as the register has them.
+/// The command labels: the register's own operations, then the command groups.
 pub const COMMANDS: [&str; 31] = [
     "get",
     "set",
@@ -65,37 +63,32 @@ pub const COMMANDS: [&str; 31] = [
     "entity",
     "transactions",
 ];
-/// Where the groups begin in [`COMMANDS`].
+/// The index of the first group in [`COMMANDS`].
 const GROUPS: usize = 18;
-/// How an operation may end.
+/// The outcome labels.
 pub const OUTCOMES: [&str; 4] = ["ok", "error", "not_applied", "unknown"];
-/// The kinds of rounds: a read of all replicas; a write under a ballot owned already; a write that had to
-/// get a ballot first; a state written again so that a quorum holds it.
+/// The round labels: a quorum read, a write under an owned ballot, a write that needs a prepare
+/// phase first, and a write-back of an existing state to a quorum.
 pub const ROUNDS: [&str; 4] = ["read", "fast", "prepare", "write_back"];
 
-/// A counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// One more.
     pub fn increment(&self) {
         self.add(1);
     }
 
-    /// So many more.
     pub fn add(&self, more: usize) {
         self.0.fetch_add(more as u64, Ordering::Relaxed);
     }
 
-    /// So many so far.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A distribution of whole numbers.
 #[derive(Debug)]
 pub struct Histogram {
     buckets: Box<[AtomicU64]>,
@@ -110,7 +103,6 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts one number.
     pub fn record(&self, number: u64) {
         if let Some(bucket) = self.buckets.get(bucket_of(number)) {
             bucket.fetch_add(1, Ordering::Relaxed);
@@ -118,16 +110,15 @@ impl Histogram {
         }
     }
 
-    /// Counts a time, in microseconds.
+    /// Records a duration in microseconds.
     pub fn record_time(&self, time: Duration) {
         self.record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX).min(LARGEST));
     }
 
-    /// What was counted so far.
     #[must_use]
-    pub fn read(&self) -> Reading {
+    pub fn read(&self) -> HistogramSnapshot {
         let buckets = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect();
-        Reading { buckets, sum: self.sum.load(Ordering::Relaxed) }
+        HistogramSnapshot { buckets, sum: self.sum.load(Ordering::Relaxed) }
     }
 }
 
@@ -139,11 +130,11 @@ fn bucket_of(number: u64) -> usize {
         let power = u64::from(number.ilog2());
         (power - 2) * STEPS + ((number >> (power - 3)) & (STEPS - 1))
     };
-    // Below BUCKETS, since no number is above LARGEST.
+    // Less than `BUCKETS`, because the number is clamped to `LARGEST`.
     usize::try_from(bucket).unwrap_or(BUCKETS - 1)
 }
 
-/// The smallest number of a bucket.
+/// The smallest value in a bucket.
 fn lower_end(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     if bucket < STEPS {
@@ -153,47 +144,43 @@ fn lower_end(bucket: usize) -> u64 {
     (STEPS + bucket % STEPS) << (power - 3)
 }
 
-/// A histogram as it was when it was read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reading {
+pub struct HistogramSnapshot {
     buckets: Vec<u64>,
-    /// Of all numbers.
     pub sum: u64,
 }
 
-impl Reading {
-    /// How many numbers.
+impl HistogramSnapshot {
     #[must_use]
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// How many numbers below `limit`, a power of two.
+    /// The number of values below `limit`, which must be a power of two.
     #[must_use]
     pub fn below(&self, limit: u64) -> u64 {
         self.buckets.iter().take(bucket_of(limit)).sum()
     }
 
-    /// What came since an earlier reading of the same histogram.
+    /// The values recorded since an earlier snapshot of the same histogram.
     #[must_use]
-    pub fn since(&self, earlier: &Reading) -> Reading {
+    pub fn since(&self, earlier: &HistogramSnapshot) -> HistogramSnapshot {
         let before = earlier.buckets.iter().chain(std::iter::repeat(&0));
         let buckets = self.buckets.iter().zip(before).map(|(now, then)| now.saturating_sub(*then));
-        Reading { buckets: buckets.collect(), sum: self.sum.saturating_sub(earlier.sum) }
+        HistogramSnapshot { buckets: buckets.collect(), sum: self.sum.saturating_sub(earlier.sum) }
     }
 
-    /// Adds another reading.
-    pub fn add(&mut self, other: &Reading) {
+    pub fn add(&mut self, other: &HistogramSnapshot) {
         if self.buckets.is_empty() {
             self.buckets = vec![0; BUCKETS];
         }
-        for (mine, its) in self.buckets.iter_mut().zip(&other.buckets) {
-            *mine += its;
+        for (mine, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
+            *mine += theirs;
         }
         self.sum += other.sum;
     }
 
-    /// The number that a part `q` of all are not above (0 to 1); none without numbers.
+    /// The quantile `q`, from 0 to 1. `None` if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, q: f64) -> Option<u64> {
         let count = self.count();
@@ -208,46 +195,40 @@ impl Reading {
     }
 }
 
-/// What one node counts. What other actors count for their own ends is not counted again here.
+/// One node's metrics. Statistics that actors keep themselves are not duplicated here.
 #[derive(Debug, Default)]
 pub struct Metrics {
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],
     latency: [Histogram; COMMANDS.len()],
     rounds: [Counter; ROUNDS.len()],
-    /// Nodes that became suspected.
+    /// Times that a peer became suspected.
     pub suspicions: Counter,
-    /// Keys that catch-up had written anew because the replicas disagreed.
+    /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
-    /// Passes of catch-up begun.
+    /// Anti-entropy passes started.
     pub passes: Counter,
-    /// Operations of each durable commit.
+    /// Operations per commit.
     pub commit_operations: Histogram,
-    /// Time of each durable commit, microseconds.
+    /// Microseconds per commit.
     pub commit_time: Histogram,
-    /// Client connections let in.
     pub clients_opened: Counter,
-    /// Of these, ended.
     pub clients_closed: Counter,
-    /// Client connections turned away because too many were there.
+    /// Client connections refused at the connection limit.
     pub clients_turned_away: Counter,
-    /// Commands that clients sent, those without a key and wrong ones included.
+    /// Includes keyless and invalid commands.
     pub client_commands: Counter,
-    /// Bytes that clients sent.
     pub client_bytes_in: Counter,
-    /// Bytes that clients were sent.
     pub client_bytes_out: Counter,
-    /// The types of entities that the node knows: each counts its messages.
+    /// The registered entity types, each with its own message statistics.
     pub entities: EntityTypes,
 }
 
 impl Metrics {
-    /// Those of a node that knows these types of entities.
     #[must_use]
     pub fn of(entities: EntityTypes) -> Metrics {
         Metrics { entities, ..Metrics::default() }
     }
 
-    /// An operation has ended after `took`.
     pub fn ended(&self, command: CommandKind, verdict: &Verdict, took: Duration) {
         let outcome = match verdict {
             Verdict::Reply(Reply::Error(_)) => 1,
@@ -261,7 +242,7 @@ impl Metrics {
         }
     }
 
-    /// An operation was turned away at the door.
+    /// Counts an operation that was rejected on arrival.
     pub fn turned_away(&self, command: CommandKind) {
         self.count(command, 2);
     }
@@ -272,36 +253,35 @@ impl Metrics {
         }
     }
 
-    /// Every command with the operations that ended, in the order of [`OUTCOMES`].
+    /// Operation counts per command, in the order of [`OUTCOMES`].
     pub fn requests(&self) -> impl Iterator<Item = (&'static str, [u64; OUTCOMES.len()])> + '_ {
         let counts = self.requests.iter().map(|of| of.each_ref().map(Counter::get));
         COMMANDS.into_iter().zip(counts)
     }
 
-    /// Every command with the times of its operations, microseconds.
-    pub fn latencies(&self) -> impl Iterator<Item = (&'static str, Reading)> + '_ {
+    /// Latency per command, in microseconds.
+    pub fn latencies(&self) -> impl Iterator<Item = (&'static str, HistogramSnapshot)> + '_ {
         COMMANDS.into_iter().zip(self.latency.iter().map(Histogram::read))
     }
 
-    /// A router asks a replica for a read of its own; `first` of those it asks for it.
+    /// Counts a router's own quorum read. It is called for each replica, and counts only the
+    /// `first`.
     pub fn read_round(&self, first: bool) {
         if let (true, [read, ..]) = (first, &self.rounds) {
             read.increment();
         }
     }
 
-    /// Every kind of round with its number.
     pub fn rounds(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         ROUNDS.into_iter().zip(self.rounds.iter().map(Counter::get))
     }
 }
 
-/// A command of [`COMMANDS`].
+/// An index into [`COMMANDS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandKind(usize);
 
 impl CommandKind {
-    /// Its name.
     #[must_use]
     pub fn name(self) -> &'static str {
         COMMANDS.get(self.0).copied().unwrap_or_default()
@@ -343,17 +323,17 @@ impl From<&Command> for CommandKind {
     }
 }
 
-/// Tells the rounds of one coordinator from what it sends and hears.
+/// Classifies a coordinator's rounds for the metrics, from the messages that it sends and receives.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RoundWatch {
-    /// A ballot was asked for and nothing written under it yet.
+pub struct RoundClassifier {
+    /// A prepare was sent, and nothing has been written under its ballot yet.
     preparing: bool,
-    /// The largest version met.
+    /// The largest version seen.
     version: u64,
 }
 
-impl RoundWatch {
-    /// The coordinator takes this in.
+impl RoundClassifier {
+    /// Observes an incoming message.
     pub fn heard(&mut self, message: &Message) {
         let version = match message {
             Message::Promise(promise) => promise.record.as_ref().map(|record| record.stamp.version),
@@ -362,13 +342,13 @@ impl RoundWatch {
                 Held::Same(stamp) => Some(stamp.version),
                 Held::Record(record) => Some(record.stamp.version),
             },
-            // Nothing else carries a state.
+            // No other message carries a state.
             _ => None,
         };
         self.version = self.version.max(version.unwrap_or(0));
     }
 
-    /// The coordinator of `me` wants this done; a round goes to every replica, `me` among them.
+    /// Observes an effect. Each round is counted by its message to the local replica `me`.
     pub fn sent(&mut self, me: NodeId, effect: &Effect, metrics: &Metrics) {
         let kind = match effect {
             Effect::Begin { .. } => {
@@ -383,7 +363,7 @@ impl RoundWatch {
                 match (again, std::mem::take(&mut self.preparing)) {
                     (true, _) => Some(3),
                     (false, false) => Some(1),
-                    // Its ballot was counted.
+                    // Already counted as a prepare round.
                     (false, true) => None,
                 }
             }
@@ -402,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_follow_one_another_without_gap() {
+    fn buckets_are_contiguous() {
         for bucket in 0..BUCKETS {
             assert_eq!(bucket_of(lower_end(bucket)), bucket);
             assert_eq!(bucket_of(lower_end(bucket + 1) - 1), bucket);
@@ -412,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_of_the_numbers_within_an_eighth() {
+    fn quantiles_are_accurate_to_an_eighth() {
         let histogram = Histogram::default();
         assert_eq!(histogram.read().quantile(0.5), None);
         (1..=1_000).for_each(|number| histogram.record(number));
@@ -426,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_holds_what_came_between() {
+    fn a_difference_holds_the_values_between_two_snapshots() {
         let histogram = Histogram::default();
         histogram.record(1);
         let before = histogram.read();
@@ -434,8 +414,8 @@ mod tests {
         let between = histogram.read().since(&before);
         assert_eq!((between.count(), between.sum), (1, 2_000));
         assert_eq!(between.quantile(0.5), Some(2_047));
-        assert_eq!(histogram.read().since(&Reading::default()).count(), 2);
-        let mut both = Reading::default();
+        assert_eq!(histogram.read().since(&HistogramSnapshot::default()).count(), 2);
+        let mut both = HistogramSnapshot::default();
         both.add(&before);
         both.add(&between);
         assert_eq!(both, histogram.read());

@@ -1,18 +1,18 @@
-//! Which threads work for a node: a panic on one of them would leave half a node behind.
+//! Node thread marker: lets the panic hook recognize threads whose panic would leave a node half
+//! alive.
 
 use std::cell::Cell;
 
 thread_local! {
-    static IS_NODES: Cell<bool> = const { Cell::new(false) };
+    static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// This thread works for a node from now on.
+/// Marks the current thread as belonging to a node.
 pub(crate) fn claim_thread() {
-    IS_NODES.set(true);
+    IS_NODE_THREAD.set(true);
 }
 
-/// Whether this thread works for a node.
 #[must_use]
-pub fn is_nodes_thread() -> bool {
-    IS_NODES.get()
+pub fn is_node_thread() -> bool {
+    IS_NODE_THREAD.get()
 }

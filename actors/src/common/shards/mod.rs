@@ -1,54 +1,52 @@
-//! Shards: a node's keys spread over threads.
+//! Sharding: spreads a node's keys over worker threads.
 //!
-//! Usually one thread serves a node: there is one shard, with all keys. With `workers` in the
-//! configuration each shard is a thread with a router, its coordinators and a replica of its own, for
-//! its share of the keys; the node's own thread is left with connections, the bridge, and what
-//! concerns the node as a whole. So what is done for one key is done on one thread, in order and
-//! without locks, as before. The writer stays one: it commits for all keys together.
+//! By default one thread serves all keys. With `workers` configured, each shard is a thread with
+//! its own router, coordinators and replica handle. The main thread keeps the connections, the
+//! bridge and the node-wide actors. All work for one key thus stays on one thread, in order and
+//! without locks. A single writer thread commits for all shards.
 //!
 //! ```text
-//! clients, peers ── node's thread ──▸ of(key) ──▸ shard: router ⇄ coordinators ⇄ replica
-//!                        ▴                            │ Outlet           │ Queue
-//!                        │ let out                    ▾                  ▾
+//! clients, peers ── main thread ──▸ of(key) ──▸ shard: router ⇄ coordinators ⇄ replica
+//!                        ▴                            │ Queue            │ BridgeSender
+//!                        │ answers                    ▾                  ▾
 //!                   main replica ◂── Committed ── writer thread     links to peers
 //! ```
 //!
-//! An operation's key decides its shard; its number says it again, for answers that name no key
-//! ([`Share`]). Shards share nothing but the store, the links and counters.
+//! The key selects the shard. The operation's sequence number encodes the shard too, for answers
+//! that carry no key. Shards share only the store, the links and the counters.
 //!
-//! Source of the idea: Scylla's shard per core; here a shard is no replica of its own, and its number
-//! is no part of what is stored: `workers` may change from start to start.
+//! This follows ScyllaDB's shard-per-core design, but shards are not part of the stored data, so
+//! `workers` may change between starts.
 //!
-//! Caveat: `requests` and `coordinators` are divided evenly: where one key takes all the load, only its
-//! shard's part counts.
+//! Caveat: the `requests` and `coordinators` limits are divided evenly, so a single hot key gets
+//! only one shard's part.
 
 mod heartbeat;
 
-pub(crate) use heartbeat::BEAT;
-pub use heartbeat::Pulse;
+pub(crate) use heartbeat::HEARTBEAT_INTERVAL;
+pub use heartbeat::Heartbeat;
 
 use actix::{Actor, AsyncContext, Context, fut::wrap_future};
 use simpledynamo_protocol::{message::Message, ring::Position};
 use std::{fmt, iter, sync::Arc};
 
-/// Bits of a position that tell its slice of the ring: 4,096 slices, dealt out in turn.
+/// The leading bits of a ring position select one of 4,096 slices, which are assigned to shards
+/// round-robin.
 const SLICE_BITS: u32 = 12;
 
-/// Which of how many.
+/// A shard's index, and the number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Share {
-    /// From 0 on.
+pub struct ShardIndex {
     pub index: usize,
-    /// At least 1.
     pub of: usize,
 }
 
-impl Share {
-    /// All of it.
-    pub const ALL: Share = Share { index: 0, of: 1 };
+impl ShardIndex {
+    /// The only shard of a node without workers.
+    pub const ALL: ShardIndex = ShardIndex { index: 0, of: 1 };
 }
 
-/// Something of each shard; there is at least one. Cheap to clone.
+/// One `T` per shard, never empty. Cheap to clone.
 #[derive(Clone)]
 pub struct Shards<T> {
     first: T,
@@ -68,31 +66,28 @@ impl<T> fmt::Debug for Shards<T> {
 }
 
 impl<T> Shards<T> {
-    /// All of them; none where there is none.
+    /// Returns `None` if `each` is empty.
     pub(crate) fn all(each: impl IntoIterator<Item = T>) -> Option<Shards<T>> {
         let mut each = each.into_iter();
         Some(Shards { first: each.next()?, others: each.collect() })
     }
 
-    /// How many.
     #[must_use]
     pub fn count(&self) -> usize {
         1 + self.others.len()
     }
 
-    /// Each of them.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         iter::once(&self.first).chain(self.others.iter())
     }
 
-    /// What `f` makes of each.
     #[must_use]
     pub fn map<U>(&self, f: impl FnMut(&T) -> U + Clone) -> Shards<U> {
         let mut of_first = f.clone();
         Shards { first: of_first(&self.first), others: self.others.iter().map(f).collect() }
     }
 
-    /// The one of this key.
+    /// The shard that owns `key`.
     #[must_use]
     pub fn of(&self, key: &[u8]) -> &T {
         if self.others.is_empty() {
@@ -101,7 +96,7 @@ impl<T> Shards<T> {
         self.at(Position::of(key).prefix() >> (u64::BITS - SLICE_BITS))
     }
 
-    /// The one of a number, of a slice or an operation.
+    /// The shard for a slice number or an operation's sequence number.
     fn at(&self, number: u64) -> &T {
         let index = usize::try_from(number % self.count() as u64).unwrap_or(0);
         index.checked_sub(1).and_then(|other| self.others.get(other)).unwrap_or(&self.first)
@@ -120,35 +115,35 @@ impl<T> Shards<T> {
     }
 }
 
-/// Messages that an actor of a shard takes in one go.
-const AT_ONE_GO: u32 = 256;
+/// Messages that a shard's actor handles before it yields.
+const YIELD_EVERY: u32 = 256;
 
-/// Lets others on an actor's thread have their turn: a mailbox is drained until it is empty, and other
-/// threads may fill it meanwhile.
+/// Makes an actor yield regularly. Actix drains a mailbox until it is empty, which starves other
+/// actors if another thread keeps filling it.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
-    apart: bool,
+pub(crate) struct YieldCounter {
+    is_threaded: bool,
     taken: u32,
 }
 
-impl Pace {
-    /// That of an actor that gets messages of other threads, or of none but its own.
-    pub(crate) fn of(apart: bool) -> Pace {
-        Pace { apart, taken: 0 }
+impl YieldCounter {
+    /// `is_threaded`: whether other threads send to the actor. If not, it never yields.
+    pub(crate) fn of(is_threaded: bool) -> YieldCounter {
+        YieldCounter { is_threaded, taken: 0 }
     }
 
-    /// Whether to pause after this message.
-    fn ends(&mut self) -> bool {
-        if !self.apart {
+    /// Counts a message, and returns whether to yield after it.
+    fn should_yield(&mut self) -> bool {
+        if !self.is_threaded {
             return false;
         }
-        self.taken = (self.taken + 1) % AT_ONE_GO;
+        self.taken = (self.taken + 1) % YIELD_EVERY;
         self.taken == 0
     }
 
-    /// To be called with each message that may come from another thread.
-    pub(crate) fn keep<A: Actor<Context = Context<A>>>(&mut self, ctx: &mut Context<A>) {
-        if self.ends() {
+    /// Call this for each message that may come from another thread.
+    pub(crate) fn count<A: Actor<Context = Context<A>>>(&mut self, ctx: &mut Context<A>) {
+        if self.should_yield() {
             ctx.wait(wrap_future(tokio::task::yield_now()));
         }
     }
@@ -185,14 +180,14 @@ mod tests {
     }
 
     #[test]
-    fn there_is_none_without_a_first() {
+    fn shards_are_never_empty() {
         assert!(Shards::<usize>::all([]).is_none());
         assert_eq!(numbered(3).iter().copied().collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(Shards::from(7).count(), 1);
     }
 
     #[test]
-    fn an_operation_comes_back_to_the_shard_that_named_it() {
+    fn an_answer_goes_to_the_shard_that_started_the_operation() {
         let me = NodeId(1);
         let config = Config {
             entities: simpledynamo_data::entity::EntityTypes::NONE,
@@ -214,22 +209,22 @@ mod tests {
                     let outcome = Outcome::Unknown;
                     let answer = Answer { op, attempt: 1, outcome }.into();
                     assert_eq!(shards.of_message(&answer), Some(&index), "{op} of {count}");
-                    assert_ne!(op.seq, 0, "the number of what was turned away");
+                    assert_ne!(op.seq, 0, "0 is reserved for rejected operations");
                 }
             }
         }
     }
 
     #[test]
-    fn what_names_no_key_concerns_all() {
+    fn a_message_without_a_key_has_no_shard() {
         assert_eq!(numbered(3).of_message(&Missed {}.into()), None);
     }
 
     #[test]
-    fn only_actors_that_other_threads_talk_to_pause() {
-        let mut pace = Pace::of(true);
-        assert_eq!((0..3 * AT_ONE_GO).filter(|_| pace.ends()).count(), 3);
-        let mut alone = Pace::default();
-        assert!(!(0..3 * AT_ONE_GO).any(|_| alone.ends()));
+    fn only_actors_that_other_threads_send_to_yield() {
+        let mut yields = YieldCounter::of(true);
+        assert_eq!((0..3 * YIELD_EVERY).filter(|_| yields.should_yield()).count(), 3);
+        let mut alone = YieldCounter::default();
+        assert!(!(0..3 * YIELD_EVERY).any(|_| alone.should_yield()));
     }
 }
