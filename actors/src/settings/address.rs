@@ -1,8 +1,8 @@
-//! Where a node is reached: a machine and a port. A machine has an IP address, or a name that whoever connects looks up.
+//! Network addresses: a host and a port. A host is an IP address, or a DNS name that is resolved
+//! when connecting, as containers need.
 //!
-//! Names are for machines whose IP addresses change, as those of containers do.
-//!
-//! Caveat: each name that a process reads stays in its memory. A process reads the names of its ring.
+//! Caveat: parsed names are interned and never freed. A process parses only the names of its
+//! cluster.
 
 use parking_lot::Mutex;
 use std::{
@@ -12,24 +12,24 @@ use std::{
 };
 use tokio::net::lookup_host;
 
-/// Characters of a name, and of a part between two dots.
+/// DNS limits on the length of a name and of one label.
 const NAME_CHARS_MAX: usize = 253;
 const LABEL_CHARS_MAX: usize = 63;
 
-/// All names that were read.
+/// The interned names.
 static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-/// A machine.
+/// An IP address or a DNS name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
-    /// By its IP address.
+    /// An IP address.
     Ip(IpAddr),
-    /// By its name, in lower case.
+    /// A DNS name, in lowercase.
     Name(&'static str),
 }
 
 impl Host {
-    /// Reads an IP address or a name. `localhost` is 127.0.0.1 on every machine.
+    /// Parses an IP address or a name. `localhost` is always 127.0.0.1.
     #[must_use]
     pub fn read(text: &str) -> Option<Host> {
         if text == "localhost" {
@@ -47,17 +47,17 @@ impl Host {
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
-        // Digits at the end would be an IP address, and this is none.
+        // A numeric last label means a malformed IP address.
         let last = name.rsplit('.').next().unwrap_or_default();
         let is_name = name.len() <= NAME_CHARS_MAX
             && name.split('.').all(is_label)
             && !last.chars().all(|it| it.is_ascii_digit());
-        is_name.then(|| Host::Name(kept(&name)))
+        is_name.then(|| Host::Name(intern(&name)))
     }
 }
 
-/// The one copy of this name that stays.
-fn kept(name: &str) -> &'static str {
+/// Interns a name.
+fn intern(name: &str) -> &'static str {
     let mut names = NAMES.lock();
     if let Some(known) = names.get(name) {
         return known;
@@ -76,10 +76,10 @@ impl fmt::Display for Host {
     }
 }
 
-/// A machine and a port.
+/// A host and a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// The machine.
+    /// The host.
     pub host: Host,
     /// The port.
     pub port: u16,
@@ -101,7 +101,7 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// Reads `IP:port`, `[IPv6]:port` or `name:port`.
+    /// Parses `IP:port`, `[IPv6]:port` or `name:port`.
     #[must_use]
     pub fn read(text: &str) -> Option<Address> {
         if let Ok(address) = text.parse::<SocketAddr>() {
@@ -113,9 +113,10 @@ impl Address {
         Some(Address { host, port: port.parse().ok()? })
     }
 
-    /// Where its own node listens: a machine with a name does so at all its IPv4 addresses, and need not look itself up.
+    /// The address to bind. A named host binds all its IPv4 addresses, so it need not resolve its
+    /// own name.
     #[must_use]
-    pub fn listened(self) -> SocketAddr {
+    pub fn listen_address(self) -> SocketAddr {
         let ip = match self.host {
             Host::Ip(ip) => ip,
             Host::Name(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -123,29 +124,29 @@ impl Address {
         SocketAddr::new(ip, self.port)
     }
 
-    /// Only processes of the same machine can connect to it.
+    /// Whether only processes on the same host can connect to it.
     #[must_use]
     pub fn is_loopback(self) -> bool {
         matches!(self.host, Host::Ip(ip) if ip.to_canonical().is_loopback())
     }
 
-    /// It stands for all addresses of a machine, and nobody can connect to it.
+    /// Whether this is a wildcard address such as `0.0.0.0`, which peers cannot dial.
     #[must_use]
     pub fn is_unspecified(self) -> bool {
         matches!(self.host, Host::Ip(ip) if ip.is_unspecified())
     }
 
-    /// The IP addresses of the machine; a name has at least one.
+    /// Resolves the host to at least one socket address.
     ///
     /// # Errors
-    /// The name is not known.
+    /// If the name cannot be resolved.
     pub async fn look_up(self) -> io::Result<Vec<SocketAddr>> {
         let name = match self.host {
             Host::Ip(ip) => return Ok(vec![SocketAddr::new(ip, self.port)]),
             Host::Name(name) => name,
         };
         let unknown = |why: String| {
-            io::Error::new(io::ErrorKind::NotFound, format!("{name} cannot be looked up: {why}"))
+            io::Error::new(io::ErrorKind::NotFound, format!("cannot resolve {name}: {why}"))
         };
         let found = lookup_host((name, self.port)).await;
         let found: Vec<_> = found.map_err(|error| unknown(error.to_string()))?.collect();
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_people_type_them() {
+    fn addresses_are_parsed_and_normalized() {
         let read = [
             ("10.0.0.1:80", "10.0.0.1:80"),
             ("[::1]:80", "[::1]:80"),
@@ -201,11 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_kept_once() {
+    fn names_are_interned() {
         let (Some(Host::Name(one)), Some(Host::Name(other))) =
             (Host::read("Once.example"), Host::read("once.EXAMPLE"))
         else {
-            panic!("they are names")
+            panic!("both are names")
         };
         assert!(std::ptr::eq(one, other));
     }

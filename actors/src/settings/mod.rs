@@ -1,4 +1,5 @@
-//! What a node must know to start: made by the configuration, checked there, never wrong here.
+//! Node settings. The configuration loader creates and validates them, so they are not checked
+//! here.
 
 pub mod address;
 pub mod secret;
@@ -11,49 +12,49 @@ use simpledynamo_protocol::{
 };
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-/// Longest key, bytes: 64 KiB, what the client protocol promises.
+/// The longest key that any configuration allows.
 pub const KEY_BYTES_MAX: usize = 64 * 1024;
 
-/// When a write counts as kept.
+/// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Once it is on the disk: survives the machine.
+    /// After it is synced to disk. It survives a host crash.
     Sync,
-    /// Once the operating system has it: survives the process, not the machine.
+    /// After the operating system has it. It survives a process crash, but not a host crash.
     Os,
 }
 
-/// How the commit log puts a commit on the disk. Both methods are equally durable, and each reads the other's log.
+/// How the commit log syncs. Both methods are equally durable, and use the same file format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncMethod {
-    /// One write past the page cache (`O_DIRECT`, `O_DSYNC`), where the system has such writes.
+    /// One write that bypasses the page cache (`O_DIRECT`, `O_DSYNC`), if the system supports it.
     #[default]
     Direct,
     /// A write to the page cache, and an `fdatasync`.
     Fdatasync,
 }
 
-/// Bounds on memory and work; every one has a default that a laptop bears.
+/// Limits on memory and work. The defaults suit a laptop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Largest value, bytes.
     pub value_bytes: usize,
     /// Largest key, bytes; at most [`KEY_BYTES_MAX`].
     pub key_bytes: usize,
-    /// Largest frame between peers that is taken without an announcement, bytes.
+    /// Largest unannounced frame that is accepted from a peer, bytes.
     pub frame_bytes: usize,
-    /// Bytes that wait for one peer before further messages to it are dropped.
+    /// Send buffer per peer, bytes. Further messages are dropped.
     pub peer_bytes: usize,
     /// Client requests in flight at one node before `-BUSY`.
     pub requests: usize,
     /// Client connections at one node.
     pub clients: usize,
-    /// Bytes of replies that a client leaves unread before the node stops reading from it; a single
-    /// reply above it is an error.
+    /// Unread reply bytes at which the node stops reading from a client. A single larger reply is
+    /// an error.
     pub client_output_bytes: usize,
-    /// Bytes of durable records kept in memory.
+    /// Size of the record cache, bytes.
     pub cache_bytes: usize,
-    /// Coordinators alive at one node above which idle ones end.
+    /// Coordinators per node above which idle ones are reused or stopped.
     pub coordinators: usize,
 }
 
@@ -74,17 +75,17 @@ impl Default for Limits {
     }
 }
 
-/// How the nodes of a key agree.
+/// The replication strategy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replication {
-    /// Any replica coordinates, a majority decides.
+    /// Any replica can coordinate, and a majority decides.
     Quorum,
     /// Writes enter at the head of a chain, reads go to its tail.
     Chain,
 }
 
 impl Replication {
-    /// As the configuration and the command line spell it.
+    /// The name in the configuration and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -97,26 +98,26 @@ impl Replication {
 /// Which requests' flow records are written to files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowMode {
-    /// None; nothing is taken down.
+    /// Nothing is recorded.
     Off,
-    /// The slow, the failed, those tried again, one in so many, and those asked for.
+    /// Slow, failed, retried and explicitly traced requests, and a sample of the rest.
     Sampled,
-    /// All.
+    /// Every request.
     All,
 }
 
-/// Flow records: what is taken down of requests, and how much of it is kept.
+/// Settings for flow records (request tracing).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Which are written.
+    /// Which requests are written to files.
     pub mode: FlowMode,
-    /// A request that takes so long is slow.
+    /// The duration from which a request counts as slow.
     pub slow: Duration,
-    /// One request in so many is written; 0 for none.
+    /// One request in this many is sampled. 0 disables sampling.
     pub one_in: u64,
-    /// Recent records kept in memory, bytes.
+    /// Size of the in-memory ring buffer, bytes.
     pub memory_bytes: usize,
-    /// Files of records, bytes together.
+    /// Total size of the record files, bytes.
     pub file_bytes: u64,
 }
 
@@ -133,71 +134,72 @@ impl Default for Flow {
     }
 }
 
-/// Another node, as this node reaches it.
+/// Another node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Where its bridge is reached.
+    /// The address of its peer port.
     pub address: Address,
 }
 
-/// Everything one node starts with.
+/// The settings of one node.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Who this node is.
+    /// This node's id.
     pub me: NodeId,
-    /// Where its bridge listens.
+    /// The address on which it listens for peers.
     pub listen: SocketAddr,
-    /// The others.
+    /// All other nodes.
     pub peers: Vec<Peer>,
-    /// The ring.
+    /// The hash ring.
     pub ring: Ring,
-    /// How the nodes of a key agree.
+    /// The replication strategy.
     pub replication: Replication,
-    /// Answers a read needs.
+    /// Answers that a read needs.
     pub read_quorum: usize,
-    /// Acknowledgements a write needs.
+    /// Acknowledgments that a write needs.
     pub write_quorum: usize,
-    /// Silence after which the next coordinator is asked.
+    /// The timeout after which the next coordinator is tried.
     pub request_timeout: Duration,
-    /// The least silence after which a second coordinator is asked as well; with `request_timeout`
-    /// or more, none is.
+    /// The minimum delay before a request is hedged to a second coordinator. A value of
+    /// `request_timeout` or more disables hedging.
     pub hedge_after: Duration,
-    /// Time after which the client gets an error.
+    /// The time after which the client gets an error.
     pub deadline: Duration,
-    /// Age at which a tombstone held by all replicas may be forgotten.
+    /// The age at which a tombstone that all replicas hold may be removed.
     pub tombstone_grace: Duration,
-    /// Threads that the node's keys are spread over; 0: all are served by the node's own thread.
+    /// Worker threads that share the keys. With 0, the main thread serves all keys.
     pub workers: usize,
-    /// Strategy, replicas and quorums as a person reads them; the data directory records it.
+    /// A readable description of strategy, replicas and quorums, which the data directory records.
     pub strategy: String,
-    /// When a write counts as kept.
+    /// When a write is acknowledged.
     pub durability: Durability,
     /// How the commit log syncs.
     pub sync_method: SyncMethod,
-    /// Bounds.
+    /// Limits on memory and work.
     pub limits: Limits,
-    /// What is taken down of requests.
+    /// Request tracing.
     pub flow: Flow,
-    /// Digest of the ids, strategy and quorums: nodes of other clusters are refused.
+    /// Hash of the node ids, strategy and quorums. Peers with another value are refused.
     pub cluster_id: u64,
-    /// What peers prove to each other: any of these. None on the loopback range only.
+    /// A peer must prove that it knows one of these. Only a cluster on loopback addresses may have
+    /// none.
     pub secrets: Vec<Secret>,
-    /// This node's own directory.
+    /// This node's data directory.
     pub data_dir: PathBuf,
-    /// The types of entities that it knows.
+    /// The registered entity types.
     pub entities: EntityTypes,
 }
 
 impl Settings {
-    /// How long a request may be under way to a coordinator.
+    /// How long a request may be in transit to a coordinator.
     #[must_use]
     pub fn request_lifetime(&self) -> Duration {
         request_lifetime(self.deadline, self.tombstone_grace)
     }
 
-    /// The same of any node, whatever its deadline is.
+    /// The longest request lifetime of any node, whatever its configured deadline.
     #[must_use]
     pub fn longest_lifetime(&self) -> Duration {
         request_lifetime(DEADLINE_MAX, self.tombstone_grace)

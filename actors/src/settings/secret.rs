@@ -1,14 +1,14 @@
-//! Passwords and secrets: never printed, and compared in a way that tells nothing of them.
+//! Secrets and passwords: redacted in debug output, and compared in constant time.
 
 use std::fmt;
 
-/// A text that is not printed.
+/// A string that `Debug` does not print.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
 impl Secret {
-    /// Whether somebody has given this very text. The time it takes depends on the length of `given` only: every byte of
-    /// it is compared, against this text repeated.
+    /// Whether `given` equals the secret. The time depends only on the length of `given`, which is
+    /// compared against the secret repeated.
     #[must_use]
     pub fn is(&self, given: &[u8]) -> bool {
         let right = self.0.as_bytes();
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_very_text_is_right() {
+    fn only_the_exact_text_matches() {
         let secret = Secret::from("secret");
         assert!(secret.is(b"secret"));
         for wrong in ["", "s", "secre", "secreT", "secretsecret", "secrets"] {
