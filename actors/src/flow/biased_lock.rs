@@ -1,11 +1,10 @@
-//! The lock of a recorder's memory, which the thread that takes records down keeps while it works.
+//! Biased lock for the record buffer: the recording thread keeps the lock between records.
 //!
-//! To take a free lock and to give it back costs as much as to fill a record in, and giving it back
-//! waits for what was written. Hardly anybody else wants it: so the thread gives it back when
-//! somebody does, which it sees at its next record, and at each tick of its router
-//! ([`super::Recorder::rest`]). Where several threads take records down, none keeps it.
+//! Locking and unlocking cost as much as filling in a record, and readers are rare. So the
+//! recording thread releases the lock only when it sees a waiting reader at its next record, and at
+//! each router tick ([`super::Recorder::rest`]). If several threads record, none keeps the lock.
 
-use super::ring_buffer::Memory;
+use super::ring_buffer::RecordBuffer;
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
 use std::{
     cell::Cell,
@@ -16,87 +15,84 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The right to the memory, as a thread keeps it.
-pub(super) type Kept = ArcMutexGuard<RawMutex, Memory>;
+pub(super) type BufferGuard = ArcMutexGuard<RawMutex, RecordBuffer>;
 
 thread_local! {
-    /// What this thread keeps, of one recorder at a time.
-    static KEPT: Cell<Option<Kept>> = const { Cell::new(None) };
+    /// The lock that this thread keeps, for one recorder at a time.
+    static GUARD: Cell<Option<BufferGuard>> = const { Cell::new(None) };
 }
 
-/// Gives back what this thread keeps.
-pub(super) fn compact() {
-    drop(KEPT.take());
+/// Releases the lock that this thread keeps, if any.
+pub(super) fn release() {
+    drop(GUARD.take());
 }
 
-/// A memory and its lock.
-pub(super) struct Hold {
-    memory: Arc<Mutex<Memory>>,
-    /// How many others wait for it.
+pub(super) struct BiasedLock {
+    buffer: Arc<Mutex<RecordBuffer>>,
+    /// The number of waiting readers.
     wanted: AtomicU32,
-    /// Several threads take records down: none keeps it.
+    /// Several threads record, so none keeps the lock.
     shared: AtomicBool,
 }
 
-impl Hold {
-    pub(super) fn new(memory: Memory) -> Hold {
-        Hold {
-            memory: Arc::new(Mutex::new(memory)),
+impl BiasedLock {
+    pub(super) fn new(buffer: RecordBuffer) -> BiasedLock {
+        BiasedLock {
+            buffer: Arc::new(Mutex::new(buffer)),
             wanted: AtomicU32::new(0),
             shared: AtomicBool::new(false),
         }
     }
 
-    /// From now on several threads take records down.
+    /// Turns the bias off, because several threads will record.
     pub(super) fn share(&self) {
         self.shared.store(true, Ordering::Relaxed);
-        compact();
+        release();
     }
 
-    /// For a thread that takes records down, which then calls [`Hold::keep`].
+    /// Locks for a recording thread, which then calls [`BiasedLock::keep`].
     #[inline(always)]
-    pub(super) fn take(&self) -> Kept {
-        match KEPT.take() {
-            Some(kept) if Arc::ptr_eq(Kept::mutex(&kept), &self.memory) => kept,
-            // Of another node in this process, or nothing.
+    pub(super) fn take(&self) -> BufferGuard {
+        match GUARD.take() {
+            Some(guard) if Arc::ptr_eq(BufferGuard::mutex(&guard), &self.buffer) => guard,
+            // No lock is kept, or that of another node in this process.
             other => self.take_for(other),
         }
     }
 
     #[cold]
-    fn take_for(&self, other: Option<Kept>) -> Kept {
+    fn take_for(&self, other: Option<BufferGuard>) -> BufferGuard {
         drop(other);
-        self.memory.lock_arc()
+        self.buffer.lock_arc()
     }
 
-    /// Keeps it, unless somebody waits.
+    /// Keeps the lock on this thread, unless a reader is waiting or the bias is off.
     #[inline(always)]
-    pub(super) fn keep(&self, kept: Kept) {
+    pub(super) fn keep(&self, guard: BufferGuard) {
         let alone = !self.shared.load(Ordering::Relaxed);
         if alone && self.wanted.load(Ordering::Relaxed) == 0 {
-            KEPT.with(|place| place.set(Some(kept)));
+            GUARD.with(|slot| slot.set(Some(guard)));
         }
     }
 
-    /// For everybody else.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Memory> {
-        compact();
-        self.memory.try_lock().unwrap_or_else(|| {
+    /// Locks for a reader.
+    pub(super) fn lock(&self) -> MutexGuard<'_, RecordBuffer> {
+        release();
+        self.buffer.try_lock().unwrap_or_else(|| {
             self.wanted.fetch_add(1, Ordering::Relaxed);
-            let memory = self.memory.lock();
+            let buffer = self.buffer.lock();
             self.wanted.fetch_sub(1, Ordering::Relaxed);
-            memory
+            buffer
         })
     }
 
-    /// The same, for one who cannot wait longer than this.
-    pub(super) fn try_lock(&self, patience: Duration) -> Option<MutexGuard<'_, Memory>> {
-        compact();
-        let until = Instant::now() + patience;
+    pub(super) fn try_lock(&self, timeout: Duration) -> Option<MutexGuard<'_, RecordBuffer>> {
+        release();
+        let until = Instant::now() + timeout;
         self.wanted.fetch_add(1, Ordering::Relaxed);
-        let memory = self.memory.try_lock_until(until);
+        let buffer = self.buffer.try_lock_until(until);
         self.wanted.fetch_sub(1, Ordering::Relaxed);
-        memory
+        buffer
     }
 }
 
@@ -106,50 +102,50 @@ mod tests {
     use simpledynamo_protocol::ring::NodeId;
     use std::{sync::mpsc, thread};
 
-    fn hold() -> Hold {
-        Hold::new(Memory::new(NodeId(5554), 7, 1 << 16, None))
+    fn lock() -> BiasedLock {
+        BiasedLock::new(RecordBuffer::new(NodeId(5554), 7, 1 << 16, None))
     }
 
     #[test]
-    fn a_reader_of_the_same_thread_gets_what_the_thread_keeps() {
-        let (one, two) = (hold(), hold());
+    fn a_reader_on_the_recording_thread_gets_the_lock() {
+        let (one, two) = (lock(), lock());
         one.keep(one.take());
         assert_eq!(one.lock().counts().recorded, 0);
         two.keep(two.take());
-        assert!(one.try_lock(Duration::ZERO).is_some(), "it keeps one at a time");
+        assert!(one.try_lock(Duration::ZERO).is_some(), "a thread keeps one lock at a time");
         assert!(two.try_lock(Duration::ZERO).is_some());
     }
 
     #[test]
-    fn a_reader_of_another_thread_gets_it_at_the_next_record() {
-        let hold = hold();
-        hold.keep(hold.take());
+    fn a_reader_on_another_thread_gets_the_lock_at_the_next_record() {
+        let lock = lock();
+        lock.keep(lock.take());
         let (got, has_got) = mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(|| {
-                drop(hold.lock());
+                drop(lock.lock());
                 got.send(())
             });
-            // One record after the other, as under load: none waits for a tick.
+            // Record continuously, as under load. The reader must not need a tick.
             let gets = (0..1_000_000).any(|_| {
-                hold.keep(hold.take());
+                lock.keep(lock.take());
                 thread::yield_now();
                 has_got.try_recv().is_ok()
             });
-            compact();
-            assert!(gets, "it had to wait for a tick");
+            release();
+            assert!(gets, "the reader had to wait for a tick");
         });
     }
 
     #[test]
-    fn who_cannot_wait_does_not() {
-        let hold = hold();
-        let kept = hold.take();
+    fn try_lock_times_out() {
+        let lock = lock();
+        let guard = lock.take();
         thread::scope(|scope| {
-            let other = scope.spawn(|| hold.try_lock(Duration::from_millis(1)).is_none());
+            let other = scope.spawn(|| lock.try_lock(Duration::from_millis(1)).is_none());
             assert!(other.join().is_ok_and(|none| none));
         });
-        hold.keep(kept);
-        assert!(KEPT.take().is_some(), "nobody waits any more");
+        lock.keep(guard);
+        assert!(GUARD.take().is_some(), "no reader is waiting");
     }
 }

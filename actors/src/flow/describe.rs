@@ -1,13 +1,13 @@
-//! What a record says of a message.
+//! Message summaries: copies a message's type, key, ballot and request id into a flow record.
 
 use super::packed::Draft;
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 
 impl Draft<'_> {
-    /// Notes what a message is and says.
     pub(super) fn describe(&mut self, from: NodeId, to: NodeId, message: &Message) {
         (self.packed.from, self.packed.to) = (from, to);
-        // Each frequent one names itself: within its branch the compiler knows which it is.
+        // Each frequent message calls `named` in its own arm, where the compiler can fold it to
+        // constants.
         match message {
             Message::Request(m) => {
                 self.named(message);
@@ -74,7 +74,7 @@ impl Draft<'_> {
         self.kind(message.name());
     }
 
-    /// What neither a request nor a round says, where it is about a key.
+    /// Describes the less frequent messages that have a key.
     fn other(&mut self, message: &Message) {
         match message {
             Message::Collect(m) => {
@@ -86,7 +86,7 @@ impl Draft<'_> {
                 self.stamp(m.record.as_ref().map(|record| record.stamp).unwrap_or_default());
             }
             Message::Acked(m) => {
-                // Of the keys acknowledged together one stands for all.
+                // The first key represents the whole batch.
                 if let Some((key, stamp)) = m.entries.first() {
                     self.key(key);
                     self.stamp(stamp.unwrap_or_default());

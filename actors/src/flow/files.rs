@@ -1,14 +1,12 @@
-//! Flow records on disk: one thread writes lines, in files of bounded size and number.
+//! Flow record files: a writer thread appends JSON lines to rotating files.
 //!
-//! Files are `flow/INCARNATION-NUMBER.jsonl` in the node's directory, so that their names' order is the
-//! order in which they were written. Together they stay within the bound: the eldest go first, those
-//! of earlier lives too. The thread is woken when there is something to write and then waits
-//! [`GATHER`], where everything is recorded [`GATHER_ALL`], so that under load many records share a
-//! wake-up and a system call. Nothing is synced: what was written survives the process, not the
-//! machine.
+//! The files are `flow/INCARNATION-NUMBER.jsonl` in the node's directory, so their names sort by
+//! age. The oldest are deleted to keep the total within the limit, including those of earlier
+//! incarnations. The thread batches records for [`GATHER`] or [`GATHER_ALL`], so that many share
+//! one wake-up and system call. The files are not synced: they survive a process crash, but not a
+//! host crash.
 //!
-//! Caveat: a process that is killed loses what it gathered, at most that time and the time of one
-//! write.
+//! Caveat: a killed process loses the current batch.
 
 use super::{
     json,
@@ -26,17 +24,18 @@ use std::{
     time::Duration,
 };
 
-/// The directory beside a node's data.
+/// The subdirectory of the node's data directory.
 pub const DIRECTORY: &str = "flow";
-/// How long records gather before they are written: where some requests are, a wake-up costs more
-/// than writing a request down, and twenty a second are enough.
+/// The batching delay with sampling, where a wake-up costs more than writing a request's records.
 pub const GATHER: Duration = Duration::from_millis(50);
-/// The same where everything is recorded: much comes in that time, and a killed node loses it.
+/// The batching delay when everything is recorded. It is shorter, because a killed node loses the
+/// batch.
 pub const GATHER_ALL: Duration = Duration::from_millis(10);
-/// Files that share the bound: one is deleted at a time.
+/// The size limit is divided among this many files.
 const PARTS: u64 = 8;
 
-/// Starts the writer. It writes files where it has a directory, and log lines where it has a message log.
+/// Starts the writer thread. It writes files if there is a directory, and log lines if there is a
+/// message log.
 pub(super) fn spawn(
     shared: Arc<Shared>,
     mut message_log: Option<MessageLog>,
@@ -50,8 +49,8 @@ pub(super) fn spawn(
     std::thread::Builder::new().name("flow".to_owned()).spawn(move || {
         let (mut batch, mut text) = (Vec::new(), Vec::new());
         let refusals = LogLimiter::default();
-        let outgoing = &shared.outgoing;
-        while let Some((records, missed)) = outgoing.take(gather, std::mem::take(&mut batch)) {
+        let write_queue = &shared.write_queue;
+        while let Some((records, missed)) = write_queue.take(gather, std::mem::take(&mut batch)) {
             if let Some(message_log) = &mut message_log {
                 message_log.write(&records, missed);
             }
@@ -70,7 +69,7 @@ pub(super) fn spawn(
                 files.write(shared.incarnation, &text)
             };
             if let Err(error) = &written {
-                outgoing.refused(records.len() as u64);
+                write_queue.refused(records.len() as u64);
                 let at = files.directory.display();
                 refusals
                     .warn(|| format!("flow records cannot be written to {at}: {error}; dropped"));
@@ -81,7 +80,7 @@ pub(super) fn spawn(
     })
 }
 
-/// Tells that records are missing after `last`.
+/// The record that reports `missed` dropped records after `last`.
 fn lost(last: Option<&Record>, missed: u64) -> Record {
     let last = last.copied().unwrap_or(Record::BLANK);
     Record {
@@ -98,7 +97,7 @@ fn lost(last: Option<&Record>, missed: u64) -> Record {
 struct Files {
     directory: PathBuf,
     bytes: u64,
-    /// The file that is being written, and its size.
+    /// The current file and its size.
     part: Option<(File, u64)>,
     number: u32,
 }
@@ -112,7 +111,7 @@ impl Files {
             let path = self.directory.join(name);
             let file = File::options().create(true).append(true).open(path)?;
             self.part = Some((file, 0));
-            self.make_room()?;
+            self.delete_oldest()?;
         }
         if let Some((file, size)) = &mut self.part {
             file.write_all(text)?;
@@ -121,16 +120,16 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes the eldest files beyond the bound, with room for one more part.
-    fn make_room(&self) -> io::Result<()> {
+    /// Deletes the oldest files until one more full file fits within the limit.
+    fn delete_oldest(&self) -> io::Result<()> {
         let files = list(&self.directory)?;
-        let mut room = self.bytes - self.bytes / PARTS;
+        let mut budget = self.bytes - self.bytes / PARTS;
         for path in files.iter().rev() {
             let size = fs::metadata(path).map_or(0, |meta| meta.len());
-            match room.checked_sub(size) {
-                Some(left) => room = left,
+            match budget.checked_sub(size) {
+                Some(left) => budget = left,
                 None => {
-                    room = 0;
+                    budget = 0;
                     fs::remove_file(path)?;
                 }
             }
@@ -139,10 +138,7 @@ impl Files {
     }
 }
 
-/// The files of records in a directory, eldest first. A directory that is not there has none.
-///
-/// # Errors
-/// The directory's.
+/// The record files in a directory, oldest first. A missing directory has none.
 pub fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,

@@ -1,102 +1,99 @@
-//! What records have in common, kept once: lives of nodes and texts, of which there are few.
+//! Interning: replaces node incarnations and static strings in flow records with small indexes.
 //!
-//! Caveats. Numbers of records and requests are kept modulo 2⁴⁸. Where more than [`LIVES_MAX`] lives
-//! were named, by very many starts or by a peer that invents them, the eldest give way, and records of
-//! theirs that are still in memory bear a wrong name. Texts are the program's own and fit.
+//! Caveats. Sequence numbers are stored modulo 2⁴⁸. Beyond [`INCARNATIONS_MAX`] the oldest
+//! incarnation is evicted, and its records that are still in memory show a wrong id. That takes
+//! very many restarts, or a peer that invents incarnations. The strings are the program's own, and
+//! all fit.
 
-use super::{Told, record::RecordId};
+use super::{WireCause, record::RecordId};
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 
-/// Lives of nodes that are told apart: each node of a large ring in some of its lives.
-const LIVES_MAX: usize = 1 << 10;
-/// Texts that are told apart: names of messages, commands and reasons.
+/// Enough for several incarnations of each node of a large cluster.
+const INCARNATIONS_MAX: usize = 1 << 10;
+/// The strings are the names of messages, commands and reasons.
 const TEXTS_MAX: usize = 1 << 8;
-/// Places that are looked at first, by a hash of what is looked for: nearly always the right ones.
+/// Slots in the direct-mapped lookup caches, which nearly always hit.
 const HINTS: usize = 64;
-/// The bits of a number beside its life.
+/// The mask of the sequence number.
 const NUMBER: u64 = (1 << NUMBER_BITS) - 1;
 const NUMBER_BITS: u32 = 48;
-/// The place of this node's present life.
+/// The index of this node's current incarnation.
 const OWN: u64 = 1;
 
-/// What this node calls a record of any node, in eight bytes: the place of its life in the tables,
-/// and its number. It means nothing to another node, which is told a [`RecordId`].
+/// A node-local, eight-byte reference to a record of any node: an interned incarnation and a
+/// sequence number. Other nodes are sent a [`RecordId`] instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Name(u64);
+pub struct RecordRef(u64);
 
-impl Name {
-    /// No record.
-    pub const NONE: Name = Name(0);
+impl RecordRef {
+    pub const NONE: RecordRef = RecordRef(0);
 
-    /// Of the record of this number of this node's present life.
-    pub(super) const fn own(seq: u64) -> Name {
-        Name(OWN << NUMBER_BITS | seq & NUMBER)
+    /// Refers to a record of this node's current incarnation.
+    pub(super) const fn own(seq: u64) -> RecordRef {
+        RecordRef(OWN << NUMBER_BITS | seq & NUMBER)
     }
 
-    /// Whether it names one.
     #[must_use]
     pub fn is_some(self) -> bool {
         self.0 & NUMBER != 0
     }
 }
 
-/// Lives and texts by their places.
-pub(super) struct Tables {
-    life_hints: [u16; HINTS],
+pub(super) struct Interner {
+    incarnation_hints: [u16; HINTS],
     text_hints: [u8; HINTS],
-    lives: Vec<(NodeId, u64)>,
-    /// The place whose life gives way next, once all are taken.
-    eldest: usize,
+    incarnations: Vec<(NodeId, u64)>,
+    /// The next index to evict once the table is full.
+    oldest: usize,
     texts: Vec<&'static str>,
 }
 
-impl Tables {
-    /// Those of this life of a node.
-    pub(super) fn new(node: NodeId, incarnation: u64) -> Tables {
-        Tables {
-            life_hints: [0; HINTS],
+impl Interner {
+    pub(super) fn new(node: NodeId, incarnation: u64) -> Interner {
+        Interner {
+            incarnation_hints: [0; HINTS],
             text_hints: [0; HINTS],
-            // No life has the place 0, and so has no text.
-            lives: vec![(NodeId(0), 0), (node, incarnation)],
-            eldest: 2,
+            // Index 0 means "none" in both tables.
+            incarnations: vec![(NodeId(0), 0), (node, incarnation)],
+            oldest: 2,
             texts: vec![""],
         }
     }
 
-    fn life(&mut self, node: NodeId, incarnation: u64) -> u64 {
-        let life = (node, incarnation);
+    fn origin(&mut self, node: NodeId, incarnation: u64) -> u64 {
+        let origin = (node, incarnation);
         let slot = slot(u64::from(node.0) ^ incarnation.rotate_left(32));
-        let hint = self.life_hints.get(slot).map_or(0, |hint| usize::from(*hint));
-        if self.lives.get(hint) == Some(&life) {
+        let hint = self.incarnation_hints.get(slot).map_or(0, |hint| usize::from(*hint));
+        if self.incarnations.get(hint) == Some(&origin) {
             return hint as u64;
         }
-        self.find_life(life, slot)
+        self.find_incarnation(origin, slot)
     }
 
     #[cold]
-    fn find_life(&mut self, life: (NodeId, u64), slot: usize) -> u64 {
-        let at = self.lives.iter().position(|other| *other == life);
-        let at = at.unwrap_or_else(|| self.new_life(life));
-        if let (Some(hint), Ok(at)) = (self.life_hints.get_mut(slot), u16::try_from(at)) {
+    fn find_incarnation(&mut self, origin: (NodeId, u64), slot: usize) -> u64 {
+        let at = self.incarnations.iter().position(|other| *other == origin);
+        let at = at.unwrap_or_else(|| self.add_incarnation(origin));
+        if let (Some(hint), Ok(at)) = (self.incarnation_hints.get_mut(slot), u16::try_from(at)) {
             *hint = at;
         }
         at as u64
     }
 
-    fn new_life(&mut self, life: (NodeId, u64)) -> usize {
-        if self.lives.len() < LIVES_MAX {
-            self.lives.push(life);
-            return self.lives.len() - 1;
+    fn add_incarnation(&mut self, origin: (NodeId, u64)) -> usize {
+        if self.incarnations.len() < INCARNATIONS_MAX {
+            self.incarnations.push(origin);
+            return self.incarnations.len() - 1;
         }
-        let at = self.eldest;
-        self.eldest = if at + 1 < LIVES_MAX { at + 1 } else { 2 };
-        if let Some(gone) = self.lives.get_mut(at) {
-            *gone = life;
+        let at = self.oldest;
+        self.oldest = if at + 1 < INCARNATIONS_MAX { at + 1 } else { 2 };
+        if let Some(gone) = self.incarnations.get_mut(at) {
+            *gone = origin;
         }
         at
     }
 
-    /// A text's place.
+    /// Interns a string.
     pub(super) fn text(&mut self, text: &'static str) -> u8 {
         if text.is_empty() {
             return 0;
@@ -112,7 +109,7 @@ impl Tables {
 
     #[cold]
     fn find_text(&mut self, text: &'static str, slot: usize) -> u8 {
-        // The same text may stand at two places of the program: then it has two places here.
+        // Strings are compared by address, so equal strings may get two indexes.
         let at = self.texts.iter().position(|other| std::ptr::eq(*other, text));
         let at = at.unwrap_or_else(|| {
             if self.texts.len() < TEXTS_MAX {
@@ -127,7 +124,6 @@ impl Tables {
         at
     }
 
-    /// The text at a place.
     pub(super) fn text_at(&self, at: u8) -> &'static str {
         self.texts.get(usize::from(at)).copied().unwrap_or_default()
     }
@@ -136,48 +132,45 @@ impl Tables {
         if number == 0 {
             return 0;
         }
-        self.life(node, incarnation) << NUMBER_BITS | number & NUMBER
+        self.origin(node, incarnation) << NUMBER_BITS | number & NUMBER
     }
 
     fn unpack(&self, packed: u64) -> (NodeId, u64, u64) {
-        let life = usize::try_from(packed >> NUMBER_BITS).unwrap_or(usize::MAX);
-        let (node, incarnation) = self.lives.get(life).copied().unwrap_or((NodeId(0), 0));
+        let origin = usize::try_from(packed >> NUMBER_BITS).unwrap_or(usize::MAX);
+        let (node, incarnation) = self.incarnations.get(origin).copied().unwrap_or((NodeId(0), 0));
         (node, incarnation, packed & NUMBER)
     }
 
-    /// A record's name here.
-    pub(super) fn name(&mut self, id: RecordId) -> Name {
-        Name(self.pack(id.node, id.incarnation, id.seq))
+    pub(super) fn name(&mut self, id: RecordId) -> RecordRef {
+        RecordRef(self.pack(id.node, id.incarnation, id.seq))
     }
 
-    /// A record's name everywhere.
-    pub(super) fn id(&self, name: Name) -> RecordId {
+    pub(super) fn id(&self, name: RecordRef) -> RecordId {
         let (node, incarnation, seq) = self.unpack(name.0);
         RecordId { node, incarnation, seq }
     }
 
-    /// A record's name for a message to another node.
-    pub(super) fn told(&self, name: Name) -> Told {
+    pub(super) fn to_wire(&self, name: RecordRef) -> WireCause {
         match name {
-            Name::NONE => Told::Nothing,
-            Name(own) if own >> NUMBER_BITS == OWN => Told::Own(own & NUMBER),
-            other => Told::Other(self.id(other)),
+            RecordRef::NONE => WireCause::Nothing,
+            RecordRef(own) if own >> NUMBER_BITS == OWN => WireCause::Own(own & NUMBER),
+            other => WireCause::Other(self.id(other)),
         }
     }
 
-    /// A request as records name it.
+    /// Packs a request id into eight bytes.
     pub(super) fn request(&mut self, request: OpId) -> u64 {
         self.pack(request.router, request.incarnation, request.seq)
     }
 
-    /// The request again.
+    /// The inverse of [`Interner::request`].
     pub(super) fn op(&self, request: u64) -> OpId {
         let (router, incarnation, seq) = self.unpack(request);
         OpId { router, incarnation, seq }
     }
 }
 
-/// The hint for a number: the highest bits of its product with 2⁶⁴ by the golden ratio.
+/// The cache slot for a number, by Fibonacci hashing.
 fn slot(number: u64) -> usize {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     usize::try_from(mixed >> (u64::BITS - HINTS.ilog2())).unwrap_or_default()
@@ -188,41 +181,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invented_lives_push_out_the_eldest_and_no_more() {
+    fn invented_incarnations_evict_only_the_oldest() {
         let own = (NodeId(5554), 7);
-        let mut tables = Tables::new(own.0, own.1);
+        let mut interner = Interner::new(own.0, own.1);
         let op = |number| OpId { router: NodeId(5556), incarnation: number, seq: 1 };
         for number in 1..100_000 {
-            tables.request(op(number));
+            interner.request(op(number));
         }
-        assert_eq!(tables.lives.len(), LIVES_MAX);
-        let packed = tables.request(op(100_000));
-        assert_eq!(tables.op(packed), op(100_000));
-        assert_eq!(tables.unpack(0), (NodeId(0), 0, 0), "no life keeps its place");
+        assert_eq!(interner.incarnations.len(), INCARNATIONS_MAX);
+        let packed = interner.request(op(100_000));
+        assert_eq!(interner.op(packed), op(100_000));
+        assert_eq!(interner.unpack(0), (NodeId(0), 0, 0), "index 0 is never evicted");
         let id = RecordId { node: own.0, incarnation: own.1, seq: 3 };
-        assert_eq!(tables.id(Name::own(3)), id, "the own life keeps its place");
+        assert_eq!(interner.id(RecordRef::own(3)), id, "the local incarnation is never evicted");
     }
 
     #[test]
-    fn a_name_leads_back_to_its_record() {
-        let mut tables = Tables::new(NodeId(5554), 7);
+    fn record_refs_round_trip() {
+        let mut interner = Interner::new(NodeId(5554), 7);
         let own = RecordId { node: NodeId(5554), incarnation: 7, seq: 3 };
-        assert_eq!(tables.name(own), Name::own(3));
-        assert_eq!(tables.told(Name::own(3)), Told::Own(3));
+        assert_eq!(interner.name(own), RecordRef::own(3));
+        assert_eq!(interner.to_wire(RecordRef::own(3)), WireCause::Own(3));
         let elsewhere = RecordId { node: NodeId(5556), incarnation: 7, seq: 3 };
-        let name = tables.name(elsewhere);
-        assert_eq!((tables.id(name), tables.told(name)), (elsewhere, Told::Other(elsewhere)));
-        assert_eq!(tables.name(RecordId::NONE), Name::NONE);
-        assert_eq!(tables.told(Name::NONE), Told::Nothing);
+        let name = interner.name(elsewhere);
+        assert_eq!(
+            (interner.id(name), interner.to_wire(name)),
+            (elsewhere, WireCause::Other(elsewhere))
+        );
+        assert_eq!(interner.name(RecordId::NONE), RecordRef::NONE);
+        assert_eq!(interner.to_wire(RecordRef::NONE), WireCause::Nothing);
     }
 
     #[test]
-    fn a_text_leads_back_to_itself_whatever_the_hints_say() {
-        let mut tables = Tables::new(NodeId(5554), 7);
+    fn strings_round_trip_despite_cache_collisions() {
+        let mut interner = Interner::new(NodeId(5554), 7);
         let texts: Vec<&'static str> = (0..200).map(|at| &*at.to_string().leak()).collect();
-        let places: Vec<u8> = texts.iter().map(|text| tables.text(text)).collect();
-        for (text, place) in texts.iter().zip(places) {
-            assert_eq!((tables.text_at(place), tables.text(text)), (*text, place));
+        let indexes: Vec<u8> = texts.iter().map(|text| interner.text(text)).collect();
+        for (text, index) in texts.iter().zip(indexes) {
+            assert_eq!((interner.text_at(index), interner.text(text)), (*text, index));
         }
     }
 }

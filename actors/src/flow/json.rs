@@ -1,29 +1,28 @@
-//! A flow record as a line of JSON.
+//! JSON encoding of flow records, one per line.
 //!
-//! Written by hand because it is written for every message when everything is recorded: serde's way
-//! costs three times as much. Fields that say nothing are left out. The format's version is 1; fields
-//! are added, never renamed or given another meaning:
+//! The encoder is handwritten because it can run for every message, and serde costs three times as
+//! much. Empty fields are omitted. The format's version is 1. Fields may be added, but are never
+//! renamed or redefined:
 //!
 //! | field | meaning |
 //! |---|---|
 //! | `v` | version of the format |
-//! | `wall`, `mono` | microseconds since the Unix epoch; since the node's start |
-//! | `node`, `incarnation`, `seq` | where; in which life; counts that life's records from 1 |
+//! | `wall`, `mono` | microseconds since the Unix epoch, and since the node's start |
+//! | `node`, `incarnation`, `seq` | the record's id; `seq` starts at 1 in each incarnation |
 //! | `event` | [`super::Event`] |
-//! | `message`, `cause` | names of records: the sending of this message; what led to this |
-//! | `request`, `attempt` | the request's id, where the node knows it |
+//! | `message`, `cause` | record ids: the send of this message, and the record's cause |
+//! | `request`, `attempt` | the request's id, if the node knows it |
 //! | `from`, `to` | `node/actor` |
-//! | `type`, `key`, `ballot`, `version` | of the message or round; `version` counts the key's writes |
-//! | `bytes`, `queue`, `handling` | size of the frame; microseconds waited and worked |
-//! | `reason` | why |
+//! | `type`, `key`, `ballot`, `version` | of the message or round; `version` counts writes |
+//! | `bytes`, `queue`, `handling` | frame size; microseconds of waiting and of processing |
+//! | `reason` | the command, outcome or reason |
 
-use super::record::{Place, Record, RecordId};
+use super::record::{Endpoint, Record, RecordId};
 use simpledynamo_protocol::record::{ballot::Ballot, dedup::OpId};
 
-/// The version of the format.
 pub const VERSION: u32 = 1;
 
-/// Appends `record` of this life of this node to `out`, with a line feed.
+/// Appends `record` to `out` as one line.
 pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<u8>) {
     let mut line = JsonLine { out };
     line.out.extend_from_slice(b"{\"v\":1");
@@ -36,8 +35,8 @@ pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<
     line.id(",\"message\":\"", record.message);
     line.id(",\"cause\":\"", record.cause);
     line.request(record.request, record.attempt);
-    line.place(",\"from\":\"", record.from);
-    line.place(",\"to\":\"", record.to);
+    line.endpoint(",\"from\":\"", record.from);
+    line.endpoint(",\"to\":\"", record.to);
     line.word(",\"type\":\"", record.kind);
     if record.key.is_some() {
         line.key(record);
@@ -71,7 +70,7 @@ impl JsonLine<'_> {
         }
     }
 
-    /// Only texts of this program come here: nothing in them needs an escape.
+    /// Does not escape: `word` is always one of the program's own strings.
     fn word(&mut self, name: &str, word: &str) {
         if !word.is_empty() {
             self.out.extend_from_slice(name.as_bytes());
@@ -104,12 +103,12 @@ impl JsonLine<'_> {
         }
     }
 
-    fn place(&mut self, name: &str, place: Place) {
-        if place.node.0 != 0 {
+    fn endpoint(&mut self, name: &str, endpoint: Endpoint) {
+        if endpoint.node.0 != 0 {
             self.out.extend_from_slice(name.as_bytes());
-            self.digits(place.node.0.into());
+            self.digits(endpoint.node.0.into());
             self.out.push(b'/');
-            self.out.extend_from_slice(place.actor.name().as_bytes());
+            self.out.extend_from_slice(endpoint.actor.name().as_bytes());
             self.out.push(b'"');
         }
     }

@@ -1,13 +1,15 @@
-//! Message log: one log line for each message between actors and nodes, with the ids of the requests that it serves.
+//! Message log: one log line for each message between actors and nodes, with the ids of the
+//! requests that it serves.
 //!
-//! The writer thread makes the lines from the flow records, so the node's own threads format nothing. Most messages
-//! carry no request id; the log finds it by following the causes of the records. A replica is never told the id, so its
-//! answer to another node is logged by the receiver. Every other message is logged by its sender.
+//! The writer thread formats the lines from the flow records, so the node's other threads do no
+//! formatting. Most messages carry no request id, so the log finds it by following the records'
+//! causes. A replica never learns the id, so its answer to another node is logged by the receiver.
+//! Every other message is logged by its sender.
 //!
 //! Caveat: a replica's answer that the network loses has no line.
 
-use super::{Actor, Event, Place, Record, RecordId};
-use crate::common::maps::QuickMap;
+use super::{Actor, Endpoint, Event, Record, RecordId};
+use crate::common::maps::FastMap;
 use log::Level;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use smallvec::{SmallVec, smallvec};
@@ -15,12 +17,11 @@ use std::{collections::VecDeque, fmt};
 
 /// The log target of the lines: `RUST_LOG=flow=debug` turns them on.
 pub const LOG_TARGET: &str = "flow";
-/// Records whose requests are remembered: about a second of a node under full load.
+/// Records whose request ids are cached: about one second's worth under full load.
 const REMEMBERED_MAX: usize = 65_536;
 
 type Requests = SmallVec<[OpId; 1]>;
 
-/// Whether the logger wants the lines.
 pub(super) fn is_enabled() -> bool {
     log::log_enabled!(target: LOG_TARGET, Level::Debug)
 }
@@ -29,23 +30,23 @@ pub(super) fn is_enabled() -> bool {
 pub(super) struct MessageLog {
     node: NodeId,
     incarnation: u64,
-    requests: QuickMap<RecordId, Requests>,
+    requests: FastMap<RecordId, Requests>,
     /// The keys of `requests`, oldest first.
     order: VecDeque<RecordId>,
 }
 
 impl MessageLog {
     pub(super) fn new(node: NodeId, incarnation: u64) -> MessageLog {
-        MessageLog { node, incarnation, requests: QuickMap::default(), order: VecDeque::new() }
+        MessageLog { node, incarnation, requests: FastMap::default(), order: VecDeque::new() }
     }
 
-    /// Logs the messages among `records`, which `missed` lost records follow.
+    /// Logs the messages among `records`, and warns if `missed` records were dropped after them.
     pub(super) fn write(&mut self, records: &[Record], missed: u64) {
         for line in records.iter().filter_map(|record| self.line(record)) {
             log::log!(target: LOG_TARGET, line.level(), "{line}");
         }
         if missed > 0 {
-            log::warn!("the message log cannot keep up: {missed} flow records are left out");
+            log::warn!("the message log cannot keep up: {missed} flow records were dropped");
         }
     }
 
@@ -74,7 +75,7 @@ impl MessageLog {
                 round.into_iter().for_each(|round| round.push(record.request));
             }
             _ if requests.is_empty() => {}
-            // Later records name a received message by the record of its sending.
+            // Later records refer to a received message by the id of its send record.
             Event::Receive => self.remember(record.message, requests.clone()),
             _ => {
                 let id =
@@ -103,15 +104,15 @@ fn is_remote_answer(Record { from, to, .. }: &Record) -> bool {
     from.actor == Actor::Replica && asks && from.node != to.node
 }
 
-/// `1797913846514000 5554-17-203 5554/router → 5558/coordinator Request SET "greeting"`. The first number is the time
-/// of the message, in microseconds since the Unix epoch.
+/// `1797913846514000 5554-17-203 5554/router → 5558/coordinator Request SET "greeting"`. The first
+/// number is the time of the message, in microseconds since the Unix epoch.
 struct MessageLine<'a> {
     record: &'a Record,
     requests: Requests,
 }
 
 impl MessageLine<'_> {
-    /// Messages about no request and no key, such as heartbeats, come all the time.
+    /// Messages without a request or key, such as status polls, are constant noise.
     fn level(&self) -> Level {
         if self.requests.is_empty() && !self.record.key.is_some() {
             Level::Trace
@@ -132,12 +133,12 @@ impl fmt::Display for MessageLine<'_> {
                 others.iter().try_for_each(|request| write!(f, ",{request}"))?;
             }
         }
-        let place = |Place { node, actor }: &Place| match actor {
+        let endpoint = |Endpoint { node, actor }: &Endpoint| match actor {
             Actor::Client => "client".to_owned(),
             actor => format!("{node}/{}", actor.name()),
         };
         let kind = if *event == Event::Reply { "Reply" } else { kind };
-        write!(f, " {} → {} {kind}", place(from), place(to))?;
+        write!(f, " {} → {} {kind}", endpoint(from), endpoint(to))?;
         if key.is_some() {
             write!(f, " {key:?}")?;
         }
@@ -164,8 +165,8 @@ mod tests {
         OpId { router: NodeId(9), incarnation: 1, seq }
     }
 
-    const COORDINATOR: Place = Place { node: NodeId(1), actor: Actor::Coordinator };
-    const REPLICA: Place = Place { node: NodeId(2), actor: Actor::Replica };
+    const COORDINATOR: Endpoint = Endpoint { node: NodeId(1), actor: Actor::Coordinator };
+    const REPLICA: Endpoint = Endpoint { node: NodeId(2), actor: Actor::Replica };
 
     fn lines(log: &mut MessageLog, records: &[Record]) -> Vec<String> {
         records.iter().filter_map(|record| Some(log.line(record)?.to_string())).collect()

@@ -1,38 +1,27 @@
-//! Flow records: what happens to each request, message by message, for people who ask.
+//! Flow records: distributed tracing of each request, message by message.
 //!
-//! Every message sent, received or dropped and every decision is a [`Record`] with a name. A record
-//! says what led to it ([`Record::cause`]), and a message carries the name of its sending and of its
-//! cause to the other node. So the causes form one graph over all nodes, and the story of a request
-//! is the part of it that its `command` record leads to (`simpledynamo::flow` draws it).
+//! Every message sent, received or dropped, and every decision, is a [`Record`] with an id and a
+//! [cause](Record::cause). A message carries both ids to the other node, so the causes form one
+//! graph across the cluster. A request's trace is the subgraph that starts at its `command` record.
+//! `simpledynamo::flow` draws it.
 //!
-//! | module | what it does |
-//! |---|---|
-//! | `record` | a record as readers see it |
-//! | `packed`, `tables` | a record as it lies in memory, and what records have in common |
-//! | `describe` | what a record says of a message |
-//! | `trace` | what travels with a message for the records of other nodes |
-//! | `recorder` | takes records down; decides which are written |
-//! | `memory`, `hold` | the ring of recent records, and its lock |
-//! | `outgoing` | records that wait for the writer |
-//! | `line` | a record as JSON |
-//! | `message_log` | the records' messages as log lines |
-//! | `files` | the writer thread, and its files |
+//! Records go from the `recorder` into the `ring_buffer`. Those to be kept also pass through the
+//! `write_queue` to the writer thread in [`files`].
 //!
-//! **What the causes are.** A received message is caused by its sending. What a coordinator sends in
-//! a round is caused by the round's own record, because a round serves many requests: it names the
-//! first, and a `join` record each of the others. A replica's answer is caused by the question, a
-//! round by the message that let it begin, an answer to the router by the quorum that it rests on. So
-//! a replica, which is told no request id, has it by following the causes.
+//! **Causes.** A receipt is caused by its send, and a replica's answer by the query. A round is
+//! caused by the message that started it, and causes the coordinator's messages. It serves many
+//! requests: the round's record names the first, and a `join` record each of the others. An answer
+//! to the router is caused by its quorum. Replicas are not sent request ids, so readers find those
+//! by following the causes.
 //!
-//! By default the receipt of a message is taken down only where nothing that it at once led to says it
-//! ([`Recorder::receipt`]); whoever reads puts the others back.
+//! By default a receipt is omitted if the next records name the message as their cause
+//! ([`Recorder::receipt`]). Readers reconstruct it.
 //!
-//! No decision of the node rests on anything here.
+//! No decision of the node depends on flow records.
 //!
-//! Caveats. A node that is killed loses what its writer had gathered ([`files`]). Records of a node
-//! under more load than the memory is large for are gone when they are asked for. Messages that are
-//! dropped because of no connection are recorded when they are forgotten; those lost with a
-//! connection show as sent and never received.
+//! Caveats. A killed node loses its unwritten batch. Under heavy load, records may be overwritten
+//! before they are requested. A message that is dropped for lack of a connection is recorded as
+//! dropped, but one that is lost with a connection appears as sent and never received.
 
 mod biased_lock;
 mod describe;
@@ -47,11 +36,13 @@ mod ring_buffer;
 mod trace;
 mod write_queue;
 
-pub use intern::Name;
+pub use intern::RecordRef;
 pub use json::VERSION;
 pub use message_log::LOG_TARGET;
 pub use packed::Draft;
-pub use record::{Actor, Cause, Event, KEY_BYTES, Place, Record, RecordId, ShortKey, request_id};
-pub use recorder::{Origin, Reader, Recorder, Twin};
+pub use record::{
+    Actor, Cause, Endpoint, Event, KEY_BYTES, Record, RecordId, ShortKey, request_id,
+};
+pub use recorder::{Origin, Reader, Recorder, RecorderHandle};
 pub use ring_buffer::{Counts, Filter};
-pub use trace::{Told, Trace};
+pub use trace::{Trace, WireCause};

@@ -1,12 +1,12 @@
-//! A record as it lies in memory: two cache lines, filled in where it stands.
+//! Packed flow records: the in-memory form, two cache lines each, filled in place.
 //!
-//! What costs most of taking a record down is not the work but the memory it goes through, which has
-//! left the caches since it was last used. So there is no larger form of it on the way, lives and texts
-//! are named by their places in [`Tables`], and its number is not kept: records lie in its order.
+//! Cache misses dominate the cost of recording. So there is no larger intermediate form,
+//! incarnations and strings are indexes into the [`Interner`], and the sequence number is implied
+//! by the position in the buffer.
 
 use super::{
-    intern::{Name, Tables},
-    record::{Actor, Event, Place, Record, ShortKey},
+    intern::{Interner, RecordRef},
+    record::{Actor, Endpoint, Event, Record, ShortKey},
 };
 use simpledynamo_protocol::{
     record::{
@@ -16,13 +16,12 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
-/// A record in two cache lines.
 #[derive(Clone, Copy)]
 #[repr(align(64))]
 pub(super) struct Packed {
     pub(super) mono: u64,
-    pub(super) message: Name,
-    pub(super) cause: Name,
+    pub(super) message: RecordRef,
+    pub(super) cause: RecordRef,
     request: u64,
     round: u64,
     version: u64,
@@ -45,12 +44,12 @@ pub(super) struct Packed {
 const _: () = assert!(size_of::<Packed>() == 128, "two cache lines");
 
 impl Packed {
-    /// Nothing yet, at this time.
+    /// An empty record with this timestamp.
     pub(super) const fn at(mono: u64) -> Packed {
         Packed {
             mono,
-            message: Name::NONE,
-            cause: Name::NONE,
+            message: RecordRef::NONE,
+            cause: RecordRef::NONE,
             request: 0,
             round: 0,
             version: 0,
@@ -71,141 +70,125 @@ impl Packed {
         }
     }
 
-    /// The record of number `seq` as readers want it; `offset` is wall time less monotonic time.
-    pub(super) fn unpack(&self, seq: u64, tables: &Tables, offset: u64) -> Record {
+    /// `offset` is wall time minus monotonic time.
+    pub(super) fn unpack(&self, seq: u64, interner: &Interner, offset: u64) -> Record {
         Record {
             seq,
             mono: self.mono,
             wall: offset.wrapping_add(self.mono),
             event: self.event,
             keep: self.keep,
-            message: tables.id(self.message),
-            cause: tables.id(self.cause),
-            request: tables.op(self.request),
+            message: interner.id(self.message),
+            cause: interner.id(self.cause),
+            request: interner.op(self.request),
             attempt: self.attempt.into(),
-            from: Place { node: self.from, actor: self.from_actor },
-            to: Place { node: self.to, actor: self.to_actor },
-            kind: tables.text_at(self.kind),
+            from: Endpoint { node: self.from, actor: self.from_actor },
+            to: Endpoint { node: self.to, actor: self.to_actor },
+            kind: interner.text_at(self.kind),
             key: self.key,
             ballot: Ballot { round: self.round, node: self.ballot_node },
             version: self.version,
             bytes: self.bytes,
             queue: self.queue,
             handling: self.handling,
-            reason: tables.text_at(self.reason),
+            reason: interner.text_at(self.reason),
         }
     }
 
-    /// What it is about, as [`mark`] says it.
-    pub(super) fn mark(&self) -> u128 {
-        mark(self.request, &self.key)
+    pub(super) fn bloom_bits(&self) -> u128 {
+        bloom_bits(self.request, &self.key)
     }
 
-    /// Its request as the tables name it; 0 for none.
+    /// The interned request id, or 0 for none.
     pub(super) fn request(&self) -> u64 {
         self.request
     }
 }
 
-/// One bit for the request and one for the key, each of 128 by a hash; none for neither.
-pub(super) fn mark(request: u64, key: &ShortKey) -> u128 {
-    // The highest bits of the product with 2⁶⁴ by the golden ratio.
+/// The bits of a request and a key in a 128-bit Bloom filter: one for each that is present.
+pub(super) fn bloom_bits(request: u64, key: &ShortKey) -> u128 {
+    // Fibonacci hashing.
     let bit = |number: u64| 1 << (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 57);
     let request = if request == 0 { 0 } else { bit(request) };
     request | key.hint().map_or(0, bit)
 }
 
-/// A record that is being taken down. What is not said is not there.
+/// A record that is being filled in. See [`Record`] for the fields. Unset fields stay empty.
 pub struct Draft<'a> {
     pub(super) packed: &'a mut Packed,
-    pub(super) tables: &'a mut Tables,
+    pub(super) interner: &'a mut Interner,
 }
 
 impl Draft<'_> {
-    /// What another record says, at the time of this one.
-    pub(super) fn says(&mut self, other: Packed) {
+    /// Copies all fields except the timestamp.
+    pub(super) fn copy_from(&mut self, other: Packed) {
         *self.packed = Packed { mono: self.packed.mono, ..other };
     }
 
-    /// What happened.
     pub fn event(&mut self, event: Event) {
         self.packed.event = event;
     }
 
-    /// Whether it is to be written down whatever becomes of the request.
     pub fn keep(&mut self, keep: bool) {
         self.packed.keep = keep;
     }
 
-    /// What led to it.
-    pub fn cause(&mut self, cause: Name) {
+    pub fn cause(&mut self, cause: RecordRef) {
         self.packed.cause = cause;
     }
 
-    /// The message sent, received or dropped.
-    pub(super) fn message(&mut self, message: Name) {
+    pub(super) fn message(&mut self, message: RecordRef) {
         self.packed.message = message;
     }
 
-    /// Whose doing it is.
     pub fn request(&mut self, op: OpId, attempt: u32) {
-        self.packed.request = self.tables.request(op);
+        self.packed.request = self.interner.request(op);
         self.packed.attempt = u16::try_from(attempt).unwrap_or(u16::MAX);
     }
 
-    /// From there.
     pub fn from(&mut self, node: NodeId, actor: Actor) {
         (self.packed.from, self.packed.from_actor) = (node, actor);
     }
 
-    /// To there.
     pub fn to(&mut self, node: NodeId, actor: Actor) {
         (self.packed.to, self.packed.to_actor) = (node, actor);
     }
 
-    /// The message's, command's or round's type.
     pub fn kind(&mut self, kind: &'static str) {
-        self.packed.kind = self.tables.text(kind);
+        self.packed.kind = self.interner.text(kind);
     }
 
-    /// Of which key.
     pub fn key(&mut self, key: &[u8]) {
         self.packed.key.set(key);
     }
 
-    /// At which ballot.
     pub fn ballot(&mut self, Ballot { round, node }: Ballot) {
         (self.packed.round, self.packed.ballot_node) = (round, node);
     }
 
-    /// At which ballot, and which version of the key.
     pub fn stamp(&mut self, stamp: Stamp) {
         self.ballot(stamp.ballot);
         self.packed.version = stamp.version;
     }
 
-    /// Which version of the key.
     pub fn version(&mut self, version: u64) {
         self.packed.version = version;
     }
 
-    /// Size of the frame; of what is counted where it is no message.
+    /// The frame size, or a count if the event is not a message.
     pub fn bytes(&mut self, bytes: u64) {
         self.packed.bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     }
 
-    /// Microseconds waited.
     pub fn queue(&mut self, micros: u64) {
         self.packed.queue = u32::try_from(micros).unwrap_or(u32::MAX);
     }
 
-    /// Microseconds worked.
     pub fn handling(&mut self, micros: u64) {
         self.packed.handling = u32::try_from(micros).unwrap_or(u32::MAX);
     }
 
-    /// Why.
     pub fn reason(&mut self, reason: &'static str) {
-        self.packed.reason = self.tables.text(reason);
+        self.packed.reason = self.interner.text(reason);
     }
 }

@@ -1,12 +1,12 @@
-//! One flow record: something that happened at a node, in a fixed size.
+//! Flow record: one fixed-size event at a node.
 //!
-//! A record is `Copy` and holds no pointer to what a request owns, so that taking one down allocates
-//! nothing and the memory of recent ones pins no buffers. As JSON it is a line, [`super::json`].
+//! A record is `Copy` and points to no request data, so recording allocates nothing and pins no
+//! buffers. [`super::json`] has its JSON form.
 //!
-//! Caveat: of a key longer than [`KEY_BYTES`] only the beginning is kept, with its length and a
-//! CRC-32 of the whole: two keys that are equal in all three count as one.
+//! Caveat: a key longer than [`KEY_BYTES`] is stored as its prefix, length and CRC-32. Keys that
+//! agree in all three are indistinguishable.
 
-use super::intern::Name;
+use super::intern::RecordRef;
 use serde::{Deserialize, Serialize};
 pub use simpledynamo_protocol::message::Actor;
 use simpledynamo_protocol::{
@@ -16,27 +16,23 @@ use simpledynamo_protocol::{
 };
 use std::{fmt, str::FromStr};
 
-/// Bytes of a key that a record keeps: keys of most programs are shorter.
+/// The stored prefix of a key. Most keys are shorter.
 pub const KEY_BYTES: usize = 40;
 
-/// The name of a record, and of the message whose sending it tells. `Display`: `5554.17.203`.
+/// The id of a record. A message has the id of its send record. `Display`: `5554.17.203`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct RecordId {
-    /// Where.
     pub node: NodeId,
-    /// In which life of it.
     pub incarnation: u64,
-    /// Counts the records of that life from 1; 0 is no record.
+    /// Starts at 1 in each incarnation. 0 means no record.
     pub seq: u64,
 }
 
 impl RecordId {
-    /// No record.
     pub const NONE: RecordId = RecordId { node: NodeId(0), incarnation: 0, seq: 0 };
 
-    /// Whether it names one.
     #[must_use]
     pub fn is_some(self) -> bool {
         self.seq != 0
@@ -54,18 +50,15 @@ impl FromStr for RecordId {
 
     fn from_str(text: &str) -> Result<RecordId, String> {
         let (node, incarnation, seq) = three(text, '.')
-            .ok_or_else(|| format!("\"{text}\" is no record id: one looks like 5554.17.203"))?;
+            .ok_or_else(|| format!("\"{text}\" is not a record id such as 5554.17.203"))?;
         Ok(RecordId { node: NodeId(node), incarnation, seq })
     }
 }
 
-/// A request's name as people type it, [`OpId`]'s `Display`.
-///
-/// # Errors
-/// It does not look like one.
+/// Parses a request id in the format of [`OpId`]'s `Display`.
 pub fn request_id(text: &str) -> Result<OpId, String> {
     let (router, incarnation, seq) = three(text, '-').ok_or_else(|| {
-        format!("\"{text}\" is no request id: one looks like 5554-17-203, DYNAMO LAST gives it")
+        format!("\"{text}\" is not a request id such as 5554-17-203; DYNAMO LAST returns one")
     })?;
     Ok(OpId { router: NodeId(router), incarnation, seq })
 }
@@ -78,69 +71,67 @@ fn three(text: &str, between: char) -> Option<(u32, u64, u64)> {
 }
 
 names! {
-    /// What happened.
+    /// The kind of a record.
     Event {
-        /// A client's command came in: a request begins.
+        /// A client's command arrived, which starts a request.
         Command = "command",
-        /// The client was answered: the request has ended. `handling` is its whole time.
+        /// The client was answered. `handling` is the request's total time.
         Reply = "reply",
-        /// A message was handed to the network, or to an actor of the own node. `queue` and
-        /// `handling` say how long its cause waited and was worked on.
+        /// A message was sent to a peer or a local actor. `queue` and `handling` are the waiting
+        /// and processing times of its cause.
         Send = "send",
-        /// A message of another node came in.
+        /// A message from a peer arrived.
         Receive = "receive",
-        /// A message was not sent, or forgotten before it was.
+        /// A message was dropped before it was written to the network.
         Drop = "drop",
-        /// The router picked a coordinator that is not the next in order.
+        /// The router picked a coordinator other than the first.
         Choose = "choose",
-        /// A coordinator did not answer in time; `handling` is how long was waited.
+        /// A coordinator did not answer in time. `handling` is the time waited.
         TimeOut = "timeout",
-        /// The request is tried again.
+        /// The request is retried.
         Retry = "retry",
-        /// A node is believed dead from now on.
+        /// A node became suspected.
         Suspect = "suspect",
-        /// And no more.
+        /// A suspected node answered again.
         Trust = "trust",
-        /// A coordinator begins a round; `type` says which kind.
+        /// A coordinator started a round. `type` is its kind.
         Round = "round",
         /// The round also serves this request.
         Join = "join",
-        /// The round has its quorum.
+        /// The round reached its quorum.
         Quorum = "quorum",
         /// A read found no agreement and writes the state back.
         WriteBack = "write-back",
-        /// The round and its ballot are given up.
+        /// The round and its ballot were abandoned.
         GiveUp = "give-up",
-        /// A pause after a lost ballot; `queue` is its length.
+        /// A backoff after a lost ballot. `queue` is its length.
         BackOff = "back-off",
-        /// Catch-up has compared everything; `bytes` counts the records copied.
+        /// An anti-entropy pass finished. `bytes` counts the records copied.
         Level = "level",
         /// The node started.
         Start = "start",
-        /// The node stopped in order.
+        /// The node shut down cleanly.
         Stop = "stop",
-        /// The node ended itself or crashed.
+        /// The node exited after a fatal error or a panic.
         Crash = "crash",
         /// Records were lost because the writer was too slow; `bytes` counts them.
         Lost = "lost",
     }
 }
 
-/// A part of a node.
+/// An actor at a node: the sender or receiver in a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The node; 0 for none.
+pub struct Endpoint {
+    /// 0 for none.
     pub node: NodeId,
-    /// The part.
     pub actor: Actor,
 }
 
-impl Place {
-    /// Nowhere.
-    pub const NONE: Place = Place { node: NodeId(0), actor: Actor::Client };
+impl Endpoint {
+    pub const NONE: Endpoint = Endpoint { node: NodeId(0), actor: Actor::Client };
 }
 
-/// A key in a fixed size.
+/// A key, truncated to a fixed size.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ShortKey {
     length: u32,
@@ -149,10 +140,8 @@ pub struct ShortKey {
 }
 
 impl ShortKey {
-    /// No key.
     pub const NONE: ShortKey = ShortKey { length: 0, crc: 0, start: [0; KEY_BYTES] };
 
-    /// Of these bytes.
     #[must_use]
     pub fn of(key: &[u8]) -> ShortKey {
         let mut short = ShortKey::NONE;
@@ -160,17 +149,17 @@ impl ShortKey {
         short
     }
 
-    /// Of these bytes, where there was none.
+    /// `self` must be [`ShortKey::NONE`].
     pub(super) fn set(&mut self, key: &[u8]) {
         self.length = u32::try_from(key.len()).unwrap_or(u32::MAX);
-        // In words: most keys are short, and a call to copy some bytes costs more than the copying.
+        // Copy in words: most keys are short, and a `memcpy` call would cost more than the copy.
         let (words, last) = key.as_chunks::<8>();
-        let (places, _) = self.start.as_chunks_mut::<8>();
-        for (place, word) in places.iter_mut().zip(words) {
-            *place = *word;
+        let (slots, _) = self.start.as_chunks_mut::<8>();
+        for (slot, word) in slots.iter_mut().zip(words) {
+            *slot = *word;
         }
-        if let Some(place) = places.get_mut(words.len()) {
-            for (to, from) in place.iter_mut().zip(last) {
+        if let Some(slot) = slots.get_mut(words.len()) {
+            for (to, from) in slot.iter_mut().zip(last) {
                 *to = *from;
             }
         }
@@ -179,27 +168,26 @@ impl ShortKey {
         }
     }
 
-    /// Whether there is one.
     #[must_use]
     pub fn is_some(&self) -> bool {
         self.length > 0
     }
 
-    /// A number that is the same for the same key, and most often another for another; none for none.
+    /// A cheap hash of the key, or `None` if there is no key.
     pub(super) fn hint(&self) -> Option<u64> {
         let (words, _) = self.start.as_chunks::<8>();
         let mix = |sum: u64, word: &[u8; 8]| sum.rotate_left(13) ^ u64::from_le_bytes(*word);
         self.is_some().then(|| words.iter().fold(u64::from(self.crc), mix))
     }
 
-    /// What is kept of its bytes.
+    /// The stored prefix.
     #[must_use]
     pub fn start(&self) -> &[u8] {
-        let kept = usize::try_from(self.length).unwrap_or(usize::MAX).min(KEY_BYTES);
-        self.start.get(..kept).unwrap_or_default()
+        let stored = usize::try_from(self.length).unwrap_or(usize::MAX).min(KEY_BYTES);
+        self.start.get(..stored).unwrap_or_default()
     }
 
-    /// Length and CRC-32 of the whole, where bytes are missing.
+    /// The length and CRC-32 of the whole key, if it was truncated.
     #[must_use]
     pub fn cut(&self) -> Option<(u32, u32)> {
         (usize::try_from(self.length).unwrap_or(usize::MAX) > KEY_BYTES)
@@ -207,8 +195,7 @@ impl ShortKey {
     }
 }
 
-/// Printable ASCII as it is, everything else escaped; of a long key the beginning, then `…`, its
-/// length and its CRC-32.
+/// Escapes all but printable ASCII. A truncated key is followed by `…`, its length and its CRC-32.
 impl fmt::Display for ShortKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.start().escape_ascii())?;
@@ -225,12 +212,12 @@ impl fmt::Debug for ShortKey {
     }
 }
 
-/// The way back from `Display`.
+/// Parses the output of `Display`.
 impl FromStr for ShortKey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ShortKey, String> {
-        let wrong = || format!("\"{text}\" is no key as flow records show it");
+        let wrong = || format!("\"{text}\" is not a key in the format of flow records");
         let (start, cut) = match text.split_once('…') {
             None => (text, None),
             Some((start, rest)) => {
@@ -251,7 +238,7 @@ impl FromStr for ShortKey {
     }
 }
 
-/// What [`u8::escape_ascii`] was made of.
+/// The inverse of [`u8::escape_ascii`].
 fn unescape(text: &str) -> Option<Vec<u8>> {
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());
     while let Some(byte) = rest.next() {
@@ -272,51 +259,43 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Something that happened. Zeros and empty texts mean that there is none.
+/// One event. Zeros and empty strings mean that a field is absent.
 #[derive(Clone, Copy, Debug)]
 pub struct Record {
-    /// Counts the records of this life of the node, from 1; given by the recorder.
+    /// Starts at 1 in each incarnation.
     pub seq: u64,
     /// Microseconds since the node started.
     pub mono: u64,
     /// Microseconds since the Unix epoch.
     pub wall: u64,
-    /// What.
     pub event: Event,
-    /// The request is to be written down whatever becomes of it.
+    /// Always write this request's records to disk.
     pub keep: bool,
-    /// The message sent, received or dropped: the record of its sending.
+    /// The send record of the message that was sent, received or dropped.
     pub message: RecordId,
-    /// What led to it.
+    /// The record that led to this one.
     pub cause: RecordId,
-    /// Whose doing it is, where the node knows; elsewhere the causes lead there.
+    /// Set only if the node knows the request. Otherwise the causes lead to it.
     pub request: OpId,
-    /// Which attempt at the request.
     pub attempt: u32,
-    /// From there.
-    pub from: Place,
-    /// To there.
-    pub to: Place,
-    /// The message's, command's or round's type.
+    pub from: Endpoint,
+    pub to: Endpoint,
+    /// The type of the message, command or round.
     pub kind: &'static str,
-    /// Of which key.
     pub key: ShortKey,
-    /// At which ballot.
     pub ballot: Ballot,
-    /// Which version of the key.
+    /// The key's version.
     pub version: u64,
-    /// Size of the frame.
+    /// The frame size, or a count if the event is not a message.
     pub bytes: u32,
-    /// Microseconds waited.
+    /// Waiting time in microseconds.
     pub queue: u32,
-    /// Microseconds worked.
+    /// Processing time in microseconds.
     pub handling: u32,
-    /// Why.
     pub reason: &'static str,
 }
 
 impl Record {
-    /// Nothing yet.
     pub const BLANK: Record = Record {
         seq: 0,
         mono: 0,
@@ -327,8 +306,8 @@ impl Record {
         cause: RecordId::NONE,
         request: OpId { router: NodeId(0), incarnation: 0, seq: 0 },
         attempt: 0,
-        from: Place::NONE,
-        to: Place::NONE,
+        from: Endpoint::NONE,
+        to: Endpoint::NONE,
         kind: "",
         key: ShortKey::NONE,
         ballot: Ballot::ZERO,
@@ -340,18 +319,16 @@ impl Record {
     };
 }
 
-/// Why something is done: what led to it, and when that came in. Handed along inside a node.
+/// The trace context inside a node: the message or record that triggered the current work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cause {
-    /// The message, or the record, that led to it.
-    pub id: Name,
-    /// Whether what follows from it is to be written down whatever becomes of it.
+    pub id: RecordRef,
+    /// Always write the resulting records to disk.
     pub keep: bool,
-    /// When it came in, microseconds since the node's start.
+    /// The arrival time, in microseconds since the node's start.
     pub at: u64,
 }
 
 impl Cause {
-    /// Nothing known led to it.
-    pub const NONE: Cause = Cause { id: Name::NONE, keep: false, at: 0 };
+    pub const NONE: Cause = Cause { id: RecordRef::NONE, keep: false, at: 0 };
 }

@@ -1,34 +1,33 @@
-//! The recorder of a node: one record costs some tens of nanoseconds, and waits for nobody
-//! but a reader on another thread (in production none but the hook of a panic).
+//! Flow recorder: creates records, and decides which are written to disk.
 //!
-//! Where flow is off there is none, and everything here is one comparison. Otherwise each record is
-//! filled in in memory, and, where it is to be written, copied to a list that the
-//! writer thread takes ([`super::files`]).
+//! A record costs tens of nanoseconds, and waits only for a reader on another thread (in
+//! production, only the panic hook). With flow records off, each call is one comparison. Records
+//! are filled in in memory, and those to be written are copied to the writer thread
+//! ([`super::files`]).
 //!
-//! **What is written.** In mode `All` everything. In mode `Sampled`:
-//! - One request in so many, and those of connections that ask for it, from their start: the flag
-//!   `keep` travels with everything that they cause, to all nodes.
-//! - A request that turns out slow, failed or tried again is known only then: its router writes what
-//!   it remembers of it and tells the key's replicas ([`Keep`]), which write what they remember of
-//!   the key in that time. What is not in memory any more by then is missing.
-//! - What concerns the node as a whole: starts, suspicions, catch-up.
+//! Mode `All` writes everything. Mode `Sampled` writes:
+//! - One request in `one_in`, and the requests of connections that ask for it. Their `keep` flag
+//!   travels with every message that they cause.
+//! - Requests that turn out slow, failed or retried. The router writes its records of the request,
+//!   and sends [`Keep`](simpledynamo_protocol::message::Keep) to the key's replicas, which write
+//!   their records of the key from that period. Records that were already overwritten are missing.
+//! - Node-wide events: starts, suspicions and anti-entropy passes.
 //!
-//! **What is not taken down** in mode `Sampled`, unless the request is kept from its start:
-//! - That a coordinator or router asks its own replica ([`Recorder::ask_own`]); the replica's answer is.
-//! - The receipt of a message that at once led to a record which names it as its cause
-//!   ([`Recorder::receipt`]): that record says it, and readers put the receipt before it.
-//! - That replicas agree on a read of their router: the reply says it, with `type` and stamp.
+//! Unless a request is kept from its start, mode `Sampled` does not even record:
+//! - A request to the local replica ([`Recorder::local_request`]). Its answer is recorded.
+//! - A receipt that the next records imply by naming it as their cause ([`Recorder::receipt`]).
+//! - The quorum of a router's own read. The reply's record carries its type and stamp.
 
 use super::{
-    biased_lock::{self, Hold, Kept},
+    biased_lock::{self, BiasedLock, BufferGuard},
     files,
-    intern::Name,
+    intern::RecordRef,
     message_log::{self, MessageLog},
     packed::{Draft, Packed},
     record::{Cause, Event, Record, RecordId, ShortKey},
-    ring_buffer::{ANCHOR_EVERY, Counts, Filter, Memory},
-    trace::{Told, Trace},
-    write_queue::Outgoing,
+    ring_buffer::{ANCHOR_EVERY, Counts, Filter, RecordBuffer},
+    trace::{Trace, WireCause},
+    write_queue::WriteQueue,
 };
 use crate::{
     common::clock::Clock,
@@ -51,26 +50,25 @@ use std::{
     time::Duration,
 };
 
-/// How long a crashing node tries to get at its own memory.
-const CRASH_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a crashing node waits for the record buffer's lock.
+const CRASH_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the recorders, the writer and readers share.
 pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
-    memory: Hold,
-    pub(super) outgoing: Arc<Outgoing>,
+    buffer: BiasedLock,
+    pub(super) write_queue: Arc<WriteQueue>,
     pub(super) directory: Option<PathBuf>,
 }
 
-/// Where a message comes from inside a node.
+/// The cause and timings of an outgoing message.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Origin {
-    /// What led to it.
     pub cause: Cause,
-    /// Microseconds that its cause waited.
+    /// Microseconds that the cause waited in a queue.
     pub queue: u32,
-    /// Microseconds that its cause was worked on.
+    /// Microseconds spent processing the cause.
     pub handling: u32,
 }
 
@@ -80,27 +78,27 @@ impl From<Cause> for Origin {
     }
 }
 
-/// The receipt of a message that is being taken up, and the last record before that.
+/// A deferred receipt record, and the sequence number of the last record before it.
 pub struct Receipt {
     record: Packed,
     after: u64,
 }
 
-/// Takes down what happens; cheap to clone, on one thread of the node ([`Recorder::twin`] for others). One pointer, because every
-/// coordinator of a key has one, and what it points to is in the nearest cache.
+/// One thread's recorder. Other threads use [`Recorder::for_other_thread`]. It is a single pointer,
+/// because every coordinator holds a clone.
 #[derive(Clone)]
 pub struct Recorder(Rc<Inner>);
 
 struct Inner {
     common: Common,
-    /// On another thread than the one that reads from peers.
-    apart: bool,
+    /// Runs on a worker thread, not on the thread that reads from peers.
+    is_worker: bool,
     requests: Cell<u64>,
-    /// The time of this turn of the thread.
+    /// The cached timestamp: see [`Recorder::turn`].
     time: Cell<u64>,
 }
 
-/// What the recorders of all threads of a node have in common.
+/// The state that the recorders of all a node's threads have in common.
 #[derive(Clone)]
 struct Common {
     shared: Option<Arc<Shared>>,
@@ -111,18 +109,17 @@ struct Common {
 }
 
 impl Common {
-    fn open(self, apart: bool) -> Recorder {
+    fn open(self, is_worker: bool) -> Recorder {
         let (requests, time) = (Cell::default(), Cell::default());
-        Recorder(Rc::new(Inner { common: self, apart, requests, time }))
+        Recorder(Rc::new(Inner { common: self, is_worker, requests, time }))
     }
 }
 
-/// On its way to another thread of the node, which makes its recorder of it.
+/// A `Send` handle from which another thread creates its recorder.
 #[derive(Clone)]
-pub struct Twin(Common);
+pub struct RecorderHandle(Common);
 
-impl Twin {
-    /// The recorder of this thread.
+impl RecorderHandle {
     #[must_use]
     pub fn open(self) -> Recorder {
         self.0.open(true)
@@ -130,17 +127,17 @@ impl Twin {
 }
 
 impl Recorder {
-    /// One that takes nothing down.
+    /// A recorder that records nothing.
     #[must_use]
     pub fn off(clock: Clock) -> Recorder {
         Common { shared: None, clock, all: false, slow: u64::MAX, one_in: 0 }.open(false)
     }
 
-    /// The recorder of this life of `node`, and its writer. Without a directory it keeps everything
-    /// in memory only, and there is no writer. While the message log is on, everything is recorded.
+    /// Starts the recorder and its writer thread. Without a directory, records stay in memory and
+    /// there is no writer. While the message log is on, everything is recorded.
     ///
     /// # Errors
-    /// The directory cannot be made, or there is no thread.
+    /// If the directory or the thread cannot be created.
     pub fn start(
         node: NodeId,
         incarnation: u64,
@@ -153,17 +150,17 @@ impl Recorder {
         if settings.mode == FlowMode::Off && !is_logged {
             return Ok((Recorder::off(clock), None));
         }
-        let outgoing = Arc::new(Outgoing::default());
+        let write_queue = Arc::new(WriteQueue::default());
         let shared = Arc::new(Shared {
             node,
             incarnation,
-            memory: Hold::new(Memory::new(
+            buffer: BiasedLock::new(RecordBuffer::new(
                 node,
                 incarnation,
                 settings.memory_bytes,
-                directory.map(|_| outgoing.clone()),
+                directory.map(|_| write_queue.clone()),
             )),
-            outgoing,
+            write_queue,
             directory: directory.filter(|_| settings.mode != FlowMode::Off).map(Path::to_path_buf),
         });
         let all = settings.mode == FlowMode::All || is_logged;
@@ -183,104 +180,102 @@ impl Recorder {
         Ok((recorder, writer.transpose()?))
     }
 
-    /// For another thread of the node. From then on no thread keeps the lock of the memory.
+    /// Also turns off the bias of the buffer's lock.
     #[must_use]
-    pub fn twin(&self) -> Twin {
+    pub fn for_other_thread(&self) -> RecorderHandle {
         if let Some(shared) = &self.0.common.shared {
-            shared.memory.share();
+            shared.buffer.share();
         }
-        Twin(self.0.common.clone())
+        RecorderHandle(self.0.common.clone())
     }
 
-    /// For http, the panic hook and whoever stops the node.
+    /// A reader for HTTP, the panic hook and shutdown.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader(self.0.common.shared.clone())
     }
 
-    /// Whether anything is taken down.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.0.common.shared.is_some()
     }
 
-    /// The node's clock.
     pub(crate) fn clock(&self) -> &Clock {
         &self.0.common.clock
     }
 
-    /// Reads the clock: once for everything that then happens in one go. To be called where something
-    /// comes in from outside the thread: bytes, a command, a commit, a timer.
+    /// Reads the clock once for all records of this event-loop turn. Call it when input reaches the
+    /// thread: bytes, a command, a commit or a timer.
     pub fn turn(&self) {
         if self.is_on() {
             self.turn_at(self.0.common.clock.mono());
         }
     }
 
-    /// The same where a message comes in that another thread may have sent: else it belongs to a turn.
-    pub fn turn_apart(&self) {
-        if self.0.apart {
+    /// [`Recorder::turn`] for an actor message, which starts a new turn only on a worker thread.
+    pub fn turn_if_worker(&self) {
+        if self.0.is_worker {
             self.turn();
         }
     }
 
-    /// [`Recorder::turn`] with a time that was read for something else.
+    /// [`Recorder::turn`] with a time that the caller has already read.
     pub fn turn_at(&self, now: Time) {
         self.0.time.set(now.0);
     }
 
-    /// The time of this turn, microseconds since the node's start; 0 where nothing is taken down.
+    /// The timestamp of this turn, in microseconds since the node's start.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.0.time.get()
     }
 
-    /// Takes a record down that `fill` fills in; gives its name.
-    pub fn record(&self, fill: impl FnOnce(&mut Draft<'_>)) -> Name {
-        let Some(shared) = &self.0.common.shared else { return Name::NONE };
-        Name::own(self.record_at(shared, |record, _| fill(record)))
+    /// Creates a record, which `fill` fills in.
+    pub fn record(&self, fill: impl FnOnce(&mut Draft<'_>)) -> RecordRef {
+        let Some(shared) = &self.0.common.shared else { return RecordRef::NONE };
+        RecordRef::own(self.record_at(shared, |record, _| fill(record)))
     }
 
     fn record_at(&self, shared: &Shared, fill: impl FnOnce(&mut Draft<'_>, u64)) -> u64 {
-        let (mut memory, seq) = self.open(shared);
-        if let Some(mut draft) = memory.draft() {
+        let (mut buffer, seq) = self.open(shared);
+        if let Some(mut draft) = buffer.draft() {
             fill(&mut draft, seq);
         }
-        self.close(shared, memory);
+        self.close(shared, buffer);
         seq
     }
 
     #[inline(never)]
-    fn open(&self, shared: &Shared) -> (Kept, u64) {
+    fn open(&self, shared: &Shared) -> (BufferGuard, u64) {
         let mono = self.now();
-        let mut memory = shared.memory.take();
-        if mono >= memory.anchored {
-            memory.anchored = mono + ANCHOR_EVERY;
-            // Not less the time of this turn: where little happens that was read milliseconds ago, and
-            // the pictures of several nodes would show messages late by so much.
+        let mut buffer = shared.buffer.take();
+        if mono >= buffer.anchored {
+            buffer.anchored = mono + ANCHOR_EVERY;
+            // Read both clocks now. The turn's timestamp may be milliseconds old, which would skew
+            // diagrams that span several nodes.
             let clock = &self.0.common.clock;
-            memory.offset = clock.wall_micros().wrapping_sub(clock.mono().0);
+            buffer.offset = clock.wall_micros().wrapping_sub(clock.mono().0);
         }
-        let seq = memory.open(mono);
-        (memory, seq)
+        let seq = buffer.open(mono);
+        (buffer, seq)
     }
 
     #[inline(never)]
-    fn close(&self, shared: &Shared, mut memory: Kept) {
-        memory.close(self.0.common.all);
-        shared.memory.keep(memory);
+    fn close(&self, shared: &Shared, mut buffer: BufferGuard) {
+        buffer.close(self.0.common.all);
+        shared.buffer.keep(buffer);
     }
 
-    /// Lets those read who want to. To be called every few milliseconds: an idle node has no other
-    /// occasion.
+    /// Releases the buffer's lock for readers. Call it every few milliseconds, because an idle node
+    /// would otherwise keep the lock.
     pub fn rest(&self) {
         if self.is_on() {
-            biased_lock::compact();
+            biased_lock::release();
         }
     }
 
-    /// Has `transmit` send `message` to a node, with the trace that is to travel with it, and takes
-    /// down what came of it: the frame's size, or why it was dropped.
+    /// Calls `transmit` with the message's trace context, and records its result: the frame size,
+    /// or why the message was dropped.
     pub fn send(
         &self,
         to: NodeId,
@@ -289,19 +284,19 @@ impl Recorder {
         transmit: impl FnOnce(Option<Trace>) -> Result<usize, &'static str>,
     ) -> Cause {
         let Some(shared) = &self.0.common.shared else {
-            // Nobody asks what came of it.
+            // The result is needed only for the record.
             let _ = transmit(None);
             return Cause::NONE;
         };
         let keep = cause.keep;
         let seq = self.record_at(shared, |record, seq| {
             record.describe(shared.node, to, message);
-            record.message(Name::own(seq));
+            record.message(RecordRef::own(seq));
             record.cause(cause.id);
             record.keep(keep);
             record.queue(queue.into());
             record.handling(handling.into());
-            match transmit(Some(Trace { seq, keep, cause: record.tables.told(cause.id) })) {
+            match transmit(Some(Trace { seq, keep, cause: record.interner.to_wire(cause.id) })) {
                 Ok(bytes) => record.bytes(bytes as u64),
                 Err(why) => {
                     record.event(Event::Drop);
@@ -309,42 +304,44 @@ impl Recorder {
                 }
             }
         });
-        Cause { id: Name::own(seq), keep, at: self.now() }
+        Cause { id: RecordRef::own(seq), keep, at: self.now() }
     }
 
-    /// Takes down that `message` goes to an actor of the own node.
+    /// Records a message to an actor of this node.
     pub fn local(&self, message: &Message, origin: Origin) -> Cause {
         let Some(shared) = &self.0.common.shared else { return Cause::NONE };
         self.send(shared.node, message, origin, |_| Ok(0))
     }
 
-    /// Records that this node's own replica is asked, if everything is recorded or the request is
-    /// kept. Otherwise only the replica's answer is recorded, with the time that it waited and
-    /// took, and with the cause of the question. This saves a record that no diagram would show.
-    pub fn ask_own(&self, message: &Message, origin: Origin) -> Cause {
-        if self.takes_all(origin.cause.keep) {
+    /// Records a request to the local replica, but only if everything is recorded or the request is
+    /// kept. Otherwise the replica's answer carries the timings and the request's cause, which
+    /// saves a record that no diagram would show.
+    pub fn local_request(&self, message: &Message, origin: Origin) -> Cause {
+        if self.records_all(origin.cause.keep) {
             return self.local(message, origin);
         }
         Cause { at: self.now(), ..origin.cause }
     }
 
-    /// Takes down that messages of this life that were to be sent have been forgotten.
+    /// Records that queued messages were dropped. `sendings` are the sequence numbers of their send
+    /// records.
     pub fn forgotten(&self, sendings: &[u64], why: &'static str) {
         let Some(shared) = &self.0.common.shared else { return };
         for seq in sendings {
-            let sent = shared.memory.lock().find(*seq);
+            let sent = shared.buffer.lock().find(*seq);
             self.record_at(shared, |record, _| {
                 if let Some(sent) = sent {
-                    record.says(sent);
+                    record.copy_from(sent);
                 }
-                record.message(Name::own(*seq));
+                record.message(RecordRef::own(*seq));
                 record.event(Event::Drop);
                 record.reason(why);
             });
         }
     }
 
-    /// Takes down that `message` came in under the name and cause that travelled with it.
+    /// Records the receipt of a peer's message, unless that is deferred. Returns the cause for the
+    /// work that follows.
     pub fn received(
         &self,
         from: NodeId,
@@ -358,21 +355,21 @@ impl Recorder {
         let (id, cause, keep) = match trace {
             None => (RecordId::NONE, RecordId::NONE, false),
             Some(Trace { seq, keep, cause }) => match cause {
-                Told::Nothing => (theirs(seq), RecordId::NONE, keep),
-                Told::Own(cause) => (theirs(seq), theirs(cause), keep),
-                Told::Other(cause) => (theirs(seq), cause, keep),
+                WireCause::Nothing => (theirs(seq), RecordId::NONE, keep),
+                WireCause::Own(cause) => (theirs(seq), theirs(cause), keep),
+                WireCause::Other(cause) => (theirs(seq), cause, keep),
             },
         };
-        if self.comes_later(message, keep) {
-            let mut memory = shared.memory.take();
-            let id = memory.tables().name(id);
-            shared.memory.keep(memory);
+        if self.defers_receipt(message, keep) {
+            let mut buffer = shared.buffer.take();
+            let id = buffer.interner().name(id);
+            shared.buffer.keep(buffer);
             return Cause { id, keep, at: self.now() };
         }
-        let mut name = Name::NONE;
+        let mut name = RecordRef::NONE;
         self.record_at(shared, |record, _| {
             record.describe(from, shared.node, message);
-            // The middle of a chain has no other record that names the request.
+            // A node in the middle of a chain has no other record that names the request.
             if self.0.common.all
                 && let Message::Forward(forward) = message
                 && let Some(answer) = forward.answers.first()
@@ -380,9 +377,9 @@ impl Recorder {
                 record.request(answer.op, answer.attempt);
             }
             record.event(Event::Receive);
-            name = record.tables.name(id);
+            name = record.interner.name(id);
             record.message(name);
-            let cause = record.tables.name(cause);
+            let cause = record.interner.name(cause);
             record.cause(cause);
             record.keep(keep);
             record.bytes(bytes as u64);
@@ -390,9 +387,9 @@ impl Recorder {
         Cause { id: name, keep, at: self.now() }
     }
 
-    /// Whether the receipt is left to [`Recorder::receipt`]: of the messages of reads and of writes
-    /// without rivals.
-    fn comes_later(&self, message: &Message, keep: bool) -> bool {
+    /// Whether the receipt is left to [`Recorder::receipt`]. That applies to the messages of reads
+    /// and uncontended writes.
+    fn defers_receipt(&self, message: &Message, keep: bool) -> bool {
         let frequent = matches!(
             message,
             Message::Request(_)
@@ -401,51 +398,52 @@ impl Recorder {
                 | Message::State(_)
                 | Message::Accepted(_)
         );
-        frequent && !self.takes_all(keep)
+        frequent && !self.records_all(keep)
     }
 
-    /// Whether everything is taken down of a request that is kept, or is not.
+    /// Whether no record is omitted for a request with this `keep` flag.
     #[must_use]
-    pub fn takes_all(&self, keep: bool) -> bool {
+    pub fn records_all(&self, keep: bool) -> bool {
         keep || self.0.common.all
     }
 
-    /// To be called where a message of another node is taken up, before it is; then
-    /// [`Recorder::taken_up`]. None where the receipt has been taken down, or nothing is.
+    /// Prepares a deferred receipt. Call it before handling a peer's message, and
+    /// [`Recorder::finish_receipt`] afterward. Returns `None` if the receipt is already recorded,
+    /// or recording is off.
     #[must_use]
     pub fn receipt(&self, from: NodeId, message: &Message, cause: Cause) -> Option<Receipt> {
         let shared = self.0.common.shared.as_ref()?;
-        if from == shared.node || !self.comes_later(message, cause.keep) {
+        if from == shared.node || !self.defers_receipt(message, cause.keep) {
             return None;
         }
-        let mut memory = shared.memory.take();
+        let mut buffer = shared.buffer.take();
         let mut record = Packed::at(0);
-        let mut draft = Draft { packed: &mut record, tables: memory.tables() };
+        let mut draft = Draft { packed: &mut record, interner: buffer.interner() };
         draft.describe(from, shared.node, message);
         draft.event(Event::Receive);
         draft.message(cause.id);
-        let after = memory.seq();
-        shared.memory.keep(memory);
+        let after = buffer.seq();
+        shared.buffer.keep(buffer);
         Some(Receipt { record, after })
     }
 
-    /// Takes the receipt down unless a record since then says it: one that the message led to.
-    pub fn taken_up(&self, receipt: Option<Receipt>) {
+    /// Records the receipt, unless a newer record names the message as its cause.
+    pub fn finish_receipt(&self, receipt: Option<Receipt>) {
         let (Some(shared), Some(receipt)) = (&self.0.common.shared, receipt) else { return };
-        let memory = shared.memory.take();
-        let said = memory.names_since(receipt.after, receipt.record.message);
-        shared.memory.keep(memory);
-        if !said {
-            self.record_at(shared, |record, _| record.says(receipt.record));
+        let buffer = shared.buffer.take();
+        let is_implied = buffer.names_since(receipt.after, receipt.record.message);
+        shared.buffer.keep(buffer);
+        if !is_implied {
+            self.record_at(shared, |record, _| record.copy_from(receipt.record));
         }
     }
 
-    /// Takes down that a message of another node came in and is not taken up by anybody, or later.
-    pub fn put_aside(&self, from: NodeId, message: &Message, cause: Cause) {
-        self.taken_up(self.receipt(from, message, cause));
+    /// Records the deferred receipt of a message that is discarded, or is handled later.
+    pub fn record_receipt(&self, from: NodeId, message: &Message, cause: Cause) {
+        self.finish_receipt(self.receipt(from, message, cause));
     }
 
-    /// Whether the request that now begins is one of those that are written anyhow.
+    /// Whether to sample the request that is starting.
     #[must_use]
     pub fn sample(&self) -> bool {
         if self.0.common.shared.is_none() || self.0.common.one_in == 0 {
@@ -456,34 +454,34 @@ impl Recorder {
         requests.is_multiple_of(self.0.common.one_in)
     }
 
-    /// Whether a request that took so long, microseconds, is slow.
     #[must_use]
     pub fn is_slow(&self, micros: u64) -> bool {
         micros >= self.0.common.slow
     }
 
-    /// A request turned out to be worth keeping: writes what is remembered of it and of its key.
-    /// Whether the key's replicas are to be told too; there is a bound a second.
+    /// Writes the buffered records of a request and its key since `since`. Returns false if the
+    /// rate limit applies or everything is written anyway. Otherwise the caller notifies the key's
+    /// replicas.
     pub fn keep(&self, request: OpId, key: &Key, since: u64) -> bool {
         let Some(shared) = self.0.common.shared.as_ref().filter(|_| !self.0.common.all) else {
             return false;
         };
         let now = self.now();
-        let mut memory = shared.memory.lock();
-        let may = memory.may_keep(now);
+        let mut buffer = shared.buffer.lock();
+        let may = buffer.may_keep(now);
         if may {
-            memory.keep(request, ShortKey::of(key), since);
+            buffer.keep(request, ShortKey::of(key), since);
         }
         may
     }
 
-    /// A fact about the node as a whole, always written.
-    pub fn node_fact(
+    /// Records a node-wide event, which is always written.
+    pub fn node_event(
         &self,
         event: Event,
         about: NodeId,
         fill: impl FnOnce(&mut Draft<'_>),
-    ) -> Name {
+    ) -> RecordRef {
         self.record(|record| {
             record.event(event);
             record.keep(true);
@@ -493,22 +491,21 @@ impl Recorder {
     }
 }
 
-/// The records in memory, for other threads.
+/// Read access to the records in memory, from any thread.
 #[derive(Clone, Default)]
 pub struct Reader(Option<Arc<Shared>>);
 
 impl Reader {
-    /// Whether anything is taken down.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
-    /// The records in memory that `filter` takes, as lines of JSON, oldest first.
+    /// The records that match `filter`, as JSON lines, oldest first.
     #[must_use]
     pub fn lines(&self, filter: &Filter) -> Vec<u8> {
         let Some(shared) = &self.0 else { return Vec::new() };
-        let records = shared.memory.lock().filtered(filter, shared.incarnation);
+        let records = shared.buffer.lock().filtered(filter, shared.incarnation);
         let mut out = Vec::new();
         for record in &records {
             super::json::write(record, shared.node.0, shared.incarnation, &mut out);
@@ -516,13 +513,12 @@ impl Reader {
         out
     }
 
-    /// The commands and replies in memory, at most so many of the newest, oldest first, as lines of
-    /// JSON: the node's requests in short.
+    /// The newest `most` command and reply records, as JSON lines, oldest first.
     #[must_use]
     pub fn requests(&self, most: usize) -> Vec<u8> {
         let Some(shared) = &self.0 else { return Vec::new() };
         let wanted = |record: &Record| matches!(record.event, Event::Command | Event::Reply);
-        let records = shared.memory.lock().select(most, wanted);
+        let records = shared.buffer.lock().select(most, wanted);
         let mut out = Vec::new();
         for record in &records {
             super::json::write(record, shared.node.0, shared.incarnation, &mut out);
@@ -530,20 +526,19 @@ impl Reader {
         out
     }
 
-    /// What was done since the start.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        self.0.as_ref().map_or_else(Counts::default, |shared| shared.memory.lock().counts())
+        self.0.as_ref().map_or_else(Counts::default, |shared| shared.buffer.lock().counts())
     }
 
-    /// Writes everything in memory to `crash-INCARNATION.jsonl` and says why. To be called when the
-    /// process is about to end by accident; it gives up where the memory stays locked.
+    /// Dumps all records in memory to `crash-INCARNATION.jsonl`, followed by the reason. Gives up
+    /// if the buffer stays locked.
     pub fn crash(&self, why: &'static str) {
         let Some(shared) = &self.0 else { return };
         let Some(directory) = &shared.directory else { return };
-        let Some(mut memory) = shared.memory.try_lock(CRASH_PATIENCE) else { return };
-        let mut crash = Record { mono: memory.last_mono(), reason: why, ..Record::BLANK };
-        let text = memory.dump(shared.node, shared.incarnation, &mut crash);
+        let Some(mut buffer) = shared.buffer.try_lock(CRASH_LOCK_TIMEOUT) else { return };
+        let mut crash = Record { mono: buffer.last_mono(), reason: why, ..Record::BLANK };
+        let text = buffer.dump(shared.node, shared.incarnation, &mut crash);
         let path = directory.join(format!("crash-{:020}.jsonl", shared.incarnation));
         let written = std::fs::File::create(&path).and_then(|mut file| file.write_all(&text));
         if let Err(error) = written {
@@ -551,9 +546,9 @@ impl Reader {
         }
     }
 
-    /// Ends the writer once it has written what waits.
+    /// Stops the writer once it has drained its queue.
     pub fn close(&self) {
         let Some(shared) = &self.0 else { return };
-        shared.outgoing.close();
+        shared.write_queue.close();
     }
 }

@@ -1,89 +1,84 @@
-//! What a recorder keeps: recent records in a ring of bounded size.
+//! Ring buffer of recent flow records, guarded by [`super::biased_lock`].
 //!
-//! The node's thread takes them down, and those of shards, where it has some; http reads now and then:
-//! [`super::biased_lock`].
-//!
-//! A record is first put down beside the ring and moved there with others of its time
-//! ([`STAGED_MAX`]): the place in the ring has left the caches since it was last used.
+//! New records go to a small staging area and are copied to the ring in bulk ([`STAGED_MAX`]),
+//! because the ring's next slots are no longer in the CPU cache.
 
 use super::{
-    intern::{Name, Tables},
+    intern::{Interner, RecordRef},
     json,
     packed::{self, Draft, Packed},
     record::{Event, Record, ShortKey},
-    write_queue::{Outgoing, OutgoingCounts},
+    write_queue::{WriteQueue, WriteQueueCounts},
 };
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Records that are put down before they are moved together: few enough to stay in the near caches,
-/// and so many (16 KiB) that the C library's copy writes the ring without reading it first: with 32
-/// of them a record cost a quarter more under load.
+/// 16 KiB: small enough to stay in cache, and large enough that `memcpy` writes the ring without
+/// reading it first. With 32 records, each costs a quarter more under load.
 const STAGED_MAX: usize = 128;
 
-/// Places in the ring that share a mark.
+/// Slots that share one Bloom filter.
 const BLOCK: usize = 16;
 
-/// Requests a second whose records are written because they ended slowly or badly: an overload makes
-/// all of them slow, and must not be fed.
-const WORTH_A_SECOND: u32 = 20;
+/// Slow or failed requests per second whose records are written. Under overload all requests are
+/// slow, and writing them would add load.
+const KEPT_PER_SECOND: u32 = 20;
 
-/// How often the wall clock is compared with the monotonic one, microseconds.
+/// Microseconds between two measurements of the wall clock's offset.
 pub(super) const ANCHOR_EVERY: u64 = 1_000_000;
 
-/// What a recorder has done since its start.
+/// Recorder statistics since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Records taken down in memory.
+    /// Records created in memory.
     pub recorded: u64,
-    /// Of these, handed to the writer.
+    /// Records passed to the writer.
     pub written: u64,
-    /// Not written because the writer was too slow or the disk refused.
+    /// Records lost because the writer was too slow or the write failed.
     pub dropped: u64,
     /// Slow, failed or retried requests whose records were written.
     pub kept: u64,
-    /// Slow, failed or retried requests whose records were not, because there were too many.
+    /// Slow, failed or retried requests that the rate limit skipped.
     pub spared: u64,
 }
 
-pub(super) struct Memory {
-    /// The newest, not yet in the ring.
+pub(super) struct RecordBuffer {
+    /// The newest records, not yet in the ring.
     staged: Vec<Packed>,
     ring: Vec<Packed>,
-    /// Of each block of [`BLOCK`] places in the ring, what its records may be about: who looks for
-    /// those of a request touches few others.
-    marks: Vec<u128>,
-    tables: Tables,
-    /// Where the next record goes once the ring is full.
+    /// One Bloom filter of requests and keys per [`BLOCK`] slots, so that a search skips most
+    /// blocks.
+    filters: Vec<u128>,
+    interner: Interner,
+    /// The next slot to write.
     next: usize,
     capacity: usize,
     seq: u64,
-    /// When the last record was taken down: none is before the one ahead of it, whichever thread's
-    /// turn began earlier.
+    /// The last record's timestamp. Timestamps never decrease, even if several threads record.
     latest: u64,
-    /// Wall time less monotonic time, and when it was last looked at.
+    /// Wall time minus monotonic time. `anchored` is when to measure it next.
     pub(super) offset: u64,
     pub(super) anchored: u64,
     counts: Counts,
     second: u64,
     left: u32,
-    /// To the writer, where there is one.
-    outgoing: Option<Arc<Outgoing>>,
+    /// `None` if there is no writer.
+    write_queue: Option<Arc<WriteQueue>>,
 }
 
-impl Memory {
+impl RecordBuffer {
     pub(super) fn new(
         node: NodeId,
         incarnation: u64,
         bytes: usize,
-        outgoing: Option<Arc<Outgoing>>,
-    ) -> Memory {
+        write_queue: Option<Arc<WriteQueue>>,
+    ) -> RecordBuffer {
         let capacity = (bytes / size_of::<Packed>()).max(1);
-        Memory {
+        RecordBuffer {
             staged: Vec::with_capacity(STAGED_MAX),
             ring: Vec::with_capacity(capacity),
-            marks: vec![0; capacity.div_ceil(BLOCK)],
-            tables: Tables::new(node, incarnation),
+            filters: vec![0; capacity.div_ceil(BLOCK)],
+            interner: Interner::new(node, incarnation),
             next: 0,
             capacity,
             seq: 0,
@@ -92,18 +87,18 @@ impl Memory {
             anchored: 0,
             counts: Counts::default(),
             second: 0,
-            left: WORTH_A_SECOND,
-            outgoing,
+            left: KEPT_PER_SECOND,
+            write_queue,
         }
     }
 
-    /// Makes room for a record, which then is to be filled in ([`Memory::draft`]) and closed
-    /// ([`Memory::close`]); gives its number. Three steps, so that only the filling in is compiled
-    /// for each place that takes records down: what is common stays in the nearest cache.
+    /// Starts a record and returns its sequence number. The caller fills it in
+    /// ([`RecordBuffer::draft`]) and calls [`RecordBuffer::close`]. With three steps only the
+    /// filling is inlined at each call site, and the common code stays in the instruction cache.
     pub(super) fn open(&mut self, mono: u64) -> u64 {
         self.seq += 1;
         if self.staged.len() == STAGED_MAX {
-            self.settle();
+            self.flush_staged();
         }
         self.counts.recorded += 1;
         self.latest = self.latest.max(mono);
@@ -111,55 +106,52 @@ impl Memory {
         self.seq
     }
 
-    /// The record that was opened last.
     pub(super) fn draft(&mut self) -> Option<Draft<'_>> {
         let packed = self.staged.last_mut()?;
-        Some(Draft { packed, tables: &mut self.tables })
+        Some(Draft { packed, interner: &mut self.interner })
     }
 
-    /// Ends what [`Memory::open`] began.
+    /// Completes the open record, and queues it for the writer if it is kept.
     pub(super) fn close(&mut self, all: bool) {
         let Some(packed) = self.staged.last_mut() else { return };
         packed.keep |= all;
         if packed.keep {
-            let record = packed.unpack(self.seq, &self.tables, self.offset);
+            let record = packed.unpack(self.seq, &self.interner, self.offset);
             self.hand_over([record]);
         }
     }
 
-    /// Whether one of the records after `seq` names this cause; where they have left the nearest
-    /// place, none is seen.
-    pub(super) fn names_since(&self, seq: u64, cause: Name) -> bool {
+    /// Whether a record after `seq` has this cause. Only staged records are checked.
+    pub(super) fn names_since(&self, seq: u64, cause: RecordRef) -> bool {
         let after = usize::try_from(self.seq - seq).unwrap_or(usize::MAX);
         self.staged.iter().rev().take(after).any(|record| record.cause == cause)
     }
 
-    /// The number of the last record.
     pub(super) fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// What records have in common.
-    pub(super) fn tables(&mut self) -> &mut Tables {
-        &mut self.tables
+    pub(super) fn interner(&mut self) -> &mut Interner {
+        &mut self.interner
     }
 
-    /// Moves what is staged to the ring. Readers do it first and then look at the ring alone.
-    fn settle(&mut self) {
+    /// Moves the staged records to the ring. Readers call this first, and then search only the
+    /// ring.
+    fn flush_staged(&mut self) {
         let mut staged = self.staged.as_slice();
         while !staged.is_empty() {
             let (now, later) = staged.split_at(staged.len().min(self.capacity - self.next));
             let end = self.next + now.len();
             for (at, record) in (self.next..end).zip(now) {
-                if let Some(mark) = self.marks.get_mut(at / BLOCK) {
-                    // A block begins anew. What is left in it of the last time round has no mark any
-                    // more: the eldest records, next to be overwritten.
-                    let before = if at.is_multiple_of(BLOCK) { 0 } else { *mark };
-                    *mark = before | record.mark();
+                if let Some(bloom_bits) = self.filters.get_mut(at / BLOCK) {
+                    // Reset the filter at the start of a block. The block's remaining old records
+                    // lose their bits, but they are the next to be overwritten.
+                    let before = if at.is_multiple_of(BLOCK) { 0 } else { *bloom_bits };
+                    *bloom_bits = before | record.bloom_bits();
                 }
             }
             match self.ring.get_mut(self.next..end) {
-                Some(eldest) => eldest.copy_from_slice(now),
+                Some(oldest) => oldest.copy_from_slice(now),
                 None => {
                     self.ring.truncate(self.next);
                     self.ring.extend_from_slice(now);
@@ -171,25 +163,23 @@ impl Memory {
         self.staged.clear();
     }
 
-    /// Gives records to the writer.
     fn hand_over(&self, records: impl IntoIterator<Item = Record>) {
-        if let Some(outgoing) = &self.outgoing {
-            outgoing.push(records);
+        if let Some(write_queue) = &self.write_queue {
+            write_queue.push(records);
         }
     }
 
-    /// What was done since the start.
     pub(super) fn counts(&self) -> Counts {
-        let outgoing = self.outgoing.as_ref().map(|outgoing| outgoing.counts());
-        let OutgoingCounts { written, dropped } = outgoing.unwrap_or_default();
+        let write_queue = self.write_queue.as_ref().map(|write_queue| write_queue.counts());
+        let WriteQueueCounts { written, dropped } = write_queue.unwrap_or_default();
         Counts { written, dropped, ..self.counts }
     }
 
-    /// Whether one more request may be written that ended slowly or badly.
+    /// Applies [`KEPT_PER_SECOND`]: returns whether one more request may be written.
     pub(super) fn may_keep(&mut self, mono: u64) -> bool {
         let second = mono / 1_000_000;
         if second != self.second {
-            (self.second, self.left) = (second, WORTH_A_SECOND);
+            (self.second, self.left) = (second, KEPT_PER_SECOND);
         }
         let may = self.left > 0;
         self.left = self.left.saturating_sub(1);
@@ -201,15 +191,16 @@ impl Memory {
         may
     }
 
-    /// Hands the records of this request and key since then to the writer.
+    /// Queues for the writer all records of this request or key since the time `since`.
     pub(super) fn keep(&mut self, request: OpId, key: ShortKey, since: u64) {
-        self.settle();
-        let request = self.tables.request(request);
+        self.flush_staged();
+        let request = self.interner.request(request);
         let concerns = |record: &Packed| record.request() == request || record.key == key;
-        let wanted = packed::mark(request, &key);
+        let wanted = packed::bloom_bits(request, &key);
         let mut found = Vec::new();
         for (seq, at) in self.newest_first() {
-            let marked = self.marks.get(at / BLOCK).is_some_and(|mark| mark & wanted != 0);
+            let marked =
+                self.filters.get(at / BLOCK).is_some_and(|bloom_bits| bloom_bits & wanted != 0);
             if !marked && !at.is_multiple_of(BLOCK) {
                 continue;
             }
@@ -219,59 +210,56 @@ impl Memory {
             }
             if !record.keep && concerns(record) {
                 record.keep = true;
-                found.push(record.unpack(seq, &self.tables, self.offset));
+                found.push(record.unpack(seq, &self.interner, self.offset));
             }
         }
         self.hand_over(found.into_iter().rev());
     }
 
-    /// The record of this number, if it is still in memory.
     pub(super) fn find(&mut self, seq: u64) -> Option<Packed> {
-        self.settle();
+        self.flush_staged();
         let back = usize::try_from(self.seq.checked_sub(seq)?).ok()?;
-        // Looked up for each of thousands of frames that a dead peer leaves behind.
+        // Constant time, because a dead peer's queue can drop thousands of frames.
         let length = self.ring.len();
         let newest = (self.next + length).checked_sub(1)?;
         let at = (back < length).then(|| (newest - back) % length)?;
         self.ring.get(at).copied()
     }
 
-    /// When the last record was taken down.
     pub(super) fn last_mono(&self) -> u64 {
         self.latest
     }
 
-    /// Numbers and places in the ring; what is staged must have been moved there.
+    /// Sequence numbers with their ring indexes. The staged records must have been flushed.
     fn newest_first(&self) -> impl Iterator<Item = (u64, usize)> + use<> {
         let (next, length) = (self.next, self.ring.len());
-        let places = (0..next).rev().chain((next..length).rev());
-        (0..=self.seq).rev().zip(places)
+        let indexes = (0..next).rev().chain((next..length).rev());
+        (0..=self.seq).rev().zip(indexes)
     }
 
-    /// The records that `wanted` takes, at most so many of the newest, oldest first, as they were
-    /// taken down.
+    /// The newest `most` records that match `wanted`, oldest first.
     pub(super) fn select(&mut self, most: usize, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
-        self.settle();
+        self.flush_staged();
         let newest = self.newest_first().filter_map(|(seq, at)| Some((seq, self.ring.get(at)?)));
-        let unpacked = newest.map(|(seq, record)| record.unpack(seq, &self.tables, self.offset));
+        let unpacked = newest.map(|(seq, record)| record.unpack(seq, &self.interner, self.offset));
         let mut found: Vec<_> = unpacked.filter(|record| wanted(record)).take(most).collect();
         found.reverse();
         found
     }
 
-    /// The records that `filter` takes. Some of a request do not name its key: they come with it.
+    /// The records that match `filter`. A key also matches all records of the requests on that key.
     pub(super) fn filtered(&mut self, filter: &Filter, life: u64) -> Vec<Record> {
-        self.settle();
+        self.flush_staged();
         let mut requests = BTreeSet::new();
         if let Some(key) = filter.key {
             let of_key = self.ring.iter().filter(|record| record.key == key);
-            let of_key = of_key.map(|record| self.tables.op(record.request()));
+            let of_key = of_key.map(|record| self.interner.op(record.request()));
             requests.extend(of_key.filter(|request| request.seq != 0));
         }
         self.select(filter.most, |record| filter.takes(record, &requests, life))
     }
 
-    /// Everything in memory as lines, for a crash.
+    /// All records as JSON lines, followed by the `crash` record.
     pub(super) fn dump(&mut self, node: NodeId, incarnation: u64, crash: &mut Record) -> Vec<u8> {
         let mut out = Vec::new();
         for record in self.select(usize::MAX, |_| true) {
@@ -285,23 +273,21 @@ impl Memory {
     }
 }
 
-/// Which records are asked for. A record is taken if it is of the request or of the key; of all, where
-/// neither is given. What concerns the node as a whole always is.
+/// A record query. A record matches by its request or its key, and all match if neither is set.
+/// Node-wide events match any request and key.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// Of this request.
     pub request: Option<OpId>,
-    /// Of this key.
     pub key: Option<ShortKey>,
-    /// Not before this wall time, microseconds.
+    /// The earliest wall time, in microseconds.
     pub since: u64,
-    /// Not after this wall time, microseconds; 0 for no end.
+    /// The latest wall time, in microseconds, or 0 for no limit.
     pub until: u64,
-    /// Of this life only those …
+    /// The incarnation to which `after` applies.
     pub life: u64,
-    /// … with larger numbers.
+    /// Skips records up to this sequence number.
     pub after: u64,
-    /// At most so many, the newest.
+    /// Returns at most this many records, the newest.
     pub most: usize,
 }
 
@@ -335,18 +321,18 @@ impl Filter {
 mod tests {
     use super::*;
 
-    /// Records of so many requests, taken in turn, each with a key of its own or none.
-    fn filled(memory: &mut Memory, records: u64) {
+    /// Adds records that cycle through 97 requests and 89 keys. Every third has no key.
+    fn filled(buffer: &mut RecordBuffer, records: u64) {
         for n in 0..records {
-            memory.open(n);
-            let Some(mut draft) = memory.draft() else { continue };
+            buffer.open(n);
+            let Some(mut draft) = buffer.draft() else { continue };
             draft.request(op(n % 97), 1);
             if !n.is_multiple_of(3) {
                 draft.key(key(n % 89).as_bytes());
             }
             if n.is_multiple_of(77) {
-                // A reader comes: what is staged by then is moved by itself.
-                memory.last_mono();
+                // A reader looks at the buffer between records.
+                buffer.last_mono();
             }
         }
     }
@@ -360,27 +346,28 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_found_by_its_number_while_it_is_there() {
+    fn a_record_is_found_by_its_number_until_it_is_overwritten() {
         for capacity in [1_usize, 10, 100] {
-            let mut memory = Memory::new(NodeId(5554), 7, capacity * size_of::<Packed>(), None);
+            let mut buffer =
+                RecordBuffer::new(NodeId(5554), 7, capacity * size_of::<Packed>(), None);
             for records in [1_u64, 7, 100, 31, 1] {
-                filled(&mut memory, records);
-                for record in memory.select(usize::MAX, |_| true) {
-                    let found = memory.find(record.seq).map(|found| found.mono);
+                filled(&mut buffer, records);
+                for record in buffer.select(usize::MAX, |_| true) {
+                    let found = buffer.find(record.seq).map(|found| found.mono);
                     assert_eq!(found, Some(record.mono));
                 }
-                let overwritten = memory.seq.saturating_sub(capacity as u64);
-                assert!(memory.find(overwritten).is_none());
-                assert!(memory.seq < 5 || memory.find(memory.seq).is_some());
-                assert!(memory.find(memory.seq + 1).is_none(), "not there yet");
+                let overwritten = buffer.seq.saturating_sub(capacity as u64);
+                assert!(buffer.find(overwritten).is_none());
+                assert!(buffer.seq < 5 || buffer.find(buffer.seq).is_some());
+                assert!(buffer.find(buffer.seq + 1).is_none(), "not there yet");
             }
         }
     }
 
     #[test]
-    fn what_is_kept_of_a_request_is_all_that_memory_has_of_it_and_its_key() {
+    fn keep_writes_all_buffered_records_of_the_request_and_its_key() {
         for capacity in [10, 1_000, 1_008] {
-            // Before the ring is full, when it just is, and where it has begun anew.
+            // The ring is partly filled, exactly full, or has wrapped around.
             for records in [10, 500, 1_000, 1_013, 2_600, 7_777] {
                 for back in [5, 700, 7_777] {
                     keeps_all(capacity, records, records.saturating_sub(back));
@@ -390,25 +377,25 @@ mod tests {
     }
 
     fn keeps_all(capacity: usize, records: u64, since: u64) {
-        let outgoing = Arc::new(Outgoing::default());
+        let write_queue = Arc::new(WriteQueue::default());
         let bytes = capacity * size_of::<Packed>();
-        let mut memory = Memory::new(NodeId(5554), 7, bytes, Some(outgoing.clone()));
-        filled(&mut memory, records);
-        memory.keep(op(5), ShortKey::of(key(11).as_bytes()), since);
-        outgoing.close();
-        let (kept, _) = outgoing.take(std::time::Duration::ZERO, Vec::new()).unwrap_or_default();
+        let mut buffer = RecordBuffer::new(NodeId(5554), 7, bytes, Some(write_queue.clone()));
+        filled(&mut buffer, records);
+        buffer.keep(op(5), ShortKey::of(key(11).as_bytes()), since);
+        write_queue.close();
+        let (kept, _) = write_queue.take(std::time::Duration::ZERO, Vec::new()).unwrap_or_default();
         let found: Vec<_> = kept.iter().map(|record| record.mono).collect();
         let concerns = |n: &u64| n % 97 == 5 || (!n.is_multiple_of(3) && n % 89 == 11);
-        let eldest = records.saturating_sub(capacity as u64);
-        let expected: Vec<_> = (since.max(eldest)..records).filter(concerns).collect();
-        // The eldest of a full ring may have lost their mark.
+        let oldest = records.saturating_sub(capacity as u64);
+        let expected: Vec<_> = (since.max(oldest)..records).filter(concerns).collect();
+        // The oldest records of a full ring may have lost their filter bits.
         let short = expected.len() - found.len().min(expected.len());
         let what = format!("since {since} of {records} records in {capacity}");
         assert_eq!(found, expected.get(short..).unwrap_or_default(), "{what}");
-        let sure = eldest + BLOCK.min(capacity) as u64;
+        let sure = oldest + BLOCK.min(capacity) as u64;
         let lost = expected.iter().take(short).find(|lost| **lost >= sure);
-        assert!(eldest == 0 && short == 0 || lost.is_none(), "{what}: {lost:?} is missing");
-        memory.keep(op(5), ShortKey::of(key(11).as_bytes()), since);
-        assert_eq!(memory.counts().written, found.len() as u64, "each is written once");
+        assert!(oldest == 0 && short == 0 || lost.is_none(), "{what}: {lost:?} is missing");
+        buffer.keep(op(5), ShortKey::of(key(11).as_bytes()), since);
+        assert_eq!(buffer.counts().written, found.len() as u64, "each is written once");
     }
 }

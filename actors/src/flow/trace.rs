@@ -1,4 +1,4 @@
-//! What travels with a message between nodes for flow records: who sent it, and what led to it.
+//! Trace context: the flow record ids that travel with a message between nodes.
 
 use super::RecordId;
 use serde::{Deserialize, Serialize};
@@ -7,26 +7,21 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
-/// What travels with a message for flow records and nothing else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The number of its sending among the records of the sender's life. Node and life are known
-    /// from the hello.
+    /// The sequence number of the send record. The handshake identifies the sender's node and
+    /// incarnation.
     pub seq: u64,
-    /// What follows from it is to be written down.
+    /// Always write the resulting records to disk.
     pub keep: bool,
-    /// What led to it.
-    pub cause: Told,
+    pub cause: WireCause,
 }
 
-/// A cause as it travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
-    /// Nothing known.
+pub enum WireCause {
     Nothing,
-    /// This record of the sender's present life.
+    /// A record of the sender's current incarnation.
     Own(u64),
-    /// Any other record.
     Other(RecordId),
 }
 
@@ -35,12 +30,12 @@ impl Encoded for Trace {
         self.seq.put(out);
         let keep = u8::from(self.keep);
         match self.cause {
-            Told::Nothing => out.append(&[keep, 0]),
-            Told::Own(seq) => {
+            WireCause::Nothing => out.append(&[keep, 0]),
+            WireCause::Own(seq) => {
                 out.append(&[keep, 1]);
                 seq.put(out);
             }
-            Told::Other(RecordId { node, incarnation, seq }) => {
+            WireCause::Other(RecordId { node, incarnation, seq }) => {
                 out.append(&[keep, 2]);
                 node.put(out);
                 incarnation.put(out);
@@ -53,9 +48,9 @@ impl Encoded for Trace {
     fn take(input: &mut &[u8]) -> Option<Trace> {
         let (seq, keep) = (u64::take(input)?, bool::take(input)?);
         let cause = match u32::take(input)? {
-            0 => Told::Nothing,
-            1 => Told::Own(u64::take(input)?),
-            2 => Told::Other(RecordId {
+            0 => WireCause::Nothing,
+            1 => WireCause::Own(u64::take(input)?),
+            2 => WireCause::Other(RecordId {
                 node: NodeId::take(input)?,
                 incarnation: u64::take(input)?,
                 seq: u64::take(input)?,

@@ -1,7 +1,7 @@
-//! Records on their way from the node's threads to the writer's.
+//! Write queue: passes flow records from the node's threads to the writer thread.
 //!
-//! A queue of its own, so that the writer never waits for the memory of recent records, which the
-//! node's thread keeps locked while it works.
+//! It is separate from the ring buffer, so that the writer never waits for the buffer's biased
+//! lock.
 
 use super::record::Record;
 use std::{
@@ -9,13 +9,12 @@ use std::{
     time::Duration,
 };
 
-/// Records that wait for the writer; further ones are not written, and counted. At the rate of a
-/// node under full load it is about a second.
+/// The queue's capacity: about one second of records under full load. Further records are dropped
+/// and counted.
 const WAITING_MAX: usize = 32_768;
 
-/// The queue to the writer thread.
 #[derive(Default)]
-pub(super) struct Outgoing {
+pub(super) struct WriteQueue {
     queue: Mutex<Queue>,
     wake: Condvar,
 }
@@ -23,27 +22,25 @@ pub(super) struct Outgoing {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Record>,
-    /// Dropped since the writer last took something.
+    /// Records dropped since the writer's last batch.
     missed: u64,
     closing: bool,
-    counts: OutgoingCounts,
+    counts: WriteQueueCounts,
 }
 
-/// What went this way since the start.
 #[derive(Clone, Copy, Default)]
-pub(super) struct OutgoingCounts {
-    /// Records handed to the writer.
+pub(super) struct WriteQueueCounts {
+    /// Records accepted into the queue.
     pub(super) written: u64,
-    /// Not written because the writer was too slow or the disk refused.
+    /// Records lost because the writer was too slow or the write failed.
     pub(super) dropped: u64,
 }
 
-impl Outgoing {
+impl WriteQueue {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands records to the writer.
     pub(super) fn push(&self, records: impl IntoIterator<Item = Record>) {
         let mut queue = self.lock();
         let idle = queue.waiting.is_empty();
@@ -63,8 +60,9 @@ impl Outgoing {
         }
     }
 
-    /// Waits for records, and then for those that follow within `gather`. Gives them in exchange for
-    /// an empty list, with how many are missing behind them; none when the queue is closed and empty.
+    /// Waits for a record, and then `gather` longer. Returns the batch and the number of records
+    /// dropped after it, or `None` once the queue is closed and empty. `emptied` becomes the new
+    /// queue.
     pub(super) fn take(
         &self,
         gather: Duration,
@@ -72,7 +70,7 @@ impl Outgoing {
     ) -> Option<(Vec<Record>, u64)> {
         let idle = |queue: &mut Queue| queue.waiting.is_empty() && !queue.closing;
         let queue = self.wake.wait_while(self.lock(), idle).unwrap_or_else(PoisonError::into_inner);
-        // A recorder that is closing is not waited for.
+        // Closing ends the wait early.
         let gathered = self.wake.wait_timeout_while(queue, gather, |queue| !queue.closing);
         let (mut queue, _) = gathered.unwrap_or_else(PoisonError::into_inner);
         if queue.waiting.is_empty() {
@@ -82,16 +80,16 @@ impl Outgoing {
         Some((std::mem::replace(&mut queue.waiting, emptied), missed))
     }
 
-    /// Notes that so many records could not be written.
+    /// Counts records whose write failed.
     pub(super) fn refused(&self, records: u64) {
         self.lock().counts.dropped += records;
     }
 
-    pub(super) fn counts(&self) -> OutgoingCounts {
+    pub(super) fn counts(&self) -> WriteQueueCounts {
         self.lock().counts
     }
 
-    /// Nothing follows: the writer ends once it has written what waits.
+    /// Makes the writer exit once it has drained the queue.
     pub(super) fn close(&self) {
         self.lock().closing = true;
         self.wake.notify_all();
