@@ -1,28 +1,27 @@
-//! Frames: what a message is on the wire. No input or output here, only bytes.
+//! Frame codec: the wire format of messages between nodes. Does no I/O.
 //!
 //! ```text
 //! length u32 LE │ tag u16 LE │ checksum u32 LE │ trace, if any │ body
 //!               └──────────────────── length ───────────────────────┘
 //! ```
 //!
-//! The body is the message's struct in postcard. In front of it may stand a [`Trace`], also in
-//! postcard: then the tag's highest bit is set ([`TRACED`]), which no message's own tag has. A peer
-//! of [version](super::hello) 1 knows no traces and is sent none. The
-//! checksum is the CRC-32 of length, tag, trace and body, so that a flipped bit costs the connection and never becomes another value. The tag says which
-//! struct follows ([`Message::TAGS`]); one that this version does not know is skipped by its length
-//! and reported, so that a newer peer may say more.
+//! The body is the message's struct in postcard. If the tag's highest bit is set ([`TRACED`]), a
+//! [`Trace`] in postcard precedes the body. Peers of [version](super::hello) 1 are sent no traces.
+//! The checksum is the CRC-32 of length, tag, trace and body, so a flipped bit closes the
+//! connection instead of changing a value. The tag selects the struct ([`Message::TAGS`]). A frame
+//! with an unknown tag is skipped and counted, so newer peers can add messages.
 //!
-//! A declared length is compared with the limit and takes no memory: bytes are kept only once they
-//! have arrived. The limit also keeps a length that was damaged on the way from holding up a connection for long.
+//! The decoder allocates only for bytes that have arrived, never for a declared length. The size
+//! limit also keeps a corrupted length from blocking a connection for long.
 //!
-//! **Large frames.** A value that is stored must come through, whatever limits the receiver was configured with. So a
-//! frame above [`PLAIN_BYTES_MAX`] is announced: a small frame of its own, with the tag [`ANNOUNCEMENT`], says how long the next one
-//! is, and that one is taken at this very length. An older version skips the announcement and applies its limit.
+//! **Large frames.** A stored value must reach its replicas whatever limits they are configured
+//! with. A frame above [`PLAIN_BYTES_MAX`] is therefore preceded by an [`ANNOUNCEMENT`] frame with
+//! its length, and is accepted up to that length. Older versions skip the announcement and apply
+//! their limit.
 //!
-//! Caveats. postcard does not describe itself: a struct cannot gain a field in place, a changed
-//! message is a new tag. A CRC finds every error of one bit or one burst of 32 bits inside a frame of
-//! right length; where the length itself is hit, a wrong frame passes once in 2³². It is no defence
-//! against someone who wants to deceive: that is the network's duty, see [`super::hello`].
+//! Caveats. postcard is not self-describing, so a changed message needs a new tag. The CRC detects
+//! every burst error of up to 32 bits; if the length itself is corrupted, a bad frame passes once
+//! in 2³². It does not protect against an attacker: see [`super::hello`].
 
 use crate::flow::Trace;
 use bytes::{Buf, BufMut, BytesMut};
@@ -35,35 +34,31 @@ use std::{fmt, sync::LazyLock};
 /// Bytes before the body: length, tag, checksum.
 pub const HEADER_BYTES: usize = LENGTH_BYTES + FOLLOWING_MIN;
 const LENGTH_BYTES: usize = 4;
-/// The smallest length a frame may declare: tag and checksum of an empty body.
+/// The smallest length that a frame may declare: tag and checksum of an empty body.
 const FOLLOWING_MIN: usize = 6;
 
-/// The largest frame that needs no announcement, bytes: no configuration has a smaller limit.
+/// The largest frame that needs no announcement. No configuration has a smaller limit.
 pub const PLAIN_BYTES_MAX: usize = 960 * 1024;
-/// The largest frame of all, bytes: the largest value that any configuration allows, and all that belongs to it.
+/// The largest frame: the largest configurable value plus its metadata.
 pub const FRAME_BYTES_MAX: usize = 1 << 30;
 /// The tag of an announcement. Its body is the length of the next frame, u32 LE, header included.
 pub const ANNOUNCEMENT: u16 = 0x7fff;
-/// The size of an announcement, bytes.
 pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
 
-/// The bit of a tag that says that a trace stands before the body.
+/// The tag bit that marks a frame with a trace.
 pub const TRACED: u16 = 0x8000;
 
-/// Why bytes are no frame, or a message does not become one. On a connection every one of them ends
-/// it: after a broken frame nobody knows where the next begins.
+/// An encoding or decoding error. A decoding error closes the connection, because the start of the
+/// next frame is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CodecError {
-    /// Larger than the limit, header included; `bytes` is 0 where an encoder stopped before it knew.
+    /// The frame exceeds the limit, header included. `bytes` is 0 if the encoder stopped early.
     TooLarge {
-        /// The declared size.
         bytes: usize,
-        /// The largest allowed.
         limit: usize,
     },
-    /// The declared length does not even hold the header.
+    /// The declared length is smaller than the header.
     TooShort(usize),
-    /// The checksum does not fit: bytes were changed on the way.
     Checksum,
 }
 
@@ -79,20 +74,22 @@ impl fmt::Display for CodecError {
                     "a frame of {bytes} bytes is above the limit of {limit} (frame_bytes) and was not announced"
                 )
             }
-            CodecError::TooShort(length) => write!(f, "a frame cannot have the length {length}"),
-            CodecError::Checksum => f.write_str("the checksum does not fit: damaged on the way"),
+            CodecError::TooShort(length) => write!(f, "invalid frame length {length}"),
+            CodecError::Checksum => {
+                f.write_str("checksum mismatch: the frame was corrupted in transit")
+            }
         }
     }
 }
 
 impl std::error::Error for CodecError {}
 
-/// Appends `message` as one frame to `out` and returns how many bytes it takes, with its trace and its announcement where
-/// there are such. `limit` does not count the announcement.
+/// Appends `message` to `out` as one frame. Returns the bytes appended, including trace and
+/// announcement. `limit` excludes the announcement.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] where the frame would be larger than `limit` bytes; `out` is then as it
-/// was, and has never held more than `limit` bytes and a word beyond it.
+/// [`CodecError::TooLarge`] if the frame exceeds `limit`. `out` is then unchanged, and never grew
+/// by more than `limit` bytes plus one word.
 pub fn encode(
     message: &Message,
     trace: Option<&Trace>,
@@ -105,7 +102,7 @@ pub fn encode(
         return Err(too_large);
     }
     out.extend_from_slice(&[0; HEADER_BYTES]);
-    let mut tail = Tail { out, end: start.saturating_add(limit), fits: true };
+    let mut tail = BoundedSink { out, end: start.saturating_add(limit), fits: true };
     if let Some(trace) = trace {
         trace.put(&mut tail);
     }
@@ -132,7 +129,7 @@ pub fn encode(
     Ok(ANNOUNCEMENT_BYTES + size)
 }
 
-/// Writes the header of a frame whose body is there.
+/// Fills in the header of a frame whose body is already written.
 fn finish(frame: &mut [u8], length: u32, tag: u16) {
     let (mut header, body) = frame.split_at_mut(HEADER_BYTES.min(frame.len()));
     header.put_u32_le(length);
@@ -140,35 +137,29 @@ fn finish(frame: &mut [u8], length: u32, tag: u16) {
     header.put_u32_le(checksum(length, tag, body));
 }
 
-/// What one frame held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded {
-    /// A message.
     Message(Message),
-    /// A message with its trace.
     Traced(Message, Trace),
-    /// A whole frame that this version cannot read, of a tag or with a body that it does not know;
-    /// skipped. A later version's command is such a one.
+    /// A complete frame with an unknown tag or an unreadable body, such as a command of a newer
+    /// version. It is skipped.
     Unknown(u16),
 }
 
-/// Takes frames off the front of a buffer of received bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Decoder {
     limit: usize,
 }
 
 impl Decoder {
-    /// A decoder of frames up to `limit` bytes, header included, and of announced ones of any length.
+    /// `limit` includes the header, and does not apply to announced frames.
     #[must_use]
     pub fn new(limit: usize) -> Decoder {
         Decoder { limit }
     }
 
-    /// The next frame; none where it has not wholly arrived.
-    ///
-    /// # Errors
-    /// Every [`CodecError`]. The buffer is then of no further use.
+    /// Removes the next frame from `received`. Returns `None` if it is incomplete. After an error
+    /// the buffer is unusable.
     #[inline]
     pub fn decode(&self, received: &mut BytesMut) -> Result<Option<Decoded>, CodecError> {
         let Some(Frame { tag, body, size }) = front(received, self.limit)? else { return Ok(None) };
@@ -179,21 +170,20 @@ impl Decoder {
     }
 }
 
-/// A whole frame.
 struct Frame<'a> {
     tag: u16,
     body: &'a [u8],
-    /// With its announcement.
+    /// Includes the announcement.
     size: usize,
 }
 
-/// How many bytes the first frame takes, with its announcement; none where it has not wholly arrived.
+/// The size of the first frame, including its announcement. `None` if it is incomplete.
 #[cfg(feature = "harness")]
 pub(crate) fn front_bytes(bytes: &[u8]) -> Result<Option<usize>, CodecError> {
     Ok(front(bytes, FRAME_BYTES_MAX)?.map(|frame| frame.size))
 }
 
-/// The first frame, which may be announced.
+/// Parses the first frame, following an announcement.
 fn front(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
     let Some(first) = frame(bytes, limit)? else { return Ok(None) };
     let (ANNOUNCEMENT, Some((announced, []))) = (first.tag, split_u32(first.body)) else {
@@ -205,7 +195,7 @@ fn front(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
     Ok(large.map(|large| Frame { size: first.size + large.size, ..large }))
 }
 
-/// The first frame of up to `limit` bytes, as it stands there.
+/// Parses the first frame, without interpreting announcements.
 fn frame(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
     let Some((length, rest)) = split_u32(bytes) else { return Ok(None) };
     let following = usize::try_from(length).unwrap_or(usize::MAX);
@@ -224,7 +214,7 @@ fn frame(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
     Ok(Some(Frame { tag, body, size }))
 }
 
-/// The message of a whole frame, where this version can read it.
+/// Decodes a frame's payload. `None` if this version cannot read it.
 #[inline]
 fn read(tag: u16, traced: bool, mut rest: &[u8]) -> Option<Decoded> {
     let trace = if traced { Some(Trace::take(&mut rest)?) } else { None };
@@ -235,7 +225,7 @@ fn read(tag: u16, traced: bool, mut rest: &[u8]) -> Option<Decoded> {
     })
 }
 
-/// The numbers of the traced frames among these whole frames, in order.
+/// The trace sequence numbers in a buffer of complete frames, in order.
 pub(super) fn traced(frames: &[u8]) -> Vec<u64> {
     let (mut numbers, mut rest) = (Vec::new(), frames);
     while let Some((length, after)) = split_u32(rest) {
@@ -261,7 +251,8 @@ fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 fn checksum(length: u32, tag: u16, body: &[u8]) -> u32 {
-    /// A new one asks the processor what it can do, and each update costs as much as some hundred bytes.
+    /// Cloned because a new hasher detects CPU features. Each `update` call costs as much as
+    /// hashing a few hundred bytes.
     static FRESH: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
     let [a, b, c, d] = length.to_le_bytes();
     let [e, f] = tag.to_le_bytes();
@@ -271,15 +262,15 @@ fn checksum(length: u32, tag: u16, body: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Where a frame is written: the end of a shared buffer, up to a bound.
-struct Tail<'a> {
+/// Appends to a shared buffer, up to the offset `end`.
+struct BoundedSink<'a> {
     out: &'a mut BytesMut,
     end: usize,
-    /// Nothing was left out so far.
+    /// False once a write did not fit.
     fits: bool,
 }
 
-impl Sink for Tail<'_> {
+impl Sink for BoundedSink<'_> {
     #[inline]
     fn append(&mut self, bytes: &[u8]) {
         if self.out.len() + bytes.len() <= self.end {

@@ -1,22 +1,22 @@
-//! The dial back: whether the life that dials is the one that answers at its configured address.
+//! Dial-back: verifies that a connecting peer is the process at the peer's configured address.
 //!
-//! Whoever knows the cluster's identity, and its secret where there is one, can dial under a peer's name. A second ring
-//! does so by mistake when its file names an address of this one. Such a stranger must change nothing that this node
-//! knows of the peer. So before a new life of a peer counts, this node dials the address that its own configuration has
-//! for the peer, and asks who is there. Only the life that answers there is let in.
+//! Any process that knows the cluster id and the secret can connect under a peer's id. A second
+//! cluster does so by accident if its configuration contains an address of this one. Such a process
+//! must not change what this node has recorded about the peer. So before accepting a new
+//! incarnation, this node dials the peer's configured address and checks that the same incarnation
+//! answers. An incarnation that has answered once, here or on a [link](super::link), is not checked
+//! again.
 //!
-//! A life that has answered once, to this question or to a [link](super::link), is not asked about again.
+//! **A peer that has moved** answers on the host that it dials from, and not at its configured
+//! address. It is accepted if the cluster has a secret and the peer has its known store id, which a
+//! second cluster does not have. This node starts to use the new address only after the peer has
+//! proved the secret on its own connection, which a mere relay cannot do.
 //!
-//! **A peer that has moved** answers on the machine from which it dials, and nobody answers at its configured address. It
-//! is let in if it has the store under which this node knows the peer: a second ring has another. Without a secret it is
-//! not, for then it proves nothing. This node looks for the peer at the new place only after the peer has proved the secret
-//! on its own connection: whoever merely hands on what the peer says cannot do that.
-//!
-//! Caveat: a peer that this node cannot reach is not let in. It could not be answered either.
+//! Caveat: a peer that this node cannot reach is refused. It could not be answered anyway.
 
 use super::{
     PeerIdentity,
-    handshake::{HandshakeError, in_time, who_is_there},
+    handshake::{HandshakeError, identify, with_timeout},
     hello::Credentials,
     net::Net,
     peer_addresses::PeerAddresses,
@@ -29,55 +29,54 @@ use std::{
 };
 use tokio::{task::spawn_local, time::timeout};
 
-/// Time for which a dialer waits for the answer: half of what its own hello may take, so that the log names what was slow.
+/// How long a dialer is kept waiting: half its handshake timeout, so that the log can name the slow
+/// step.
 const WAIT: Duration = Duration::from_millis(500);
 
-/// Who answers at the peers' addresses.
+/// The incarnations that have answered at the peers' addresses.
 pub(super) struct DialBack {
     credentials: Rc<Credentials>,
-    places: Rc<PeerAddresses>,
+    addresses: Rc<PeerAddresses>,
     answered: RefCell<BTreeMap<NodeId, PeerIdentity>>,
 }
 
-/// Who dials.
+/// A connecting peer.
 #[derive(Clone, Copy)]
-pub(super) struct Caller {
+pub(super) struct Dialer {
     pub(super) peer: PeerIdentity,
     pub(super) from: SocketAddr,
-    /// This node knows the peer under this store.
+    /// Its store id is the one that this node has recorded.
     pub(super) is_known: bool,
     /// It has proved the secret on its connection.
     pub(super) has_proved: bool,
 }
 
 impl DialBack {
-    pub(super) fn new(credentials: Rc<Credentials>, places: Rc<PeerAddresses>) -> DialBack {
-        DialBack { credentials, places, answered: RefCell::default() }
+    pub(super) fn new(credentials: Rc<Credentials>, addresses: Rc<PeerAddresses>) -> DialBack {
+        DialBack { credentials, addresses, answered: RefCell::default() }
     }
 
-    /// This life has answered at the peer's address.
+    /// Records that this incarnation has answered at the peer's address.
     pub(super) fn note(&self, peer: PeerIdentity) {
         self.answered.borrow_mut().insert(peer.id, peer);
     }
 
-    /// Whether the life that dials is at home.
-    ///
-    /// # Errors
-    /// [`HandshakeError::Elsewhere`] or [`HandshakeError::NotAtHome`].
+    /// Checks that the dialer's incarnation answers at its address. Fails with
+    /// [`HandshakeError::Elsewhere`] or [`HandshakeError::DialBackFailed`].
     pub(super) async fn check<N: Net>(
         self: &Rc<Self>,
         net: &N,
-        caller: Caller,
+        dialer: Dialer,
     ) -> Result<(), HandshakeError> {
-        let peer = caller.peer;
+        let peer = dialer.peer;
         if self.answered.borrow().get(&peer.id) == Some(&peer) {
             return Ok(());
         }
-        let address = self.places.address(peer.id);
+        let address = self.addresses.address(peer.id);
         let address = address.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
-        let (homes, net) = (self.clone(), net.clone());
-        // The answer may come after the dialer has given up. A task of its own takes it in for the next attempt.
-        let asked = spawn_local(async move { homes.find(&net, caller).await });
+        let (dial_back, net) = (self.clone(), net.clone());
+        // A separate task, so that a late answer is still recorded for the dialer's next attempt.
+        let asked = spawn_local(async move { dial_back.find(&net, dialer).await });
         let there = match timeout(WAIT, asked).await {
             Ok(there) => there.unwrap_or_else(|error| Err(io::Error::other(error).into())),
             Err(_) => Err(HandshakeError::TooSlow),
@@ -86,59 +85,56 @@ impl DialBack {
             Ok(there) if there == peer => Ok(()),
             Ok(_) => Err(HandshakeError::Elsewhere { peer: peer.id, address }),
             Err(why) => {
-                Err(HandshakeError::NotAtHome { peer: peer.id, address, why: why.to_string() })
+                Err(HandshakeError::DialBackFailed { peer: peer.id, address, why: why.to_string() })
             }
         }
     }
 
-    /// A peer has proved itself. Its machine may have got another address: then this node finds that out in the background.
-    pub(super) fn follow<N: Net>(self: &Rc<Self>, net: &N, caller: Caller) {
-        if self.elsewhere(caller).is_some() {
-            let (homes, net) = (self.clone(), net.clone());
-            let caller = Caller { has_proved: true, ..caller };
-            spawn_local(async move { homes.find(&net, caller).await });
+    /// Checks in the background whether an authenticated peer has moved to another address.
+    pub(super) fn follow<N: Net>(self: &Rc<Self>, net: &N, dialer: Dialer) {
+        if self.elsewhere(dialer).is_some() {
+            let (dial_back, net) = (self.clone(), net.clone());
+            let dialer = Dialer { has_proved: true, ..dialer };
+            spawn_local(async move { dial_back.find(&net, dialer).await });
         }
     }
 
-    /// Where a peer that has moved would answer. None where this node looks for the peer on the caller's machine anyway, or
-    /// would not believe the caller.
-    fn elsewhere(&self, Caller { peer, from, is_known, .. }: Caller) -> Option<(SocketAddr, Host)> {
-        let elsewhere = self.places.elsewhere(peer.id, from.ip());
+    /// The address at which the dialer would listen if it has moved. `None` if this node already
+    /// uses that address, or would not trust the dialer.
+    fn elsewhere(&self, Dialer { peer, from, is_known, .. }: Dialer) -> Option<(SocketAddr, Host)> {
+        let elsewhere = self.addresses.elsewhere(peer.id, from.ip());
         elsewhere.filter(|_| is_known && self.credentials.has_secret())
     }
 
-    /// Who answers where the peer is configured to be, or where it has moved to.
-    async fn find<N: Net>(&self, net: &N, caller: Caller) -> Result<PeerIdentity, HandshakeError> {
-        let peer = caller.peer;
-        let next = self.places.next(net, peer.id).await;
-        let at_home = async { in_time(self.ask(net, next?, peer.id)).await };
-        let Some(elsewhere) = self.elsewhere(caller) else {
-            let there = at_home.await?;
+    /// Identifies the process at the peer's configured address, or at its new address.
+    async fn find<N: Net>(&self, net: &N, dialer: Dialer) -> Result<PeerIdentity, HandshakeError> {
+        let peer = dialer.peer;
+        let next = self.addresses.next(net, peer.id).await;
+        let configured = async { with_timeout(self.ask(net, next?, peer.id)).await };
+        let Some(elsewhere) = self.elsewhere(dialer) else {
+            let there = configured.await?;
             self.note(there);
             return Ok(there);
         };
-        // Nobody need answer at home, and that takes its time. An answer from there decides at once: a machine with several
-        // addresses may dial from one at which nobody answers.
-        let at_home = pin!(at_home);
-        let moved = pin!(in_time(self.ask(net, elsewhere, peer.id)));
-        let (at_home, moved) = match select(at_home, moved).await {
+        // Dial both in parallel, because the configured address may time out. An answer from it
+        // wins immediately: a host with several addresses may dial from one on which it does not
+        // listen.
+        let configured = pin!(configured);
+        let moved = pin!(with_timeout(self.ask(net, elsewhere, peer.id)));
+        let (configured, moved) = match select(configured, moved).await {
             Either::Left((Ok(there), _)) => (Ok(there), None),
-            Either::Left((nobody, moved)) => (nobody, moved.await.ok()),
-            Either::Right((moved, at_home)) => (at_home.await, moved.ok()),
+            Either::Left((failed, moved)) => (failed, moved.await.ok()),
+            Either::Right((moved, configured)) => (configured.await, moved.ok()),
         };
-        let there = match (at_home, moved) {
+        let there = match (configured, moved) {
             (Err(_), Some(moved)) if moved == peer => {
-                if caller.has_proved {
-                    log::info!(
-                        "node {} has moved: it has proved itself at {}",
-                        peer.id,
-                        elsewhere.0
-                    );
-                    self.places.moved(peer.id, elsewhere.0.ip());
+                if dialer.has_proved {
+                    log::info!("node {} has moved: it authenticated at {}", peer.id, elsewhere.0);
+                    self.addresses.moved(peer.id, elsewhere.0.ip());
                 }
                 moved
             }
-            (at_home, _) => at_home?,
+            (configured, _) => configured?,
         };
         self.note(there);
         Ok(there)
@@ -151,6 +147,6 @@ impl DialBack {
         peer: NodeId,
     ) -> Result<PeerIdentity, HandshakeError> {
         let mut stream = net.connect(socket, host).await?;
-        who_is_there(&mut stream, &self.credentials, peer).await
+        identify(&mut stream, &self.credentials, peer).await
     }
 }

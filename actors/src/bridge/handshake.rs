@@ -1,8 +1,8 @@
-//! The hello on a stream: reads and writes the packets of [`super::hello`].
+//! Handshake I/O: reads and writes the packets of [`super::hello`] on a stream.
 //!
-//! Both sides read exactly what a packet declares, never more than [`PACKET_BYTES_MAX`], within
-//! [`HANDSHAKE_TIME_MAX`]: a stranger costs a small buffer for a short time. The first four bytes
-//! decide whether it is a stranger, so that a Redis or HTTP client is named in the log and let go.
+//! Each side reads at most [`PACKET_BYTES_MAX`] per packet and waits at most
+//! [`HANDSHAKE_TIME_MAX`], so an unauthenticated connection costs a small buffer for a short time.
+//! The first four bytes identify a misdirected Redis or HTTP client for the log.
 
 use super::{
     PeerIdentity,
@@ -16,44 +16,36 @@ use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Time for a connection to be opened and the hello to be over, on either side: many round trips of
-/// any network a ring is built on, and short enough that what waits for the connection is not stale.
+/// Timeout for connecting plus the handshake, on either side. It allows many round trips, and is
+/// short enough that queued messages do not go stale.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The number of a connection that only asks who listens.
-pub const ONLY_ASKS: u64 = 0;
+/// The connection number of a dial-back, which only identifies the listener.
+pub const IDENTIFY_ONLY: u64 = 0;
 
-/// Why no connection came about. `Display` is the log's, the mend included where there is one.
+/// Why a handshake failed. `Display` gives the log text, with advice if there is any.
 #[derive(Debug)]
 pub enum HandshakeError {
-    /// The network's.
     Io(io::Error),
-    /// Not over in time.
     TooSlow,
-    /// Something that does not speak this protocol, by its first bytes.
-    Stranger([u8; 4]),
-    /// A packet larger than any.
+    /// The first bytes are not those of the peer protocol.
+    ForeignProtocol([u8; 4]),
     TooLong(usize),
-    /// A packet of no known form.
     Unreadable,
-    /// The other side said no.
+    /// The other side refused.
     Refused(Refusal),
-    /// This side said no.
+    /// This side refused.
     Refusing(Refusal),
-    /// Another life answers at the address that this node has for the dialer.
+    /// Another process answers at the dialer's configured address. `peer` is the id that the dialer
+    /// claims.
     Elsewhere {
-        /// Whom the dialer says to be.
         peer: NodeId,
-        /// The address.
         address: Address,
     },
-    /// Nobody answers at the address that this node has for the dialer.
-    NotAtHome {
-        /// Whom the dialer says to be.
+    /// No process answers at the dialer's configured address.
+    DialBackFailed {
         peer: NodeId,
-        /// The address.
         address: Address,
-        /// What came of the attempt.
         why: String,
     },
 }
@@ -69,46 +61,44 @@ impl fmt::Display for HandshakeError {
         match self {
             HandshakeError::Io(error) => write!(f, "{error}"),
             HandshakeError::TooSlow => {
-                write!(f, "no hello within {} ms", HANDSHAKE_TIME_MAX.as_millis())
+                write!(f, "no handshake within {} ms", HANDSHAKE_TIME_MAX.as_millis())
             }
-            HandshakeError::Stranger(first) => {
+            HandshakeError::ForeignProtocol(first) => {
                 write!(f, "\"{}\" looks like {}", first.escape_ascii(), looks_like(*first))
             }
-            HandshakeError::TooLong(bytes) => write!(f, "a hello packet of {bytes} bytes"),
-            HandshakeError::Unreadable => f.write_str(
-                "a hello packet that this version cannot read; bring both nodes to one release",
-            ),
-            HandshakeError::Refused(refusal) => write!(f, "the other side refuses: {refusal}"),
+            HandshakeError::TooLong(bytes) => {
+                write!(f, "oversized handshake packet ({bytes} bytes)")
+            }
+            HandshakeError::Unreadable => {
+                f.write_str("unreadable handshake packet; run the same release on both nodes")
+            }
+            HandshakeError::Refused(refusal) => write!(f, "refused by the other side: {refusal}"),
             HandshakeError::Refusing(refusal) => write!(f, "refused: {refusal}"),
             HandshakeError::Elsewhere { peer, address } => write!(
                 f,
-                "refused: it says to be node {peer}, but another process answers at {address}, the address of that \
-                 node in this one's cluster.toml; if it belongs to another ring, correct the addresses in that ring's file"
+                "refused: it claims to be node {peer}, but another process answers at {address}, that \
+                 node's address in the local cluster.toml; if it belongs to another cluster, correct \
+                 the addresses in that cluster's file"
             ),
-            HandshakeError::NotAtHome { peer, address, why } => write!(
+            HandshakeError::DialBackFailed { peer, address, why } => write!(
                 f,
-                "refused: it says to be node {peer}, but nobody answers at {address}, the address of that node in \
-                 this one's cluster.toml: {why}"
+                "refused: it claims to be node {peer}, but nothing answers at {address}, that node's \
+                 address in the local cluster.toml: {why}"
             ),
         }
     }
 }
 
 /// Limits a part of the handshake to [`HANDSHAKE_TIME_MAX`].
-///
-/// # Errors
-/// The part's own, or [`HandshakeError::TooSlow`].
-pub async fn in_time<T>(
+pub async fn with_timeout<T>(
     part: impl Future<Output = Result<T, HandshakeError>>,
 ) -> Result<T, HandshakeError> {
     tokio::time::timeout(HANDSHAKE_TIME_MAX, part).await.unwrap_or(Err(HandshakeError::TooSlow))
 }
 
-/// The dialer's side, to the end: messages may follow, in the version that is given back. `has_forgotten` judges what the
-/// peer remembers of this node: where it says so, this side refuses.
-///
-/// # Errors
-/// Every [`HandshakeError`]; the stream is to be dropped.
+/// Runs the dialer's side of the handshake. Returns the peer and the negotiated version. Refuses if
+/// `has_forgotten` finds that the peer remembers a newer state of this node. After an error the
+/// stream must be dropped.
 pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
@@ -128,19 +118,16 @@ pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Asks who listens, and leaves it at that: the listener sees a connection that ends before its time.
-///
-/// # Errors
-/// Every [`HandshakeError`].
-pub async fn who_is_there<S: AsyncRead + AsyncWrite + Unpin>(
+/// Identifies the listener without completing the handshake. The listener sees an early close.
+pub async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     to: NodeId,
 ) -> Result<PeerIdentity, HandshakeError> {
-    Ok(greet(stream, credentials, to, ONLY_ASKS).await?.peer)
+    Ok(greet(stream, credentials, to, IDENTIFY_ONLY).await?.peer)
 }
 
-/// A listener that has proved who it is.
+/// An authenticated listener.
 struct Greeted {
     peer: PeerIdentity,
     past: Past,
@@ -169,13 +156,12 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// The listener's side, up to the dialer's proof: who it is, and its connection's number. `remembers` says what is
-/// remembered of the dialer, and nothing of a node that is not in the configuration. The caller ends it with
-/// [`welcome`] or [`refuse`].
+/// Runs the listener's side up to the dialer's proof. Returns the dialer and its connection number.
+/// The caller finishes with [`welcome`] or [`refuse`].
 ///
-/// # Errors
-/// Every [`HandshakeError`]; the stream is to be dropped.
-pub async fn hear<S: AsyncRead + AsyncWrite + Unpin>(
+/// `remembers` returns the dialer's recorded past, or `None` for a node that is not configured.
+/// After an error the stream must be dropped.
+pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     remembers: impl AsyncFnOnce(&Hello) -> Option<Past>,
@@ -207,18 +193,12 @@ async fn offer<S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
-/// Lets the dialer's messages flow.
-///
-/// # Errors
-/// The network's.
+/// Completes the handshake: the dialer may now send messages.
 pub async fn welcome<S: AsyncWrite + Unpin>(stream: &mut S) -> Result<(), HandshakeError> {
     write_packet(stream, &Packet::Ready).await
 }
 
-/// Says why not, and closes.
-///
-/// # Errors
-/// Always [`HandshakeError::Refusing`], for the caller to pass on.
+/// Sends the refusal and closes the stream. Always returns [`HandshakeError::Refusing`].
 pub async fn refuse<S: AsyncWrite + Unpin, T>(
     stream: &mut S,
     refusal: Refusal,
@@ -230,7 +210,7 @@ pub async fn refuse<S: AsyncWrite + Unpin, T>(
     Err(HandshakeError::Refusing(refusal))
 }
 
-/// From the operating system; a stranger must not foresee it.
+/// Uses the operating system's RNG, because a challenge must be unpredictable.
 fn challenge() -> io::Result<Challenge> {
     let mut challenge = [0; 32];
     getrandom::fill(&mut challenge).map_err(io::Error::other)?;
@@ -251,12 +231,12 @@ async fn write_packet<S: AsyncWrite + Unpin>(
     Ok(stream.flush().await?)
 }
 
-/// A packet other than a refusal: that one is an error here.
+/// Reads one packet. A refusal becomes an error.
 async fn read_packet<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Packet, HandshakeError> {
     let mut first = [0; 4];
     stream.read_exact(&mut first).await?;
     if first != MAGIC {
-        return Err(HandshakeError::Stranger(first));
+        return Err(HandshakeError::ForeignProtocol(first));
     }
     let length = usize::from(stream.read_u16_le().await?);
     let mut body = [0; PACKET_BYTES_MAX];
@@ -363,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_an_error_and_never_more_than_a_packet_is_read() {
+    fn garbage_is_rejected_without_reading_past_one_packet() {
         let read = |bytes: &[u8]| {
             let mut rest = bytes;
             let result = block_on(read_packet(&mut rest));
             (result, rest.len())
         };
-        assert!(matches!(read(b"*1\r\nPING").0, Err(HandshakeError::Stranger([b'*', ..]))));
+        assert!(matches!(read(b"*1\r\nPING").0, Err(HandshakeError::ForeignProtocol([b'*', ..]))));
         let (long, left) = read(b"SDYN\xff\xff and much more");
         assert!(matches!(long, Err(HandshakeError::TooLong(65_535))));
         assert_eq!(left, b" and much more".len());

@@ -1,4 +1,4 @@
-//! The hello: who is at the other end, proved, before any message counts. No input or output here.
+//! Peer handshake: mutual challenge-response authentication and version negotiation. Does no I/O.
 //!
 //! ```text
 //! dialer                                   listener
@@ -8,23 +8,22 @@
 //!   ← Ready                                 messages flow from dialer to listener only
 //! ```
 //!
-//! The `past` is what the listener remembers of the dialer's former lives. A dialer whose data directory has forgotten
-//! one of them refuses to go on ([`simpledynamo_protocol::node::incarnation`]).
+//! `past` is what the listener has recorded about the dialer's earlier incarnations. A dialer whose
+//! data directory is older than that aborts ([`simpledynamo_protocol::node::incarnation`]).
 //!
-//! A proof is the HMAC-SHA256 (RFC 2104), keyed with the cluster's secret, of a label for the role
-//! and of everything both have said. So the secret is never sent; a proof of another conversation
-//! does not fit, because both challenges are in it; the other side's own proof, reflected, does not
-//! fit, because the labels differ; and nobody can bargain the version down or change an id on the
-//! way. Without a secret the key is empty and the same flow proves only that nothing was damaged. Where there are several
-//! secrets, the listener's proof takes one of them, and the dialer's the same.
+//! A proof is the HMAC-SHA256 (RFC 2104) of a role label and the transcript, keyed with the cluster
+//! secret. The secret is never sent. The two challenges prevent replay, the labels prevent
+//! reflection, and the transcript prevents a downgrade or a changed id. Without a secret the key is
+//! empty, and the proof only detects corruption. With several secrets, the listener picks one and
+//! the dialer uses the same.
 //!
-//! Each packet is `"SDYN"`, its length (u16 LE) and a [`Packet`] in postcard. The layout of
-//! [`Hello`], [`Refusal`] and of this envelope never changes: they are what a peer of any version can
-//! read. What a later version wants to add comes after the version has been agreed.
+//! Each packet is `"SDYN"`, its length (u16 LE) and a [`Packet`] in postcard. This envelope and the
+//! layouts of [`Hello`] and [`Refusal`] never change, so that every version can read them. New
+//! fields must come after the version negotiation.
 //!
-//! Caveats. The proof is about the moment the connection opens: frames are neither encrypted nor
-//! signed here. On a network on which someone may alter packets the ring needs the table `[tls]`.
-//! Whoever can dial gets one proof to guess the secret against at home: use a long random one.
+//! Caveats. Only the handshake is authenticated: frames are neither encrypted nor signed here, so
+//! an untrusted network needs `[tls]`. Any dialer receives one proof and can guess the secret
+//! offline: use a long random secret.
 
 use super::PeerIdentity;
 use hmac::{Hmac, KeyInit, Mac};
@@ -33,112 +32,94 @@ use sha2::Sha256;
 use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::{cell::RefCell, fmt};
 
-/// The first four bytes of every packet; no other protocol that might ring here begins so.
+/// The first four bytes of every packet. No client protocol starts with them.
 pub const MAGIC: [u8; 4] = *b"SDYN";
-/// The oldest version this build speaks.
 pub const VERSION_MIN: u16 = 1;
-/// The newest version this build speaks.
 pub const VERSION_MAX: u16 = VERSION_PAST;
-/// From this version on a frame may carry a [trace](crate::flow::Trace).
+/// The first version in which a frame may carry a [trace](crate::flow::Trace).
 pub const VERSION_TRACES: u16 = 2;
-/// From this version on the listener says what it remembers of the dialer.
+/// The first version in which the listener sends the dialer's recorded past.
 pub const VERSION_PAST: u16 = 3;
-/// Largest body of a packet, bytes: a hello of the largest numbers takes about 100. A stranger can
-/// make us keep no more than this.
+/// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
+/// hello takes about 100 bytes.
 pub const PACKET_BYTES_MAX: usize = 256;
 /// Bytes before a packet's body: magic and length.
 pub const PACKET_HEADER_BYTES: usize = 6;
 
-/// 32 bytes nobody could foresee, fresh for each connection.
+/// Random bytes, fresh for each connection.
 pub type Challenge = [u8; 32];
 
-/// The dialer introduces itself.
+/// The dialer's first packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The oldest version it speaks.
     pub version_min: u16,
-    /// The newest version it speaks.
     pub version_max: u16,
-    /// Digest of ids, strategy and quorums.
+    /// Hash of the node ids, the replication strategy and the quorums.
     pub cluster_id: u64,
-    /// Who dials.
     pub from: NodeId,
-    /// Whom it means to reach.
     pub to: NodeId,
-    /// The dialer's start count, durable.
     pub incarnation: u64,
-    /// The dialer's store.
+    /// The id of the dialer's store.
     pub store: u64,
-    /// Counts the dialer's connections to this peer in this life; a larger one supersedes.
+    /// Counts this incarnation's connections to the listener. A larger number supersedes a smaller
+    /// one.
     pub connection: u64,
-    /// For the listener's proof.
     pub challenge: Challenge,
 }
 
-/// The listener's side of the bargain.
+/// The listener's answer to a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// The version both speak.
+    /// The negotiated version.
     pub version: u16,
-    /// Who listens.
     pub from: NodeId,
-    /// Its start count, durable.
     pub incarnation: u64,
-    /// Its store.
     pub store: u64,
-    /// For the dialer's proof.
     pub challenge: Challenge,
 }
 
 /// An HMAC-SHA256.
 pub type Proof = [u8; 32];
 
-/// Everything that is said before messages flow.
+/// A handshake packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Packet {
-    /// Dialer, first.
+    /// From the dialer.
     Hello(Hello),
-    /// Listener: its offer and its proof.
+    /// From the listener, before [`VERSION_PAST`].
     HelloBack(Offer, Proof),
-    /// Dialer: its proof.
+    /// From the dialer.
     Proof(Proof),
-    /// Listener: messages may flow.
+    /// From the listener: the dialer may send messages.
     Ready,
-    /// Either: no, and the connection is closed.
+    /// From either side, which then closes the connection.
     Refused(Refusal),
-    /// Listener, from [`VERSION_PAST`] on: its offer, what it remembers of the dialer, its proof.
+    /// From the listener, since [`VERSION_PAST`]: replaces `HelloBack`.
     Remembered(Offer, Past, Proof),
 }
 
-/// Why a peer is refused. `Display` says it for the log, the mend included.
+/// Why a peer is refused. `Display` gives the log text, with advice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// No version that both speak.
+    /// No common version. The refusing side supports `min..=max`.
     Version {
-        /// The oldest the refusing side speaks.
         min: u16,
-        /// The newest.
         max: u16,
     },
-    /// The clusters differ.
     WrongCluster,
-    /// Another node was meant to be here.
+    /// The listener is not the node that the dialer wanted.
     WrongNode {
-        /// Who is here.
         is: NodeId,
     },
-    /// The one that dials is not in the refusing side's configuration.
+    /// The dialer is not in the listener's configuration.
     UnknownNode,
-    /// The proof does not fit.
     BadProof,
-    /// A later life of this node, or a later connection of this life, has been here.
+    /// This newer incarnation or connection of the node is already known.
     Stale {
-        /// The later one's incarnation.
         incarnation: u64,
-        /// The later one's connection.
         connection: u64,
     },
-    /// A packet that has no place here.
+    /// An unexpected packet.
     OutOfTurn,
 }
 
@@ -147,47 +128,46 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::Version { min, max } => write!(
                 f,
-                "no common protocol version (one side speaks {min} to {max}); \
-                 bring both nodes to releases that overlap"
+                "no common protocol version (one side supports {min} to {max}); \
+                 upgrade the older node"
             ),
             Refusal::WrongCluster => f.write_str(
                 "the clusters differ; make node ids, replication, replicas and quorums \
-                 the same in both cluster.toml",
+                 the same in both cluster.toml files",
             ),
             Refusal::WrongNode { is } => write!(
                 f,
-                "node {is} answers at this address; correct `peer` of the two nodes in cluster.toml"
+                "node {is} answers at this address; correct the `peer` addresses in cluster.toml"
             ),
             Refusal::UnknownNode => f.write_str(
-                "the dialing node is not in the other's cluster.toml; add it there or stop it",
+                "the connecting node is not in the listener's cluster.toml; add it there or stop it",
             ),
             Refusal::BadProof => {
                 f.write_str("the secrets differ; set the same `secret` on both nodes")
             }
             Refusal::Stale { incarnation, connection } => write!(
                 f,
-                "a later life of this node is known, incarnation {incarnation}, connection \
-                 {connection}; if this repeats, either two processes run under one id: stop one, or \
-                 its data directory is an older one: empty it, and the node copies all anew"
+                "a later life of this node is known (incarnation {incarnation}, connection \
+                 {connection}); if this repeats, either two processes use the same node id (stop \
+                 one), or its data directory is outdated (empty it, and the node copies its data again)"
             ),
-            Refusal::OutOfTurn => f.write_str("a packet out of turn; update the older node"),
+            Refusal::OutOfTurn => f.write_str("unexpected handshake packet; upgrade the older node"),
         }
     }
 }
 
-/// What a node brings into every hello.
+/// A node's identity and secrets for handshakes.
 #[derive(Clone)]
 pub struct Credentials {
-    /// This node.
     pub me: PeerIdentity,
-    /// Digest of ids, strategy and quorums.
+    /// Hash of the node ids, the replication strategy and the quorums.
     pub cluster_id: u64,
-    /// The keys of the proofs: a peer may know any of them. Without one the key is empty.
+    /// A peer may prove any of these. If there are none, the key is empty.
     pub secrets: RefCell<Vec<Vec<u8>>>,
 }
 
 impl Credentials {
-    /// Whether a proof proves anything.
+    /// Whether handshakes authenticate the peer.
     #[must_use]
     pub fn has_secret(&self) -> bool {
         self.secrets.borrow().iter().any(|secret| !secret.is_empty())
@@ -199,8 +179,8 @@ impl Credentials {
         if secrets.is_empty() { vec![ProofKey(Vec::new())] } else { keys.collect() }
     }
 
-    /// The key with which a listener proves itself. The dialer may know only one of several keys. Its challenge is
-    /// another one with each attempt, and so is the key.
+    /// Picks the key for the listener's proof. The dialer may know only one of several keys, so the
+    /// choice depends on its challenge and varies between attempts.
     fn key_for(&self, challenge: &Challenge) -> Option<ProofKey> {
         let keys = self.keys();
         let [first, ..] = *challenge;
@@ -208,42 +188,42 @@ impl Credentials {
     }
 }
 
-/// A key of the proofs.
 #[derive(Clone)]
 struct ProofKey(Vec<u8>);
 
 impl ProofKey {
-    fn prove(&self, role: Role, said: &Said) -> Option<Proof> {
-        Some(self.transcript(role, said)?.finalize().into_bytes().into())
+    fn prove(&self, role: Role, transcript: &Transcript) -> Option<Proof> {
+        Some(self.transcript(role, transcript)?.finalize().into_bytes().into())
     }
 
-    /// In constant time.
-    fn check(&self, role: Role, said: &Said, proof: &Proof) -> bool {
-        let mac = self.transcript(role, said);
+    /// Verifies a proof in constant time.
+    fn check(&self, role: Role, transcript: &Transcript, proof: &Proof) -> bool {
+        let mac = self.transcript(role, transcript);
         mac.is_some_and(|mac| mac.verify_slice(proof).is_ok())
     }
 
-    fn transcript(&self, role: Role, said: &Said) -> Option<Hmac<Sha256>> {
+    fn transcript(&self, role: Role, transcript: &Transcript) -> Option<Hmac<Sha256>> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).ok()?;
         mac.update(role.label());
-        mac.update(&postcard::to_stdvec(&said.hello).ok()?);
-        mac.update(&postcard::to_stdvec(&said.offer).ok()?);
-        if said.offer.version >= VERSION_PAST {
-            mac.update(&postcard::to_stdvec(&said.past).ok()?);
+        mac.update(&postcard::to_stdvec(&transcript.hello).ok()?);
+        mac.update(&postcard::to_stdvec(&transcript.offer).ok()?);
+        if transcript.offer.version >= VERSION_PAST {
+            mac.update(&postcard::to_stdvec(&transcript.past).ok()?);
         }
         Some(mac)
     }
 }
 
-/// Everything that both sides have said before their proofs.
-struct Said {
+/// The packets that both proofs cover.
+struct Transcript {
     hello: Hello,
     offer: Offer,
-    /// Default where the version has none.
+    /// The default before [`VERSION_PAST`].
     past: Past,
 }
 
-/// Whose proof it is; the labels have one length, and what follows them delimits itself.
+/// The author of a proof. The labels have equal length and the rest is self-delimiting, so the HMAC
+/// input is unambiguous.
 #[derive(Clone, Copy)]
 enum Role {
     Dialer,
@@ -259,15 +239,13 @@ impl Role {
     }
 }
 
-/// The dialer's half: it has sent `hello` and waits for the offer.
+/// The dialer's state while it waits for the offer.
 pub struct Dialing<'a> {
     credentials: &'a Credentials,
-    /// To be sent first.
     pub hello: Hello,
 }
 
 impl<'a> Dialing<'a> {
-    /// Begins connection number `connection` of this life towards `to`.
     #[must_use]
     pub fn begin(
         credentials: &'a Credentials,
@@ -289,10 +267,8 @@ impl<'a> Dialing<'a> {
         Dialing { credentials, hello }
     }
 
-    /// Takes the listener's offer and what it remembers; gives the dialer's proof and who listens.
-    ///
-    /// # Errors
-    /// The refusal to send back.
+    /// Verifies the listener's proof. Returns the dialer's proof and the listener's identity, or
+    /// the refusal to send.
     pub fn answer(
         &self,
         offer: &Offer,
@@ -305,10 +281,10 @@ impl<'a> Dialing<'a> {
         if offer.from != self.hello.to {
             return Err(Refusal::WrongNode { is: offer.from });
         }
-        let said = Said { hello: self.hello, offer: *offer, past };
+        let transcript = Transcript { hello: self.hello, offer: *offer, past };
         let keys = self.credentials.keys();
-        let key = keys.iter().find(|key| key.check(Role::Listener, &said, proof));
-        let own = key.ok_or(Refusal::BadProof)?.prove(Role::Dialer, &said);
+        let key = keys.iter().find(|key| key.check(Role::Listener, &transcript, proof));
+        let own = key.ok_or(Refusal::BadProof)?.prove(Role::Dialer, &transcript);
         let own = own.ok_or(Refusal::BadProof)?;
         let peer =
             PeerIdentity { id: offer.from, store: offer.store, incarnation: offer.incarnation };
@@ -316,18 +292,16 @@ impl<'a> Dialing<'a> {
     }
 }
 
-/// The listener's half: it has made its offer and waits for the dialer's proof.
+/// The listener's state while it waits for the dialer's proof.
 pub struct Offering {
     key: ProofKey,
-    said: Said,
+    transcript: Transcript,
     proof: Proof,
 }
 
 impl Offering {
-    /// Takes a hello. `past` is what is remembered of the dialer; none for a node that is not in the configuration.
-    ///
-    /// # Errors
-    /// The refusal to send back.
+    /// Checks a hello, or returns the refusal to send. `past` is `None` if the dialer is not
+    /// configured.
     pub fn begin(
         credentials: &Credentials,
         hello: Hello,
@@ -349,16 +323,16 @@ impl Offering {
         let past = if version >= VERSION_PAST { past } else { Past::default() };
         let offer =
             Offer { version, from: me.id, incarnation: me.incarnation, store: me.store, challenge };
-        let said = Said { hello, offer, past };
+        let transcript = Transcript { hello, offer, past };
         let key = credentials.key_for(&hello.challenge).ok_or(Refusal::BadProof)?;
-        let proof = key.prove(Role::Listener, &said).ok_or(Refusal::BadProof)?;
-        Ok(Offering { key, said, proof })
+        let proof = key.prove(Role::Listener, &transcript).ok_or(Refusal::BadProof)?;
+        Ok(Offering { key, transcript, proof })
     }
 
-    /// What is to be sent.
+    /// The offer to send.
     #[must_use]
     pub fn packet(&self) -> Packet {
-        let Said { offer, past, .. } = self.said;
+        let Transcript { offer, past, .. } = self.transcript;
         if offer.version >= VERSION_PAST {
             Packet::Remembered(offer, past, self.proof)
         } else {
@@ -366,20 +340,18 @@ impl Offering {
         }
     }
 
-    /// Takes the dialer's proof; gives who it is and the number of its connection.
-    ///
-    /// # Errors
-    /// The refusal to send back.
+    /// Verifies the dialer's proof. Returns its identity and connection number, or the refusal to
+    /// send.
     pub fn check(&self, proof: &Proof) -> Result<(PeerIdentity, u64), Refusal> {
-        let Hello { from, store, incarnation, connection, .. } = self.said.hello;
-        if !self.key.check(Role::Dialer, &self.said, proof) {
+        let Hello { from, store, incarnation, connection, .. } = self.transcript.hello;
+        if !self.key.check(Role::Dialer, &self.transcript, proof) {
             return Err(Refusal::BadProof);
         }
         Ok((PeerIdentity { id: from, store, incarnation }, connection))
     }
 }
 
-/// What a stranger's first bytes look like, for a log line that helps.
+/// Guesses the protocol of a misdirected connection from its first bytes, for the log.
 #[must_use]
 pub fn looks_like(first: [u8; 4]) -> &'static str {
     match &first {
@@ -390,9 +362,9 @@ pub fn looks_like(first: [u8; 4]) -> &'static str {
             "HTTP; browsers and probes belong on the `http` port"
         }
         [0x16, 0x03, ..] => {
-            "TLS, and this node does not encrypt; give both nodes the same table `[tls]`"
+            "TLS, and this node does not encrypt; give both nodes the same `[tls]` section"
         }
-        _ => "no protocol known here; the `peer` port is for nodes only",
+        _ => "an unknown protocol; the `peer` port is for nodes only",
     }
 }
 
@@ -408,13 +380,13 @@ mod tests {
         }
     }
 
-    /// What a node remembers of one of the two.
+    /// The recorded past of nodes 1 and 2. Other nodes are unknown.
     fn remembers(hello: &Hello) -> Option<Past> {
         let past = Past { incarnation: 300, commits: 7, replaced: true };
         [1, 2].contains(&hello.from.0).then_some(past)
     }
 
-    /// Runs the whole exchange; `change` may spoil the offer on its way.
+    /// Runs a whole handshake. `change` may tamper with the offer in transit.
     fn exchange(
         dialer: &Credentials,
         listener: &Credentials,
@@ -425,17 +397,17 @@ mod tests {
         let offering =
             Offering::begin(listener, dialing.hello, [2; 32], remembers(&dialing.hello))?;
         let Packet::Remembered(mut offer, mut past, mut proof) = offering.packet() else {
-            panic!("both speak the newest version");
+            panic!("both support the newest version");
         };
         change(&mut offer, &mut past, &mut proof);
-        let (own, listening) = dialing.answer(&offer, past, &proof)?;
+        let (own, listener) = dialing.answer(&offer, past, &proof)?;
         let (dialed, connection) = offering.check(&own)?;
         assert_eq!(connection, 9);
-        Ok((dialed, listening))
+        Ok((dialed, listener))
     }
 
     #[test]
-    fn both_learn_who_the_other_is() {
+    fn both_sides_learn_the_peer_identity() {
         for secret in ["", "s", "a long secret"] {
             let (a, b) = (node(1, secret), node(2, secret));
             assert_eq!(exchange(&a, &b, 2, |_, _, _| ()), Ok((a.me, b.me)));
@@ -456,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_of_the_offer_is_proved() {
+    fn the_proof_covers_every_field_of_the_offer() {
         let (a, b) = (node(1, "x"), node(2, "x"));
         let spoilers: [fn(&mut Offer, &mut Past, &mut Proof); 7] = [
             |offer, _, _| offer.incarnation += 1,
@@ -473,7 +445,7 @@ mod tests {
         let version = Refusal::Version { min: 1, max: 3 };
         assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 4), Err(version));
         let older = exchange(&a, &b, 2, |offer, _, _| offer.version = 1);
-        assert_eq!(older, Err(Refusal::BadProof), "nobody can bargain it down");
+        assert_eq!(older, Err(Refusal::BadProof), "a downgrade is detected");
         let other = Refusal::WrongNode { is: NodeId(5) };
         assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.from = NodeId(5)), Err(other));
     }
@@ -484,22 +456,22 @@ mod tests {
         let dialing = Dialing::begin(&a, NodeId(2), 1, [1; 32]);
         let offering =
             Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
-        assert_eq!(offering.check(&offering.proof), Err(Refusal::BadProof), "its own proof");
+        assert_eq!(offering.check(&offering.proof), Err(Refusal::BadProof), "a reflected proof");
 
-        let Said { offer, past, .. } = offering.said;
+        let Transcript { offer, past, .. } = offering.transcript;
         let (proof, _) = dialing.answer(&offer, past, &offering.proof).unwrap();
         assert!(offering.check(&proof).is_ok());
         let again = Offering::begin(&b, dialing.hello, [3; 32], remembers(&dialing.hello)).unwrap();
-        assert_eq!(again.check(&proof), Err(Refusal::BadProof), "a proof of another conversation");
+        assert_eq!(again.check(&proof), Err(Refusal::BadProof), "a replayed proof");
         let later = Hello { connection: 2, ..dialing.hello };
         let later = Offering::begin(&b, later, [2; 32], remembers(&later)).unwrap();
         assert_eq!(later.check(&proof), Err(Refusal::BadProof), "a changed hello");
     }
 
-    /// Computed with another implementation (Python's hmac) over the bytes of both packets. The first two are what
-    /// the first release says.
+    /// The expected values come from Python's `hmac` over both packets. The first pair is the first
+    /// release's.
     #[test]
-    fn proofs_are_the_known_answers() {
+    fn proofs_match_the_test_vectors() {
         let hex = |proof: &Proof| proof.iter().map(|b| format!("{b:02x}")).collect::<String>();
         let (a, b) = (node(1, "x"), node(2, "x"));
         let known = [
@@ -520,7 +492,7 @@ mod tests {
             let offering =
                 Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
             assert_eq!(hex(&offering.proof), listener);
-            let Said { offer, past, .. } = offering.said;
+            let Transcript { offer, past, .. } = offering.transcript;
             let (own, _) = dialing.answer(&offer, past, &offering.proof).unwrap();
             assert_eq!(hex(&own), dialer);
         }
@@ -533,7 +505,7 @@ mod tests {
         let offered = |min, max| {
             let hello = Hello { version_min: min, version_max: max, ..hello };
             Offering::begin(&b, hello, [2; 32], remembers(&hello))
-                .map(|offering| offering.said.offer.version)
+                .map(|offering| offering.transcript.offer.version)
         };
         let none = Err(Refusal::Version { min: 1, max: 3 });
         assert_eq!(offered(1, 1), Ok(1));
@@ -545,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_named() {
+    fn foreign_protocols_are_recognized() {
         assert!(looks_like(*b"*1\r\n").contains("client"));
         assert!(looks_like(*b"GET ").contains("http"));
         assert!(looks_like([0x16, 3, 1, 2]).contains("TLS"));

@@ -1,27 +1,26 @@
-//! A link: this node's messages to one peer.
+//! Outbound link: the connection and send buffer for this node's messages to one peer.
 //!
-//! Links go one way. This node dials each peer, and that connection carries what this node says;
-//! what the peer says comes on the connection the peer dialed ([`super::listen`]).
+//! Links are one-way. The peer's messages arrive on the connection that the peer dialed
+//! ([`super::listen`]).
 //!
-//! Whoever sends encodes straight into the link's buffer and goes on; one task a peer takes all that
-//! has gathered and gives it to the network at once, so that under load many messages share a system
-//! call. Sending never waits: what finds no room is dropped and counted.
+//! Senders encode directly into the link's buffer. One task per peer writes the whole buffer, so
+//! under load many messages share a system call. Sending never blocks: a message that does not fit
+//! is dropped and counted.
 //!
-//! **What waits without a connection.** Messages wait for an attempt to connect that is under way
-//! (at most
-//! [`HANDSHAKE_TIME_MAX`](handshake::HANDSHAKE_TIME_MAX)). If it fails they are dropped, and so is what is sent in the
-//! pause before the next attempt: a message that is late is worth little (its asker has gone to the
-//! next node) and a peer that comes back must not begin with a backlog. Correctness never depends on
+//! **Without a connection**, messages are queued during a connection attempt (at most
+//! [`HANDSHAKE_TIME_MAX`](handshake::HANDSHAKE_TIME_MAX)). If it fails they are dropped, as are
+//! messages sent during the backoff. A late message is of little use because its sender has tried
+//! another node, and a returning peer must not start with a backlog. Correctness never depends on
 //! delivery.
 //!
-//! **Memory.** What waits and what is being written stay together within the bound; the buffers
-//! themselves may take twice that, and are given back after a burst. A message that is larger than the bound goes alone.
+//! **Memory.** Queued and unwritten bytes together stay within `peer_bytes`. The buffers may take
+//! twice that, and are freed after a burst. A message above the limit is sent alone.
 //!
-//! Caveat: "written" means that the system took it. What is lost with a connection is counted by
-//! frames, those that the peer did receive before the end included.
+//! Caveat: "written" means accepted by the kernel. When a connection breaks, all frames of the
+//! unfinished write count as lost, even those that the peer received.
 
 use super::{
-    Counters, Inbound, LinkFigures, PeerIdentity, codec,
+    Counters, Inbound, LinkStats, PeerIdentity, codec,
     dial_back::DialBack,
     handshake::{self, HandshakeError},
     hello::{Credentials, Refusal, VERSION_PAST, VERSION_TRACES},
@@ -31,7 +30,7 @@ use super::{
 use crate::{
     common::{
         log_limit::LogLimiter,
-        metrics::{Histogram, Reading},
+        metrics::{Histogram, HistogramSnapshot},
     },
     flow::{Origin, Recorder, Trace},
 };
@@ -62,79 +61,77 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// First pause before dialing again.
+/// The first backoff before redialing.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(20);
-/// Longest pause before dialing again: a peer that came back is found within this and an attempt.
-/// Requests wait for it meanwhile, so it is no longer than a request time-out.
+/// The longest backoff before redialing. Requests wait for a returning peer meanwhile, so this is
+/// no longer than a request timeout.
 pub const BACK_OFF_MAX: Duration = Duration::from_millis(100);
-/// A connection that lasted so long is dialed again at once when it breaks, a shorter one after a
-/// pause: a peer that accepts and closes must not make this node spin.
-const STEADY: Duration = Duration::from_millis(500);
-/// Time for which the network may take nothing before the connection is given up with what waits:
-/// whoever reads again then is better served by fresh messages.
+/// A connection that lasted this long is redialed without backoff. A peer that accepts and
+/// immediately closes must not make this node spin.
+const STABLE_AFTER: Duration = Duration::from_millis(500);
+/// A connection whose write blocks this long is closed, because its data has gone stale.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(2);
-/// Connections in a row of which the log tells one by one: some starts of a node.
-pub(super) const CONNECTIONS_TOLD: u32 = 4;
-/// From a reader through router and coordinator: so often a message makes another actor ready.
+/// Connections that are logged before the rate limit applies: enough for a few restarts.
+pub(super) const CONNECTION_LOG_BURST: u32 = 4;
+/// Scheduler rounds before a write: a message can wake a reader, a router and a coordinator in
+/// turn.
 const TURNS: usize = 3;
-/// Capacity, bytes, that an emptied buffer keeps for the next burst.
-const KEPT_BYTES_MAX: usize = 1024 * 1024;
+/// The capacity in bytes that an empty buffer may keep.
+const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
 
-/// What became of a message.
+/// The result of sending a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
-    /// It waits for the network; nothing says that it will arrive.
+    /// Queued for the network. Delivery is not guaranteed.
     Queued,
-    /// Dropped: as much as may wait does.
+    /// Dropped: the send buffer is full.
     Full,
-    /// Dropped: no connection, and none is being opened just now.
+    /// Dropped: the link is backing off after a failed connection.
     Unconnected,
-    /// Dropped: larger than a frame may be.
+    /// Dropped: larger than the largest frame.
     TooLarge,
-    /// Dropped: a request whose time is up.
+    /// Dropped: the request has expired.
     TooLate,
     /// Dropped: no such peer.
     NoSuchPeer,
 }
 
-/// What a link needs to know.
-pub(super) struct Route {
+pub(super) struct LinkConfig {
     pub peer: NodeId,
     pub peer_bytes: usize,
     pub tombstone_grace: Duration,
 }
 
-/// The sending end; cheap to clone, for any thread.
+/// The sending end. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub(super) struct Link(Arc<Shared>);
 
 struct Shared {
-    route: Route,
+    config: LinkConfig,
     queue: Mutex<Queue>,
     wake: Notify,
-    /// The peer was heard to dial us: what kept this link from it is probably over.
+    /// The peer has dialed this node, so it is probably reachable again.
     redial: Notify,
-    /// A connection with another peer came about: what kept this link from its own may be over, too.
+    /// Another peer has connected, so a partition may have healed.
     others: Notify,
     counters: Arc<Mutex<Counters>>,
-    lines: Lines,
+    logs: LinkLogs,
     connections: AtomicU64,
     batches: Histogram,
 }
 
-/// What the log says of a link, each bounded.
-struct Lines {
+struct LinkLogs {
     connected: LogLimiter,
     ended: LogLimiter,
     unreachable: LogLimiter,
     too_large: LogLimiter,
 }
 
-impl Default for Lines {
-    fn default() -> Lines {
-        Lines {
-            connected: LogLimiter::of(CONNECTIONS_TOLD),
-            ended: LogLimiter::of(CONNECTIONS_TOLD),
+impl Default for LinkLogs {
+    fn default() -> LinkLogs {
+        LinkLogs {
+            connected: LogLimiter::of(CONNECTION_LOG_BURST),
+            ended: LogLimiter::of(CONNECTION_LOG_BURST),
             unreachable: LogLimiter::default(),
             too_large: LogLimiter::default(),
         }
@@ -143,50 +140,54 @@ impl Default for Lines {
 
 #[derive(Default)]
 struct Queue {
-    /// Encoded frames that wait.
+    /// Encoded frames.
     waiting: BytesMut,
     frames: u64,
-    /// Messages taken so far, by family.
+    /// Messages queued so far, per message family.
     sent: [u64; Family::ALL.len()],
-    /// What the task is writing: bytes not yet taken, frames not yet wholly taken.
+    /// The unwritten bytes of the current write. `writing_frames` counts all its frames.
     writing_bytes: usize,
     writing_frames: u64,
     state: State,
-    /// The peer is known to read no traces.
+    /// The peer's version cannot read traces.
     plain: bool,
-    /// What the peer's clock shows.
     clock: PeerClock,
-    /// How far the clock of a life of the peer was ahead at first, milliseconds: neither of the two clocks is ever set.
+    /// An incarnation of the peer and its first measured clock offset, in milliseconds. Steady
+    /// clocks are never set, so the offset should stay constant.
     first_ahead: Option<(u64, i64)>,
-    /// Some that wait have traces.
+    /// Some queued frames carry traces.
     traced: bool,
 }
 
-/// The end of a request that has none until its receiver gives it one: the clock of the receiver was not known yet. The
-/// receiver counts from the beginning of the connection.
-pub(super) const NO_END: WallMillis = u64::MAX;
+/// The deadline of a request that is sent before the receiver's clock is known. The receiver then
+/// counts the request's lifetime from the start of the connection.
+pub(super) const NO_DEADLINE: WallMillis = u64::MAX;
 
-/// What is known of a peer's steady clock.
+/// What is known about a peer's steady clock.
 #[derive(Clone, Copy, Default)]
 enum PeerClock {
-    /// Nothing yet.
     #[default]
     Unknown,
-    /// The peer judges requests by its wall clock, and allows them half of the grace period.
+    /// The peer checks deadlines against its wall clock, and adds half the tombstone grace period.
     OldVersion,
-    /// It is ahead of the own one by so many milliseconds at least.
+    /// At least this many milliseconds ahead of this node's steady clock.
     Ahead(i64),
 }
 
 impl PeerClock {
-    /// The end of a request, by the peer's clock. `now`: the own clocks.
-    fn end_of(self, request: &Request, now: impl FnOnce() -> Now, grace: Duration) -> WallMillis {
+    /// Converts a request's deadline to the peer's clock. `now` reads this node's clocks.
+    fn deadline_of(
+        self,
+        request: &Request,
+        now: impl FnOnce() -> Now,
+        grace: Duration,
+    ) -> WallMillis {
         match self {
-            PeerClock::Unknown => NO_END,
+            PeerClock::Unknown => NO_DEADLINE,
             PeerClock::OldVersion => {
                 let now = now();
                 let half = u64::try_from(grace.as_millis() / 2).unwrap_or(u64::MAX);
-                // The own steady clock may differ from the wall clock since that was set.
+                // The wall clock may have been set, and then differs from the steady clock.
                 let ahead = now.wall.cast_signed().saturating_sub(now.steady.cast_signed());
                 request.expires.saturating_add_signed(ahead).saturating_add(half)
             }
@@ -204,24 +205,24 @@ enum State {
 }
 
 impl Link {
-    pub(super) fn new(route: Route, counters: Arc<Mutex<Counters>>) -> Link {
+    pub(super) fn new(config: LinkConfig, counters: Arc<Mutex<Counters>>) -> Link {
         Link(Arc::new(Shared {
-            route,
+            config,
             queue: Mutex::default(),
             wake: Notify::new(),
             redial: Notify::new(),
             others: Notify::new(),
             counters,
-            lines: Lines::default(),
+            logs: LinkLogs::default(),
             connections: AtomicU64::new(0),
             batches: Histogram::default(),
         }))
     }
 
-    /// Encodes `message` for the peer, or drops it; never waits. `recorder` is the calling thread's.
+    /// Queues or drops `message`, without blocking. `recorder` belongs to the calling thread.
     pub(super) fn send(&self, message: &Message, origin: Origin, recorder: &Recorder) -> Sent {
         let (mut sent, mut bytes, mut first) = (Sent::Queued, 0, false);
-        recorder.send(self.0.route.peer, message, origin, |trace| {
+        recorder.send(self.0.config.peer, message, origin, |trace| {
             (sent, bytes, first) = self.queue(message, trace, recorder);
             match sent {
                 Sent::Queued => Ok(bytes),
@@ -232,21 +233,21 @@ impl Link {
                 Sent::NoSuchPeer => Err("no such node"),
             }
         });
-        // Not under the locks: where another thread is to be woken, that is a system call.
+        // Outside the locks, because waking another thread is a system call.
         if first {
             self.0.wake.notify_one();
         }
         if sent == Sent::TooLarge {
-            let (name, peer) = (message.name(), self.0.route.peer);
+            let (name, peer) = (message.name(), self.0.config.peer);
             self.0
-                .lines
+                .logs
                 .too_large
                 .warn(|| format!("dropped {name} for node {peer}: it is larger than any frame"));
         }
         sent
     }
 
-    /// What became of it, its size, and whether it is the first that waits.
+    /// Returns the result, the frame size, and whether the queue was empty before.
     fn queue(
         &self,
         message: &Message,
@@ -259,11 +260,11 @@ impl Link {
             return (Sent::Unconnected, 0, false);
         }
         let waiting = queue.waiting.len() + queue.writing_bytes;
-        // What was stored under a larger limit must come through, alone if need be.
+        // A value stored under a larger limit must still get through, alone if necessary.
         let limit = if waiting == 0 {
             codec::FRAME_BYTES_MAX
         } else {
-            self.0.route.peer_bytes.saturating_sub(waiting)
+            self.0.config.peer_bytes.saturating_sub(waiting)
         };
         let idle = queue.waiting.is_empty();
         let trace = trace.filter(|_| !queue.plain);
@@ -272,11 +273,11 @@ impl Link {
             Message::Request(request) => {
                 let clock = recorder.clock();
                 if request.expires < clock.steady() {
-                    // A clock of the peer that is not known would give it another life.
+                    // Otherwise `NO_DEADLINE` would give the expired request a new lifetime.
                     return (Sent::TooLate, 0, false);
                 }
                 let expires =
-                    queue.clock.end_of(request, || clock.now(), self.0.route.tombstone_grace);
+                    queue.clock.deadline_of(request, || clock.now(), self.0.config.tombstone_grace);
                 Some(Request { expires, ..request.clone() }.into())
             }
             _ => None,
@@ -300,26 +301,26 @@ impl Link {
         (Sent::Queued, bytes, idle)
     }
 
-    /// Cuts the present back-off short, or the next one: a hint about when to dial, nothing else. A
-    /// node that has just started is otherwise out of its peers' reach for longer.
+    /// Skips the current or next backoff, so that a peer that has just started is reached sooner.
     pub(super) fn redial(&self) {
         self.0.redial.notify_one();
     }
 
-    /// The same where another peer was reached: the shortest back-off stays, so that peers which accept
-    /// and close do not make this node spin.
+    /// Shortens the backoff to its minimum after another peer was reached. The minimum stays, so
+    /// that peers which accept and close do not make this node spin.
     pub(super) fn redial_soon(&self) {
         self.0.others.notify_one();
     }
 
-    /// The clock of this life of the peer is ahead of the own one by so many milliseconds at least. `exact`: and hardly
-    /// more. Returns whether the own clock must have stood still since it was compared first.
-    pub(super) fn shown_clock(&self, incarnation: u64, by: i64, exact: bool) -> bool {
+    /// Records that this incarnation's steady clock is at least `by` milliseconds ahead. `exact`
+    /// means that the measurement is tight. Returns whether the local clock must have been
+    /// suspended since the first measurement.
+    pub(super) fn update_peer_clock(&self, incarnation: u64, by: i64, exact: bool) -> bool {
         let mut queue = self.0.queue.lock();
         if !matches!(queue.state, State::Connected(peer) if peer.incarnation == incarnation) {
             return false;
         }
-        let known = queue.first_ahead.filter(|(life, _)| *life == incarnation);
+        let known = queue.first_ahead.filter(|(first, _)| *first == incarnation);
         if known.is_none() && exact {
             queue.first_ahead = Some((incarnation, by));
         }
@@ -331,7 +332,7 @@ impl Link {
         false
     }
 
-    /// Who answered at the other end; none while there is no connection.
+    /// The connected peer, if any.
     pub(super) fn identity(&self) -> Option<PeerIdentity> {
         match self.0.queue.lock().state {
             State::Connected(peer) => Some(peer),
@@ -339,65 +340,62 @@ impl Link {
         }
     }
 
-    /// Bytes that wait or are being written.
+    /// Bytes that are queued or being written.
     pub(super) fn waiting(&self) -> usize {
         let queue = self.0.queue.lock();
         queue.waiting.len() + queue.writing_bytes
     }
 
-    /// For people and metrics.
-    pub(super) fn figures(&self) -> LinkFigures {
-        LinkFigures {
-            peer: self.0.route.peer,
+    pub(super) fn stats(&self) -> LinkStats {
+        LinkStats {
+            peer: self.0.config.peer,
             connected: self.identity().is_some(),
             waiting: self.waiting(),
             sent: self.0.queue.lock().sent,
         }
     }
 
-    /// How many frames went with one write.
-    pub(super) fn frames_per_write(&self) -> Reading {
+    pub(super) fn frames_per_write(&self) -> HistogramSnapshot {
         self.0.batches.read()
     }
 
-    /// The link's task: dials, carries, dials again; ends only when it is aborted.
+    /// The link's task: dials, writes and redials until it is aborted.
     pub(super) async fn run<N: Net>(
         self,
         net: N,
-        (credentials, homes, places): (Rc<Credentials>, Rc<DialBack>, Rc<PeerAddresses>),
+        (credentials, dial_back, addresses): (Rc<Credentials>, Rc<DialBack>, Rc<PeerAddresses>),
         inbound: Rc<dyn Inbound>,
         recorder: Recorder,
     ) {
-        let peer = self.0.route.peer;
+        let peer = self.0.config.peer;
         let mut failures = 0;
         loop {
             self.0.queue.lock().dial();
-            let dialing = self.dial(&net, &credentials, &places, &*inbound);
-            let dialed = handshake::in_time(dialing).await;
-            match dialed.and_then(|dialed| refuse_the_past(dialed, &*inbound)) {
+            let dialing = self.dial(&net, &credentials, &addresses, &*inbound);
+            let dialed = handshake::with_timeout(dialing).await;
+            match dialed.and_then(|dialed| refuse_stale_peer(dialed, &*inbound)) {
                 Ok((stream, identity, version)) => {
-                    homes.note(identity);
-                    let lines = &self.0.lines;
-                    lines
-                        .connected
-                        .info(|| format!("connected to node {peer} at {}", places.name(peer)));
+                    dial_back.note(identity);
+                    let logs = &self.0.logs;
+                    logs.connected
+                        .info(|| format!("connected to node {peer} at {}", addresses.name(peer)));
                     let since = Instant::now();
                     self.connected(identity, version, &recorder);
                     inbound.met(identity);
                     let end = self.carry(stream).await;
-                    self.0.lines.ended.info(|| format!("connection to node {peer} ended: {end}"));
+                    self.0.logs.ended.info(|| format!("connection to node {peer} ended: {end}"));
                     self.lost();
-                    failures = if since.elapsed() >= STEADY { 0 } else { failures + 1 };
+                    failures = if since.elapsed() >= STABLE_AFTER { 0 } else { failures + 1 };
                 }
                 Err(error) => {
                     failures += 1;
                     self.0.counters.lock().dial_failures += 1;
-                    places.failed(peer);
-                    // Nothing to worry about: peers start and stop. Whether the node is missed, the
-                    // failure detector says.
+                    addresses.failed(peer);
+                    // Only `info`: peers start and stop, and the failure detector warns if one is
+                    // missed.
                     let line =
-                        || format!("cannot reach node {peer} at {}: {error}", places.name(peer));
-                    self.0.lines.unreachable.info(line);
+                        || format!("cannot reach node {peer} at {}: {error}", addresses.name(peer));
+                    self.0.logs.unreachable.info(line);
                 }
             }
             if failures > 0 {
@@ -421,12 +419,12 @@ impl Link {
         &self,
         net: &N,
         credentials: &Credentials,
-        places: &Rc<PeerAddresses>,
+        addresses: &Rc<PeerAddresses>,
         inbound: &dyn Inbound,
     ) -> Result<(N::Stream, PeerIdentity, u16), HandshakeError> {
-        let peer = self.0.route.peer;
+        let peer = self.0.config.peer;
         let number = self.0.connections.fetch_add(1, Ordering::Relaxed) + 1;
-        let (socket, host) = places.next(net, peer).await?;
+        let (socket, host) = addresses.next(net, peer).await?;
         let mut stream = net.connect(socket, host).await?;
         let judge = |peer, past| inbound.has_forgotten(peer, past);
         let dialed = handshake::dial(&mut stream, credentials, peer, number, judge).await;
@@ -434,7 +432,7 @@ impl Link {
         Ok((stream, identity, version))
     }
 
-    /// Writes what gathers until the connection ends; says why it did.
+    /// Writes queued frames until the connection ends. Returns the reason.
     async fn carry<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Error {
         let mut batch = BytesMut::new();
         loop {
@@ -450,7 +448,7 @@ impl Link {
                 () = self.0.wake.notified() => end_of_turn().await,
                 read = stream.read(&mut byte) => return match read {
                     Ok(0) => io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed it"),
-                    Ok(_) => io::Error::new(io::ErrorKind::InvalidData, "bytes the wrong way"),
+                    Ok(_) => io::Error::new(io::ErrorKind::InvalidData, "unexpected data on an outbound connection"),
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                         io::Error::new(error.kind(), "the peer closed it")
                     }
@@ -460,10 +458,10 @@ impl Link {
         }
     }
 
-    /// Takes all that waits in exchange for an empty buffer; whether there was any.
+    /// Swaps `batch` with the queue's buffer. Returns whether there is anything to write.
     fn take(&self, batch: &mut BytesMut) -> bool {
         batch.clear();
-        if batch.capacity() > KEPT_BYTES_MAX {
+        if batch.capacity() > IDLE_CAPACITY_MAX {
             *batch = BytesMut::new();
         }
         let mut queue = self.0.queue.lock();
@@ -477,7 +475,7 @@ impl Link {
     async fn write<S: AsyncWrite + Unpin>(&self, stream: &mut S, batch: &[u8]) -> io::Result<()> {
         let mut left = batch;
         while !left.is_empty() {
-            // The system nearly always takes bytes at once, and then no timer is needed.
+            // The kernel nearly always accepts the bytes immediately, which saves the timer.
             let taken = match poll_immediate(stream.write(left)).await {
                 Some(taken) => Ok(taken),
                 None => timeout(STALL_TIME_MAX, stream.write(left)).await,
@@ -507,16 +505,16 @@ impl Link {
         if version < VERSION_PAST {
             queue.clock = PeerClock::OldVersion;
         }
-        // It came back as an older version than it was, and could not read what waits.
+        // The peer was downgraded and could not read the queued traces.
         let unreadable = (queue.plain && queue.traced).then(|| queue.forget());
         drop(queue);
         if let Some(forgotten) = unreadable {
-            self.tell(&forgotten, "that node was set back to an older version", recorder);
+            self.record_dropped(&forgotten, "that node was set back to an older version", recorder);
         }
         self.0.counters.lock().connects += 1;
     }
 
-    /// Forgets what was being written; what waits may go with the next connection.
+    /// Counts the unfinished write as lost. Queued frames stay for the next connection.
     fn lost(&self) {
         let mut queue = self.0.queue.lock();
         queue.writing_bytes = 0;
@@ -525,18 +523,18 @@ impl Link {
         counters.lost += std::mem::take(&mut queue.writing_frames);
     }
 
-    /// Drops what waits, and what comes until the next attempt.
+    /// Drops the queued messages, and new ones until the next attempt.
     fn back_off(&self, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::BackingOff;
         let forgotten = queue.forget();
         drop(queue);
-        self.tell(&forgotten, "no connection", recorder);
+        self.record_dropped(&forgotten, "no connection", recorder);
     }
 
-    /// Takes down what was dropped. The queue must be free by now: who sends holds the memory of
-    /// flow records while waiting for it.
-    fn tell(&self, forgotten: &Forgotten, why: &'static str, recorder: &Recorder) {
+    /// The queue must be unlocked: senders hold the recorder's lock while they wait for the
+    /// queue's.
+    fn record_dropped(&self, forgotten: &DroppedFrames, why: &'static str, recorder: &Recorder) {
         if forgotten.traced {
             recorder.forgotten(&codec::traced(&forgotten.waiting), why);
         }
@@ -544,23 +542,21 @@ impl Link {
     }
 }
 
-/// What waited and was dropped.
-struct Forgotten {
+struct DroppedFrames {
     waiting: BytesMut,
     traced: bool,
     frames: u64,
 }
 
 impl Queue {
-    /// Another life of the peer may answer, whose steady clock is another one.
+    /// Forgets the peer's clock, because a new incarnation may answer.
     fn dial(&mut self) {
         self.state = State::Dialing;
         self.clock = PeerClock::Unknown;
     }
 
-    /// Drops what waits.
-    fn forget(&mut self) -> Forgotten {
-        Forgotten {
+    fn forget(&mut self) -> DroppedFrames {
+        DroppedFrames {
             waiting: std::mem::take(&mut self.waiting),
             traced: std::mem::take(&mut self.traced),
             frames: std::mem::take(&mut self.frames),
@@ -568,7 +564,7 @@ impl Queue {
     }
 }
 
-/// Lets everything run that is ready, and what that makes ready: what they say goes with one write.
+/// Yields to the ready tasks and the tasks that they wake, so that their messages share one write.
 async fn end_of_turn() {
     for _ in 0..TURNS {
         let mut yielded = false;
@@ -583,12 +579,12 @@ async fn end_of_turn() {
     }
 }
 
-/// A peer that came back from an older data directory must not count messages as received.
-fn refuse_the_past<S>(
+/// Refuses a peer that restarted from an outdated data directory.
+fn refuse_stale_peer<S>(
     (stream, peer, version): (S, PeerIdentity, u16),
     inbound: &dyn Inbound,
 ) -> Result<(S, PeerIdentity, u16), HandshakeError> {
-    match inbound.later_life(peer) {
+    match inbound.newer_incarnation(peer) {
         None => Ok((stream, peer, version)),
         Some(incarnation) => {
             Err(HandshakeError::Refusing(Refusal::Stale { incarnation, connection: 0 }))
@@ -596,14 +592,13 @@ fn refuse_the_past<S>(
     }
 }
 
-/// The pause after so many failures in a row: doubled each time up to the bound, between half and
-/// whole of it, so that nodes that lost each other at one moment do not dial in step. The jitter is
-/// a function of `seed` and the count: a simulated run repeats itself.
+/// Exponential backoff with jitter between 50 and 100 %, so that nodes do not redial in step. The
+/// jitter depends only on the arguments, which keeps simulations deterministic.
 fn pause(failures: u32, seed: u64) -> Duration {
     let doubled = 1u32.checked_shl(failures.saturating_sub(1).min(16)).unwrap_or(u32::MAX);
-    let whole = BACK_OFF_MIN.saturating_mul(doubled).min(BACK_OFF_MAX);
+    let full = BACK_OFF_MIN.saturating_mul(doubled).min(BACK_OFF_MAX);
     let part = u32::try_from(splitmix::nth(seed, failures.into()) % 512).unwrap_or(0);
-    whole / 2 + whole * part / 1024
+    full / 2 + full * part / 1024
 }
 
 #[cfg(test)]
@@ -611,7 +606,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_stay_bounded_and_differ() {
+    fn backoff_grows_to_its_limit_with_jitter() {
         for seed in [0, 1, 5554 << 32 | 5556, u64::MAX] {
             for failures in 1..100 {
                 let pause = pause(failures, seed);

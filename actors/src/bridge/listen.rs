@@ -1,36 +1,34 @@
-//! The listening end: peers dial, prove who they are, and their messages are handed in.
+//! Peer listener: accepts and authenticates connections, and delivers their messages.
 //!
-//! One task accepts, one task a connection reads. A reader takes all that has arrived, decodes it
-//! and hands each message to [`Inbound::deliver`]; so messages of one connection come in the order
-//! in which they were sent, and nothing is promised across connections.
+//! One task accepts, and one task per connection decodes and calls [`Inbound::deliver`]. Messages
+//! are ordered within a connection, but not across connections.
 //!
-//! **One connection a peer.** A peer counts its starts (incarnation, durable) and the connections of
-//! each life. The larger pair takes the peer's seat: the connection that sat there is closed, and
-//! what it had sent and was not yet read is dropped. A smaller or equal pair is refused: it is a
-//! former life, or a packet that wandered. A peer with another store began to count anew, so there
-//! the one that comes later is the newer; no former life can come back, because it would have to
-//! answer a fresh challenge.
+//! **One connection per peer.** Connections are ordered by (incarnation, connection number). A
+//! larger pair replaces the active connection, whose unread messages are dropped. A smaller or
+//! equal pair is refused. A peer with a new store restarts its counters, so across stores the later
+//! connection wins. An old incarnation cannot be replayed, because it would have to answer a fresh
+//! challenge.
 //!
-//! **At home.** A life of a peer that is new here must also answer at the peer's configured address
-//! (`super::dial_back`). Who does not is turned away before it takes a seat.
+//! **Dial-back.** A new incarnation must also answer at the peer's configured address
+//! (`super::dial_back`) before it can replace a connection.
 //!
-//! **Strangers.** Whoever has not proved itself costs a task and a small buffer for at most
-//! [`HANDSHAKE_TIME_MAX`](super::handshake::HANDSHAKE_TIME_MAX); beyond [`UNPROVEN_MAX`] of them the
-//! eldest is closed.
+//! **Unauthenticated connections** cost a task and a small buffer for at most
+//! [`HANDSHAKE_TIME_MAX`](super::handshake::HANDSHAKE_TIME_MAX). Beyond [`UNAUTHENTICATED_MAX`] the
+//! oldest is closed.
 //!
-//! Caveat: a connection that ends says nothing about the peer; it is counted and logged, no more.
+//! A closed connection is counted and logged, but does not affect the peer's liveness.
 
 use super::{
     Counters, Inbound, PeerIdentity,
     codec::{CodecError, Decoded, Decoder},
-    dial_back::{Caller, DialBack},
-    handshake::{self, HandshakeError, ONLY_ASKS, in_time},
+    dial_back::{DialBack, Dialer},
+    handshake::{self, HandshakeError, IDENTIFY_ONLY, with_timeout},
     hello::{Credentials, Hello, Refusal, VERSION_PAST},
-    link::{CONNECTIONS_TOLD, NO_END},
+    link::{CONNECTION_LOG_BURST, NO_DEADLINE},
     net::Net,
 };
 use crate::{
-    common::{log_limit::LogLimiter, open_files::UNPROVEN_MAX},
+    common::{log_limit::LogLimiter, open_files::UNAUTHENTICATED_MAX},
     flow::Recorder,
 };
 use bytes::BytesMut;
@@ -56,88 +54,86 @@ use tokio::{
     task::AbortHandle,
 };
 
-/// Room made for each read, bytes: hundreds of usual messages.
+/// Buffer space for each read: hundreds of typical messages.
 const READ_BYTES: usize = 64 * 1024;
-/// Capacity, bytes, that an emptied buffer keeps.
-const KEPT_BYTES_MAX: usize = 1024 * 1024;
-/// Pause after an accept that failed: the process is out of file descriptors, and trying at once
-/// would only burn the processor.
+/// The capacity in bytes that an empty buffer may keep.
+const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
+/// Pause after a failed accept. The process is out of file descriptors, and an immediate retry
+/// would spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The listening end; cheap to clone.
 #[derive(Clone)]
-pub(super) struct Listening(Rc<Shared>);
+pub(super) struct PeerListener(Rc<Shared>);
 
 struct Shared {
     credentials: Rc<Credentials>,
     peers: BTreeSet<NodeId>,
-    homes: Rc<DialBack>,
+    dial_back: Rc<DialBack>,
     frame_bytes: usize,
     request_lifetime: Duration,
     inbound: Rc<dyn Inbound>,
     counters: Arc<Mutex<Counters>>,
     recorder: Recorder,
-    seats: RefCell<Seats>,
-    open: RefCell<Open>,
+    active: RefCell<ActiveConnections>,
+    open: RefCell<OpenConnections>,
     refusals: LogLimiter,
     strangers: LogLimiter,
     failures: LogLimiter,
-    comings: BTreeMap<NodeId, Comings>,
+    logs: BTreeMap<NodeId, ConnectionLogs>,
 }
 
-/// What the log says of a peer's connections, each bounded.
-struct Comings {
+struct ConnectionLogs {
     connected: LogLimiter,
     ended: LogLimiter,
 }
 
-impl Default for Comings {
-    fn default() -> Comings {
-        Comings {
-            connected: LogLimiter::of(CONNECTIONS_TOLD),
-            ended: LogLimiter::of(CONNECTIONS_TOLD),
+impl Default for ConnectionLogs {
+    fn default() -> ConnectionLogs {
+        ConnectionLogs {
+            connected: LogLimiter::of(CONNECTION_LOG_BURST),
+            ended: LogLimiter::of(CONNECTION_LOG_BURST),
         }
     }
 }
 
-/// Tasks of connections by the order in which they came, and which of them are still unproven.
+/// Connection tasks by their order of arrival.
 #[derive(Default)]
-struct Open {
+struct OpenConnections {
     count: u64,
     tasks: BTreeMap<u64, AbortHandle>,
-    unproven: BTreeSet<u64>,
+    unauthenticated: BTreeSet<u64>,
 }
 
-impl Listening {
+impl PeerListener {
     pub(super) fn new(
         credentials: Rc<Credentials>,
         peers: BTreeSet<NodeId>,
-        homes: Rc<DialBack>,
+        dial_back: Rc<DialBack>,
         (frame_bytes, request_lifetime): (usize, Duration),
         inbound: Rc<dyn Inbound>,
         counters: Arc<Mutex<Counters>>,
         recorder: Recorder,
-    ) -> Listening {
-        let comings = peers.iter().map(|peer| (*peer, Comings::default())).collect();
-        Listening(Rc::new(Shared {
+    ) -> PeerListener {
+        let logs = peers.iter().map(|peer| (*peer, ConnectionLogs::default())).collect();
+        PeerListener(Rc::new(Shared {
             credentials,
             peers,
-            homes,
+            dial_back,
             frame_bytes,
             request_lifetime,
             inbound,
             counters,
             recorder,
-            seats: RefCell::default(),
+            active: RefCell::default(),
             open: RefCell::default(),
             refusals: LogLimiter::default(),
             strangers: LogLimiter::default(),
             failures: LogLimiter::default(),
-            comings,
+            logs,
         }))
     }
 
-    /// The accepting task; ends only when it is aborted.
+    /// Accepts connections until the task is aborted.
     pub(super) async fn run<N: Net>(self, net: N, mut listener: N::Listener) {
         loop {
             match net.accept(&mut listener).await {
@@ -150,43 +146,44 @@ impl Listening {
         }
     }
 
-    /// Ends the tasks of all connections.
     pub(super) fn close(&self) {
-        // Not in the loop's head: a task that ends gives its place back, which borrows too.
+        // Release the borrow first: an aborted task's guard borrows `open` too.
         let tasks = std::mem::take(&mut self.0.open.borrow_mut().tasks);
         tasks.into_values().for_each(|task| task.abort());
     }
 
     fn open<N: Net>(&self, net: &N, stream: N::Stream, from: SocketAddr) {
-        self.make_room();
+        self.evict_unauthenticated();
         let mut open = self.0.open.borrow_mut();
         open.count += 1;
         let number = open.count;
-        open.unproven.insert(number);
-        let place = Place { listening: self.clone(), number };
-        let task = tokio::task::spawn_local(place.serve(net.clone(), stream, from));
+        open.unauthenticated.insert(number);
+        let guard = ConnectionGuard { listener: self.clone(), number };
+        let task = tokio::task::spawn_local(guard.serve(net.clone(), stream, from));
         open.tasks.insert(number, task.abort_handle());
     }
 
-    /// Closes the eldest unproven connection where there are too many.
-    fn make_room(&self) {
+    /// Closes the oldest unauthenticated connection if there are too many.
+    fn evict_unauthenticated(&self) {
         let mut open = self.0.open.borrow_mut();
-        if open.unproven.len() < UNPROVEN_MAX {
+        if open.unauthenticated.len() < UNAUTHENTICATED_MAX {
             return;
         }
-        let eldest = open.unproven.pop_first();
-        let task = eldest.and_then(|eldest| open.tasks.remove(&eldest));
+        let oldest = open.unauthenticated.pop_first();
+        let task = oldest.and_then(|oldest| open.tasks.remove(&oldest));
         drop(open);
         if let Some(task) = task {
             task.abort();
         }
         self.0.counters.lock().crowded_out += 1;
         self.0.strangers.warn(|| {
-            format!("more than {UNPROVEN_MAX} connections without a hello: closed the eldest")
+            format!(
+                "more than {UNAUTHENTICATED_MAX} unauthenticated connections: closed the oldest"
+            )
         });
     }
 
-    /// Hello, seat and welcome.
+    /// Runs the handshake and makes this the peer's active connection.
     async fn admit<N: Net>(
         &self,
         net: &N,
@@ -194,64 +191,65 @@ impl Listening {
         dialed: SocketAddr,
     ) -> Result<Admitted, HandshakeError> {
         let shared = &self.0;
-        let (mut home, mut by_wall, mut caller) = (Ok(()), false, None);
+        let (mut verified, mut by_wall, mut dialer) = (Ok(()), false, None);
         let remembers = async |hello: &Hello| {
             let Hello { from, store, incarnation, connection, .. } = *hello;
             if !shared.peers.contains(&from) {
                 return None;
             }
             by_wall = hello.version_max < VERSION_PAST;
-            if connection != ONLY_ASKS {
+            if connection != IDENTIFY_ONLY {
                 let peer = PeerIdentity { id: from, store, incarnation };
                 let past = shared.inbound.past(from, store);
                 let is_known = past.incarnation != 0 && !past.replaced;
-                let dials = Caller { peer, from: dialed, is_known, has_proved: false };
-                caller = Some(dials);
-                home = shared.homes.check(net, dials).await;
+                let dials = Dialer { peer, from: dialed, is_known, has_proved: false };
+                dialer = Some(dials);
+                verified = shared.dial_back.check(net, dials).await;
             }
-            // A stranger must not take what is remembered of a peer for its own past.
-            let at_home = connection != ONLY_ASKS && home.is_ok();
-            Some(if at_home { shared.inbound.past(from, store) } else { Past::default() })
+            // An unverified dialer must not mistake the real peer's past for its own.
+            let is_verified = connection != IDENTIFY_ONLY && verified.is_ok();
+            Some(if is_verified { shared.inbound.past(from, store) } else { Past::default() })
         };
-        let (peer, connection) = handshake::hear(stream, &shared.credentials, remembers).await?;
-        if let Err(error) = home {
-            // This side has decided, whether or not the other one hears why.
+        let (peer, connection) =
+            handshake::accept_hello(stream, &shared.credentials, remembers).await?;
+        if let Err(error) = verified {
+            // Best effort: the dialer is refused whether or not it learns why.
             let _ = handshake::refuse::<_, ()>(stream, Refusal::UnknownNode).await;
             return Err(error);
         }
-        if let Some(incarnation) = shared.inbound.later_life(peer) {
+        if let Some(incarnation) = shared.inbound.newer_incarnation(peer) {
             return handshake::refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;
         }
-        let taken = shared.seats.borrow_mut().take(peer, connection);
-        let seat = match taken {
-            Ok(Taken { close, superseded }) => {
+        let taken = shared.active.borrow_mut().take(peer, connection);
+        let current = match taken {
+            Ok(Registered { close, superseded }) => {
                 shared.counters.lock().superseded += u64::from(superseded);
                 close
             }
             Err(refusal) => return handshake::refuse(stream, refusal).await,
         };
-        // What is remembered of the peer is durable before a message of this life counts.
+        // The incarnation must be recorded durably before any of its messages is delivered.
         shared.inbound.admitted(peer);
-        if let Some(caller) = caller {
-            shared.homes.follow(net, caller);
+        if let Some(dialer) = dialer {
+            shared.dial_back.follow(net, dialer);
         }
         handshake::welcome(stream).await?;
-        Ok(Admitted { peer, close: seat, by_wall })
+        Ok(Admitted { peer, close: current, by_wall })
     }
 
-    fn turn_away(&self, from: SocketAddr, error: &HandshakeError) {
+    fn log_rejection(&self, from: SocketAddr, error: &HandshakeError) {
         match error {
             HandshakeError::Refused(_)
             | HandshakeError::Refusing(_)
             | HandshakeError::Elsewhere { .. }
-            | HandshakeError::NotAtHome { .. } => {
+            | HandshakeError::DialBackFailed { .. } => {
                 self.0.counters.lock().refused += 1;
                 self.0.refusals.warn(|| format!("peer connection from {from}: {error}"));
             }
-            // A peer that gave up before its turn came, as after a pause of this process.
+            // The peer gave up first, for example while this process was paused.
             HandshakeError::Io(_) => log::debug!("peer connection from {from}: {error}"),
             HandshakeError::TooSlow
-            | HandshakeError::Stranger(_)
+            | HandshakeError::ForeignProtocol(_)
             | HandshakeError::TooLong(_)
             | HandshakeError::Unreadable => {
                 self.0.counters.lock().strangers += 1;
@@ -260,7 +258,7 @@ impl Listening {
         }
     }
 
-    /// Hands in what the peer says until the connection ends.
+    /// Delivers the peer's messages until the connection ends.
     async fn read<S: AsyncRead + Unpin>(
         &self,
         mut stream: S,
@@ -270,10 +268,10 @@ impl Listening {
         let mut received = BytesMut::new();
         let lifetime = self.0.request_lifetime.as_millis();
         let lifetime = u64::try_from(lifetime).unwrap_or(u64::MAX);
-        let first_end = self.0.recorder.clock().steady().saturating_add(lifetime);
+        let first_deadline = self.0.recorder.clock().steady().saturating_add(lifetime);
         let mut superseded = std::pin::pin!(admitted.close.notified());
         loop {
-            if received.is_empty() && received.capacity() > KEPT_BYTES_MAX {
+            if received.is_empty() && received.capacity() > IDLE_CAPACITY_MAX {
                 received = BytesMut::new();
             }
             received.reserve(READ_BYTES);
@@ -281,7 +279,7 @@ impl Listening {
                 biased;
                 () = &mut superseded => return Err(io::Error::other("superseded by a newer one")),
                 read = stream.read_buf(&mut received) => match read {
-                    // Encrypted connections know a farewell, and frames need none.
+                    // TLS reports a missing close_notify, which frames do not need.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                     read => read?,
                 },
@@ -291,21 +289,21 @@ impl Listening {
             }
             self.0.recorder.turn();
             self.0.counters.lock().bytes_in += read as u64;
-            self.deliver(&decoder, &mut received, admitted, first_end).map_err(|error| {
+            self.deliver(&decoder, &mut received, admitted, first_deadline).map_err(|error| {
                 self.0.counters.lock().damaged += 1;
                 io::Error::new(io::ErrorKind::InvalidData, error)
             })?;
         }
     }
 
-    /// Hands in what is whole. A request without an end came soon after the connection had begun, and ends at
-    /// `first_end`.
+    /// Delivers all complete frames. A request without a deadline was sent early in the connection,
+    /// and gets `first_deadline`.
     fn deliver(
         &self,
         decoder: &Decoder,
         received: &mut BytesMut,
         admitted: &Admitted,
-        first_end: WallMillis,
+        first_deadline: WallMillis,
     ) -> Result<(), CodecError> {
         loop {
             let before = received.len();
@@ -319,16 +317,15 @@ impl Listening {
                 }
             };
             if let Message::Request(request) = &mut message {
-                if request.expires == NO_END {
-                    request.expires = first_end;
+                if request.expires == NO_DEADLINE {
+                    request.expires = first_deadline;
                 } else if admitted.by_wall {
                     let Now { wall, steady, .. } = self.0.recorder.clock().now();
                     let ahead = wall.cast_signed().saturating_sub(steady.cast_signed());
                     request.expires = request.expires.saturating_add_signed(-ahead);
                 }
             }
-            // Given back before the message is handed in: the receiver may send at once, which counts
-            // too.
+            // Unlock the counters before delivery: the receiver may send, which locks them too.
             self.0.counters.lock().frames_in += 1;
             let PeerIdentity { id, incarnation, .. } = admitted.peer;
             let bytes = before - received.len();
@@ -338,76 +335,76 @@ impl Listening {
     }
 }
 
-/// A peer that may send messages.
+/// An authenticated connection.
 struct Admitted {
     peer: PeerIdentity,
-    /// Told once a newer connection of the peer takes the place of this one.
+    /// Notified when a newer connection of the peer replaces this one.
     close: Rc<Notify>,
-    /// Its version says by the wall clock when a request ends.
+    /// The peer's version sends request deadlines in wall-clock time.
     by_wall: bool,
 }
 
-/// A connection's place in the list of open ones, given back whatever ends it.
-struct Place {
-    listening: Listening,
+/// Removes a connection from [`OpenConnections`] when its task ends.
+struct ConnectionGuard {
+    listener: PeerListener,
     number: u64,
 }
 
-impl Place {
+impl ConnectionGuard {
     async fn serve<N: Net>(self, net: N, mut stream: N::Stream, from: SocketAddr) {
-        let listening = &self.listening;
-        let admitted = in_time(listening.admit(&net, &mut stream, from)).await;
-        listening.0.open.borrow_mut().unproven.remove(&self.number);
+        let listener = &self.listener;
+        let admitted = with_timeout(listener.admit(&net, &mut stream, from)).await;
+        listener.0.open.borrow_mut().unauthenticated.remove(&self.number);
         let admitted = match admitted {
             Ok(admitted) => admitted,
-            Err(error) => return listening.turn_away(from, &error),
+            Err(error) => return listener.log_rejection(from, &error),
         };
         let peer = admitted.peer;
-        listening.0.counters.lock().accepts += 1;
-        // Only peers are admitted, so there always is one.
-        let lines = listening.0.comings.get(&peer.id);
+        listener.0.counters.lock().accepts += 1;
+        // Always `Some`, because only configured peers are admitted.
+        let lines = listener.0.logs.get(&peer.id);
         if let Some(lines) = lines {
             lines.connected.info(|| format!("node {} connected from {from}", peer.id));
         }
-        listening.0.inbound.met(peer);
-        let end = listening.read(stream, &admitted).await;
-        let end = end.map_or_else(|error| error.to_string(), |()| "it closed it".to_owned());
+        listener.0.inbound.met(peer);
+        let end = listener.read(stream, &admitted).await;
+        let end = end.map_or_else(|error| error.to_string(), |()| "the peer closed it".to_owned());
         if let Some(lines) = lines {
             lines.ended.info(|| format!("connection from node {} ended: {end}", peer.id));
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut open = self.listening.0.open.borrow_mut();
+        let mut open = self.listener.0.open.borrow_mut();
         open.tasks.remove(&self.number);
-        open.unproven.remove(&self.number);
+        open.unauthenticated.remove(&self.number);
     }
 }
 
-/// Which connection of each peer counts.
+/// The newest connection of each peer.
 #[derive(Default)]
-struct Seats(BTreeMap<NodeId, Seat>);
+struct ActiveConnections(BTreeMap<NodeId, ActiveConnection>);
 
-struct Seat {
+struct ActiveConnection {
     peer: PeerIdentity,
     connection: u64,
     close: Rc<Notify>,
 }
 
 #[derive(Debug)]
-struct Taken {
-    /// Woken when a newer connection takes the seat.
+struct Registered {
+    /// Notified when a newer connection replaces this one.
     close: Rc<Notify>,
-    /// Whether another connection sat there.
+    /// Whether this connection replaced an open one.
     superseded: bool,
 }
 
-impl Seats {
-    /// Gives the peer's seat to this connection and tells the one that sat there to close. A seat
-    /// stays taken when its connection ends, so that an older one is still recognised.
-    fn take(&mut self, peer: PeerIdentity, connection: u64) -> Result<Taken, Refusal> {
+impl ActiveConnections {
+    /// Makes this the peer's active connection and closes the previous one. The entry outlives its
+    /// connection, so that older connections are still refused.
+    fn take(&mut self, peer: PeerIdentity, connection: u64) -> Result<Registered, Refusal> {
         let old = self.0.get(&peer.id);
         if let Some(old) = old.filter(|old| old.peer.store == peer.store) {
             let (incarnation, latest) = (old.peer.incarnation, old.connection);
@@ -416,14 +413,14 @@ impl Seats {
             }
         }
         let close = Rc::new(Notify::new());
-        let seat = Seat { peer, connection, close: close.clone() };
-        let old = self.0.insert(peer.id, seat);
+        let current = ActiveConnection { peer, connection, close: close.clone() };
+        let old = self.0.insert(peer.id, current);
         // Only a connection that is still being read holds a second reference.
         let superseded = old.as_ref().is_some_and(|old| Rc::strong_count(&old.close) > 1);
         if let Some(old) = old {
             old.close.notify_one();
         }
-        Ok(Taken { close, superseded })
+        Ok(Registered { close, superseded })
     }
 }
 
@@ -437,36 +434,36 @@ mod tests {
     }
 
     #[test]
-    fn newer_connection_takes_the_seat_and_closes_the_older() {
-        let mut seats = Seats::default();
-        let first = seats.take(peer(1, 3), 1).unwrap();
+    fn newer_connection_closes_the_older() {
+        let mut active = ActiveConnections::default();
+        let first = active.take(peer(1, 3), 1).unwrap();
         assert!(!first.superseded);
         assert!(first.close.notified().now_or_never().is_none());
-        let second = seats.take(peer(1, 3), 2).unwrap();
+        let second = active.take(peer(1, 3), 2).unwrap();
         assert!(second.superseded);
         assert!(first.close.notified().now_or_never().is_some());
         drop(second);
-        let life = seats.take(peer(1, 4), 1).unwrap();
-        assert!(!life.superseded, "the one before had ended");
+        let restarted = active.take(peer(1, 4), 1).unwrap();
+        assert!(!restarted.superseded, "the previous connection had ended");
     }
 
     #[test]
     fn older_or_equal_connection_is_refused_even_after_the_newer_ended() {
-        let mut seats = Seats::default();
-        drop(seats.take(peer(1, 3), 5).unwrap());
+        let mut active = ActiveConnections::default();
+        drop(active.take(peer(1, 3), 5).unwrap());
         for (incarnation, connection) in [(3, 5), (3, 4), (2, 9), (0, 0)] {
-            let refused = seats.take(peer(1, incarnation), connection).unwrap_err();
+            let refused = active.take(peer(1, incarnation), connection).unwrap_err();
             assert_eq!(refused, Refusal::Stale { incarnation: 3, connection: 5 });
         }
-        assert!(seats.take(peer(1, 3), 6).is_ok());
+        assert!(active.take(peer(1, 3), 6).is_ok());
     }
 
     #[test]
-    fn node_with_a_new_store_counts_anew() {
-        let mut seats = Seats::default();
-        let before = seats.take(peer(1, 30), 5).unwrap();
-        assert!(seats.take(peer(2, 1), 1).is_ok());
+    fn a_new_store_restarts_the_connection_numbers() {
+        let mut active = ActiveConnections::default();
+        let before = active.take(peer(1, 30), 5).unwrap();
+        assert!(active.take(peer(2, 1), 1).is_ok());
         assert!(before.close.notified().now_or_never().is_some());
-        assert!(seats.take(peer(2, 1), 1).is_err());
+        assert!(active.take(peer(2, 1), 1).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! The bridge: messages between nodes, as frames on TCP.
+//! Peer transport (the bridge): messages between nodes, as frames on TCP.
 //!
 //! ```text
 //! node 5554                                                     node 5556
@@ -6,30 +6,18 @@
 //!   actors ◂─ deliver ─ reader ◂══ connection dialed by 5556 ══ link to 5554 ◂─ send ─ actors
 //! ```
 //!
-//! | module | what it does |
-//! |---|---|
-//! | [`codec`] | bytes ↔ messages; no input or output |
-//! | [`hello`] | who is there, and its proof; no input or output |
-//! | `dial_back` | whether who dials is who answers at that node's address |
-//! | [`handshake`] | the hello on a stream, in bounded time and memory |
-//! | [`link`] | this node's messages to one peer: gathered, bounded, dialed again |
-//! | [`listen`] | peers' messages to this node: admitted, decoded, handed in |
-//! | [`net`] | the network as a parameter |
-//! | `whereabouts` | where the peers are |
+//! Guarantees: a delivered message is intact and comes from the current incarnation of its sender.
+//! Messages of one connection arrive in order. Sending never blocks, and memory is bounded whatever
+//! the other end does. Delivery is not guaranteed: the protocols retry.
 //!
-//! What the bridge promises: a message that arrives is the one that was sent, from the node it says
-//! and not from a former life of it; messages of one connection arrive in order; sending never
-//! waits, and memory is bounded, whatever a peer or a stranger does. What it does not promise is
-//! delivery: the protocols ask again.
+//! **Connection state does not indicate liveness.** A hung process keeps its connections, and a
+//! healthy one may lose them. The failure detector uses only answers and timeouts
+//! ([`simpledynamo_protocol::node::suspicion`]).
 //!
-//! **A connection is no sign of life.** Whether one opens, breaks or refuses to open is counted and
-//! logged and reaches no decision: a process that hangs keeps its connections, and one that works may
-//! lose them. Only answers and their absence count ([`simpledynamo_protocol::node::suspicion`]).
+//! One thread serves all connections, inside a `LocalSet` (an actix `System` has one). Each thread
+//! sends through its own [`BridgeSender`].
 //!
-//! Connections are served by one thread, inside a `LocalSet` (an actix `System` has one). Any thread
-//! sends, through an [`BridgeSender`] of its own.
-//!
-//! Caveats: see [`hello`] for what the proof does not cover and [`link`] for what is dropped when.
+//! See [`hello`] for the limits of authentication, and [`link`] for when messages are dropped.
 
 pub mod codec;
 mod dial_back;
@@ -45,14 +33,14 @@ mod tests;
 pub use link::Sent;
 
 use crate::{
-    common::metrics::Reading,
+    common::metrics::HistogramSnapshot,
     flow::{Cause, Origin, Recorder},
     settings::{Peer, Settings, address::Address, secret::Secret},
 };
 use dial_back::DialBack;
 use hello::Credentials;
-use link::{Link, Route};
-use listen::Listening;
+use link::{Link, LinkConfig};
+use listen::PeerListener;
 use net::Net;
 use parking_lot::Mutex;
 use peer_addresses::PeerAddresses;
@@ -65,140 +53,127 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc};
 use tokio::task::{AbortHandle, spawn_local};
 
-/// Which life of which node.
+/// One incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The node.
     pub id: NodeId,
-    /// Its store; a new one where its data directory was empty.
+    /// The store's id. An empty data directory gets a new one.
     pub store: u64,
-    /// Its start count, durable with the store.
+    /// The number of starts, stored with the data.
     pub incarnation: u64,
 }
 
-/// What takes in what peers send. Called on the bridge's thread; it must wait for nothing but the store.
+/// The receiver of peers' messages. It runs on the bridge's thread and may block only on the store.
 pub trait Inbound: 'static {
-    /// A message of `from`, whose hello was proved, and what flow records name as its cause.
+    /// Delivers a message from an authenticated peer.
     fn deliver(&self, from: NodeId, message: Message, cause: Cause);
 
-    /// A hello was completed, on a connection of either direction, once for each. It says which
-    /// life of the peer this is, not that the peer is well.
+    /// Called after each completed handshake, in either direction. It identifies the peer's
+    /// incarnation, but does not mean that the peer is healthy.
     fn met(&self, peer: PeerIdentity);
 
-    /// A life of this peer is let in: it has proved itself and answers at the peer's address. Called before any message of
-    /// it is delivered.
+    /// Called once an inbound peer is authenticated and dialed back, before any of its messages is
+    /// delivered.
     fn admitted(&self, peer: PeerIdentity);
 
-    /// What is remembered of a peer's former lives under this store.
+    /// What this node has recorded about the peer's earlier incarnations with this store.
     fn past(&self, peer: NodeId, store: u64) -> Past;
 
-    /// Whether this node has forgotten what `peer` remembers of it; then this node does not talk to the peer.
+    /// Whether `peer` remembers a newer state of this node than this node has. If so, the
+    /// connection is refused.
     fn has_forgotten(&self, peer: PeerIdentity, past: Past) -> bool;
 
-    /// The incarnation of a later life of this peer that is known here, durably. Then this one came
-    /// back from an older data directory, has forgotten what it acknowledged since, and is not
-    /// listened to.
-    fn later_life(&self, peer: PeerIdentity) -> Option<u64>;
+    /// A durably recorded incarnation of the peer that is newer than this one. The peer has then
+    /// restarted from an outdated data directory and lost acknowledged writes, so it is refused.
+    fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64>;
 }
 
-/// What the bridge has done since its start. All of it for people and metrics, none for decisions.
+/// Bridge statistics since the start. No decision depends on them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Frames given to the network whole.
+    /// Frames written completely.
     pub frames_out: u64,
-    /// Bytes given to the network.
     pub bytes_out: u64,
-    /// Writes it took for that.
+    /// Write calls.
     pub writes: u64,
-    /// Messages handed in.
     pub frames_in: u64,
-    /// Bytes read, hellos not counted.
+    /// Excludes handshakes.
     pub bytes_in: u64,
-    /// Messages dropped because too much waited for their peer.
+    /// Messages dropped because the peer's send buffer was full.
     pub dropped_full: u64,
-    /// Messages dropped because there was no connection.
     pub dropped_unconnected: u64,
-    /// Messages dropped because they exceed a frame.
     pub dropped_large: u64,
     /// Frames that were being written when their connection ended.
     pub lost: u64,
-    /// Outbound connections made, the first to each peer included.
+    /// Outbound connections established.
     pub connects: u64,
     /// Outbound connections that ended.
     pub disconnects: u64,
-    /// Attempts to make one that failed.
     pub dial_failures: u64,
     /// Inbound connections admitted.
     pub accepts: u64,
-    /// Inbound connections closed because a newer one of the same peer came.
+    /// Inbound connections replaced by a newer one of the same peer.
     pub superseded: u64,
-    /// Inbound connections refused, by either side, in the hello.
+    /// Inbound handshakes refused by either side.
     pub refused: u64,
-    /// Inbound connections that spoke no hello.
+    /// Inbound connections that sent no valid hello.
     pub strangers: u64,
-    /// Inbound connections closed before their hello because too many others came.
+    /// Unauthenticated connections closed because there were too many.
     pub crowded_out: u64,
-    /// Inbound connections closed because of a frame that is none.
+    /// Inbound connections closed because of a corrupt frame.
     pub damaged: u64,
     /// Frames skipped because this version cannot read them.
     pub unknown_tags: u64,
 }
 
 impl Counters {
-    /// Messages that never left.
+    /// Messages dropped before they were written.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped_full + self.dropped_unconnected + self.dropped_large
     }
 }
 
-/// The link to one peer, for people and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LinkFigures {
-    /// To whom.
+pub struct LinkStats {
     pub peer: NodeId,
-    /// Whether there is a connection.
     pub connected: bool,
-    /// Bytes that wait or are being written.
+    /// Bytes that are queued or being written.
     pub waiting: usize,
-    /// Messages taken for it, in the order of [`Family::ALL`].
+    /// Messages queued so far, in the order of [`Family::ALL`].
     pub sent: [u64; Family::ALL.len()],
 }
 
-/// A bridge that is not yet built: its links are there, for those who will send, and lead nowhere.
+/// A bridge that has not started. Its links exist, so that actors can be given senders.
 pub struct Bridge {
     links: Links,
     counters: Arc<Mutex<Counters>>,
 }
 
 impl Bridge {
-    /// One to every peer of `settings.peers`.
     #[must_use]
     pub fn new(settings: &Settings) -> Bridge {
         let counters = Arc::new(Mutex::new(Counters::default()));
         let peers = settings.peers.iter().filter(|peer| peer.id != settings.me);
         let link = |peer: &Peer| {
-            let route = Route {
+            let config = LinkConfig {
                 peer: peer.id,
                 peer_bytes: settings.limits.peer_bytes,
                 tombstone_grace: settings.tombstone_grace,
             };
-            (peer.id, Link::new(route, counters.clone()))
+            (peer.id, Link::new(config, counters.clone()))
         };
         Bridge { links: Links(Arc::new(peers.map(link).collect())), counters }
     }
 
-    /// What sends through it from this thread, once it has started.
+    /// A sender for the calling thread.
     #[must_use]
-    pub fn outlet(&self, recorder: &Recorder) -> BridgeSender {
-        self.links.clone().outlet(recorder.clone())
+    pub fn sender(&self, recorder: &Recorder) -> BridgeSender {
+        self.links.clone().sender(recorder.clone())
     }
 
-    /// Listens at `settings.listen`, dials every peer, and keeps at it. `me` is
-    /// this life of this node. `recorder` takes down what is sent and received. Must be called inside a `LocalSet`.
-    ///
-    /// # Errors
-    /// The network's, where the address cannot be listened at.
+    /// Listens at `settings.listen` and keeps connections to all peers. Must be called inside a
+    /// `LocalSet`. Fails if the address cannot be bound.
     pub async fn start<N: Net>(
         self,
         net: N,
@@ -207,7 +182,7 @@ impl Bridge {
         recorder: &Recorder,
         inbound: impl Inbound,
     ) -> io::Result<BridgeHandle> {
-        let (listener, local) = net.bind(settings.listen).await.map_err(|error| {
+        let (socket, local) = net.bind(settings.listen).await.map_err(|error| {
             let at = settings.listen;
             io::Error::new(error.kind(), format!("cannot listen for peers at {at}: {error}"))
         })?;
@@ -219,52 +194,43 @@ impl Bridge {
         });
         let Bridge { links, counters } = self;
         let mut tasks = Vec::new();
-        let places = Rc::new(PeerAddresses::new(&settings.peers));
-        let homes = Rc::new(DialBack::new(credentials.clone(), places.clone()));
+        let addresses = Rc::new(PeerAddresses::new(&settings.peers));
+        let dial_back = Rc::new(DialBack::new(credentials.clone(), addresses.clone()));
         let meeting = |dialed_us| {
             Rc::new(Redialing { inbound: inbound.clone(), links: links.clone(), dialed_us })
         };
         for link in links.0.values() {
-            let known = (credentials.clone(), homes.clone(), places.clone());
+            let known = (credentials.clone(), dial_back.clone(), addresses.clone());
             let inbound = meeting(false);
             let run = link.clone().run(net.clone(), known, inbound, recorder.clone());
             tasks.push(spawn_local(run).abort_handle());
         }
-        let listening = Listening::new(
+        let listener = PeerListener::new(
             credentials.clone(),
             settings.peers.iter().map(|peer| peer.id).collect(),
-            homes,
+            dial_back,
             (settings.limits.frame_bytes, settings.request_lifetime()),
             meeting(true),
             counters.clone(),
             recorder.clone(),
         );
-        tasks.push(spawn_local(listening.clone().run(net, listener)).abort_handle());
-        let outlet = links.outlet(recorder.clone());
-        let known = (credentials, places);
-        Ok(BridgeHandle(Rc::new(RunningBridge {
-            local,
-            outlet,
-            listening,
-            tasks,
-            counters,
-            known,
-        })))
+        tasks.push(spawn_local(listener.clone().run(net, socket)).abort_handle());
+        let sender = links.sender(recorder.clone());
+        let known = (credentials, addresses);
+        Ok(BridgeHandle(Rc::new(RunningBridge { local, sender, listener, tasks, counters, known })))
     }
 }
 
-/// Secrets as keys of proofs.
 fn keys(secrets: &[Secret]) -> Vec<Vec<u8>> {
     secrets.iter().map(|secret| secret.0.clone().into_bytes()).collect()
 }
 
-/// Hands on what comes in, and lets a peer that connects be dialed without delay. A node that was cut
-/// off has lost all its connections, and comes back to all its peers at one moment: so the first that is
-/// reached, or dials, has the others dialed soon, too.
+/// Wraps an [`Inbound`], and cuts backoffs short when a peer connects. A partitioned node regains
+/// all its peers at the same moment, so one new connection triggers redials to the others too.
 struct Redialing {
     inbound: Rc<dyn Inbound>,
     links: Links,
-    /// Peers are met here because they have dialed this node; else it has dialed them.
+    /// True for inbound connections, false for outbound ones.
     dialed_us: bool,
 }
 
@@ -296,24 +262,24 @@ impl Inbound for Redialing {
         self.inbound.has_forgotten(peer, past)
     }
 
-    fn later_life(&self, peer: PeerIdentity) -> Option<u64> {
-        self.inbound.later_life(peer)
+    fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
+        self.inbound.newer_incarnation(peer)
     }
 }
 
-/// The links to all peers; cheap to clone, for any thread.
+/// The links to all peers. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct Links(Arc<BTreeMap<NodeId, Link>>);
 
 impl Links {
-    /// What sends through them from one thread: `recorder` is that thread's.
+    /// A sender for the thread that owns `recorder`.
     #[must_use]
-    pub fn outlet(self, recorder: Recorder) -> BridgeSender {
+    pub fn sender(self, recorder: Recorder) -> BridgeSender {
         BridgeSender { links: self, recorder }
     }
 }
 
-/// What an actor sends to other nodes with; cheap to clone.
+/// One thread's handle for sending to peers. Cheap to clone.
 #[derive(Clone)]
 pub struct BridgeSender {
     links: Links,
@@ -321,15 +287,13 @@ pub struct BridgeSender {
 }
 
 impl BridgeSender {
-    /// Sends `message` to another node, or drops it; never waits. The message is encoded before this
-    /// returns. `origin` is for flow records.
+    /// Encodes and queues `message`, or drops it. Never blocks. `origin` is for flow records.
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
         let origin = origin.into();
         let link = self.links.0.get(&to);
         link.map_or(Sent::NoSuchPeer, |link| link.send(message, origin, &self.recorder))
     }
 
-    /// The links, for another thread.
     #[must_use]
     pub fn links(&self) -> Links {
         self.links.clone()
@@ -342,100 +306,97 @@ pub struct BridgeHandle(Rc<RunningBridge>);
 
 struct RunningBridge {
     local: SocketAddr,
-    outlet: BridgeSender,
-    listening: Listening,
+    sender: BridgeSender,
+    listener: PeerListener,
     tasks: Vec<AbortHandle>,
     counters: Arc<Mutex<Counters>>,
-    /// What the configuration says of the peers, and may say otherwise later.
+    /// The settings that a reload can change.
     known: (Rc<Credentials>, Rc<PeerAddresses>),
 }
 
 impl BridgeHandle {
-    /// Takes other addresses and secrets for the connections that are made from now on. Those that are open stay.
+    /// Sets the addresses and secrets for new connections. Open connections stay.
     pub fn renew(&self, peers: &[Peer], secrets: &[Secret]) {
-        let (credentials, places) = &self.0.known;
+        let (credentials, addresses) = &self.0.known;
         credentials.secrets.replace(keys(secrets));
-        places.renew(peers);
+        addresses.renew(peers);
         self.links_by_peer().values().for_each(Link::redial);
     }
 
-    /// Where the configuration says that `peer` is.
+    /// The configured address of `peer`.
     #[must_use]
     pub fn address(&self, peer: NodeId) -> Option<Address> {
         self.0.known.1.address(peer)
     }
 
-    /// Sends as [`BridgeSender::send`] does.
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
-        self.0.outlet.send(to, message, origin)
+        self.0.sender.send(to, message, origin)
     }
 
-    /// What sends through it from this thread.
     #[must_use]
-    pub fn outlet(&self) -> BridgeSender {
-        self.0.outlet.clone()
+    pub fn sender(&self) -> BridgeSender {
+        self.0.sender.clone()
     }
 
     fn links_by_peer(&self) -> &BTreeMap<NodeId, Link> {
-        &self.0.outlet.links.0
+        &self.0.sender.links.0
     }
 
-    /// This life of a peer has just shown the time `shown` of its steady clock: from now on requests say in that time when
-    /// they end. `exact`: it showed it a moment ago. Returns whether the own clock must have stood still meanwhile, as that
-    /// of a virtual machine does while it is suspended: operations in flight are older than they look.
+    /// Records a reading of a peer's steady clock, which is used to convert request deadlines.
+    /// `exact` means that the reading is fresh.
+    ///
+    /// Returns whether the local clock must have been suspended, as in a paused virtual machine.
+    /// Operations in flight are then older than they appear.
     #[must_use]
-    pub fn shown_clock(
+    pub fn update_peer_clock(
         &self,
         peer: NodeId,
         incarnation: u64,
         shown: WallMillis,
         exact: bool,
     ) -> bool {
-        let own = self.0.outlet.recorder.clock().steady();
+        let own = self.0.sender.recorder.clock().steady();
         let ahead = i64::try_from(i128::from(shown) - i128::from(own)).unwrap_or_default();
         let link = self.links_by_peer().get(&peer);
-        link.is_some_and(|link| link.shown_clock(incarnation, ahead, exact))
+        link.is_some_and(|link| link.update_peer_clock(incarnation, ahead, exact))
     }
 
-    /// Where it listens.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.0.local
     }
 
-    /// Who answers at the other end of the link to `peer`; none without a connection.
+    /// The incarnation at the other end of the link to `peer`, if it is connected.
     #[must_use]
     pub fn identity(&self, peer: NodeId) -> Option<PeerIdentity> {
         self.links_by_peer().get(&peer)?.identity()
     }
 
-    /// Bytes that wait for `peer`.
+    /// Bytes queued for `peer`.
     #[must_use]
     pub fn waiting(&self, peer: NodeId) -> usize {
         self.links_by_peer().get(&peer).map_or(0, Link::waiting)
     }
 
-    /// Every link.
     #[must_use]
-    pub fn links(&self) -> Vec<LinkFigures> {
-        self.links_by_peer().values().map(Link::figures).collect()
+    pub fn links(&self) -> Vec<LinkStats> {
+        self.links_by_peer().values().map(Link::stats).collect()
     }
 
-    /// How many frames went with one write, all links together.
+    /// Frames per write, over all links.
     #[must_use]
-    pub fn frames_per_write(&self) -> Reading {
-        let mut all = Reading::default();
+    pub fn frames_per_write(&self) -> HistogramSnapshot {
+        let mut all = HistogramSnapshot::default();
         self.links_by_peer().values().for_each(|link| all.add(&link.frames_per_write()));
         all
     }
 
-    /// What happened so far.
     #[must_use]
     pub fn counters(&self) -> Counters {
         *self.0.counters.lock()
     }
 
-    /// Closes everything, and drops what waits.
+    /// Closes all connections and drops queued messages.
     pub fn stop(&self) {
         self.0.stop();
     }
@@ -444,7 +405,7 @@ impl BridgeHandle {
 impl RunningBridge {
     fn stop(&self) {
         self.tasks.iter().for_each(AbortHandle::abort);
-        self.listening.close();
+        self.listener.close();
     }
 }
 

@@ -1,6 +1,6 @@
-//! The network as a parameter: production speaks tokio TCP, a simulator its own.
+//! Network abstraction: tokio TCP in production, a simulated network in tests.
 //!
-//! The type parameter appears only where a node listens, dials and starts; everything above sees a
+//! The type parameter is needed only to listen, dial and start a node. Other code uses
 //! [`super::BridgeHandle`].
 
 use crate::settings::address::{Address, Host};
@@ -11,56 +11,46 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Time for which sent bytes may stay unacknowledged before the system gives a connection up. The
-/// system's own patience is a quarter of an hour, and after a partition it waits up to two minutes
-/// before it tries again; a new connection gets through at once.
+/// `TCP_USER_TIMEOUT`. By default the kernel waits 15 minutes, and after a partition up to two
+/// minutes between retransmissions, whereas a new connection succeeds immediately.
 pub const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Silence after which the system asks whether the other machine is still there, as Redis does by
-/// default. One that vanished without a word (no power, a cut cable) is given up after twice that.
+/// Idle time before TCP keepalive probes start, as in Redis. A host that has vanished is detected
+/// after twice this time.
 pub const KEEPALIVE: Duration = Duration::from_secs(300);
 
-/// Has a socket find out whether its other end has vanished. Connections that a listening socket accepts
-/// inherit it.
-///
-/// # Errors
-/// The operating system's.
+/// Enables TCP keepalive. Accepted connections inherit it from the listening socket.
 pub fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {
-    const QUESTIONS: u32 = 3;
-    let often = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / QUESTIONS);
-    socket.into().set_tcp_keepalive(&often.with_retries(QUESTIONS))
+    const PROBES: u32 = 3;
+    let often = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / PROBES);
+    socket.into().set_tcp_keepalive(&often.with_retries(PROBES))
 }
 
-/// A kind of network.
 pub trait Net: Clone + 'static {
-    /// A connection: bytes in order, both ways.
     type Stream: AsyncRead + AsyncWrite + Unpin + 'static;
-    /// Something that accepts connections.
     type Listener: 'static;
 
-    /// Listens at `at` and says where that is (port 0 lets the system choose).
+    /// Listens at `at`, and returns the bound address. With port 0 the system picks a port.
     fn bind(
         &self,
         at: SocketAddr,
     ) -> impl Future<Output = io::Result<(Self::Listener, SocketAddr)>>;
 
-    /// The next connection, and where it comes from.
     fn accept(
         &self,
         listener: &mut Self::Listener,
     ) -> impl Future<Output = io::Result<(Self::Stream, SocketAddr)>>;
 
-    /// Dials `to`. The other end must prove to be `host` where the network asks for such proofs.
+    /// Dials `to`. With TLS, the other end's certificate must be valid for `host`.
     fn connect(&self, to: SocketAddr, host: Host)
     -> impl Future<Output = io::Result<Self::Stream>>;
 
-    /// Where the machine of an address is: at least one place.
+    /// Resolves an address to at least one socket address.
     fn look_up(&self, address: Address) -> impl Future<Output = io::Result<Vec<SocketAddr>>> {
         address.look_up()
     }
 }
 
-/// TCP of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tcp;
 
@@ -76,13 +66,13 @@ impl Net for Tcp {
     }
 
     async fn accept(&self, listener: &mut TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-        // Left with Nagle's algorithm: the accepting end says single packets of the hello only.
+        // Nagle's algorithm stays on: the accepting side sends only handshake packets.
         listener.accept().await
     }
 
     async fn connect(&self, to: SocketAddr, _: Host) -> io::Result<TcpStream> {
         let stream = TcpStream::connect(to).await?;
-        // Frames are gathered here already; the system must not hold a lone one back.
+        // The link already batches frames, so the kernel must not delay them.
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
         #[cfg(target_os = "linux")]

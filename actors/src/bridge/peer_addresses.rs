@@ -1,14 +1,13 @@
-//! Where the peers are.
+//! Peer address resolution: configured addresses, DNS names, and peers that have moved.
 //!
-//! A peer is at the address that this node's configuration has for it. A name is looked up before the first attempt to
-//! connect, and again after one that failed. While a name server is silent, the address that it gave last is used.
+//! A name is resolved before the first connection attempt, and again after a failure. While DNS
+//! does not answer, the last result is used.
 //!
-//! A peer may also have **moved**: it dials from another machine, and answers there, while nobody answers at its
-//! configured address. It is believed if it proves a secret and has the store under which this node knows it
-//! ([`super::dial_back`]). From then on it is looked for at both places. Other machines' configurations may be corrected
-//! later, then.
+//! A peer has **moved** if it answers on another host and not at its configured address
+//! ([`super::dial_back`]). Both addresses are then tried, so the operator can correct the
+//! configuration files later.
 //!
-//! Caveat: where a peer has moved to is forgotten when this node stops. The peer dials it again and is believed again.
+//! Caveat: a move is not persisted. After a restart this node learns it again when the peer dials.
 
 use super::net::Net;
 use crate::settings::{
@@ -29,55 +28,52 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Time for which an attempt to connect waits for a name server: a part of what the whole attempt may take.
+/// How long a connection attempt waits for DNS. It is part of the handshake timeout.
 const LOOK_UP_TIME: Duration = Duration::from_millis(400);
-/// A name is looked up again after this at the earliest.
+/// The minimum time between two lookups of a name.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(1);
 
-/// Where each peer is.
-pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, Place>>);
+pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, PeerLocation>>);
 
-struct Place {
+struct PeerLocation {
     address: Address,
-    /// What the name server gave last, for a name.
+    /// The last DNS result.
     found: Vec<SocketAddr>,
-    /// Why it gave nothing.
+    /// The last DNS error.
     why: String,
-    /// When the name was looked up last.
-    looked: Option<Instant>,
-    /// The name server has not answered yet. Each question keeps a thread until then, so there is one at a time.
-    is_asked: bool,
-    /// An attempt to connect has failed since.
-    doubtful: bool,
-    /// Another machine where the peer has answered.
+    resolved_at: Option<Instant>,
+    /// A lookup is in flight. Each lookup blocks a thread, so only one runs at a time.
+    is_resolving: bool,
+    /// The name is unresolved, or a connection attempt has failed since the last lookup.
+    is_stale: bool,
+    /// The host that the peer has moved to.
     moved: Option<IpAddr>,
-    /// Attempts that failed: each is followed by one at the next place.
+    /// Failed attempts. Each failure advances to the next address.
     failures: usize,
 }
 
-impl Place {
-    fn new(address: Address) -> Place {
-        Place {
+impl PeerLocation {
+    fn new(address: Address) -> PeerLocation {
+        PeerLocation {
             address,
             found: Vec::new(),
-            why: "the name server has not answered yet".to_owned(),
-            looked: None,
-            is_asked: false,
-            doubtful: true,
+            why: "DNS has not answered yet".to_owned(),
+            resolved_at: None,
+            is_resolving: false,
+            is_stale: true,
             moved: None,
             failures: 0,
         }
     }
 
-    /// Whether the name is to be looked up before the next attempt.
-    fn must_look(&self) -> bool {
+    fn needs_lookup(&self) -> bool {
         matches!(self.address.host, Host::Name(_))
-            && self.doubtful
-            && !self.is_asked
-            && self.looked.is_none_or(|at| at.elapsed() >= LOOK_UP_EVERY)
+            && self.is_stale
+            && !self.is_resolving
+            && self.resolved_at.is_none_or(|at| at.elapsed() >= LOOK_UP_EVERY)
     }
 
-    /// The latest news first.
+    /// The candidate addresses, with the host that the peer has moved to first.
     fn sockets(&self) -> Vec<(SocketAddr, Host)> {
         let port = self.address.port;
         let configured = match self.address.host {
@@ -91,103 +87,109 @@ impl Place {
 
 impl PeerAddresses {
     pub(super) fn new(peers: &[Peer]) -> PeerAddresses {
-        let places = peers.iter().map(|peer| (peer.id, Place::new(peer.address)));
-        PeerAddresses(RefCell::new(places.collect()))
+        let addresses = peers.iter().map(|peer| (peer.id, PeerLocation::new(peer.address)));
+        PeerAddresses(RefCell::new(addresses.collect()))
     }
 
-    /// The configuration has changed.
+    /// Applies a changed configuration.
     pub(super) fn renew(&self, peers: &[Peer]) {
-        let mut places = self.0.borrow_mut();
+        let mut addresses = self.0.borrow_mut();
         for peer in peers {
-            if let Some(place) = places.get_mut(&peer.id)
-                && place.address != peer.address
+            if let Some(location) = addresses.get_mut(&peer.id)
+                && location.address != peer.address
             {
-                *place = Place::new(peer.address);
+                *location = PeerLocation::new(peer.address);
             }
         }
     }
 
     /// The configured address.
     pub(super) fn address(&self, peer: NodeId) -> Option<Address> {
-        self.0.borrow().get(&peer).map(|place| place.address)
+        self.0.borrow().get(&peer).map(|location| location.address)
     }
 
-    /// The same for the log, with the other machine where the peer has answered.
+    /// The peer's addresses, for the log.
     pub(super) fn name(&self, peer: NodeId) -> String {
-        let places = self.0.borrow();
-        let Some(Place { address, moved, .. }) = places.get(&peer) else { return String::new() };
+        let addresses = self.0.borrow();
+        let Some(PeerLocation { address, moved, .. }) = addresses.get(&peer) else {
+            return String::new();
+        };
         let moved = moved
             .map_or_else(String::new, |ip| format!(" or {}", SocketAddr::new(ip, address.port)));
         format!("{address}{moved}")
     }
 
-    /// Where the next attempt to connect goes, and who must answer there.
+    /// The address for the next connection attempt, and the host name to verify there.
     pub(super) async fn next<N: Net>(
         self: &Rc<Self>,
         net: &N,
         peer: NodeId,
     ) -> io::Result<(SocketAddr, Host)> {
-        let must_look = self.0.borrow().get(&peer).is_some_and(Place::must_look);
-        if must_look {
-            let (places, net) = (self.clone(), net.clone());
-            // An answer that comes later serves the next attempt.
-            let looking = spawn_local(async move { places.look_up(&net, peer).await });
+        let needs_lookup = self.0.borrow().get(&peer).is_some_and(PeerLocation::needs_lookup);
+        if needs_lookup {
+            let (addresses, net) = (self.clone(), net.clone());
+            // A separate task, so that a late answer serves the next attempt.
+            let looking = spawn_local(async move { addresses.look_up(&net, peer).await });
             let _ = timeout(LOOK_UP_TIME, looking).await;
         }
-        let places = self.0.borrow();
-        let place = places.get(&peer).ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let sockets = place.sockets();
-        let next = place.failures.checked_rem(sockets.len()).and_then(|at| sockets.get(at));
-        next.copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, place.why.clone()))
+        let addresses = self.0.borrow();
+        let location = addresses.get(&peer).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let sockets = location.sockets();
+        let next = location.failures.checked_rem(sockets.len()).and_then(|at| sockets.get(at));
+        next.copied().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, location.why.clone()))
     }
 
     async fn look_up<N: Net>(&self, net: &N, peer: NodeId) {
         let Some(address) = self.address(peer) else { return };
-        if let Some(place) = self.0.borrow_mut().get_mut(&peer) {
-            (place.looked, place.is_asked) = (Some(Instant::now()), true);
+        if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
+            (location.resolved_at, location.is_resolving) = (Some(Instant::now()), true);
         }
         let found = net.look_up(address).await;
-        let mut places = self.0.borrow_mut();
-        let Some(place) = places.get_mut(&peer).filter(|place| place.address == address) else {
+        let mut addresses = self.0.borrow_mut();
+        let Some(location) =
+            addresses.get_mut(&peer).filter(|location| location.address == address)
+        else {
             return;
         };
-        place.is_asked = false;
+        location.is_resolving = false;
         match found {
             Ok(mut found) => {
-                // A name server may give them in another order each time. IPv4 comes first: there the peer listens.
+                // DNS may rotate the order. Sorting also puts IPv4 first, which is where peers
+                // listen.
                 found.sort_unstable();
-                place.doubtful = false;
-                if place.found != found {
-                    (place.found, place.moved, place.failures) = (found, None, 0);
+                location.is_stale = false;
+                if location.found != found {
+                    (location.found, location.moved, location.failures) = (found, None, 0);
                 }
             }
-            Err(error) => place.why = error.to_string(),
+            Err(error) => location.why = error.to_string(),
         }
     }
 
-    /// The attempt has failed.
+    /// Records a failed connection attempt.
     pub(super) fn failed(&self, peer: NodeId) {
-        if let Some(place) = self.0.borrow_mut().get_mut(&peer) {
-            place.doubtful = true;
-            place.failures += 1;
+        if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
+            location.is_stale = true;
+            location.failures += 1;
         }
     }
 
-    /// Whether a connection from `ip` may be one of a peer that has moved: it is none of the places where the peer is
-    /// looked for. Then where the peer would listen there, and as whom: it took its certificate along.
+    /// If `ip` is not one of the peer's addresses, returns where the peer would listen after moving
+    /// there. The host name stays, because the peer keeps its certificate.
     pub(super) fn elsewhere(&self, peer: NodeId, ip: IpAddr) -> Option<(SocketAddr, Host)> {
-        let places = self.0.borrow();
-        let place = places.get(&peer)?;
+        let addresses = self.0.borrow();
+        let location = addresses.get(&peer)?;
         let ip = ip.to_canonical();
-        let is_known = place.sockets().iter().any(|(socket, _)| socket.ip().to_canonical() == ip);
-        let Address { host, port } = place.address;
+        let is_known =
+            location.sockets().iter().any(|(socket, _)| socket.ip().to_canonical() == ip);
+        let Address { host, port } = location.address;
         (!is_known).then(|| (SocketAddr::new(ip, port), host))
     }
 
-    /// The peer has answered at this machine.
+    /// Records that the peer has answered on this host.
     pub(super) fn moved(&self, peer: NodeId, ip: IpAddr) {
-        if let Some(place) = self.0.borrow_mut().get_mut(&peer) {
-            (place.moved, place.failures) = (Some(ip), 0);
+        if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
+            (location.moved, location.failures) = (Some(ip), 0);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The codec against splits, flipped bits, limits and garbage.
+//! Tests of the codec with split frames, flipped bits, limits and garbage.
 
 use super::{
     super::codec::{
@@ -12,7 +12,7 @@ use simpledynamo_protocol::message::{Message, Missed, Prepare};
 
 const LIMIT: usize = 2 * 1024 * 1024;
 
-/// Everything that comes out of `bytes`, and how it ended.
+/// Decodes all complete frames, up to the first error.
 fn drain(bytes: &mut BytesMut, limit: usize) -> (Vec<Decoded>, Option<CodecError>) {
     let (decoder, mut all) = (Decoder::new(limit), Vec::new());
     loop {
@@ -36,7 +36,7 @@ fn expected(messages: &[Message]) -> Vec<Decoded> {
     messages.iter().cloned().map(Decoded::Message).collect()
 }
 
-/// A frame by hand, with a right checksum.
+/// Builds a frame with a valid checksum, independently of the encoder.
 fn frame(tag: u16, body: &[u8]) -> BytesMut {
     let length = u32::try_from(body.len() + HEADER_BYTES - 4).unwrap();
     let mut crc = crc32fast::Hasher::new();
@@ -76,7 +76,7 @@ fn frame_above_the_limit_is_refused_on_both_sides() {
     for limit in [0, 1, HEADER_BYTES - 1, HEADER_BYTES, size - 1] {
         let refused = encode(&message, None, &mut out, limit);
         assert_eq!(refused, Err(CodecError::TooLarge { bytes: 0, limit }));
-        assert_eq!(out, b"before"[..], "what was there stays, nothing is added");
+        assert_eq!(out, b"before"[..], "the buffer is unchanged");
     }
     assert_eq!(encode(&message, None, &mut out, size), Ok(size));
 
@@ -118,7 +118,8 @@ fn large_frame_is_announced_and_passes_any_limit() {
     let (decoded, error) = drain(&mut bytes.clone(), PLAIN_BYTES_MAX);
     assert_eq!((decoded, error), (expected(&[plain, large, Missed {}.into()]), None));
 
-    // Whatever hits the announcement or the length that it announces, nobody waits for more than there is.
+    // A flipped bit in the announcement or the announced frame's length is an error. Only a flip in
+    // the announcement's own length may leave the decoder waiting.
     let alone = bytes.split_off(before);
     for bit in 0..8 * (ANNOUNCEMENT_BYTES + 4) {
         let mut flipped = alone.clone();
@@ -146,7 +147,7 @@ fn lengths_below_the_header_are_errors() {
 }
 
 #[test]
-fn unknown_tags_are_skipped_and_said() {
+fn unknown_tags_are_skipped_and_reported() {
     let known = Message::from(Missed {});
     let mut bytes = stream(std::slice::from_ref(&known));
     bytes.extend(frame(9_999, b"whatever a later version says"));
@@ -158,7 +159,7 @@ fn unknown_tags_are_skipped_and_said() {
     assert_eq!(error, None);
 }
 
-/// Such a frame is whole: the sender is a later version, and the connection has more to say.
+/// Such a frame may come from a newer version, so the connection stays usable.
 #[test]
 fn body_that_is_too_short_or_too_long_is_skipped() {
     for message in examples() {
@@ -203,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn after_a_flipped_bit_come_only_messages_that_were_before_it(
+    fn decoding_stops_at_a_flipped_bit(
         messages in some_messages(),
         flip in any::<Index>(),
     ) {
@@ -221,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_with_a_right_checksum_never_panics(tag in 0u16..30, body in vec(any::<u8>(), 0..200)) {
+    fn garbage_with_a_valid_checksum_never_panics(tag in 0u16..30, body in vec(any::<u8>(), 0..200)) {
         let (decoded, _) = drain(&mut frame(tag, &body), LIMIT);
         prop_assert!(decoded.len() <= 1);
     }

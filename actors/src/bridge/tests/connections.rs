@@ -1,4 +1,4 @@
-//! Two bridges and what may happen between them.
+//! Tests of connections between two bridges: ordering, refusals, reconnects and limits.
 
 use super::{
     super::{
@@ -50,13 +50,13 @@ async fn messages_go_both_ways_in_order<N: Net>(net: N) {
     assert_eq!((counters.frames_out, counters.frames_in), (COUNT, COUNT));
     assert_eq!((counters.dropped_full, counters.lost, counters.damaged), (0, 0, 0));
     assert!(counters.writes < COUNT / 10, "frames share writes: {} writes", counters.writes);
-    assert_eq!(one.identity(TWO), Some(life(2, 1)));
-    assert_eq!(at_one.met(), [life(2, 1); 2], "once for each direction");
+    assert_eq!(one.identity(TWO), Some(identity(2, 1)));
+    assert_eq!(at_one.met(), [identity(2, 1); 2], "once for each direction");
 }
 
 #[test]
 fn messages_go_both_ways_in_order_in_memory() {
-    run(messages_go_both_ways_in_order(Wires::default()));
+    run(messages_go_both_ways_in_order(MemoryNet::default()));
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn messages_go_both_ways_in_order_over_tcp() {
 }
 
 #[test]
-fn receiver_may_send_while_a_message_is_handed_in() {
+fn receiver_may_send_during_delivery() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         at_two.answer_through(&two);
         let (one, at_one) = start(&net, &settings(1)).await;
@@ -81,9 +81,9 @@ fn receiver_may_send_while_a_message_is_handed_in() {
 }
 
 #[test]
-fn flipped_bit_costs_the_connection_and_it_comes_back() {
+fn flipped_bit_causes_a_reconnect() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         let (one, _) = start(&net, &settings(1)).await;
         one.send(TWO, &probe(1), Cause::NONE);
@@ -102,7 +102,7 @@ fn flipped_bit_costs_the_connection_and_it_comes_back() {
 #[test]
 fn cut_connections_come_back_both_ways() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         let (one, at_one) = start(&net, &settings(1)).await;
         for round in 1..=3 {
@@ -116,9 +116,9 @@ fn cut_connections_come_back_both_ways() {
     });
 }
 
-/// Starts two nodes that do not fit, and waits until each has seen that.
+/// Starts two incompatible nodes, and waits until each has refused the other.
 async fn refuse_each_other(one: Settings, two: Settings) {
-    let net = Wires::default();
+    let net = MemoryNet::default();
     let (two, at_two) = start(&net, &two).await;
     let (one, at_one) = start(&net, &one).await;
     for bridge in [&one, &two] {
@@ -145,7 +145,7 @@ fn wrong_cluster_is_refused_on_both_sides() {
 #[test]
 fn wrong_node_is_refused() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let misplaced = Settings { listen: address(2), ..settings(3) };
         let (three, at_three) = start(&net, &misplaced).await;
         let (one, _) = start(&net, &settings(1)).await;
@@ -159,7 +159,7 @@ fn wrong_node_is_refused() {
 #[test]
 fn no_secret_on_either_side_is_accepted() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let open = |me| Settings { secrets: Vec::new(), ..settings(me) };
         let (_two, _) = start(&net, &open(2)).await;
         let (one, _) = start(&net, &open(1)).await;
@@ -168,59 +168,59 @@ fn no_secret_on_either_side_is_accepted() {
 }
 
 #[test]
-fn life_before_a_known_one_is_refused_and_not_dialed() {
+fn stale_incarnation_is_refused_in_both_directions() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
-        at_two.knows_later(8);
+        at_two.set_newer_incarnation(8);
         let me = credentials(&settings(1), 7);
-        stay_at_home(&net, &me).await;
+        answer_dial_backs(&net, &me).await;
         let mut stream = reach(&net, 2).await.unwrap();
         let refused = dial(&mut stream, &me, TWO, 1).await;
         let stale = Refusal::Stale { incarnation: 8, connection: 0 };
         assert!(matches!(refused, Err(HandshakeError::Refused(r)) if r == stale));
 
-        let (one, _) = start_life(&net, &settings(1), life(1, 7)).await;
+        let (one, _) = start_as(&net, &settings(1), identity(1, 7)).await;
         until(|| two.counters().dial_failures > 2).await;
         assert_eq!((one.identity(TWO), two.identity(ONE)), (None, None));
         drop(one);
-        let (_one, _) = start_life(&net, &settings(1), life(1, 8)).await;
+        let (_one, _) = start_as(&net, &settings(1), identity(1, 8)).await;
         connected(&two, ONE).await;
     });
 }
 
-/// Another ring has this one's address for a node of its own.
+/// A second cluster is configured with this node's address.
 #[test]
-fn a_stranger_under_a_peers_name_changes_nothing() {
+fn an_impostor_with_a_peers_id_changes_nothing() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
-        let stranger = Credentials {
-            me: PeerIdentity { store: 7, incarnation: 99, ..life(1, 99) },
+        let impostor = Credentials {
+            me: PeerIdentity { store: 7, incarnation: 99, ..identity(1, 99) },
             ..credentials(&settings(1), 1)
         };
         let mut stream = reach(&net, 2).await.unwrap();
-        let refused = dial(&mut stream, &stranger, TWO, 1).await;
+        let refused = dial(&mut stream, &impostor, TWO, 1).await;
         let unknown =
             |refused| matches!(refused, Err(HandshakeError::Refused(Refusal::UnknownNode)));
-        assert!(unknown(refused), "nobody is at home");
+        assert!(unknown(refused), "nothing answers the dial-back");
 
         let (one, _) = start(&net, &settings(1)).await;
         connected(&one, TWO).await;
         let mut stream = reach(&net, 2).await.unwrap();
-        let refused = dial(&mut stream, &stranger, TWO, 1).await;
-        assert!(unknown(refused), "another one is at home");
+        let refused = dial(&mut stream, &impostor, TWO, 1).await;
+        assert!(unknown(refused), "the real node answers the dial-back");
         one.send(TWO, &probe(1), Cause::NONE);
         until(|| at_two.from(1) == [1]).await;
-        assert_eq!(at_two.admitted(), [life(1, 1)]);
+        assert_eq!(at_two.admitted(), [identity(1, 1)]);
         assert_eq!((two.counters().superseded, two.counters().refused), (0, 2));
     });
 }
 
 #[test]
-fn a_node_that_has_forgotten_what_a_peer_remembers_does_not_talk_to_it() {
+fn a_node_with_outdated_state_aborts_the_handshake() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         at_two.remembers(Past { incarnation: 8, commits: 9, replaced: false });
         let (one, at_one) = start(&net, &settings(1)).await;
@@ -228,10 +228,10 @@ fn a_node_that_has_forgotten_what_a_peer_remembers_does_not_talk_to_it() {
         drop(one);
         until(|| at_two.admitted().len() == 1).await;
 
-        let (one, at_one_again) = start_life(&net, &settings(1), life(1, 2)).await;
-        at_one_again.is_forgetful();
+        let (one, at_one_again) = start_as(&net, &settings(1), identity(1, 2)).await;
+        at_one_again.set_forgetful();
         until(|| one.counters().dial_failures > 1 && two.counters().refused > 0).await;
-        assert_eq!(at_two.admitted(), [life(1, 1)]);
+        assert_eq!(at_two.admitted(), [identity(1, 1)]);
         drop(at_one);
     });
 }
@@ -239,10 +239,10 @@ fn a_node_that_has_forgotten_what_a_peer_remembers_does_not_talk_to_it() {
 #[test]
 fn newer_connection_supersedes_and_the_older_ones_frames_are_dropped() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         let me = credentials(&settings(1), 5);
-        stay_at_home(&net, &me).await;
+        answer_dial_backs(&net, &me).await;
         let mut old = reach(&net, 2).await.unwrap();
         dial(&mut old, &me, TWO, 1).await.unwrap();
         old.write_all(&frame(&probe(1))).await.unwrap();
@@ -259,7 +259,7 @@ fn newer_connection_supersedes_and_the_older_ones_frames_are_dropped() {
 
         for (incarnation, number) in [(5, 1), (5, 2), (4, 9)] {
             let former = credentials(&settings(1), incarnation);
-            stay_at_home(&net, &former).await;
+            answer_dial_backs(&net, &former).await;
             let mut stream = reach(&net, 2).await.unwrap();
             let refused = dial(&mut stream, &former, TWO, number).await;
             let stale = Refusal::Stale { incarnation: 5, connection: 2 };
@@ -271,17 +271,19 @@ fn newer_connection_supersedes_and_the_older_ones_frames_are_dropped() {
 }
 
 #[test]
-fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_given_up() {
+fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_disconnected() {
     run(async {
         const BOUND: usize = 64 * 1024;
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (mut listener, _) = net.bind(address(2)).await.unwrap();
         let mut tight = settings(1);
         tight.limits.peer_bytes = BOUND;
         let (one, _) = start(&net, &tight).await;
         let (mut deaf, _) = net.accept(&mut listener).await.unwrap();
         let two = credentials(&settings(2), 1);
-        handshake::hear(&mut deaf, &two, async |_: &_| Some(Default::default())).await.unwrap();
+        handshake::accept_hello(&mut deaf, &two, async |_: &_| Some(Default::default()))
+            .await
+            .unwrap();
         handshake::welcome(&mut deaf).await.unwrap();
         connected(&one, TWO).await;
 
@@ -295,17 +297,17 @@ fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_given_up() {
             assert_eq!(one.send(TWO, &kilobyte, Cause::NONE), Sent::Full);
             assert_eq!(one.counters().dropped_full, dropped);
         }
-        assert!(one.waiting(TWO) > BOUND - 2048, "the bound is used");
+        assert!(one.waiting(TWO) > BOUND - 2048, "the buffer is full");
         until(|| one.counters().disconnects == 1).await;
-        assert!(one.counters().lost > 0, "what was being written is lost, and counted");
+        assert!(one.counters().lost > 0, "the unfinished write counts as lost");
         assert!(one.waiting(TWO) < BOUND);
     });
 }
 
 #[test]
-fn what_is_stored_comes_through_whatever_the_limits() {
+fn a_large_message_is_delivered_despite_smaller_limits() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let mut tight = settings(1);
         tight.limits.peer_bytes = 64 * 1024;
         let (one, _) = start(&net, &tight).await;
@@ -315,18 +317,22 @@ fn what_is_stored_comes_through_whatever_the_limits() {
         let large =
             Message::from(Prepare { key: vec![7; bytes].into(), ballot: Default::default() });
         assert_eq!(one.send(TWO, &large, Cause::NONE), Sent::Queued);
-        assert_eq!(one.send(TWO, &probe(1), Cause::NONE), Sent::Full, "it goes alone");
-        until(|| at_two.came() == [(ONE, large.clone())]).await;
+        assert_eq!(
+            one.send(TWO, &probe(1), Cause::NONE),
+            Sent::Full,
+            "a large frame is sent alone"
+        );
+        until(|| at_two.received() == [(ONE, large.clone())]).await;
     });
 }
 
-/// An hour: no test takes so long.
+/// In milliseconds. No test takes this long.
 const HOUR: u64 = 3_600_000;
 
 #[test]
-fn a_request_ends_by_the_clock_of_its_receiver() {
+fn request_deadlines_are_converted_to_the_receivers_clock() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (one, _) = start(&net, &settings(1)).await;
         let (_two, at_two) = start(&net, &settings(2)).await;
         connected(&one, TWO).await;
@@ -347,36 +353,46 @@ fn a_request_ends_by_the_clock_of_its_receiver() {
             Message::Request(request) => request.expires,
             other => panic!("{other}"),
         };
-        // The receiver's clock is not known yet: the receiver counts from the connection's beginning.
+        // The receiver's clock is unknown, so the receiver counts from the start of the connection.
         let now = Clock::system().steady();
         one.send(TWO, &request(now + 9 * HOUR), Cause::NONE);
-        until(|| at_two.came().len() == 1).await;
+        until(|| at_two.received().len() == 1).await;
         let lifetime = u64::try_from(settings(2).request_lifetime().as_millis()).unwrap();
-        assert!(end(&at_two.came()[0].1).abs_diff(now + lifetime) < HOUR / 60);
+        assert!(end(&at_two.received()[0].1).abs_diff(now + lifetime) < HOUR / 60);
 
         let ahead = now + 2 * HOUR;
-        assert!(!one.shown_clock(TWO, 99, now + 5 * HOUR, true));
-        assert!(!one.shown_clock(TWO, 1, ahead, true));
+        assert!(!one.update_peer_clock(TWO, 99, now + 5 * HOUR, true));
+        assert!(!one.update_peer_clock(TWO, 1, ahead, true));
         one.send(TWO, &request(now + 1_000), Cause::NONE);
-        until(|| at_two.came().len() == 2).await;
-        let told = end(&at_two.came()[1].1);
+        until(|| at_two.received().len() == 2).await;
+        let deadline = end(&at_two.received()[1].1);
         assert!(
-            told <= ahead + 1_000 && told + HOUR / 60 > ahead,
-            "another life's clock says nothing"
+            deadline <= ahead + 1_000 && deadline + HOUR / 60 > ahead,
+            "another incarnation's clock is ignored"
         );
-        assert!(!one.shown_clock(TWO, 1, ahead + HOUR / 1_000, false), "clocks differ a little");
-        assert!(one.shown_clock(TWO, 1, ahead + HOUR, false), "the own clock stood still");
+        assert!(
+            !one.update_peer_clock(TWO, 1, ahead + HOUR / 1_000, false),
+            "clocks differ a little"
+        );
+        assert!(
+            one.update_peer_clock(TWO, 1, ahead + HOUR, false),
+            "the local clock was suspended"
+        );
         assert_eq!(one.send(TWO, &request(now - 1_000), Cause::NONE), Sent::TooLate);
     });
 }
 
 #[test]
-fn message_to_nobody_is_dropped() {
+fn message_to_an_unknown_node_is_dropped() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (one, _) = start(&net, &settings(1)).await;
         assert_eq!(one.send(NodeId(9), &probe(1), Cause::NONE), Sent::NoSuchPeer);
-        assert_eq!(one.send(ONE, &probe(1), Cause::NONE), Sent::NoSuchPeer, "nobody dials itself");
+        assert_eq!(
+            one.send(ONE, &probe(1), Cause::NONE),
+            Sent::NoSuchPeer,
+            "a node has no link to itself"
+        );
         assert_eq!((one.waiting(TWO), one.counters().dropped()), (0, 0));
     });
 }
@@ -384,7 +400,7 @@ fn message_to_nobody_is_dropped() {
 async fn restarted_peer_is_found_again<N: Net>(net: N) {
     let (one, at_one) = start(&net, &settings(1)).await;
     until(|| one.counters().dial_failures > 0).await;
-    let (two, at_two) = start_life(&net, &settings(2), life(2, 1)).await;
+    let (two, at_two) = start_as(&net, &settings(2), identity(2, 1)).await;
     connected(&one, TWO).await;
     one.send(TWO, &probe(1), Cause::NONE);
     until(|| at_two.from(1) == [1]).await;
@@ -394,18 +410,18 @@ async fn restarted_peer_is_found_again<N: Net>(net: N) {
     assert_eq!(one.identity(TWO), None);
     assert!(one.counters().dropped_unconnected > 0);
 
-    let (two, at_two) = start_life(&net, &settings(2), life(2, 2)).await;
+    let (two, at_two) = start_as(&net, &settings(2), identity(2, 2)).await;
     connected(&one, TWO).await;
-    assert_eq!(one.identity(TWO), Some(life(2, 2)));
+    assert_eq!(one.identity(TWO), Some(identity(2, 2)));
     one.send(TWO, &probe(3), Cause::NONE);
     two.send(ONE, &probe(4), Cause::NONE);
     until(|| at_two.from(1).contains(&3) && at_one.from(2).contains(&4)).await;
-    assert_eq!(at_one.met().last(), Some(&life(2, 2)));
+    assert_eq!(at_one.met().last(), Some(&identity(2, 2)));
 }
 
 #[test]
 fn restarted_peer_is_found_again_in_memory() {
-    run(restarted_peer_is_found_again(Wires::default()));
+    run(restarted_peer_is_found_again(MemoryNet::default()));
 }
 
 #[test]
@@ -416,7 +432,7 @@ fn restarted_peer_is_found_again_over_tcp() {
 #[test]
 fn bridge_stops_when_its_last_handle_is_dropped() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, _) = start(&net, &settings(2)).await;
         let mut alone = settings(1);
         alone.peers.retain(|peer| peer.id == TWO);

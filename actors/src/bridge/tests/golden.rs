@@ -1,8 +1,8 @@
-//! One example of every message, and its bytes. A line that changes here is a break of the wire: a
-//! changed message needs a new tag.
+//! Golden bytes of every message. A change here breaks wire compatibility: a changed message needs
+//! a new tag.
 
 use super::super::codec::{Decoded, Decoder, HEADER_BYTES, encode};
-use crate::flow::{RecordId, Told, Trace};
+use crate::flow::{RecordId, Trace, WireCause};
 use bytes::BytesMut;
 use simpledynamo_protocol::{
     command::{self, Command, Expiry, Reply},
@@ -187,14 +187,17 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (49, "Attached", "0c0000003100bc85139504020207ac02"),
 ];
 
-/// Traces before the body of a [`Missed`], which is empty.
+/// Traces, and their frames with the empty message [`Missed`].
 fn traces() -> [(Trace, &'static str); 3] {
     let other = RecordId { node: NodeId(5556), incarnation: 2, seq: 300 };
     [
-        (Trace { seq: 1, keep: false, cause: Told::Nothing }, "090000000d8048baa15e010000"),
-        (Trace { seq: 300, keep: true, cause: Told::Own(299) }, "0c0000000d8064ff5163ac020101ab02"),
+        (Trace { seq: 1, keep: false, cause: WireCause::Nothing }, "090000000d8048baa15e010000"),
         (
-            Trace { seq: u64::MAX, keep: false, cause: Told::Other(other) },
+            Trace { seq: 300, keep: true, cause: WireCause::Own(299) },
+            "0c0000000d8064ff5163ac020101ab02",
+        ),
+        (
+            Trace { seq: u64::MAX, keep: false, cause: WireCause::Other(other) },
             "170000000d80b596d1efffffffffffffffffff010002b42b02ac02",
         ),
     ]
@@ -214,17 +217,17 @@ fn traces_have_golden_bytes() {
 }
 
 proptest::proptest! {
-    /// They are written and read by hand.
+    /// The codec for traces is handwritten.
     #[test]
-    fn every_trace_is_what_postcard_makes_of_it(
+    fn trace_encoding_matches_postcard(
         (seq, keep, which, node, incarnation, cause) in proptest::prelude::any::<(u64, bool, u8, u32, u64, u64)>(),
         shift in 0..64_u32,
     ) {
         let (seq, incarnation, cause) = (seq >> shift, incarnation >> shift, cause >> shift);
         let cause = match which % 3 {
-            0 => Told::Nothing,
-            1 => Told::Own(cause),
-            _ => Told::Other(RecordId { node: NodeId(node), incarnation, seq: cause }),
+            0 => WireCause::Nothing,
+            1 => WireCause::Own(cause),
+            _ => WireCause::Other(RecordId { node: NodeId(node), incarnation, seq: cause }),
         };
         let trace = Trace { seq, keep, cause };
         let mut frame = BytesMut::new();
@@ -270,9 +273,9 @@ fn golden_bytes_are_read_as_the_examples() {
     }
 }
 
-/// `CHANGES` asks for more than the usual few.
+/// The environment variable `CHANGES` sets the number of mutations per message.
 #[test]
-fn changed_bodies_are_read_as_postcard_reads_them() {
+fn mutated_bodies_decode_as_in_postcard() {
     let changes = std::env::var("CHANGES").map_or(5_000, |count| count.parse().unwrap());
     for message in examples() {
         let mut body = Vec::new();

@@ -1,4 +1,4 @@
-//! Tests of the bridge: its bytes, and its behaviour over a network in memory and over TCP.
+//! Tests of the bridge: its wire format, and its behavior over an in-memory network and over TCP.
 
 mod addresses;
 mod codec;

@@ -1,5 +1,4 @@
-//! A network in memory whose connections can be cut and damaged, TCP under fixed names, and an
-//! inbound side that remembers.
+//! Test support: an in-memory network with faults, loopback TCP, and a recording [`Inbound`].
 
 use super::super::{
     Bridge, BridgeHandle, Inbound, PeerIdentity,
@@ -38,55 +37,54 @@ use tokio::{
     task::{AbortHandle, LocalSet, spawn_local},
 };
 
-/// No test should need so long; one that hangs ends here.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Bytes a connection in memory holds in each half.
+/// Ends a test that hangs.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The buffer of each direction of an in-memory connection.
 const WIRE_BYTES: usize = 16 * 1024;
 
 /// Runs a test on one thread, as a node runs.
 pub(super) fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let tasks = LocalSet::new();
-    let test = tasks.run_until(async { tokio::time::timeout(PATIENCE, test).await });
-    runtime.block_on(test).expect("the condition waited for never came");
+    let test = tasks.run_until(async { tokio::time::timeout(TIMEOUT, test).await });
+    runtime.block_on(test).expect("the test timed out");
 }
 
-/// Waits for a condition.
 pub(super) async fn until(mut holds: impl FnMut() -> bool) {
     while !holds() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// A network in memory, as one machine sees it.
+/// One host's view of an in-memory network.
 #[derive(Clone)]
-pub(super) struct Wires(Rc<Table>, IpAddr);
+pub(super) struct MemoryNet(Rc<NetState>, IpAddr);
 
-/// A connection that waits to be accepted, and where it comes from.
+/// An unaccepted connection and its source address.
 type Waiting = (DuplexStream, SocketAddr);
 
 #[derive(Default)]
-struct Table {
+struct NetState {
     listeners: RefCell<BTreeMap<SocketAddr, mpsc::UnboundedSender<Waiting>>>,
-    /// Where machines with names are.
+    /// DNS entries.
     names: RefCell<BTreeMap<Host, Vec<SocketAddr>>>,
     pumps: RefCell<Vec<AbortHandle>>,
     flip: Cell<bool>,
 }
 
-impl Default for Wires {
-    fn default() -> Wires {
-        Wires(Rc::default(), address(0).ip())
+impl Default for MemoryNet {
+    fn default() -> MemoryNet {
+        MemoryNet(Rc::default(), address(0).ip())
     }
 }
 
-impl Wires {
-    /// The same network, as another machine sees it.
-    pub(super) fn from(&self, ip: [u8; 4]) -> Wires {
-        Wires(self.0.clone(), ip.into())
+impl MemoryNet {
+    /// The same network, seen from another host.
+    pub(super) fn from(&self, ip: [u8; 4]) -> MemoryNet {
+        MemoryNet(self.0.clone(), ip.into())
     }
 
-    /// From now on the name server says this.
+    /// Sets a DNS entry.
     pub(super) fn name(&self, named: Address, at: SocketAddr) {
         self.0.names.borrow_mut().insert(named.host, vec![at]);
     }
@@ -96,7 +94,7 @@ impl Wires {
         self.0.pumps.take().iter().for_each(AbortHandle::abort);
     }
 
-    /// Flips a bit of what next goes from a dialer to a listener.
+    /// Flips a bit in the next bytes from a dialer to a listener.
     pub(super) fn flip(&self) {
         self.0.flip.set(true);
     }
@@ -120,7 +118,7 @@ impl Wires {
     }
 }
 
-impl Net for Wires {
+impl Net for MemoryNet {
     type Stream = DuplexStream;
     type Listener = mpsc::UnboundedReceiver<Waiting>;
 
@@ -186,12 +184,11 @@ impl Net for Loopback {
     }
 }
 
-/// Where a node listens, by its id.
 pub(super) fn address(id: u16) -> SocketAddr {
     ([127, 0, 0, 1], id).into()
 }
 
-/// A node of the ring 1, 2, 3.
+/// The settings of one node of the cluster 1, 2, 3.
 pub(super) fn settings(me: u16) -> Settings {
     let ids = [1, 2, 3];
     let others = ids.into_iter().filter(|id| *id != me);
@@ -221,18 +218,17 @@ pub(super) fn settings(me: u16) -> Settings {
     }
 }
 
-/// The first life of a node, unless said otherwise.
-pub(super) fn life(me: u16, incarnation: u64) -> PeerIdentity {
+pub(super) fn identity(me: u16, incarnation: u64) -> PeerIdentity {
     PeerIdentity { id: NodeId(me.into()), store: 100 + u64::from(me), incarnation }
 }
 
-/// Remembers what came, and answers each probe where it was given a bridge to do so.
+/// Records delivered messages, and optionally answers probes.
 #[derive(Clone, Default)]
-pub(super) struct Memory(Rc<Kept>);
+pub(super) struct Inbox(Rc<InboxState>);
 
 #[derive(Default)]
-struct Kept {
-    came: RefCell<Vec<(NodeId, Message)>>,
+struct InboxState {
+    received: RefCell<Vec<(NodeId, Message)>>,
     met: RefCell<Vec<PeerIdentity>>,
     answers: OnceCell<BridgeHandle>,
     later: Cell<Option<u64>>,
@@ -241,61 +237,58 @@ struct Kept {
     forgetful: Cell<bool>,
 }
 
-impl Memory {
-    /// The numbers of the probes and answers that came from a node, in order.
+impl Inbox {
+    /// The numbers of the probes and probe answers from a node, in order.
     pub(super) fn from(&self, id: u32) -> Vec<u64> {
-        let came = self.0.came.borrow();
-        let numbers =
-            came.iter().filter(|(from, _)| from.0 == id).filter_map(|(_, message)| match message {
+        let received = self.0.received.borrow();
+        let numbers = received.iter().filter(|(from, _)| from.0 == id).filter_map(
+            |(_, message)| match message {
                 Message::Probe(probe) => Some(probe.ask.n),
                 Message::Alive(alive) => Some(alive.ask.n),
                 _ => None,
-            });
+            },
+        );
         numbers.collect()
     }
 
-    /// All that came, in order.
-    pub(super) fn came(&self) -> Vec<(NodeId, Message)> {
-        self.0.came.borrow().clone()
+    pub(super) fn received(&self) -> Vec<(NodeId, Message)> {
+        self.0.received.borrow().clone()
     }
 
-    /// From now on a later life of every peer is known here.
-    pub(super) fn knows_later(&self, incarnation: u64) {
+    /// Makes peers below this incarnation stale.
+    pub(super) fn set_newer_incarnation(&self, incarnation: u64) {
         self.0.later.set(Some(incarnation));
     }
 
-    /// From now on every peer is told this of its past.
+    /// Sets the recorded past of every peer.
     pub(super) fn remembers(&self, past: Past) {
         self.0.past.set(past);
     }
 
-    /// From now on this node has forgotten whatever others remember of it.
-    pub(super) fn is_forgetful(&self) {
+    /// Makes this node act as if it had lost the state that its peers remember.
+    pub(super) fn set_forgetful(&self) {
         self.0.forgetful.set(true);
     }
 
-    /// The lives that were let in.
     pub(super) fn admitted(&self) -> Vec<PeerIdentity> {
         self.0.admitted.borrow().clone()
     }
 
-    /// Everybody met so far.
     pub(super) fn met(&self) -> Vec<PeerIdentity> {
         self.0.met.borrow().clone()
     }
 
-    /// Answers probes through `bridge` from now on.
     pub(super) fn answer_through(&self, bridge: &BridgeHandle) {
         assert!(self.0.answers.set(bridge.clone()).is_ok());
     }
 }
 
-impl Inbound for Memory {
+impl Inbound for Inbox {
     fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
         if let (Some(bridge), Message::Probe(probe)) = (self.0.answers.get(), &message) {
             bridge.send(from, &Alive { ask: probe.ask }.into(), cause);
         }
-        self.0.came.borrow_mut().push((from, message));
+        self.0.received.borrow_mut().push((from, message));
     }
 
     fn met(&self, peer: PeerIdentity) {
@@ -314,37 +307,35 @@ impl Inbound for Memory {
         past != Past::default() && self.0.forgetful.get()
     }
 
-    fn later_life(&self, peer: PeerIdentity) -> Option<u64> {
+    fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.0.later.get().filter(|later| *later > peer.incarnation)
     }
 }
 
-/// Answers at a node's address, and has nothing else to say.
-pub(super) async fn stay_at_home<N: Net>(net: &N, credentials: &Credentials) {
+/// Answers handshakes at a node's address, without running a bridge.
+pub(super) async fn answer_dial_backs<N: Net>(net: &N, credentials: &Credentials) {
     let (net, credentials) = (net.clone(), credentials.clone());
     let u16_of = |id: NodeId| u16::try_from(id.0).unwrap();
     let (mut listener, _) = net.bind(address(u16_of(credentials.me.id))).await.unwrap();
     spawn_local(async move {
         while let Ok((mut stream, _)) = net.accept(&mut listener).await {
             let remembers = async |_: &Hello| Some(Past::default());
-            handshake::hear(&mut stream, &credentials, remembers).await.ok();
+            handshake::accept_hello(&mut stream, &credentials, remembers).await.ok();
         }
     });
 }
 
-/// What a life of a node brings into every hello.
 pub(super) fn credentials(settings: &Settings, incarnation: u64) -> Credentials {
     let secrets = settings.secrets.iter().map(|secret| secret.0.clone().into_bytes());
-    let me = life(u16::try_from(settings.me.0).unwrap(), incarnation);
+    let me = identity(u16::try_from(settings.me.0).unwrap(), incarnation);
     Credentials { me, cluster_id: settings.cluster_id, secrets: RefCell::new(secrets.collect()) }
 }
 
-/// A connection to a node.
 pub(super) async fn reach<N: Net>(net: &N, id: u16) -> io::Result<N::Stream> {
     net.connect(address(id), Host::Ip(address(id).ip())).await
 }
 
-/// Dials as a node does that remembers all.
+/// Dials as a node that has lost no state.
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
@@ -354,27 +345,25 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     handshake::dial(stream, credentials, to, connection, |_, _| false).await
 }
 
-/// A small message with a number.
 pub(super) fn probe(n: u64) -> Message {
     Probe { ask: Ask { incarnation: 1, asker: 1, n } }.into()
 }
 
-/// Starts a node's bridge, in its first life.
-pub(super) async fn start<N: Net>(net: &N, settings: &Settings) -> (BridgeHandle, Memory) {
+/// Starts a node's bridge as incarnation 1.
+pub(super) async fn start<N: Net>(net: &N, settings: &Settings) -> (BridgeHandle, Inbox) {
     let me = u16::try_from(settings.me.0).unwrap();
-    start_life(net, settings, life(me, 1)).await
+    start_as(net, settings, identity(me, 1)).await
 }
 
-/// Starts a node's bridge.
-pub(super) async fn start_life<N: Net>(
+pub(super) async fn start_as<N: Net>(
     net: &N,
     settings: &Settings,
-    life: PeerIdentity,
-) -> (BridgeHandle, Memory) {
-    let memory = Memory::default();
+    identity: PeerIdentity,
+) -> (BridgeHandle, Inbox) {
+    let inbox = Inbox::default();
     let recorder = Recorder::off(Clock::system());
     let bridge = Bridge::new(settings);
-    let bridge = bridge.start(net.clone(), settings, life, &recorder, memory.clone());
+    let bridge = bridge.start(net.clone(), settings, identity, &recorder, inbox.clone());
     let bridge = bridge.await.unwrap();
-    (bridge, memory)
+    (bridge, inbox)
 }

@@ -1,4 +1,4 @@
-//! Whoever is no peer: bounded memory, a closed connection, and the peers are served as before.
+//! Tests that foreign and misbehaving connections are closed without affecting peers.
 
 use super::support::*;
 use crate::{
@@ -7,33 +7,33 @@ use crate::{
         handshake::HandshakeError,
         hello::{Credentials, MAGIC, Refusal},
     },
-    common::open_files::UNPROVEN_MAX,
+    common::open_files::UNAUTHENTICATED_MAX,
     flow::Cause,
 };
 use simpledynamo_protocol::ring::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
-/// Waits until the other side has closed; what it says before is returned.
+/// Reads until the other side closes.
 async fn closed(stream: &mut DuplexStream) -> Vec<u8> {
-    let mut said = Vec::new();
-    stream.read_to_end(&mut said).await.ok();
-    said
+    let mut transcript = Vec::new();
+    stream.read_to_end(&mut transcript).await.ok();
+    transcript
 }
 
 #[test]
-fn other_protocols_are_closed_and_told_nothing() {
+fn other_protocols_are_closed_without_an_answer() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
-        let ways: [&[u8]; 4] = [
+        let deps: [&[u8]; 4] = [
             b"*1\r\n$4\r\nPING\r\n",
             b"GET / HTTP/1.1\r\n\r\n",
             b"PING\r\n",
             b"\x16\x03\x01\x02\0",
         ];
-        for (count, way) in (1..).zip(ways) {
+        for (count, greeting) in (1..).zip(deps) {
             let mut stream = reach(&net, 2).await.unwrap();
-            stream.write_all(way).await.unwrap();
+            stream.write_all(greeting).await.unwrap();
             assert_eq!(closed(&mut stream).await, b"");
             until(|| two.counters().strangers == count).await;
         }
@@ -44,7 +44,7 @@ fn other_protocols_are_closed_and_told_nothing() {
 #[test]
 fn oversized_and_unreadable_hellos_are_closed() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, _) = start(&net, &settings(2)).await;
         for (count, rest) in (1..).zip([&b"\xff\xff"[..], b"\x01\x00\x77"]) {
             let mut stream = reach(&net, 2).await.unwrap();
@@ -60,9 +60,9 @@ fn oversized_and_unreadable_hellos_are_closed() {
 }
 
 #[test]
-fn silent_stranger_is_closed_after_the_time_limit() {
+fn silent_connection_is_closed_after_the_timeout() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, _) = start(&net, &settings(2)).await;
         let mut silent = reach(&net, 2).await.unwrap();
         let mut slow = reach(&net, 2).await.unwrap();
@@ -74,30 +74,30 @@ fn silent_stranger_is_closed_after_the_time_limit() {
 }
 
 #[test]
-fn crowd_of_strangers_does_not_keep_a_peer_out() {
+fn connection_flood_does_not_keep_a_peer_out() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         let mut crowd = Vec::new();
-        for _ in 0..UNPROVEN_MAX * 2 {
+        for _ in 0..UNAUTHENTICATED_MAX * 2 {
             crowd.push(reach(&net, 2).await.unwrap());
         }
         let (one, _) = start(&net, &settings(1)).await;
         assert_eq!(one.send(NodeId(2), &probe(1), Cause::NONE), Sent::Queued);
         until(|| at_two.from(1) == [1]).await;
         closed(&mut crowd[0]).await;
-        assert!(two.counters().crowded_out > 0, "the eldest made room");
+        assert!(two.counters().crowded_out > 0, "the oldest connection was evicted");
     });
 }
 
 #[test]
-fn peer_that_lost_its_mind_is_closed_and_others_are_served() {
+fn peer_that_sends_garbage_is_closed_and_others_are_served() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
         let (one, _) = start(&net, &settings(1)).await;
-        let three = Credentials { me: life(3, 1), ..credentials(&settings(3), 1) };
-        stay_at_home(&net, &three).await;
+        let three = Credentials { me: identity(3, 1), ..credentials(&settings(3), 1) };
+        answer_dial_backs(&net, &three).await;
         let garbage: [&[u8]; 3] = [&[0xff; 64], &[0; 64], b"*1\r\n$4\r\nPING\r\n"];
         for (number, garbage) in (1..).zip(garbage) {
             let mut stream = reach(&net, 2).await.unwrap();
@@ -115,9 +115,9 @@ fn peer_that_lost_its_mind_is_closed_and_others_are_served() {
 #[test]
 fn node_that_is_not_in_the_configuration_is_refused() {
     run(async {
-        let net = Wires::default();
+        let net = MemoryNet::default();
         let (two, _) = start(&net, &settings(2)).await;
-        let nine = Credentials { me: life(9, 1), ..credentials(&settings(2), 1) };
+        let nine = Credentials { me: identity(9, 1), ..credentials(&settings(2), 1) };
         let mut stream = reach(&net, 2).await.unwrap();
         let refused = dial(&mut stream, &nine, NodeId(2), 1).await;
         assert!(matches!(refused, Err(HandshakeError::Refused(Refusal::UnknownNode))));
