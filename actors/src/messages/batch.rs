@@ -1,59 +1,61 @@
-//! Messages for a router, handed over together.
+//! Message batching for a router's mailbox.
 //!
-//! A mailbox takes two allocations and a wake-up for each message. A tray gathers what arrives until the router has its
-//! turn, and puts one message in the router's mailbox for each [`PORTION`].
+//! A mailbox costs two allocations and a wake-up per message. The batcher collects messages until
+//! the router runs, and sends one mailbox message per [`BATCH_MAX`].
 //!
-//! Caveat: what is put on a tray is handled before every message that is sent to the mailbox later, and may be handled
-//! before one that was sent earlier. [`Forget`](super::Forget) needs only the first.
+//! Caveat: a batched message is handled before every mailbox message that is sent later, but may
+//! overtake one that was sent earlier. [`Forget`](super::Forget) needs only the first property.
 
 use super::FromNode;
 use actix::{Message, Recipient};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc};
 
-/// Messages that the router takes at once. Other actors of its thread may have their turn after so many.
-const PORTION: usize = 256;
+/// Messages that the router handles before other actors of its thread may run.
+const BATCH_MAX: usize = 256;
 
-/// Bridge, replica, coordinators → router: messages between nodes, in order. More may join them until they are taken.
+/// Bridge, replica, coordinators → router: protocol messages, in order. The batch can grow until
+/// the router takes it.
 #[derive(Message, Clone, Debug, Default)]
 #[rtype(result = "()")]
 pub struct MessageBatch(Arc<Mutex<VecDeque<FromNode>>>);
 
 impl MessageBatch {
-    /// Takes the next messages in exchange for an empty list.
+    /// Takes the next messages. `emptied` is an empty queue whose allocation is reused.
     pub(crate) fn take(self, mut emptied: VecDeque<FromNode>) -> VecDeque<FromNode> {
         let mut messages = self.0.lock();
-        if messages.len() > PORTION {
-            emptied.extend(messages.drain(..PORTION));
+        if messages.len() > BATCH_MAX {
+            emptied.extend(messages.drain(..BATCH_MAX));
             return emptied;
         }
-        emptied.shrink_to(4 * PORTION);
+        emptied.shrink_to(4 * BATCH_MAX);
         std::mem::replace(&mut messages, emptied)
     }
 }
 
-/// The way to one router. Cheap to clone, for any thread.
+/// Batches messages for one router. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct MessageBatcher {
-    arrivals: MessageBatch,
+    batch: MessageBatch,
     router: Recipient<MessageBatch>,
 }
 
 impl MessageBatcher {
-    /// An empty tray.
+    /// Creates an empty batcher.
     #[must_use]
     pub fn new(router: Recipient<MessageBatch>) -> MessageBatcher {
-        MessageBatcher { arrivals: MessageBatch::default(), router }
+        MessageBatcher { batch: MessageBatch::default(), router }
     }
 
     /// Adds a message.
     #[inline]
     pub fn put(&self, message: FromNode) {
-        let mut messages = self.arrivals.0.lock();
+        let mut messages = self.batch.0.lock();
         messages.push_back(message);
-        // Under the lock: another thread that finds the tray in use relies on its place in the mailbox.
-        if messages.len() % PORTION == 1 {
-            self.router.do_send(self.arrivals.clone());
+        // Under the lock: another thread that finds a nonempty batch relies on it being in the
+        // mailbox already.
+        if messages.len() % BATCH_MAX == 1 {
+            self.router.do_send(self.batch.clone());
         }
     }
 }
@@ -75,9 +77,9 @@ mod tests {
     impl Handler<MessageBatch> for Counting {
         type Result = ();
 
-        fn handle(&mut self, arrivals: MessageBatch, _: &mut Context<Self>) {
-            let messages = arrivals.take(VecDeque::new());
-            assert!((1..=PORTION).contains(&messages.len()));
+        fn handle(&mut self, batch: MessageBatch, _: &mut Context<Self>) {
+            let messages = batch.take(VecDeque::new());
+            assert!((1..=BATCH_MAX).contains(&messages.len()));
             for message in messages {
                 assert_eq!(message.from, NodeId(self.0));
                 self.0 += 1;
@@ -93,14 +95,14 @@ mod tests {
         }
     }
 
-    /// A vote that came after `Forget` would count although its node has lost its store.
+    /// A vote that was handled after `Forget` would count although its node has lost its store.
     #[actix_rt::test]
-    async fn all_on_a_tray_is_handled_in_order_before_what_is_sent_later() {
+    async fn batched_messages_are_handled_in_order_before_later_ones() {
         let router = Counting(0).start();
-        let (tray, mut next) = (MessageBatcher::new(router.clone().recipient()), 0);
-        for count in [1, 2, PORTION, PORTION + 1, 1, 5 * PORTION, 3] {
+        let (batcher, mut next) = (MessageBatcher::new(router.clone().recipient()), 0);
+        for count in [1, 2, BATCH_MAX, BATCH_MAX + 1, 1, 5 * BATCH_MAX, 3] {
             for _ in 0..count {
-                tray.put(FromNode {
+                batcher.put(FromNode {
                     from: NodeId(next),
                     message: Missed {}.into(),
                     cause: Cause::NONE,

@@ -1,7 +1,7 @@
-//! What clients are told where there is no reply: one text for each end of an operation.
+//! Client errors: the error text for each way in which an operation can fail.
 //!
-//! The first word is a contract with clients. `NOQUORUM`, `BUSY` and `OOM`: the operation was certainly not applied.
-//! `UNKNOWN`: it may have been, or may yet be.
+//! The first word is a contract with clients. After `NOQUORUM`, `BUSY` and `OOM` the operation was
+//! certainly not applied. After `UNKNOWN` it may have been applied, or may still be.
 
 use crate::{
     messages::{Completed, Verdict},
@@ -15,15 +15,15 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 
-/// The error for a question that the node no longer answers.
+/// The error for a request that a stopping node has dropped.
 pub const STOPPING: Failure =
     Failure::Borrowed("NOQUORUM - not applied: this node is stopping, ask another");
 
-/// Whether a client's key may have so many bytes, and so many under the name that is stored. A node that was given any
-/// other to store would have to end.
+/// Checks a key's length. `name` is the length that the client sent, `stored` includes the database
+/// prefix, and `most` is the configured limit. Storing an invalid key would be fatal for the node.
 ///
 /// # Errors
-/// Where it may not.
+/// If the key is empty or too long.
 pub fn check_length(name: usize, stored: usize, most: usize) -> Result<(), Failure> {
     let most = most.min(KEY_BYTES_MAX - (stored - name));
     match name {
@@ -35,20 +35,20 @@ pub fn check_length(name: usize, stored: usize, most: usize) -> Result<(), Failu
     }
 }
 
-/// Whether a stored key is one: a script or a command on several keys may have made it up.
+/// Checks the length of a stored key, which a script or multi-key command may have generated.
 ///
 /// # Errors
-/// Where it is none.
+/// If the key is empty or too long.
 pub fn check_key(stored: &Key) -> Result<(), Failure> {
     check_length(Database::of(stored).1.len(), stored.len(), KEY_BYTES_MAX)
 }
 
-/// The reply to an operation that has ended, or why there is none. `None`: the node is stopping and has dropped the
-/// operation.
+/// Converts a finished operation to its reply. `completed` is `None` if a stopping node has dropped
+/// the operation.
 ///
 /// # Errors
-/// The text for the client.
-pub fn told(completed: Option<Completed>, read: bool) -> Result<Reply, Failure> {
+/// The error text for the client.
+pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Failure> {
     let Some(Completed { op, verdict, .. }) = completed else {
         return Err(if read {
             STOPPING
@@ -59,7 +59,7 @@ pub fn told(completed: Option<Completed>, read: bool) -> Result<Reply, Failure> 
     match verdict {
         Verdict::Reply(reply) => Ok(reply),
         Verdict::NotApplied(reason) => Err(not_applied(Some(op), reason)),
-        Verdict::NoRoom(nodes) => Err(no_room(&nodes)),
+        Verdict::NoRoom(nodes) => Err(disk_full(&nodes)),
         Verdict::Unknown => Err(format!(
             "UNKNOWN {op} the outcome is not known: no answer in time, it may have been applied or may yet be"
         )
@@ -72,34 +72,30 @@ pub fn told(completed: Option<Completed>, read: bool) -> Result<Reply, Failure> 
 pub fn not_applied(op: Option<OpId>, reason: Reason) -> Failure {
     let code = if reason == Reason::Overloaded { "BUSY" } else { "NOQUORUM" };
     let op = op.map_or_else(|| "-".to_owned(), |op| op.to_string());
-    format!("{code} {op} not applied: {}", in_words(reason)).into()
+    format!("{code} {op} not applied: {}", describe(reason)).into()
 }
 
-/// The error for a value that no disk has room for. Redis has the same code for a full store.
-fn no_room(nodes: &[NodeId]) -> Failure {
+/// The error for a write to nearly full disks. Redis uses the same code when its memory is full.
+fn disk_full(nodes: &[NodeId]) -> Failure {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
     let (disks, are) =
         if nodes.len() == 1 { ("disk of node", "is") } else { ("disks of nodes", "are") };
     format!(
         "OOM command not allowed: the {disks} {} {are} nearly full, so this key takes no new value; delete keys or free \
-         room there, and writes go on by themselves",
+         space there, and writes resume automatically",
         names.join(" and ")
     )
     .into()
 }
 
-fn in_words(reason: Reason) -> &'static str {
+fn describe(reason: Reason) -> &'static str {
     match reason {
         Reason::NoQuorum => "too few of the key's replicas answered in time",
-        Reason::Overloaded => "too many requests wait here, try again",
-        Reason::Learning => {
-            "a node that is needed is starting, or has lost data and does not vote yet"
-        }
-        Reason::Stale => "it was given up before a node came to it",
-        Reason::Unsupported => {
-            "no node that was asked knows the type of the entity, or the message for it"
-        }
-        Reason::NotReplica => "the nodes disagree about the ring, compare their cluster.toml",
+        Reason::Overloaded => "too many requests are waiting at this node, try again",
+        Reason::Learning => "a required node is starting, or has lost data and does not vote yet",
+        Reason::Stale => "the request was abandoned before a node processed it",
+        Reason::Unsupported => "no node that was asked knows this entity type or message",
+        Reason::NotReplica => "the nodes disagree about the ring, compare their cluster.toml files",
     }
 }
 
@@ -111,7 +107,8 @@ mod tests {
     fn verdicts_become_the_errors_that_clients_rely_on() {
         let op = OpId { router: NodeId(5554), incarnation: 17, seq: 203 };
         let text = |verdict| {
-            told(Some(Completed { op, verdict, took: Default::default() }), false).unwrap_err()
+            into_reply(Some(Completed { op, verdict, took: Default::default() }), false)
+                .unwrap_err()
         };
         let no_quorum = text(Verdict::NotApplied(Reason::NoQuorum));
         assert!(no_quorum.starts_with("NOQUORUM 5554-17-203 not applied: "), "{no_quorum}");

@@ -1,17 +1,17 @@
-//! What the actors of a node say to each other.
+//! Internal messages between the actors of one node.
 //!
 //! ```text
-//! membership ─▸ sync, router, replica      scan, sync ─▸ replica
+//! membership ─▸ anti-entropy, router, replica      scan, anti-entropy ─▸ replica
 //! router ─▸ detector, coordinator ─▸ replica
 //! ```
 //!
-//! An actor knows the type of the actors below it. It reaches those above it through a
-//! [`Recipient`](actix::Recipient) of one message. So no two files import each other.
+//! An actor knows the types of the actors below it. It reaches those above it through a
+//! [`Recipient`](actix::Recipient), so there are no import cycles.
 
-use super::{Phase, RequestFigures, VoterState};
+use super::{Liveness, Phase, RequestStats};
 use crate::{
     bridge::PeerIdentity,
-    flow::{Cause, Name},
+    flow::{Cause, RecordRef},
 };
 use actix::Message;
 use simpledynamo_protocol::{
@@ -21,168 +21,151 @@ use simpledynamo_protocol::{
     time::Time,
 };
 
-/// Bridge, and actors of this node → the actor that [receives it](message::Message::receiver): a
-/// message between nodes. The router hands a message for a coordinator to the coordinator of its key.
+/// Bridge or local actor → the message's [receiver](message::Message::receiver): a protocol
+/// message. The router forwards messages for coordinators by their key.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct FromNode {
-    /// Who sent it.
     pub from: NodeId,
-    /// What.
     pub message: message::Message,
-    /// What flow records name as its cause.
     pub cause: Cause,
 }
 
-// --- coordinators and their router ------------------------------------------------------------
+// --- coordinators and their router ---
 
-/// Router → coordinator: the time that you asked for has come.
+/// Router → coordinator: the requested wake-up time has come.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Wake;
 
-/// Router → coordinator: end. The router has seen that the coordinator has nothing to do.
+/// Router → idle coordinator: stop.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Retire;
 
-/// Membership → router: its figures.
+/// Membership → router: requests its statistics.
 #[derive(Message, Clone, Copy, Debug)]
-#[rtype(result = "RequestFigures")]
-pub struct AskFigures;
+#[rtype(result = "RequestStats")]
+pub struct AskRequestStats;
 
-// --- what a node may do, and what is known of its peers -------------------------------------------
+// --- node phases and peers ---
 
-/// Membership → router, at the start and when it changes: what the node may do.
+/// Membership → router: the node's phase has changed.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct Enter(pub Phase);
+pub struct EnterPhase(pub Phase);
 
-/// Membership → replica: your part changes. This work waits in the queue behind all installs. The answer says
-/// whether the change is durable: it is not where its commit fails.
+/// Membership → replica: changes its role, after all queued installs. The result is whether the
+/// change is durable.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "bool")]
-pub enum Part {
-    /// Store without voting. No promise that this node has forgotten is above this round.
+pub enum RoleChange {
+    /// Store records without voting.
     Learn {
-        /// The largest ceiling of all peers.
+        /// The largest ceiling of all peers. No promise that this node has lost is above it.
         ceiling: u64,
-        /// An earlier life of the node has already begun to learn.
+        /// An earlier incarnation has already started to learn.
         again: bool,
     },
-    /// Vote.
     Vote,
 }
 
-/// Bridge → membership: a hello was completed.
+/// Bridge → membership: a handshake has completed.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct Met(pub PeerIdentity);
+pub struct PeerConnected(pub PeerIdentity);
 
-/// Membership → router: this peer was started again. What its former life was asked is lost.
+/// Membership → router: this peer has restarted, so requests to its earlier incarnation are lost.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Restarted(pub NodeId);
 
-/// Membership → router: there is a new connection with this peer, in either direction. What was on
-/// the old one may be lost, so it is asked for again. Nothing else follows from it.
+/// Membership → router: there is a new connection with this peer, in either direction. Messages on
+/// the old one may be lost, so pending requests are resent.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Reconnected(pub NodeId);
 
-/// Router → coordinator, membership → replica: there is a new connection with this node. What was
-/// on the old one may be lost.
+/// Router → coordinator, membership → replica: resend pending messages to this peer, which has
+/// reconnected.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct Repeat(pub NodeId);
+pub struct Resend(pub NodeId);
 
-/// Membership → router, sync and replica, router → coordinator: this node has lost its store. What
-/// it said before no longer counts as a vote.
+/// Membership → router, anti-entropy and replica, router → coordinator: this peer has lost its
+/// store, so its earlier votes no longer count.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Forget(pub NodeId);
 
-// --- the failure detector --------------------------------------------------------------------------
+// --- failure detector ---
 
 /// Router → detector: a request was not answered in time.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct TimedOut {
-    /// By this node.
     pub node: NodeId,
-    /// Sent then.
     pub sent: Time,
-    /// When the router last heard anything of the node.
+    /// When the router last heard from the node.
     pub heard: Option<Time>,
-    /// The operation that waited.
     pub op: OpId,
-    /// What flow records name as its cause.
-    pub cause: Name,
+    pub cause: RecordRef,
 }
 
-/// Router, bridge → detector: something came from a suspected node.
+/// Router, bridge → detector: a suspected node has answered.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Heard {
-    /// From this one.
     pub node: NodeId,
 }
 
-/// Bridge → detector: a peer asks whether this node is there. Probed at once: the detector waits
-/// for nothing, least of all for the disk.
+/// Bridge → detector: a peer's probe. It is answered immediately, without touching the disk.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Probed {
-    /// Who asks.
     pub node: NodeId,
-    /// Its question.
     pub probe: Probe,
-    /// What flow records name as its cause.
     pub cause: Cause,
 }
 
-/// Detector → router, membership: what is believed of a node has changed.
+/// Detector → router, membership.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct StandingChanged {
-    /// Of this one.
+pub struct LivenessChanged {
     pub node: NodeId,
-    /// To this.
-    pub standing: VoterState,
+    pub liveness: Liveness,
 }
 
-// --- copying ------------------------------------------------------------------------------------------
+// --- anti-entropy ---
 
-/// Membership → sync: compare and copy.
+/// Membership → anti-entropy: start a pass.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct StartPass {
-    /// The node does not vote until this is done.
+    /// The node does not vote until the pass has finished.
     pub learner: bool,
 }
 
-/// Membership → sync: this node was away, or cut off from a peer that lived on.
+/// Membership → anti-entropy: this node was stalled, or partitioned from a running peer.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
-pub struct WasAway;
+pub struct WasDisconnected;
 
-/// Sync → replica: this record is chosen, store it.
+/// Anti-entropy → replica: store this chosen record.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Install {
-    /// Of this key.
     pub key: Key,
-    /// The record.
     pub record: Record,
 }
 
-/// Sync, or with chains the replica → membership: how far the copying is.
+/// Anti-entropy, or with chains the replica → membership: catch-up progress.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Progress {
-    /// It has looked and found nothing missing, and may not have missed anything since.
+    /// In sync: the last pass found nothing missing, and nothing can have been missed since.
     pub level: bool,
-    /// What was missed at the start and in the last absence has been copied.
+    /// Everything missed before the start and during the last stall or partition has been copied.
     pub caught_up: bool,
     /// Records copied since the start.
     pub copied: u64,

@@ -1,22 +1,22 @@
-//! Messages between the actors of **one** node. Messages between nodes are in
-//! `actors/protocol/src/message.rs`.
+//! Actor messages within **one** node. [`simpledynamo_protocol::message`] has those between nodes.
 //!
-//! Each message is a struct that says who reads it, when, and what it means. Here are the questions
-//! that the front ends (client protocol, http) may ask the node. In `inside` is what the actors of
-//! the node send to each other.
+//! Front ends (the Redis protocol, HTTP, the harness) send these requests through a [`NodeHandle`].
+//! Each message's description starts with its sender and receiver.
 
 mod batch;
 pub mod errors;
+#[doc(hidden)]
 mod internal;
 
 pub use batch::{MessageBatch, MessageBatcher};
+#[doc(hidden)]
 pub use internal::*;
 pub use simpledynamo_protocol::routing::Verdict;
 
 use crate::{
-    bridge::{Counters, LinkFigures},
+    bridge::{Counters, LinkStats},
     common::{
-        metrics::{Metrics, Reading},
+        metrics::{HistogramSnapshot, Metrics},
         peer_status::PeerStatuses,
         shards::Shards,
     },
@@ -36,158 +36,158 @@ use simpledynamo_protocol::{
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{broadcast, oneshot};
 
-/// Front end → router, for each single-key command. The answer comes through `reply`; a dropped
-/// sender means that the node is stopping.
+/// Front end → router: executes a single-key command.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Execute {
-    /// 1 to `Limits::key_bytes` bytes; the front end has checked.
+    /// 1 to `Limits::key_bytes` bytes. The front end must check that.
     pub key: Key,
-    /// What to do.
+    /// The command to apply to the key.
     pub command: Command,
-    /// Write its flow records down whatever becomes of it.
+    /// Always write its flow records to disk.
     pub keep: bool,
-    /// Where the end goes.
+    /// Receives the result. It is dropped if the node is stopping.
     pub reply: oneshot::Sender<Completed>,
 }
 
-/// The end of a client's operation.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completed {
-    /// Its name.
+    /// The request id.
     pub op: OpId,
-    /// What to tell the client.
+    /// The reply, or the kind of failure.
     pub verdict: Verdict,
-    /// From its arrival at this node to its end.
+    /// The time since the operation arrived at this node.
     pub took: Duration,
 }
 
-/// Front end → scan: the next keys of the whole ring in order of position, each range by a quorum.
-/// Live keys only; per key, not a snapshot.
+/// Front end → scan: lists the cluster's next live keys in ring order, with a quorum for each
+/// range. The result is not a snapshot.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<Page, Reason>")]
 pub struct ScanPage {
-    /// First prefix of positions to look at.
+    /// The first ring position (its 64-bit prefix).
     pub from: u64,
-    /// About so many keys; all keys of one prefix come together.
+    /// The approximate page size. Keys with the same prefix are never split across pages.
     pub rows: u32,
 }
 
-/// Keys of the ring.
+/// The result of a [`ScanPage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// In order of position.
+    /// The keys, in ring order.
     pub keys: Vec<Key>,
-    /// Where the next page starts; none after the last.
+    /// The start of the next page, or `None` after the last.
     pub next: Option<u64>,
 }
 
-/// Front end → scan: keys between two positions with what they hold, each by a quorum. Live keys only; per key, not a
-/// snapshot. Best asked of a node that keeps these keys: another one finds all of them doubtful.
+/// Front end → scan: exports the live keys and values between two ring positions, for a backup. The
+/// result is not a snapshot. Send it to a replica of these keys: any other node reports them all as
+/// doubtful.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Result<ChosenPage, Reason>")]
 pub struct AskChosen {
-    /// First prefix of positions to look at.
+    /// The first ring position (its 64-bit prefix).
     pub from: u64,
-    /// Last prefix, inclusive.
+    /// The last position, inclusive.
     pub to: u64,
 }
 
-/// Keys of the ring with what they hold.
+/// The result of an [`AskChosen`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChosenPage {
-    /// In order of position: the newest state that was chosen when the page was made.
+    /// Keys with their newest chosen state, in ring order.
     pub chosen: Vec<(Key, Datum)>,
-    /// Keys that may be there. Only their coordinators can tell what they hold.
+    /// Keys on which the replicas disagree. They must be read through their coordinators.
     pub doubtful: Vec<Key>,
-    /// Where the next page starts; none after the last.
+    /// The start of the next page, or `None` after the last.
     pub next: Option<u64>,
 }
 
-/// Front end → scan: how many live keys each database has, and how many of them will expire.
+/// Front end → scan: counts each database's live keys, and those with an expiry.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<KeyCounts, Reason>")]
 pub struct CountKeys;
 
-/// Front end → replica: what this very node stores of a key, no quorum.
+/// Front end → replica: reads this node's record of a key, without a quorum.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Option<Record>")]
 pub struct LocalGet {
-    /// Which key.
+    /// The stored key.
     pub key: Key,
 }
 
-/// Front end → replica: the rows this very node stores, in order of position; tombstones too.
+/// Front end → replica: lists this node's rows, including tombstones.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "LocalRows")]
 pub struct LocalPage {
-    /// First prefix of positions to look at.
+    /// The first ring position (its 64-bit prefix).
     pub from: u64,
-    /// About so many rows.
+    /// The approximate page size.
     pub rows: u32,
 }
 
-/// Rows of the own store.
+/// The result of a [`LocalPage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalRows {
-    /// In order of position.
+    /// The rows, in ring order.
     pub rows: Vec<(Key, Record)>,
-    /// Where the next page starts; none after the last.
+    /// The start of the next page, or `None` after the last.
     pub next: Option<u64>,
 }
 
-/// Front end → membership: the table.
+/// Front end → membership: requests the membership table.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Table")]
 pub struct AskTable;
 
-/// Every node as this one sees it, in ring order.
+/// One node's view of the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
-    /// The node that was asked.
+    /// The node that answered.
     pub me: NodeId,
-    /// In ring order.
+    /// All nodes, in ring order.
     pub nodes: Vec<Member>,
 }
 
 /// One row of the membership table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Member {
-    /// Id.
+    /// The node's id.
     pub id: NodeId,
-    /// Where its bridge is reached from here.
+    /// The address at which this node reaches it.
     pub peer: Address,
     /// Ring position, 40 hex digits.
     pub position: String,
-    /// The part of the ring it coordinates, 0 to 1.
+    /// The fraction of the ring that it coordinates, from 0 to 1.
     pub share: f64,
-    /// Believed to be there or not.
-    pub standing: VoterState,
+    /// Its liveness.
+    pub standing: Liveness,
 }
 
 names! {
-    /// What this node believes of another.
-    VoterState {
-        /// Itself.
+    /// The failure detector's view of a node.
+    Liveness {
+        /// This node itself.
         Me = "me",
-        /// Nothing speaks against it.
+        /// Not suspected.
         Trusted = "trusted",
         /// A request to it timed out and it has not answered since.
         Suspected = "suspected",
     }
 }
 
-/// Front end → membership: how this node is.
+/// Front end → membership: requests this node's status.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Status")]
 pub struct AskStatus;
 
-/// How a node is.
+/// A node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// What it may do.
+    /// Whether it is starting, learning or serving.
     pub phase: Phase,
-    /// Its start count.
+    /// The number of its starts.
     pub incarnation: u64,
     /// Its store's id.
     pub store: u64,
@@ -195,48 +195,50 @@ pub struct Status {
     pub rows: u64,
     /// Live keys stored.
     pub live: u64,
-    /// Whether it has looked and found nothing missing, and may not have missed anything since.
+    /// Whether it is in sync: the last check found nothing missing, and nothing can have been
+    /// missed since.
     pub level: bool,
-    /// Whether it has copied what it missed at its start and in its last absence.
+    /// Whether it has copied everything missed before its start and during its last stall or
+    /// partition.
     pub caught_up: bool,
     /// Records copied since the start.
     pub copied: u64,
-    /// Clients' operations.
-    pub requests: RequestFigures,
-    /// Messages to peers dropped because too much waited.
+    /// Statistics of client operations.
+    pub requests: RequestStats,
+    /// Messages to peers that were dropped before they were written.
     pub dropped: u64,
     /// Durable commits.
     pub commits: u64,
-    /// Operations in them.
+    /// Operations in those commits.
     pub committed: u64,
-    /// The ranges it keeps that have no quorum, as far as it has heard in the last seconds.
+    /// Its ranges that have no quorum, judged by the peers' recent status reports.
     pub unserved: Vec<Unserved>,
 }
 
-/// What routers have counted since their start.
+/// Router statistics since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequestFigures {
+pub struct RequestStats {
     /// Operations in flight.
     pub in_flight: u64,
-    /// Coordinators alive.
+    /// Running coordinators.
     pub coordinators: u64,
-    /// Operations ended.
+    /// Finished operations.
     pub operations: u64,
-    /// Of these, certainly not applied.
+    /// Operations that were certainly not applied.
     pub refused: u64,
-    /// Of these, with an unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
     /// Attempts after the first.
     pub retries: u64,
-    /// Operations for which one more node was asked before the time-out.
+    /// Hedged operations: a second node was asked before the timeout.
     pub hedges: u64,
 }
 
-impl RequestFigures {
-    /// Those of two routers together.
+impl RequestStats {
+    /// The sum of two routers' statistics.
     #[must_use]
-    pub fn and(self, other: RequestFigures) -> RequestFigures {
-        RequestFigures {
+    pub fn and(self, other: RequestStats) -> RequestStats {
+        RequestStats {
             in_flight: self.in_flight + other.in_flight,
             coordinators: self.coordinators + other.coordinators,
             operations: self.operations + other.operations,
@@ -248,94 +250,96 @@ impl RequestFigures {
     }
 }
 
-/// http → membership: what the bridge and the writer's queue have to do just now.
+/// HTTP → membership: requests network and disk statistics.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Traffic")]
 pub struct AskTraffic;
 
-/// Client front end → membership: tell all other nodes.
+/// Client front end → membership: sends a notification to all peers.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
-pub struct TellAll(pub News);
+pub struct Broadcast(pub News);
 
-/// What passes between the nodes, and to the disk.
+/// A node's network and disk statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// The bridge since its start.
+    /// The bridge's counters.
     pub counters: Counters,
     /// The link to each peer.
-    pub links: Vec<LinkFigures>,
-    /// How many frames went with one write.
-    pub frames_per_write: Reading,
-    /// Operations that wait for the writer.
+    pub links: Vec<LinkStats>,
+    /// Frames per write to the network.
+    pub frames_per_write: HistogramSnapshot,
+    /// Operations in the writer's queue.
     pub queued: u64,
-    /// Bytes of these.
+    /// Bytes in the writer's queue.
     pub queued_bytes: u64,
-    /// Bytes of the disk that the store takes.
+    /// The store's size on disk.
     pub disk_bytes: u64,
     /// How full the disk is.
     pub disk: DiskSight,
 }
 
 names! {
-    /// A node's phases.
+    /// The phase of a node.
     #[derive(Default)]
     Phase {
-        /// A new or emptied node asks its peers who it was; it answers clients `-LOADING`.
+        /// A node with an empty store is asking its peers whether it is new. Clients get
+        /// `-LOADING`.
         #[default]
         Starting = "starting",
-        /// It lost its data and copies it back; it serves clients but does not vote.
+        /// The node has lost its data and is copying it back. It serves clients, but does not vote.
         Learning = "learning",
-        /// It votes.
+        /// The node votes.
         Serving = "serving",
     }
 }
 
-/// What the front ends may ask of a node. Each is a recipient, so that a test can stand in.
+/// A front end's handle to a node. The actors are recipients, so that a test can replace them.
 #[derive(Clone)]
 pub struct NodeHandle {
-    /// The routers.
+    /// Executes single-key commands, with one router per shard.
     pub execute: Shards<Recipient<Execute>>,
-    /// The scan.
+    /// Lists the cluster's keys.
     pub scan: Recipient<ScanPage>,
-    /// The scan.
+    /// Exports keys with their values.
     pub chosen: Recipient<AskChosen>,
-    /// The scan.
+    /// Counts the cluster's keys.
     pub count: Recipient<CountKeys>,
-    /// The replica store.
+    /// Reads a local record.
     pub local_get: Recipient<LocalGet>,
-    /// The replica store.
+    /// Lists local rows.
     pub local_page: Recipient<LocalPage>,
-    /// The membership table.
+    /// Returns the membership table.
     pub table: Recipient<AskTable>,
-    /// The membership table.
+    /// Returns the node's status.
     pub status: Recipient<AskStatus>,
-    /// The membership table.
+    /// Returns network and disk statistics.
     pub traffic: Recipient<AskTraffic>,
-    /// The membership table.
-    pub tell_all: Recipient<TellAll>,
-    /// For so long it is known that a key was deleted.
+    /// Sends a notification to all peers.
+    pub broadcast: Recipient<Broadcast>,
+    /// How long tombstones are kept.
     pub tombstone_grace: Duration,
-    /// What other nodes tell this one's clients.
+    /// Notifications from other nodes for this node's clients.
     pub news: broadcast::Sender<News>,
-    /// Keys that were deleted in this node's store because they had expired. They are looked for while somebody subscribes.
+    /// Keys that this node's store has deleted because they expired. They are reported only while
+    /// there is a subscriber.
     pub expired: broadcast::Sender<Key>,
-    /// How the other nodes are.
+    /// The peers' last status reports.
     pub peers: PeerStatuses,
-    /// What the node counts.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// What was taken down of recent requests.
+    /// Recent flow records.
     pub flow: Reader,
 }
 
 impl Shards<MessageBatcher> {
-    /// Hands a message to the router that it is for, or to all.
+    /// Passes a message to its shard's router, or to all routers if it has no key.
     #[inline]
-    pub(crate) fn tell(&self, told: FromNode) {
-        if let Some(router) = self.of_message(&told.message) {
-            return router.put(told);
+    pub(crate) fn deliver(&self, delivery: FromNode) {
+        if let Some(router) = self.of_message(&delivery.message) {
+            return router.put(delivery);
         }
-        let FromNode { from, message, cause } = told;
+        let FromNode { from, message, cause } = delivery;
         for router in self.iter() {
             let message = message.clone();
             router.put(FromNode { from, message, cause });
@@ -344,7 +348,7 @@ impl Shards<MessageBatcher> {
 }
 
 impl Shards<Recipient<Execute>> {
-    /// Hands a client's operation to the router of its key.
+    /// Sends an operation to the router of its key.
     pub fn do_send(&self, execute: Execute) {
         self.of(&execute.key).do_send(execute);
     }
