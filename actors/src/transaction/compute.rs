@@ -3,7 +3,7 @@
 //! Commands first execute on the node's thread, with a small budget. A script that exceeds it
 //! restarts on a blocking thread with the full budget.
 
-use super::driver::KeyWay;
+use super::driver::TxnDriver;
 use simpledynamo_data::{
     commands::execution::{STEPS_ALONE, STEPS_BETWEEN},
     dispatch::table,
@@ -12,15 +12,16 @@ use simpledynamo_protocol::transaction::{Done, TxnWork};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Long scripts that run at the same time. Each can take a core and some 250 MiB.
+/// Long scripts that run at the same time. Each can take a core and about 250 MiB.
 pub(super) const LONG_SCRIPTS_MAX: usize = 2;
-/// Time for all executions of one transaction. A script is restarted for keys that it did not declare.
+/// The total time for all executions of one transaction. A script is restarted when it uses an
+/// undeclared key.
 pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 
-impl KeyWay {
+impl TxnDriver {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> Done {
         if self.computed.get() > COMPUTE_MAX {
-            // A script fails without steps. Other commands need none.
+            // With no steps a script fails. Other commands need none.
             return work.carry_out(0);
         }
         let began = Instant::now();
@@ -29,7 +30,8 @@ impl KeyWay {
         if !done.takes_too_long() {
             return done;
         }
-        // A slow handler of an entity has a thread of its own, and this one only waits for it.
+        // A slow entity handler has its own thread and time limit, so the blocking thread only
+        // waits.
         let spec = work.args.first().and_then(|name| table::find(name));
         let is_entity = spec.is_some_and(|spec| spec.group == "entity");
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };

@@ -1,6 +1,6 @@
 //! Transaction driver: gives the commit protocol access to keys, clocks and timers.
 
-use super::Making;
+use super::TransactionsInner;
 use crate::messages::{Completed, Execute, Verdict, errors};
 use futures::future::join_all;
 use simpledynamo_data::{
@@ -14,26 +14,26 @@ use simpledynamo_protocol::{
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// The longest pause between two tries, milliseconds.
+/// The longest backoff between two attempts, in milliseconds.
 const PAUSE_MAX: u64 = 32;
 
-/// One transaction's way to the keys.
-pub(super) struct KeyWay {
-    pub(super) shared: Rc<Making>,
+/// One transaction's implementation of [`Registers`], with its deadline.
+pub(super) struct TxnDriver {
+    pub(super) shared: Rc<TransactionsInner>,
     keep: bool,
     until: Instant,
-    /// Time that the transaction's commands have been executing.
+    /// The time spent executing the transaction's commands, over all restarts.
     pub(super) computed: Cell<Duration>,
 }
 
-impl Making {
-    pub(super) fn way(self: &Rc<Self>, keep: bool, patience: Duration) -> KeyWay {
+impl TransactionsInner {
+    pub(super) fn driver(self: &Rc<Self>, keep: bool, patience: Duration) -> TxnDriver {
         let until = Instant::now() + patience;
-        KeyWay { shared: self.clone(), keep, until, computed: Cell::default() }
+        TxnDriver { shared: self.clone(), keep, until, computed: Cell::default() }
     }
 }
 
-impl Registers for KeyWay {
+impl Registers for TxnDriver {
     async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let ends = asks.into_iter().map(|(key, command)| {
             let read = command.is_read();
@@ -53,12 +53,12 @@ impl Registers for KeyWay {
     }
 
     fn name(&self) -> TxnId {
-        self.shared.next_name()
+        self.shared.next_id()
     }
 
     async fn pause(&self, tries: u32) -> bool {
         let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
-        tokio::time::sleep(Duration::from_micros(self.shared.roll() % most)).await;
+        tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
         Instant::now() < self.until
     }
 
@@ -66,16 +66,16 @@ impl Registers for KeyWay {
         self.shared.clock.now()
     }
 
-    fn forget_later(&self, run: TxnId, keys: Vec<Key>) {
-        self.shared.forget_later(run, keys);
+    fn forget_later(&self, txn: TxnId, keys: Vec<Key>) {
+        self.shared.forget_later(txn, keys);
     }
 
-    fn forget_soon(&self, run: TxnId, keys: &[Key]) {
-        self.shared.forget_soon(run, keys);
+    fn forget_soon(&self, txn: TxnId, keys: &[Key]) {
+        self.shared.forget_soon(txn, keys);
     }
 }
 
-impl KeyWay {
+impl TxnDriver {
     pub(super) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
         let keep = self.keep;
@@ -85,15 +85,15 @@ impl KeyWay {
 }
 
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
-    let told = |end| errors::told(end, read).err().unwrap_or_default();
+    let error_text = |end| errors::into_reply(end, read).err().unwrap_or_default();
     match end {
         Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
             KeyAnswer::Word(*word)
         }
         Some(Completed { verdict: Verdict::Reply(reply), .. }) => KeyAnswer::Reply(reply),
         None | Some(Completed { verdict: Verdict::Unknown, .. }) if !read => {
-            KeyAnswer::Unknown(told(end))
+            KeyAnswer::Unknown(error_text(end))
         }
-        end => KeyAnswer::NotApplied(told(end)),
+        end => KeyAnswer::NotApplied(error_text(end)),
     }
 }

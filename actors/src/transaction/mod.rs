@@ -1,7 +1,7 @@
-//! Transactions at a node: what the protocol's [`transaction`] needs of it, and who goes first.
+//! Transaction runtime: runs the protocol's two-phase commit ([`transaction`]) on a node.
 //!
-//! Transactions of one node at the same keys go one after the other. Those of different nodes may get in each
-//! other's way; then one of them is refused at a key and runs again after a moment that grows.
+//! Transactions of one node on the same keys run one after the other. Those of different nodes can
+//! conflict: a key then refuses one of them, which retries after a backoff.
 
 mod cleanup;
 mod compute;
@@ -18,7 +18,7 @@ use crate::{
 use actix::Recipient;
 use bytes::Bytes;
 use compute::LONG_SCRIPTS_MAX;
-use key_locks::Turns;
+use key_locks::KeyLocks;
 use simpledynamo_data::{
     common::{args::Failure, splitmix},
     operation::Context,
@@ -45,181 +45,176 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// How long a transaction waits for its turn and is tried before its client hears that others were in the way.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// What its client hears then, where its turn did not come.
-const NO_TURN: Failure = Failure::Borrowed(
+/// How long a transaction waits for its local locks and retries conflicts before it fails with
+/// `BUSY`.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT_ERROR: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
-/// Who makes transactions at a node. Names of runs tell them apart.
+/// The part of a node that starts a transaction. It is encoded in the transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Maker {
-    /// The front end, for its clients.
+pub enum Initiator {
+    /// The client front end.
     Clients,
-    /// The node itself, for entities.
+    /// The entity outbox.
     Outbox,
-    /// The program that the node is a part of.
+    /// The program that embeds the node.
     Program,
-    /// The sweep and scans, which only recover the runs of others.
+    /// The sweep and scans, which only recover other nodes' transactions.
     Recovery,
 }
 
-/// The transactions of one maker at a node. On one thread only; cheap to clone.
+/// Runs the transactions of one initiator. Cheap to clone, and confined to one thread.
 #[derive(Clone)]
-pub struct Transactions(Rc<Making>);
+pub struct Transactions(Rc<TransactionsInner>);
 
-struct Making {
+struct TransactionsInner {
     me: NodeId,
     execute: Shards<Recipient<Execute>>,
     clock: Clock,
-    maker: Maker,
-    /// When it began: a part of its runs' names.
+    initiator: Initiator,
+    /// The creation time, which is part of each transaction id.
     began: WallMillis,
-    /// The last name that was given.
+    /// The counter of the last transaction id.
     last: Cell<u64>,
-    dice: Cell<u64>,
-    turns: Turns,
+    rng: Cell<u64>,
+    locks: KeyLocks,
     long_scripts: Semaphore,
     /// Commit markers and refusals whose removal is scheduled.
     to_forget: RefCell<BTreeSet<(Key, TxnId)>>,
-    /// Marks of runs that every key has finished, to be removed together.
-    marks: RefCell<Vec<(Key, TxnId)>>,
+    /// Commit markers of finished transactions, batched for removal.
+    markers: RefCell<Vec<(Key, TxnId)>>,
 }
 
-/// A command that is to take effect as a whole.
+/// A command that must take effect atomically.
 #[derive(Clone, Debug)]
 pub struct AtomicCommand {
-    /// Its name first.
+    /// The command name, then its arguments.
     pub args: Vec<Bytes>,
-    /// Whose keys it names.
     pub database: Database,
-    /// The stored keys that it is known to need. It may find more while it runs.
+    /// The stored keys that the command is known to need. It may discover more.
     pub keys: Vec<Key>,
-    /// Time and bounds.
     pub context: Context,
-    /// Whether its flow records are written down whatever becomes of it.
+    /// Always write its flow records to disk.
     pub keep: bool,
 }
 
-impl Making {
-    /// The next name. Its second number is the time, and always more than the last one was; with the node, the maker and
-    /// the time of its start that is a name of its own.
-    fn next_name(&self) -> TxnId {
-        // 43 bits of milliseconds, and room for a quarter of a million names of each maker in each.
+impl TransactionsInner {
+    /// A unique id: the node and creation time, then a strictly increasing, time-based counter with
+    /// the initiator in its low two bits.
+    fn next_id(&self) -> TxnId {
+        // 43 bits of milliseconds, which leaves 2¹⁸ ids per initiator and millisecond.
         let time = (self.clock.now().wall & ((1 << 43) - 1)) << 20;
         let number = time.max(self.last.get() + 4);
         self.last.set(number);
-        TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.maker as u64)
+        TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.initiator as u64)
     }
 
-    fn roll(&self) -> u64 {
-        let mut state = self.dice.get();
-        let rolled = splitmix::next(&mut state);
-        self.dice.set(state);
-        rolled
+    fn random(&self) -> u64 {
+        let mut state = self.rng.get();
+        let random = splitmix::next(&mut state);
+        self.rng.set(state);
+        random
     }
 }
 
 impl Transactions {
-    /// Those of one maker at a node.
     #[must_use]
     pub fn new(
         me: NodeId,
         execute: Shards<Recipient<Execute>>,
         clock: Clock,
-        maker: Maker,
+        initiator: Initiator,
     ) -> Transactions {
         let began = clock.now().wall;
-        Transactions(Rc::new(Making {
+        Transactions(Rc::new(TransactionsInner {
             me,
             execute,
             clock,
-            maker,
+            initiator,
             began,
             last: Cell::default(),
-            dice: Cell::new(began ^ maker as u64),
-            turns: Turns::default(),
+            rng: Cell::new(began ^ initiator as u64),
+            locks: KeyLocks::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
             to_forget: RefCell::default(),
-            marks: RefCell::default(),
+            markers: RefCell::default(),
         }))
     }
 
-    /// Executes a command as a whole. It ends what it has begun even if nobody waits any more. `known` is called with the
-    /// keys that changed, once they know it.
+    /// Executes a command atomically. The transaction runs to its end even if the future is
+    /// dropped. `on_applied` is called with the changed keys once they have applied the commit.
     ///
     /// # Errors
-    /// An error for the client. Where it does not begin with `UNKNOWN`, nothing has taken effect.
+    /// The error text for the client. Unless it starts with `UNKNOWN`, nothing was applied.
     pub async fn execute(
         &self,
         command: AtomicCommand,
-        known: impl FnOnce(&[Key]) + 'static,
+        on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let task = tokio::task::spawn_local(self.clone().carry_out(command, known));
-        task.await.unwrap_or_else(|_| Err("UNKNOWN - the node gave the transaction up".into()))
+        let task = tokio::task::spawn_local(self.clone().carry_out(command, on_applied));
+        task.await.unwrap_or_else(|_| Err("UNKNOWN - the node abandoned the transaction".into()))
     }
 
     async fn carry_out(
         self,
         command: AtomicCommand,
-        known: impl FnOnce(&[Key]) + 'static,
+        on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let AtomicCommand { args, database, mut keys, context, keep } = command;
         // A script names its keys in any order, and may repeat them.
         keys.sort_unstable();
         keys.dedup();
         let began = Instant::now();
-        let turns = self.0.turns.take(&keys);
-        let (turns, patience) = match self.0.maker {
-            Maker::Clients => {
-                let turns = timeout(PATIENCE, turns).await.map_err(|_| NO_TURN)?;
-                (turns, PATIENCE.saturating_sub(began.elapsed()))
+        let locks = self.0.locks.take(&keys);
+        let (locks, patience) = match self.0.initiator {
+            Initiator::Clients => {
+                let locks = timeout(TIMEOUT, locks).await.map_err(|_| LOCK_TIMEOUT_ERROR)?;
+                (locks, TIMEOUT.saturating_sub(began.elapsed()))
             }
-            // Nobody tries again for an entity. Its turn comes.
-            Maker::Outbox | Maker::Program | Maker::Recovery => (turns.await, PATIENCE),
+            // These callers do not retry, so they wait for the locks without a timeout.
+            Initiator::Outbox | Initiator::Program | Initiator::Recovery => (locks.await, TIMEOUT),
         };
-        let way = self.0.way(keep, patience);
+        let driver = self.0.driver(keep, patience);
         let done = transaction::execute(
-            &way,
+            &driver,
             &args,
             database,
             keys.iter().cloned(),
             context,
-            self.0.roll(),
+            self.0.random(),
         );
-        let whole = done.await;
-        if let Ok(TxnResult { committed: Some(committed), .. }) = &whole {
+        let result = done.await;
+        if let Ok(TxnResult { committed: Some(committed), .. }) = &result {
             let (shared, committed) = (self.0.clone(), committed.clone());
-            // The client need not wait until every key knows.
+            // The client's reply does not wait until every key has applied the commit.
             tokio::task::spawn_local(async move {
-                let way = shared.way(keep, REMEMBERED);
-                let mut end = pin!(transaction::finish(&way, &committed));
-                let ended = timeout(PATIENCE, &mut end).await;
-                known(committed.keys());
-                drop(turns);
-                shared.turns.tidy();
+                let driver = shared.driver(keep, REMEMBERED);
+                let mut end = pin!(transaction::finish(&driver, &committed));
+                let ended = timeout(TIMEOUT, &mut end).await;
+                on_applied(committed.keys());
+                drop(locks);
+                shared.locks.remove_unused();
                 if ended.is_err() {
                     end.await;
                 }
             });
         }
-        self.0.turns.tidy();
-        whole
+        self.0.locks.remove_unused();
+        result
     }
 
-    /// Reads each key by itself: its content and version.
-    ///
-    /// # Errors
-    /// An error for the client.
+    /// Reads each key's value and version. The reads are not atomic together.
     pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
-        transaction::look(&self.0.way(keep, PATIENCE), keys).await
+        transaction::look(&self.0.driver(keep, TIMEOUT), keys).await
     }
 
-    /// Recovers a run that `held`, a state of `key`, shows, unless only a scheduled removal is left.
-    pub(crate) async fn recover(&self, key: &Key, held: &LockedKey, run: TxnId) {
-        let is_open = held.intentions.iter().any(|intent| intent.run == run && !intent.finished);
-        if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), run)) {
-            transaction::recover(&self.0.way(false, PATIENCE), key, held, run).await;
+    /// Recovers the transaction `txn`, found in the state `locked` of `key`, unless only its
+    /// scheduled cleanup is left.
+    pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
+        let is_open = locked.intentions.iter().any(|intent| intent.run == txn && !intent.finished);
+        if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
+            transaction::recover(&self.0.driver(false, TIMEOUT), key, locked, txn).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Single-key commands that meet a locked key, or turn out to need a transaction.
 
-use super::{AtomicCommand, PATIENCE, Transactions};
+use super::{AtomicCommand, TIMEOUT, Transactions};
 use crate::messages::errors;
 use simpledynamo_data::{
     common::args::Failure,
@@ -11,57 +11,54 @@ use simpledynamo_data::{
 use simpledynamo_protocol::transaction::{KeyAnswer, Obstacle, Patience, Registers, TxnResult};
 
 impl Transactions {
-    /// Executes a command on one key, whatever transactions are there.
-    ///
-    /// # Errors
-    /// An error for the client.
+    /// Executes a single-key command, and waits for transactions that have locked the key.
     pub async fn ask(
         &self,
         key: &Key,
         command: Command,
         (context, keep): (Context, bool),
-        known: impl FnOnce(&[Key]) + 'static,
+        on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let read = command.is_read();
-        let end = self.0.way(keep, PATIENCE).start(key.clone(), command.clone()).await.ok();
-        match errors::told(end, read)? {
-            Reply::Word(word) => self.go_on(key, &command, *word, (context, keep), known).await,
+        let end = self.0.driver(keep, TIMEOUT).start(key.clone(), command.clone()).await.ok();
+        match errors::into_reply(end, read)? {
+            Reply::Word(word) => {
+                self.resume(key, &command, *word, (context, keep), on_applied).await
+            }
             reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
         }
     }
 
-    /// Goes on with a command on one key whose coordinator had a word for this node in place of a reply.
-    ///
-    /// # Errors
-    /// An error for the client.
-    pub async fn go_on(
+    /// Continues a single-key command whose coordinator answered with a [`TxnReply`] instead of a
+    /// result.
+    pub async fn resume(
         &self,
         key: &Key,
         command: &Command,
         word: TxnReply,
         (context, keep): (Context, bool),
-        known: impl FnOnce(&[Key]) + 'static,
+        on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let way = self.0.way(keep, PATIENCE);
+        let driver = self.0.driver(keep, TIMEOUT);
         let (mut word, mut patience) = (word, Patience::default());
         for tries in 1.. {
             let other = match word {
                 TxnReply::Busy { run, first } => {
-                    let in_the_way = vec![Obstacle { key: key.clone(), run, first }];
-                    if !patience.wait(&way, tries, in_the_way).await {
+                    let obstacles = vec![Obstacle { key: key.clone(), run, first }];
+                    if !patience.wait(&driver, tries, obstacles).await {
                         return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
                     }
                     None
                 }
                 TxnReply::Needs(other) => Some(Some(other)),
                 TxnReply::Alone => Some(None),
-                _ => return Err("ERR a key told something that nobody asked".into()),
+                _ => return Err("ERR a node sent an unexpected reply".into()),
             };
             if let Some(other) = other {
-                let whole = with_more_keys(key, command, other, context, keep)?;
-                return self.execute(whole, known).await;
+                let result = with_more_keys(key, command, other, context, keep)?;
+                return self.execute(result, on_applied).await;
             }
-            let mut answers = way.ask(vec![(key.clone(), command.clone())]).await;
+            let mut answers = driver.ask(vec![(key.clone(), command.clone())]).await;
             match answers.pop() {
                 Some(KeyAnswer::Word(next)) => word = next,
                 Some(KeyAnswer::Reply(reply)) => {
@@ -76,7 +73,7 @@ impl Transactions {
     }
 }
 
-/// A command on one key that turned out to need others.
+/// Turns a single-key command into a transaction, which includes the `other` key that it needs.
 fn with_more_keys(
     key: &Key,
     command: &Command,
@@ -88,7 +85,7 @@ fn with_more_keys(
         return Err("ERR the command needs another key".into());
     };
     let args = call.args().ok_or("ERR the arguments cannot be read")?;
-    // The coordinator knows the client's names only.
+    // The coordinator reports the key without its database prefix.
     let database = Database::of(key).0;
     let mut keys = vec![key.clone()];
     keys.extend(other.map(|name| database.key(&name)));

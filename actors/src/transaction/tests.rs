@@ -1,6 +1,6 @@
 //! Tests of the limits on scripts.
 
-use super::{Maker, PATIENCE, Transactions, compute::COMPUTE_MAX, driver::KeyWay};
+use super::{Initiator, TIMEOUT, Transactions, compute::COMPUTE_MAX, driver::TxnDriver};
 use crate::{common::clock::Clock, messages::Execute};
 use actix::{Actor, AsyncContext, Handler};
 use futures::future::poll_immediate;
@@ -31,7 +31,8 @@ fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().max_blocking_threads(1).build().unwrap();
     let router = actix::Context::<UnusedRouter>::new().address().recipient();
-    let transactions = Transactions::new(NodeId(1), router.into(), Clock::system(), Maker::Clients);
+    let transactions =
+        Transactions::new(NodeId(1), router.into(), Clock::system(), Initiator::Clients);
     runtime.block_on(test(transactions));
 }
 
@@ -47,18 +48,18 @@ fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
 }
 
 /// Executes a script within the limits of `way`. Returns whether it ran to its end.
-async fn completes(way: &KeyWay, script: &'static str) -> bool {
+async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
     let args = ["EVAL".into(), script.into(), "0".into()];
     let context = Context::new(0, 1024 * 1024);
-    let result = transaction::execute(way, &args, Database::ZERO, [].into_iter(), context, 0).await;
+    let result = transaction::execute(driver, &args, Database::ZERO, [], context, 0).await;
     result.is_ok_and(|result| result.reply == Frame::Int(1))
 }
 
 #[test]
 fn a_third_long_script_waits_until_one_of_two_has_ended() {
     with_one_blocking_thread(async |transactions| {
-        let ways = [(); 3].map(|()| transactions.0.way(false, PATIENCE));
-        let mut scripts = ways.each_ref().map(|way| Box::pin(completes(way, LONG_SCRIPT)));
+        let deps = [(); 3].map(|()| transactions.0.driver(false, TIMEOUT));
+        let mut scripts = deps.each_ref().map(|driver| Box::pin(completes(driver, LONG_SCRIPT)));
         let (before, _) = block_thread();
         for script in &mut scripts {
             assert_eq!(poll_immediate(script).await, None);
@@ -79,11 +80,11 @@ fn a_third_long_script_waits_until_one_of_two_has_ended() {
 #[test]
 fn a_restart_fails_once_short_executions_have_used_up_the_time_limit() {
     with_one_blocking_thread(async |transactions| {
-        let way = transactions.0.way(false, PATIENCE);
-        way.computed.set(COMPUTE_MAX);
-        assert!(completes(&way, SHORT_SCRIPT).await);
-        assert!(!completes(&way, SHORT_SCRIPT).await);
-        let other = transactions.0.way(false, PATIENCE);
+        let driver = transactions.0.driver(false, TIMEOUT);
+        driver.computed.set(COMPUTE_MAX);
+        assert!(completes(&driver, SHORT_SCRIPT).await);
+        assert!(!completes(&driver, SHORT_SCRIPT).await);
+        let other = transactions.0.driver(false, TIMEOUT);
         assert!(completes(&other, SHORT_SCRIPT).await, "each transaction has its own limit");
     });
 }
@@ -93,13 +94,13 @@ fn a_restart_fails_once_short_executions_have_used_up_the_time_limit() {
 fn time_on_the_blocking_thread_counts_toward_the_time_limit() {
     with_one_blocking_thread(async |transactions| {
         tokio::time::pause();
-        let way = transactions.0.way(false, PATIENCE);
+        let driver = transactions.0.driver(false, TIMEOUT);
         let (blocked, _) = block_thread();
-        let mut script = Box::pin(completes(&way, LONG_SCRIPT));
+        let mut script = Box::pin(completes(&driver, LONG_SCRIPT));
         assert_eq!(poll_immediate(&mut script).await, None);
         tokio::time::advance(COMPUTE_MAX + std::time::Duration::from_secs(1)).await;
         drop(blocked);
         assert!(script.await);
-        assert!(!completes(&way, SHORT_SCRIPT).await);
+        assert!(!completes(&driver, SHORT_SCRIPT).await);
     });
 }
