@@ -1,59 +1,60 @@
-//! Which changes of a peer's standing are worth a line in the log.
+//! Flap suppression: decides which changes of a peer's liveness are logged.
 //!
-//! A coordinator that finds no quorum is suspected by whoever waits for it, and answers the next probe:
-//! many times a second, for as long as the quorum is away. That must not fill the disk.
+//! A coordinator without a quorum times out on requests but answers probes. It is therefore
+//! suspected and trusted many times a second, which must not fill the disk.
 
 use simpledynamo_protocol::time::Time;
 use std::time::Duration;
 
-/// A standing that lasted so long is worth a line, and so is its end.
-const STEADY: Duration = Duration::from_secs(1);
-/// Of those that alternate faster, one in this time.
+/// A state that lasts this long is logged, and so is its end.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// Faster changes are logged once in this time.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
-/// What the log says of one peer.
+/// The logging state for one peer.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct LivenessLog {
     suspected: bool,
-    /// Of the present standing.
+    /// When the current state began.
     since: Time,
-    /// Whether the last suspicion had its line.
-    told: bool,
+    /// Whether the last suspicion was logged.
+    is_logged: bool,
     last: Option<Time>,
     left_out: u64,
 }
 
-impl Lines {
-    /// It is suspected: how many were left out, if that is to be logged now.
+impl LivenessLog {
+    /// Records a suspicion. If it should be logged now, returns the number of suppressed lines.
     pub(super) fn suspected(&mut self, now: Time) -> Option<u64> {
         let rare = self.last.is_none_or(|last| now.since(last) >= LINE_EVERY);
-        let news = rare || now.since(self.since) >= STEADY;
+        let is_notable = rare || now.since(self.since) >= STABLE_AFTER;
         (self.suspected, self.since) = (true, now);
-        self.told = news;
-        if news {
-            return Some(self.tell(now));
+        self.is_logged = is_notable;
+        if is_notable {
+            return Some(self.mark_logged(now));
         }
         self.left_out += 1;
         None
     }
 
-    /// It is trusted again: whether to log that.
+    /// Records that the peer is trusted again. Returns whether to log that.
     pub(super) fn trusted(&mut self, now: Time) -> bool {
         (self.suspected, self.since) = (false, now);
-        self.told
+        self.is_logged
     }
 
-    /// The same as of [`Lines::suspected`], of a suspicion without a line that has lasted.
+    /// If an unlogged suspicion has lasted long enough to be logged, returns the number of
+    /// suppressed lines.
     pub(super) fn due(&mut self, now: Time) -> Option<u64> {
-        let due = self.suspected && !self.told && now.since(self.since) >= STEADY;
+        let due = self.suspected && !self.is_logged && now.since(self.since) >= STABLE_AFTER;
         due.then(|| {
-            self.told = true;
+            self.is_logged = true;
             self.left_out = self.left_out.saturating_sub(1);
-            self.tell(now)
+            self.mark_logged(now)
         })
     }
 
-    fn tell(&mut self, now: Time) -> u64 {
+    fn mark_logged(&mut self, now: Time) -> u64 {
         self.last = Some(now);
         std::mem::take(&mut self.left_out)
     }
@@ -68,24 +69,24 @@ mod tests {
     }
 
     #[test]
-    fn what_alternates_is_told_now_and_then_and_what_lasts_always() {
-        let mut lines = Lines::default();
-        assert_eq!(lines.suspected(at(0)), Some(0));
-        assert!(lines.trusted(at(20)));
+    fn flapping_is_logged_periodically_and_lasting_changes_always() {
+        let mut logs = LivenessLog::default();
+        assert_eq!(logs.suspected(at(0)), Some(0));
+        assert!(logs.trusted(at(20)));
         for n in 1..50 {
-            assert_eq!(lines.suspected(at(100 * n)), None);
-            assert_eq!(lines.due(at(100 * n + 10)), None);
-            assert!(!lines.trusted(at(100 * n + 20)));
+            assert_eq!(logs.suspected(at(100 * n)), None);
+            assert_eq!(logs.due(at(100 * n + 10)), None);
+            assert!(!logs.trusted(at(100 * n + 20)));
         }
-        assert_eq!(lines.suspected(at(6_000)), Some(49), "it was trusted for a second");
-        assert!(lines.trusted(at(6_020)));
-        assert_eq!(lines.suspected(at(6_100)), None);
-        assert_eq!(lines.due(at(7_099)), None);
-        assert_eq!(lines.due(at(7_100)), Some(0), "this time it stays away");
-        assert_eq!(lines.due(at(9_000)), None, "once");
-        assert!(lines.trusted(at(9_010)));
-        assert_eq!(lines.suspected(at(9_020)), None);
-        assert!(!lines.trusted(at(9_030)));
-        assert_eq!(lines.suspected(at(17_101)), Some(1), "now and then");
+        assert_eq!(logs.suspected(at(6_000)), Some(49), "it was trusted for a second");
+        assert!(logs.trusted(at(6_020)));
+        assert_eq!(logs.suspected(at(6_100)), None);
+        assert_eq!(logs.due(at(7_099)), None);
+        assert_eq!(logs.due(at(7_100)), Some(0), "the suspicion lasts");
+        assert_eq!(logs.due(at(9_000)), None, "once");
+        assert!(logs.trusted(at(9_010)));
+        assert_eq!(logs.suspected(at(9_020)), None);
+        assert!(!logs.trusted(at(9_030)));
+        assert_eq!(logs.suspected(at(17_101)), Some(1), "the periodic line");
     }
 }

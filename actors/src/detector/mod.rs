@@ -1,20 +1,21 @@
-//! The failure detector notices dead nodes: a request that times out makes a node suspected, and
-//! any answer clears it.
+//! Failure detector: suspects a node when a request to it times out, and trusts it again on any
+//! answer.
 //!
-//! This is an actor around [`Suspicion`], which decides. The router reports time-outs and, for
-//! suspected nodes, signs of life. The detector probes suspected nodes, and tells the router and
-//! the membership table what changes. Connections that open or break play no part. A node that
-//! comes back is told that it missed messages, so that it compares digests at once: a node that was
-//! merely paused could not know.
+//! This actor wraps the state machine [`Suspicion`]. Routers report timeouts, and answers from
+//! suspected nodes. The detector probes suspected nodes, and reports changes to the routers and the
+//! membership actor. Connection state plays no part.
+//!
+//! A node that answers again is sent [`Missed`], so that it starts anti-entropy immediately. It
+//! cannot otherwise know that it missed messages.
 
 mod log_filter;
 
-use self::log_filter::Lines;
+use self::log_filter::LivenessLog;
 use crate::{
     bridge::BridgeSender,
     common::{clock::Clock, metrics::Metrics},
-    flow::{Actor as Part, Cause, Event, Name, Recorder},
-    messages::{Heard, Probed, StandingChanged, TimedOut, VoterState},
+    flow::{Actor as FlowActor, Cause, Event, RecordRef, Recorder},
+    messages::{Heard, Liveness, LivenessChanged, Probed, TimedOut},
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
@@ -25,72 +26,66 @@ use simpledynamo_protocol::{
 };
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-/// How often due probes are looked for; probes themselves go out every
+/// How often to check for due probes, which are sent every
 /// [`PROBE_EVERY`](simpledynamo_protocol::node::suspicion::PROBE_EVERY).
 const TICK: Duration = Duration::from_millis(25);
 
-/// To whom the detector speaks.
 pub struct DetectorDeps {
-    /// The node's clocks.
     pub clock: Clock,
-    /// The peers.
     pub bridge: BridgeSender,
-    /// The own routers and the membership table: told of every change.
-    pub listeners: Vec<Recipient<StandingChanged>>,
-    /// What the node counts.
+    /// The routers and the membership actor.
+    pub listeners: Vec<Recipient<LivenessChanged>>,
     pub metrics: Arc<Metrics>,
-    /// Takes down what is done.
     pub recorder: Recorder,
 }
 
-/// The failure detector of one node.
 pub struct Detector {
-    ways: DetectorDeps,
+    deps: DetectorDeps,
     suspicion: Suspicion,
     ask: Ask,
-    lines: HashMap<NodeId, Lines>,
+    logs: HashMap<NodeId, LivenessLog>,
 }
 
 impl Detector {
-    /// A detector that trusts all `peers`. `ask` names its probes.
+    /// Initially trusts all `peers`. `ask` is the id of its probes.
     #[must_use]
-    pub fn new(peers: impl IntoIterator<Item = NodeId>, ways: DetectorDeps, ask: Ask) -> Detector {
-        Detector { ways, suspicion: Suspicion::new(peers), ask, lines: HashMap::new() }
+    pub fn new(peers: impl IntoIterator<Item = NodeId>, deps: DetectorDeps, ask: Ask) -> Detector {
+        Detector { deps, suspicion: Suspicion::new(peers), ask, logs: HashMap::new() }
     }
 
-    /// Tells of a change; `because` of an operation that found nobody.
-    fn publish(&mut self, change: Change, because: Option<(OpId, Name)>) {
-        let (node, standing) = match change {
+    /// Logs a change and notifies the listeners. `because` is the operation that timed out.
+    fn publish(&mut self, change: Change, because: Option<(OpId, RecordRef)>) {
+        let (node, liveness) = match change {
             Change::Suspected(node) => {
-                self.ways.metrics.suspicions.increment();
-                let now = self.ways.clock.mono();
-                if let Some(left_out) = self.lines.entry(node).or_default().suspected(now) {
+                self.deps.metrics.suspicions.increment();
+                let now = self.deps.clock.mono();
+                if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);
                 }
-                self.ways.recorder.node_fact(Event::Suspect, node, |record| {
-                    record.from(NodeId(0), Part::Detector);
+                self.deps.recorder.node_event(Event::Suspect, node, |record| {
+                    record.from(NodeId(0), FlowActor::Detector);
                     if let Some((op, cause)) = because {
                         record.request(op, 0);
                         record.cause(cause);
                     }
                 });
-                (node, VoterState::Suspected)
+                (node, Liveness::Suspected)
             }
             Change::Trusted(node, after) => {
-                let now = self.ways.clock.mono();
-                if self.lines.entry(node).or_default().trusted(now) {
+                let now = self.deps.clock.mono();
+                if self.logs.entry(node).or_default().trusted(now) {
                     log::info!("node {node} answers again after {} ms", after.as_millis());
                 }
-                self.ways.recorder.node_fact(Event::Trust, node, |record| {
-                    record.from(NodeId(0), Part::Detector);
+                self.deps.recorder.node_event(Event::Trust, node, |record| {
+                    record.from(NodeId(0), FlowActor::Detector);
                     record.handling(u64::try_from(after.as_micros()).unwrap_or(u64::MAX));
                 });
-                self.ways.bridge.send(node, &Missed {}.into(), Cause::NONE);
-                (node, VoterState::Trusted)
+                self.deps.bridge.send(node, &Missed {}.into(), Cause::NONE);
+                (node, Liveness::Trusted)
             }
         };
-        for listener in &self.ways.listeners {
-            listener.do_send(StandingChanged { node, standing });
+        for listener in &self.deps.listeners {
+            listener.do_send(LivenessChanged { node, liveness });
         }
     }
 }
@@ -99,7 +94,7 @@ fn warn(node: NodeId, op: Option<OpId>, left_out: u64) {
     let op = op.map_or_else(String::new, |op| format!(" ({op})"));
     let left_out = match left_out {
         0 => String::new(),
-        n => format!(" ({n} lines like it left out)"),
+        n => format!(" ({n} similar lines suppressed)"),
     };
     log::warn!("node {node} does not answer: its keys go to their next replica{op}{left_out}");
 }
@@ -109,16 +104,16 @@ impl Actor for Detector {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.run_interval(TICK, |detector, _| {
-            let now = detector.ways.clock.mono();
-            for (node, lines) in &mut detector.lines {
-                if let Some(left_out) = lines.due(now) {
+            let now = detector.deps.clock.mono();
+            for (node, logs) in &mut detector.logs {
+                if let Some(left_out) = logs.due(now) {
                     warn(*node, None, left_out);
                 }
             }
             for node in detector.suspicion.due(now) {
                 detector.ask.n += 1;
                 let probe = Probe { ask: detector.ask };
-                detector.ways.bridge.send(node, &probe.into(), Cause::NONE);
+                detector.deps.bridge.send(node, &probe.into(), Cause::NONE);
             }
         });
     }
@@ -132,7 +127,7 @@ impl Handler<TimedOut> for Detector {
             return;
         }
         if let Some(change) =
-            self.suspicion.timed_out(self.ways.clock.mono(), report.node, report.sent)
+            self.suspicion.timed_out(self.deps.clock.mono(), report.node, report.sent)
         {
             self.publish(change, Some((report.op, report.cause)));
         }
@@ -143,7 +138,7 @@ impl Handler<Heard> for Detector {
     type Result = ();
 
     fn handle(&mut self, heard: Heard, _: &mut Context<Self>) {
-        if let Some(change) = self.suspicion.heard(self.ways.clock.mono(), heard.node) {
+        if let Some(change) = self.suspicion.heard(self.deps.clock.mono(), heard.node) {
             self.publish(change, None);
         }
     }
@@ -153,6 +148,6 @@ impl Handler<Probed> for Detector {
     type Result = ();
 
     fn handle(&mut self, Probed { node, probe, cause }: Probed, _: &mut Context<Self>) {
-        self.ways.bridge.send(node, &Alive { ask: probe.ask }.into(), cause);
+        self.deps.bridge.send(node, &Alive { ask: probe.ask }.into(), cause);
     }
 }
