@@ -1,11 +1,11 @@
-//! What coordinators knew of the keys that they have left: ballots still owned, states last seen chosen.
+//! Proposer cache: the owned ballot and last chosen state of keys that have no coordinator.
 //!
-//! Losing an entry costs one more round trip for the next write of its key, nothing else, so the
-//! cache is small and bounded in bytes.
+//! A lost entry only costs the key's next write one more round trip, so the cache is small and
+//! bounded in bytes.
 //!
-//! Caveat: a key may get its next coordinator a moment before the last one has left the key here. The next one then prepares,
-//! and the entry is that of a rival who has lost. That is safe because an entry is moved, never copied: no two coordinators
-//! write under one ballot.
+//! Caveat: a key may get a new coordinator just before the old one has stored its entry. The new
+//! one then prepares, and the entry holds a superseded ballot. That is safe because entries are
+//! moved, never copied: no two coordinators write under one ballot.
 
 use quick_cache::{Weighter, unsync::Cache};
 use simpledynamo_protocol::{
@@ -13,15 +13,15 @@ use simpledynamo_protocol::{
     register::proposer::Known,
 };
 
-/// Bytes of a node's caches together, about: some 100,000 keys of 100 B.
+/// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
 const KNOWN_BYTES: u64 = 32 * 1024 * 1024;
-/// Bytes of an entry beside key and value, about.
+/// The approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
 
 #[derive(Clone)]
 struct Weight;
 
-/// Weighed once: the cache asks often.
+/// Stores its size, because the cache asks for the weight often.
 #[derive(Clone)]
 struct Entry {
     known: Known,
@@ -43,19 +43,18 @@ impl Weighter<Key, Entry> for Weight {
     }
 }
 
-/// A bounded cache of [`Known`]; what was used longest ago goes first, about.
-pub(crate) struct KnownCache(Cache<Key, Entry, Weight>);
+/// An approximate LRU cache of [`Known`].
+pub(crate) struct ProposerCache(Cache<Key, Entry, Weight>);
 
-impl KnownCache {
-    /// An empty cache, one of so many of the node.
+impl ProposerCache {
+    /// A cache with the capacity for one of `count` shards.
     #[must_use]
-    pub(crate) fn one_of(count: usize) -> KnownCache {
+    pub(crate) fn one_of(count: usize) -> ProposerCache {
         let bytes = KNOWN_BYTES / count.max(1) as u64;
         let items = usize::try_from(bytes).unwrap_or(usize::MAX) / (2 * ENTRY_BYTES);
-        KnownCache(Cache::with_weighter(items, bytes, Weight))
+        ProposerCache(Cache::with_weighter(items, bytes, Weight))
     }
 
-    /// Remembers what the coordinator of `key` knew.
     pub(crate) fn put(&mut self, key: Key, known: Known) {
         if known.owned.is_some() || known.record.is_some() {
             let entry = Entry::new(&key, known);
@@ -63,7 +62,7 @@ impl KnownCache {
         }
     }
 
-    /// [Places](Key::place) the key, without hashing it if it is known.
+    /// Sets the key's [ring position](Key::place), without hashing if the key is cached.
     pub(crate) fn place(&self, key: &mut Key) {
         match self.0.peek(key) {
             Some(entry) => key.place_at(entry.prefix),
@@ -71,7 +70,7 @@ impl KnownCache {
         }
     }
 
-    /// Takes out what is known of `key`: a running coordinator knows better from then on.
+    /// Removes and returns the entry, which the key's new coordinator then owns.
     pub(crate) fn take(&mut self, key: &Key) -> Known {
         self.0.remove(key).map(|(_, entry)| entry.known).unwrap_or_default()
     }

@@ -1,11 +1,10 @@
-//! The coordinator of one key: carries out the key's requests, in order. It is an actor around
-//! [`Proposer`], which decides, and it has the key while the key is in use.
+//! Per-key coordinator: the actor that runs a key's consensus rounds, in request order.
 //!
-//! All its messages come from the router. What [`Proposer`] wants done goes to the own replica, to
-//! peers through the bridge, and back to the router.
+//! It wraps the state machine [`Proposer`]. All its messages come from the router, and the
+//! proposer's effects go to the local replica, the peers and the router.
 //!
-//! A coordinator has no timer of its own: its door sign tells the router when to wake it. An idle coordinator may get a
-//! request for another key. It then leaves what it knew in a cache, and is the coordinator of that key from then on.
+//! A coordinator has no timer: the router wakes it at the time in its `CoordinatorStatus`. An idle
+//! coordinator can be reassigned to another key, and then moves its state to the proposer cache.
 
 pub(crate) mod cache;
 mod shared;
@@ -15,11 +14,11 @@ use crate::{
     bridge::BridgeSender,
     common::{
         clock::Clock,
-        metrics::{Metrics, RoundWatch},
+        metrics::{Metrics, RoundClassifier},
     },
     flow::{Cause, Recorder},
-    messages::{Forget, FromNode, MessageBatcher, Repeat, Retire, Wake},
-    replica::Front,
+    messages::{Forget, FromNode, MessageBatcher, Resend, Retire, Wake},
+    replica::ReplicaHandle,
 };
 use actix::{Actor, ActorContext, Context, Handler};
 use simpledynamo_protocol::{
@@ -32,96 +31,86 @@ use simpledynamo_protocol::{
 };
 use std::{rc::Rc, sync::Arc};
 
-pub(crate) use shared::{CoordinatorShared, DoorSign};
-use trace::Story;
+pub(crate) use shared::{CoordinatorShared, CoordinatorStatus};
+use trace::RequestTracker;
 
-/// Whom a coordinator sends to, and what all coordinators of a node share.
+/// The dependencies that all coordinators of a shard share.
 pub struct CoordinatorDeps {
-    /// The node.
     pub me: NodeId,
-    /// Its clocks.
     pub clock: Clock,
-    /// The own router.
     pub router: MessageBatcher,
-    /// The own replica.
-    pub replica: Front,
-    /// The peers.
+    pub replica: ReplicaHandle,
     pub bridge: BridgeSender,
-    /// What the node counts.
     pub metrics: Arc<Metrics>,
-    /// Takes down what is done.
     pub recorder: Recorder,
 }
 
-/// The coordinator of one key.
 pub struct Coordinator {
     key: Key,
-    /// Shared by all keys, so that it stays in the processor's caches and takes no memory for each
-    /// key.
-    ways: Rc<CoordinatorDeps>,
-    office: Rc<CoordinatorShared>,
-    sign: Rc<DoorSign>,
-    /// `None` before the first request.
+    /// Shared, so that it stays in the CPU cache and costs no memory per key.
+    deps: Rc<CoordinatorDeps>,
+    shared: Rc<CoordinatorShared>,
+    status: Rc<CoordinatorStatus>,
     proposer: Option<Proposer>,
     effects: Effects,
-    /// When the clocks were read last.
+    /// The last clock reading.
     now: Now,
-    watch: RoundWatch,
-    story: Story,
+    watch: RoundClassifier,
+    requests: RequestTracker,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
 }
 
 impl Coordinator {
-    /// An actor that waits for a request on `key`.
     pub(crate) fn new(
         key: Key,
-        ways: Rc<CoordinatorDeps>,
-        office: Rc<CoordinatorShared>,
-        sign: Rc<DoorSign>,
+        deps: Rc<CoordinatorDeps>,
+        shared: Rc<CoordinatorShared>,
+        status: Rc<CoordinatorStatus>,
     ) -> Coordinator {
         Coordinator {
             key,
-            ways,
-            office,
-            sign,
+            deps,
+            shared,
+            status,
             proposer: None,
             effects: Effects::new(),
             now: Now::default(),
-            watch: RoundWatch::default(),
-            story: Story::default(),
+            watch: RoundClassifier::default(),
+            requests: RequestTracker::default(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
         }
     }
 
-    /// Becomes the coordinator of `key`, unless it is.
-    fn turn_to(&mut self, key: &Key) {
+    /// Becomes the coordinator of `key`, if it is not already.
+    fn switch_to(&mut self, key: &Key) {
         if self.proposer.is_some() && self.key == *key {
             return;
         }
         self.leave_key();
-        let (config, known, ask) = self.office.hand_out(key);
+        let (config, known, ask) = self.shared.proposer_parts(key);
         #[cfg(feature = "broken-rules")]
         self.tamper.begin(key.clone(), config.clone(), ask);
         let seed = ask.asker ^ ask.incarnation << 32 ^ u64::from(config.me.0) << 48;
         self.proposer = Some(Proposer::new(key.clone(), config, known, ask, seed));
-        (self.key, self.watch, self.story) = (key.clone(), RoundWatch::default(), Story::default());
+        (self.key, self.watch, self.requests) =
+            (key.clone(), RoundClassifier::default(), RequestTracker::default());
     }
 
     fn leave_key(&mut self) {
         if let Some(proposer) = self.proposer.take() {
             debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
-            self.office.known.borrow_mut().put(self.key.clone(), proposer.into_known());
+            self.shared.known.borrow_mut().put(self.key.clone(), proposer.into_known());
         }
     }
 
-    /// One step of the proposer, and its effects. A negative control may change what goes in and
-    /// comes out.
+    /// Runs one step of the proposer and executes its effects. A negative control may tamper with
+    /// the input and output.
     #[cfg(feature = "broken-rules")]
     fn step(&mut self, cause: Cause, step: impl FnOnce(&mut Proposer, &mut Effects)) {
         let Some(proposer) = &mut self.proposer else { return };
-        self.tamper.step(proposer, self.ways.clock.now(), &mut self.effects, step);
+        self.tamper.step(proposer, self.deps.clock.now(), &mut self.effects, step);
         self.carry_out(cause);
     }
 
@@ -132,22 +121,22 @@ impl Coordinator {
         self.carry_out(cause);
     }
 
-    /// The cause of whatever follows from a silence: the round that met it.
+    /// The current round, as the flow cause of timeouts and resends.
     fn of_round(&self) -> Cause {
-        let (id, at) = (self.story.round, self.ways.recorder.now());
+        let (id, at) = (self.requests.round, self.deps.recorder.now());
         Cause { id, at, keep: false }
     }
 
     /// Executes the effects of the state machine. `cause` is the message that led to them.
     fn carry_out(&mut self, cause: Cause) {
-        let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.ways;
+        let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.deps;
         let from = *me;
-        let mut cause = Cause { keep: self.story.keeps(cause), ..cause };
+        let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {
             self.watch.sent(*me, &effect, metrics);
             match effect {
                 Effect::Send { to, message } => {
-                    let origin = self.story.origin(cause, &message);
+                    let origin = self.requests.origin(cause, &message);
                     if to != from {
                         bridge.send(to, &message, origin);
                         continue;
@@ -156,22 +145,22 @@ impl Coordinator {
                         let cause = recorder.local(&answer, origin);
                         router.put(FromNode { from, message: answer, cause });
                     } else {
-                        let cause = recorder.ask_own(&message, origin);
+                        let cause = recorder.local_request(&message, origin);
                         replica.take(from, message, cause);
                     }
                 }
                 Effect::Begin { key, above } => replica.begin(key, above, cause),
-                // Only chains have listings wait.
+                // Only chains defer listings.
                 Effect::List { .. } => {}
                 Effect::Note(note) => {
                     let id = recorder.record(|record| {
                         trace::describe(record, note, from, &self.key, cause);
                     });
-                    // The effects after a decision are caused by it. A request that joins a round
-                    // changes nothing about the round.
+                    // A decision is the cause of the effects after it. A request that joins a round
+                    // is not.
                     match note {
                         Note::Serves { .. } => {}
-                        Note::Round { .. } => (cause.id, self.story.round) = (id, id),
+                        Note::Round { .. } => (cause.id, self.requests.round) = (id, id),
                         Note::Quorum { .. }
                         | Note::WriteBack
                         | Note::GivenUp { .. }
@@ -183,9 +172,9 @@ impl Coordinator {
             }
         }
         let next = self.proposer.as_ref().and_then(Proposer::next_wake);
-        self.sign.wake_at.set(next);
+        self.status.wake_at.set(next);
         if let Some(at) = next {
-            self.office.wake_by(at);
+            self.shared.wake_by(at);
         }
     }
 }
@@ -198,25 +187,25 @@ impl Handler<FromNode> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, take: FromNode, _: &mut Context<Self>) {
-        self.sign.unread.update(|unread| unread - 1);
+        self.status.unread.update(|unread| unread - 1);
         if let message::Message::Request(request) = &take.message {
-            self.turn_to(&request.key);
+            self.switch_to(&request.key);
         }
-        let receipt = self.ways.recorder.receipt(take.from, &take.message, take.cause);
+        let receipt = self.deps.recorder.receipt(take.from, &take.message, take.cause);
         let Some(proposer) = &mut self.proposer else {
-            return self.ways.recorder.taken_up(receipt);
+            return self.deps.recorder.finish_receipt(receipt);
         };
-        proposer.be_thrifty(self.office.calm.get());
+        proposer.be_thrifty(self.shared.calm.get());
         if matches!(take.message, message::Message::Request(_)) {
-            proposer.set_watermarks(self.office.watermarks.borrow().clone());
+            proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
         if proposer.needs_time(&take.message) {
-            self.now = self.ways.clock.now();
+            self.now = self.deps.clock.now();
         }
         let now = self.now;
         self.watch.heard(&take.message);
-        if self.ways.recorder.is_on() {
-            self.story.asked(&take.message, take.cause);
+        if self.deps.recorder.is_on() {
+            self.requests.asked(&take.message, take.cause);
         }
         #[cfg(feature = "broken-rules")]
         for (from, message) in self.tamper.incoming(take.from, take.message) {
@@ -224,7 +213,7 @@ impl Handler<FromNode> for Coordinator {
         }
         #[cfg(not(feature = "broken-rules"))]
         self.step(take.cause, |proposer, out| proposer.message(now, take.from, take.message, out));
-        self.ways.recorder.taken_up(receipt);
+        self.deps.recorder.finish_receipt(receipt);
     }
 }
 
@@ -232,15 +221,15 @@ impl Handler<Wake> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
-        let now = self.ways.clock.now();
+        let now = self.deps.clock.now();
         self.step(self.of_round(), |proposer, out| proposer.wake(now, out));
     }
 }
 
-impl Handler<Repeat> for Coordinator {
+impl Handler<Resend> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, Repeat(node): Repeat, _: &mut Context<Self>) {
+    fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
         self.step(self.of_round(), |proposer, out| proposer.repeat(node, out));
     }
 }

@@ -1,6 +1,6 @@
-//! A coordinator's flow records beside its messages: its decisions, and how long requests wait.
+//! Coordinator tracing: flow records for its decisions, and the time that requests spend in it.
 
-use crate::flow::{Actor, Cause, Draft, Event, Name, Origin};
+use crate::flow::{Actor, Cause, Draft, Event, Origin, RecordRef};
 use simpledynamo_protocol::{
     effect::Note,
     message::{Message, Request},
@@ -9,19 +9,19 @@ use simpledynamo_protocol::{
 };
 use smallvec::SmallVec;
 
-/// The requests at this coordinator, as far as flow records are on.
+/// The coordinator's unanswered requests. Empty if flow records are off.
 #[derive(Default)]
-pub(super) struct Story {
-    /// Nearly always one or none, which then needs no allocation.
+pub(super) struct RequestTracker {
+    /// Nearly always at most one, which needs no allocation.
     asked: SmallVec<[(OpId, u32, Cause); 1]>,
-    /// How many of them are always written to the files.
+    /// How many of them have the `keep` flag.
     kept: usize,
     /// The record of the latest round.
-    pub(super) round: Name,
+    pub(super) round: RecordRef,
 }
 
-impl Story {
-    /// A message came in. A request is remembered until it is answered.
+impl RequestTracker {
+    /// Tracks `message` until it is answered, if it is a request.
     pub(super) fn asked(&mut self, message: &Message, cause: Cause) {
         if let Message::Request(Request { op, attempt, .. }) = message {
             self.kept += usize::from(cause.keep);
@@ -29,14 +29,14 @@ impl Story {
         }
     }
 
-    /// Whether the records that follow from `cause` are always written to the files. A round serves
-    /// many requests, so that is so if it holds for any of them.
+    /// Whether the records caused by `cause` are written to disk. A round serves many requests, and
+    /// is kept if any of them is.
     pub(super) fn keeps(&self, cause: Cause) -> bool {
         cause.keep || self.kept > 0
     }
 
-    /// The origin of a message for its flow record. An answer has as its cause what settled it, and
-    /// as its duration the time since the request came in.
+    /// The origin of an outgoing message. For an answer, `handling` is the time since its request
+    /// arrived.
     pub(super) fn origin(&mut self, cause: Cause, message: &Message) -> Origin {
         let Message::Answer(answer) = message else { return cause.into() };
         let answered =
