@@ -1,26 +1,26 @@
-//! Anti-entropy: an actor around [`CatchUp`] and [`Sweep`].
+//! Anti-entropy: the actor that runs catch-up ([`CatchUp`]) and tombstone collection ([`Sweep`]).
 //!
-//! A pass starts with the node, when a peer says that messages for this node were dropped, when this
-//! node notices that it was stopped for a while, and every `PASS_EVERY`. Keys to repair are read
-//! through the router like a client's, at most
-//! [`REPAIRS_MAX`](simpledynamo_protocol::register::catchup::REPAIRS_MAX) at once.
+//! A pass runs at startup, when a peer reports dropped messages, after a stall or partition, and
+//! every `PASS_EVERY`. Keys that need repair are rewritten through the router, at most
+//! [`REPAIRS_MAX`](simpledynamo_protocol::register::catchup::REPAIRS_MAX) at a time.
 //!
-//! **Two figures** tell how far the copying is ([`Progress`]). `level` is for people: it is no longer true
-//! once anything may have been missed, until a pass that began later has found nothing missing.
-//! `caught_up` is for `accept-loss`: it is taken back by an absence only, not by every word that messages were missed.
-//! Where a range has no quorum, nodes suspect each other many times a second, and none would ever be level.
+//! [`Progress`] has two flags. `level` (in sync) is for operators: it is cleared whenever anything
+//! may have been missed, until a later pass finds nothing missing. `caught_up` is for
+//! `accept-loss`: only a stall, a partition or a nearly full disk clears it. That matters in a
+//! range without a quorum, where nodes suspect each other many times a second and are never in
+//! sync.
 
 use crate::{
     bridge::BridgeSender,
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, shards::Shards},
-    flow::{Actor as Part, Cause, Event, Recorder},
+    flow::{Actor as FlowActor, Cause, Event, Recorder},
     messages::{
         Completed, Execute, Forget, FromNode, Install, LocalGet, Progress, StartPass, Verdict,
-        WasAway,
+        WasDisconnected,
     },
     replica::Replica,
     storage::space::Space,
-    transaction::{Maker, Transactions},
+    transaction::{Initiator, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{
@@ -37,18 +37,18 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
-/// A pass is made so often even when nothing seems to be missing.
+/// The interval between passes when nothing is known to be missing.
 const PASS_EVERY: Duration = Duration::from_secs(30);
-/// How often time-outs are checked.
+/// How often timeouts are checked.
 const TICK: Duration = Duration::from_millis(50);
-/// A tick later than this means that the process was stopped: messages may have been missed.
+/// A longer gap between ticks means that the process was stalled and may have missed messages.
 const STOPPED_FOR: Duration = Duration::from_secs(1);
-/// How often the progress of a long pass is told.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+/// How often a long pass reports its progress.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// A transaction that stays at a key for this long is recovered. Its own router needs milliseconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 
-/// A repair has ended.
+/// A repair has finished.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 struct Repaired {
@@ -56,78 +56,67 @@ struct Repaired {
     ok: bool,
 }
 
-/// To whom sync speaks.
 pub struct AntiEntropyDeps {
-    /// The node.
     pub me: NodeId,
-    /// Its clocks.
     pub clock: Clock,
-    /// The own routers.
     pub routers: Shards<Recipient<Execute>>,
-    /// The own replica.
     pub replica: Addr<Replica>,
-    /// The membership table.
     pub membership: Recipient<Progress>,
-    /// The peers.
     pub bridge: BridgeSender,
-    /// What the node counts.
     pub metrics: Arc<Metrics>,
-    /// Takes down what is done.
     pub recorder: Recorder,
-    /// Room on the disk.
     pub space: Arc<Space>,
 }
 
-/// What the log says while passes go on for ever, as where a range has no quorum.
+/// Rate limits for the log, because passes repeat forever in a range without a quorum.
 #[derive(Default)]
-struct SyncLines {
+struct AntiEntropyLogs {
     progress: LogLimiter,
     level: LogLimiter,
-    stood_still: LogLimiter,
+    stalled: LogLimiter,
     learning: LogLimiter,
 }
 
-/// The anti-entropy of one node.
-pub struct Sync {
-    ways: AntiEntropyDeps,
+pub struct AntiEntropy {
+    deps: AntiEntropyDeps,
     catch_up: CatchUp,
     sweep: Option<Sweep>,
     transactions: Transactions,
-    /// Keys are kept by chains, which copy by themselves.
+    /// The cluster uses chains, which do their own catch-up.
     chains: bool,
-    /// Whether membership has let the node in.
+    /// Whether membership has admitted the node.
     entered: bool,
     learner: bool,
     level: bool,
     caught_up: bool,
-    /// The disk is nearly full: values that this node should hold are turned away.
+    /// The disk is nearly full, so this node refuses values that it should store.
     short: bool,
     copied: u64,
-    /// Of these, how many membership has been told of.
-    told: u64,
+    /// The value of `copied` in the last progress report.
+    reported: u64,
     last_tick: Time,
     last_pass: Time,
-    last_told: Time,
+    last_report: Time,
     steps: Vec<catchup::Step>,
-    lines: SyncLines,
+    logs: AntiEntropyLogs,
     #[cfg(feature = "broken-rules")]
     listings: crate::broken::Listings,
 }
 
-impl Sync {
-    /// Sync of one node; it rests until [`StartPass`].
+impl AntiEntropy {
+    /// The actor is idle until it receives [`StartPass`].
     #[must_use]
     pub fn new(
-        ways: AntiEntropyDeps,
+        deps: AntiEntropyDeps,
         catch_up: CatchUp,
         sweep: Option<Sweep>,
         chains: bool,
-    ) -> Sync {
-        let now = ways.clock.mono();
-        let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
-        Sync {
-            transactions: Transactions::new(ways.me, routers, clock, Maker::Recovery),
-            ways,
+    ) -> AntiEntropy {
+        let now = deps.clock.mono();
+        let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
+        AntiEntropy {
+            transactions: Transactions::new(deps.me, routers, clock, Initiator::Recovery),
+            deps,
             catch_up,
             sweep,
             chains,
@@ -137,22 +126,22 @@ impl Sync {
             caught_up: false,
             short: false,
             copied: 0,
-            told: 0,
+            reported: 0,
             last_tick: now,
             last_pass: now,
-            last_told: now,
+            last_report: now,
             steps: Vec::new(),
-            lines: SyncLines::default(),
+            logs: AntiEntropyLogs::default(),
             #[cfg(feature = "broken-rules")]
             listings: Default::default(),
         }
     }
 
     fn send(&self, to: NodeId, message: message::Message) {
-        if to == self.ways.me {
-            self.ways.replica.do_send(FromNode { from: to, message, cause: Cause::NONE });
+        if to == self.deps.me {
+            self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE });
         } else {
-            self.ways.bridge.send(to, &message, Cause::NONE);
+            self.deps.bridge.send(to, &message, Cause::NONE);
         }
     }
 
@@ -160,32 +149,32 @@ impl Sync {
         if self.chains {
             return;
         }
-        let now = self.ways.clock.mono();
+        let now = self.deps.clock.mono();
         self.last_pass = now;
-        self.ways.metrics.passes.increment();
+        self.deps.metrics.passes.increment();
         self.catch_up.start(now, &mut self.steps);
     }
 
-    /// Messages for this node were lost, and many of them if it was `away`: it is not level until it has looked.
-    fn missed_some(&mut self, away: bool) {
+    /// Marks the node as out of sync and starts a pass. `away` also clears `caught_up`.
+    fn mark_out_of_sync(&mut self, away: bool) {
         if self.chains || !self.entered {
             return;
         }
-        let told = (self.level, self.caught_up);
+        let before = (self.level, self.caught_up);
         self.level = false;
         self.caught_up &= !away;
-        if told != (self.level, self.caught_up) {
-            self.tell();
+        if before != (self.level, self.caught_up) {
+            self.report_progress();
         }
         self.start_pass();
     }
 
-    /// While the disk is nearly full this node turns values away, and copies none. Afterwards it looks for them.
-    fn heed_disk(&mut self) {
-        let short = self.ways.space.look().headroom.is_short();
+    /// Suspends copying while the disk is nearly full, and starts a pass whenever that changes.
+    fn check_disk(&mut self) {
+        let short = self.deps.space.look().headroom.is_short();
         if std::mem::replace(&mut self.short, short) != short {
             self.catch_up.spare_disk(short);
-            self.missed_some(true);
+            self.mark_out_of_sync(true);
         }
     }
 
@@ -195,57 +184,57 @@ impl Sync {
                 catchup::Step::Send { to, message } => self.send(to, message),
                 catchup::Step::Install { key, record } => {
                     self.copied += 1;
-                    self.ways.replica.do_send(Install { key, record });
+                    self.deps.replica.do_send(Install { key, record });
                 }
                 catchup::Step::Repair { key } => {
-                    self.ways.metrics.repairs.increment();
+                    self.deps.metrics.repairs.increment();
                     self.execute(key, Command::Rewrite, Some(ctx.address()));
                 }
-                catchup::Step::Level { copied, repaired } => self.levelled(copied, repaired),
+                catchup::Step::Level { copied, repaired } => self.pass_finished(copied, repaired),
             }
         }
-        let now = self.ways.clock.mono();
-        if self.copied > self.told && now.since(self.last_told) >= TELL_EVERY {
-            self.last_told = now;
+        let now = self.deps.clock.mono();
+        if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {
+            self.last_report = now;
             let copied = self.copied;
-            self.lines.progress.info(|| format!("catching up: {copied} records copied so far"));
-            self.tell();
+            self.logs.progress.info(|| format!("catching up: {copied} records copied so far"));
+            self.report_progress();
         }
     }
 
-    fn levelled(&mut self, copied: u64, repaired: u64) {
+    fn pass_finished(&mut self, copied: u64, repaired: u64) {
         if !self.caught_up || copied > 0 || repaired > 0 {
-            self.lines.level.info(|| {
+            self.logs.level.info(|| {
                 format!(
-                    "level with the other replicas: {copied} records copied, {repaired} repaired"
+                    "in sync with the other replicas: {copied} records copied, {repaired} repaired"
                 )
             });
         }
-        let me = self.ways.me;
-        self.ways.recorder.node_fact(Event::Level, me, |record| {
-            record.from(NodeId(0), Part::Sync);
+        let me = self.deps.me;
+        self.deps.recorder.node_event(Event::Level, me, |record| {
+            record.from(NodeId(0), FlowActor::Sync);
             record.bytes(copied);
         });
-        // Something was missed since this pass began: another one follows.
+        // If something was missed during this pass, another one is already scheduled.
         let current = self.catch_up.next_wake().is_none() && !self.short;
-        // A learner has looked at all of it, and votes from now on.
+        // A learner has now compared everything, and may vote.
         self.caught_up |= current || self.learner;
         self.level = current;
         self.learner = false;
-        self.tell();
+        self.report_progress();
     }
 
-    fn tell(&mut self) {
-        let Sync { level, caught_up, copied, .. } = *self;
-        self.told = copied;
-        self.ways.membership.do_send(Progress { level, caught_up, copied });
+    fn report_progress(&mut self) {
+        let AntiEntropy { level, caught_up, copied, .. } = *self;
+        self.reported = copied;
+        self.deps.membership.do_send(Progress { level, caught_up, copied });
     }
 
-    /// Has a key's coordinator do this; the end comes back as [`Repaired`] where it is wanted.
-    fn execute(&self, key: Key, command: Command, back: Option<Addr<Sync>>) {
+    /// Executes a command through the router. If `back` is set, it receives [`Repaired`].
+    fn execute(&self, key: Key, command: Command, back: Option<Addr<AntiEntropy>>) {
         let (reply, end) = oneshot::channel();
         let execute = Execute { key: key.clone(), command, keep: false, reply };
-        self.ways.routers.do_send(execute);
+        self.deps.routers.do_send(execute);
         let Some(back) = back else { return };
         actix::spawn(async move {
             let ok = matches!(end.await, Ok(Completed { verdict: Verdict::Reply(_), .. }));
@@ -254,27 +243,27 @@ impl Sync {
     }
 
     fn tick(&mut self, ctx: &mut Context<Self>) {
-        let now = self.ways.clock.now();
+        let now = self.deps.clock.now();
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
-        self.heed_disk();
+        self.check_disk();
         if !self.entered {
             return;
         }
         if gap > STOPPED_FOR && !self.chains {
             let gap = gap.as_millis();
-            let line = || format!("this process stood still for {gap} ms: comparing digests");
-            self.lines.stood_still.warn(line);
-            self.missed_some(true);
+            let line = || format!("this process stalled for {gap} ms: comparing digests");
+            self.logs.stalled.warn(line);
+            self.mark_out_of_sync(true);
         } else if !self.chains && now.mono.since(self.last_pass) >= PASS_EVERY {
             if self.learner {
-                self.lines.learning.warn(|| {
-                    "still copying what this node lost: both other replicas of each range must \
-                     answer and vote; where all have lost something, see dynamo accept-loss"
+                self.logs.learning.warn(|| {
+                    "still copying this node's lost data: both other replicas of each range must \
+                     answer and vote; if they have lost data too, see dynamo accept-loss"
                         .to_owned()
                 });
             }
-            // A pass that is asked for during another one says that something was missed, and the node is not level then.
+            // Starting a pass during another one would mark the node as out of sync.
             if self.catch_up.is_busy() {
                 self.last_pass = now.mono;
             } else {
@@ -300,7 +289,7 @@ impl Sync {
                 sweep::Step::Expire { key } => self.execute(key, Command::Exists, None),
                 sweep::Step::Recover { key } => {
                     actix::spawn(recover(
-                        self.ways.replica.clone(),
+                        self.deps.replica.clone(),
                         self.transactions.clone(),
                         key,
                     ));
@@ -312,28 +301,28 @@ impl Sync {
 
 /// Recovers the transactions that this node's row of a key shows now and after [`ABANDONED_AFTER`].
 async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -> Option<()> {
-    let held = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
-        Datum::Held(held) => Some(held),
+    let locked = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
+        Datum::Held(locked) => Some(locked),
         Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
     };
-    let before: BTreeSet<_> = held().await?.runs().collect();
+    let before: BTreeSet<_> = locked().await?.runs().collect();
     tokio::time::sleep(ABANDONED_AFTER).await;
-    let held = held().await?;
-    for run in held.runs().filter(|run| before.contains(run)) {
-        transactions.recover(&key, &held, run).await;
+    let locked = locked().await?;
+    for run in locked.runs().filter(|run| before.contains(run)) {
+        transactions.recover(&key, &locked, run).await;
     }
     Some(())
 }
 
-impl Actor for Sync {
+impl Actor for AntiEntropy {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        ctx.run_interval(TICK, Sync::tick);
+        ctx.run_interval(TICK, AntiEntropy::tick);
     }
 }
 
-impl Handler<StartPass> for Sync {
+impl Handler<StartPass> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, start: StartPass, ctx: &mut Context<Self>) {
@@ -345,22 +334,22 @@ impl Handler<StartPass> for Sync {
     }
 }
 
-impl Handler<WasAway> for Sync {
+impl Handler<WasDisconnected> for AntiEntropy {
     type Result = ();
 
-    fn handle(&mut self, _: WasAway, ctx: &mut Context<Self>) {
-        self.missed_some(true);
+    fn handle(&mut self, _: WasDisconnected, ctx: &mut Context<Self>) {
+        self.mark_out_of_sync(true);
         self.carry_out(ctx);
     }
 }
 
-impl Handler<FromNode> for Sync {
+impl Handler<FromNode> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, ctx: &mut Context<Self>) {
-        let now = self.ways.clock.now();
+        let now = self.deps.clock.now();
         match message {
-            message::Message::Missed(_) => self.missed_some(false),
+            message::Message::Missed(_) => self.mark_out_of_sync(false),
             message::Message::Listed(listed) if listed.ask.asker == askers::SWEEP => {
                 let mut steps = Vec::new();
                 if let Some(sweep) = &mut self.sweep {
@@ -370,7 +359,7 @@ impl Handler<FromNode> for Sync {
             }
             #[cfg(feature = "broken-rules")]
             message::Message::Listed(listed) => {
-                for (from, listed) in self.listings.incoming(self.ways.me, from, listed) {
+                for (from, listed) in self.listings.incoming(self.deps.me, from, listed) {
                     self.catch_up.message(now.mono, from, listed.into(), &mut self.steps);
                 }
             }
@@ -380,20 +369,20 @@ impl Handler<FromNode> for Sync {
     }
 }
 
-impl Handler<Forget> for Sync {
+impl Handler<Forget> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, Forget(node): Forget, ctx: &mut Context<Self>) {
-        self.catch_up.forget(self.ways.clock.mono(), node, &mut self.steps);
+        self.catch_up.forget(self.deps.clock.mono(), node, &mut self.steps);
         self.carry_out(ctx);
     }
 }
 
-impl Handler<Repaired> for Sync {
+impl Handler<Repaired> for AntiEntropy {
     type Result = ();
 
     fn handle(&mut self, Repaired { key, ok }: Repaired, ctx: &mut Context<Self>) {
-        self.catch_up.repaired(self.ways.clock.mono(), &key, ok, &mut self.steps);
+        self.catch_up.repaired(self.deps.clock.mono(), &key, ok, &mut self.steps);
         self.carry_out(ctx);
     }
 }

@@ -1,11 +1,11 @@
-//! What decides in the writer if the ring has chains: the state machine of all chains of this node.
+//! Chain replication in the writer thread: adapts [`Chain`] to [`ReplicaProtocol`].
 //!
-//! The state machine sees the store and the writes of the present batch. Its writes are in the commit of the batch, and
-//! its answers leave after that.
+//! The state machine sees the store plus the current batch's writes. Its own writes join that
+//! batch, and its answers are sent after the commit.
 //!
-//! Time-outs come as work, too, every [`TICK`]. All work carries the time at which it was handed
-//! in. After a standstill of the process or of the disk, time-outs wait until the messages that lie
-//! here unread have been read: such a silence says nothing about the other nodes.
+//! Timeouts are checked by a work item every [`TICK`], and all work carries its enqueue time. After
+//! a stall of the process or the disk, timeouts are suspended until the backlog has been read, so
+//! that a local stall is not blamed on other nodes.
 
 use super::{overlay::BatchRows, protocol::ReplicaProtocol};
 use simpledynamo_protocol::{
@@ -20,18 +20,18 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-use crate::messages::Part;
+use crate::messages::RoleChange;
 
-/// How often time-outs are checked.
+/// How often timeouts are checked.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
-/// A tick that is late by more than this means a standstill.
-const STOOD_STILL: Duration = Duration::from_millis(50);
+/// A longer gap between ticks counts as a stall.
+const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// Ticks after a standstill in which nothing times out.
+/// Ticks after a stall during which nothing times out.
 const UNREAD: u32 = 3;
 
-/// The chains of a node, in its writer.
+/// All chains of a node.
 pub struct Chains {
     chain: Chain,
     started: bool,
@@ -42,7 +42,6 @@ pub struct Chains {
 }
 
 impl Chains {
-    /// Around the state machine.
     #[must_use]
     pub fn new(chain: Chain) -> Chains {
         Chains {
@@ -55,14 +54,13 @@ impl Chains {
         }
     }
 
-    /// Comes before the first message, which may be a write.
+    /// Must run before the first message, which may be a write.
     fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if !std::mem::replace(&mut self.started, true) {
             self.act(now, rows, out, Chain::start);
         }
     }
 
-    /// One step of the state machine.
     fn act(
         &mut self,
         now: Now,
@@ -101,10 +99,10 @@ impl ReplicaProtocol for Chains {
         self.chain.message(now, from, message, rows, out);
     }
 
-    fn part(&mut self, now: Now, part: Part, out: &mut Effects) {
-        match part {
-            Part::Learn { ceiling, again } => self.chain.learn(now.mono, ceiling, again, out),
-            Part::Vote => self.chain.vote(out),
+    fn change_role(&mut self, now: Now, change: RoleChange, out: &mut Effects) {
+        match change {
+            RoleChange::Learn { ceiling, again } => self.chain.learn(now.mono, ceiling, again, out),
+            RoleChange::Vote => self.chain.vote(out),
         }
     }
 
@@ -113,7 +111,7 @@ impl ReplicaProtocol for Chains {
         let gap = now.mono.since(self.last_tick);
         self.last_tick = now.mono;
         self.start(now, &mut *rows, out);
-        if gap > STOOD_STILL {
+        if gap > STALL_THRESHOLD {
             self.unread = UNREAD;
         } else if self.unread > 0 {
             self.unread -= 1;
@@ -159,22 +157,22 @@ impl ReplicaProtocol for Chains {
         self.chain.ceiling()
     }
 
-    /// Every member holds a tombstone before it is old, so a missing one was removed.
+    /// Every member stores a tombstone before it can be collected, so a missing one was removed.
     fn absent_floor(&self) -> u64 {
         u64::MAX
     }
 
-    /// The node must vote, because before it has learned its seats they may say more than it holds. For a scan it must
-    /// be the tail.
+    /// The node must be a voter, because a learner's member states may claim more than it holds.
+    /// For a scan it must also be the tail.
     fn votes(&self, range: RangeId, ask: Ask) -> bool {
         if self.chain.standing() != VoterState::Voter {
             return false;
         }
-        let seat = self.chain.seat(range).filter(|seat| seat.is_level(self.chain.me()));
-        let tail = |seat: &&simpledynamo_protocol::ring::chain_config::MemberState| {
-            ask.asker != askers::SCAN || seat.config.tail() == Some(self.chain.me())
+        let member = self.chain.seat(range).filter(|member| member.is_level(self.chain.me()));
+        let tail = |member: &&simpledynamo_protocol::ring::chain_config::MemberState| {
+            ask.asker != askers::SCAN || member.config.tail() == Some(self.chain.me())
         };
-        seat.filter(tail).is_some()
+        member.filter(tail).is_some()
     }
 
     fn is_level(&self) -> Option<bool> {
@@ -182,8 +180,7 @@ impl ReplicaProtocol for Chains {
     }
 }
 
-/// Whether a client waits for the answer, as for a read. Then a tail answers only after its epoch
-/// was confirmed.
+/// Whether a client waits for the answer. As for a read, the tail then confirms its epoch first.
 fn waits_for_the_epoch(message: &Message) -> bool {
     match message {
         Message::AskDigests(AskDigests { ask, .. }) | Message::AskList(AskList { ask, .. }) => {
@@ -193,12 +190,12 @@ fn waits_for_the_epoch(message: &Message) -> bool {
     }
 }
 
-/// Whether a message that this node's chains send to the node itself goes back to the writer. A request does: who sends it on
-/// has found that this node decides it.
+/// Whether a message from this node's chains to this node goes back to the writer. A request does,
+/// because it was forwarded to this node for a decision.
 pub(super) fn is_own(message: &Message) -> bool {
     match message {
         Message::Request(_) => true,
-        // The writer has said it; it is for the routers.
+        // It comes from the writer, and is meant for the routers.
         Message::Announce(_) => false,
         message => message.receiver() == Actor::Replica,
     }
@@ -214,7 +211,7 @@ mod tests {
     };
 
     #[test]
-    fn listings_of_kept_seats_count_once_the_node_votes() {
+    fn listings_count_only_once_the_node_votes() {
         let me = NodeId(5554);
         let ring = Ring::new([me, NodeId(5556), NodeId(5558)], 3);
         let kept = Kept::first(&ring, me);

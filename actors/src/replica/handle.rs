@@ -1,13 +1,13 @@
-//! The part of a replica that is called directly, not through its mailbox. It answers queries at
-//! once, and puts everything else in the writer's queue.
+//! Replica handle: direct calls into the replica, bypassing its mailbox. Queries are answered
+//! immediately, and all other work goes to the writer's queue.
 //!
-//! The router, the coordinators and the bridge of the same thread call it. The actor
-//! [`super::Replica`] around it is for other threads, for the writer's results, and for membership,
-//! sync and scan, whose requests must stay in order.
+//! The router, coordinators and bridge of the same thread use the handle. The actor
+//! [`super::Replica`] serves other threads, the writer's results, and the requests of membership,
+//! anti-entropy and scans, which must stay in order.
 
 use super::{
-    Locals, Out, chain,
-    queue::{Queue, Turned, Work},
+    LocalRecipients, PendingAnswer, chain,
+    queue::{Queue, RejectedWork, Work},
     waited,
 };
 use crate::{
@@ -24,24 +24,23 @@ use simpledynamo_protocol::{
 };
 use std::{cell::RefCell, rc::Rc, sync::Arc};
 
-/// The replica of one thread; cheap to clone.
+/// One thread's access to the replica. Cheap to clone.
 #[derive(Clone)]
-pub struct Front(Rc<Inner>);
+pub struct ReplicaHandle(Rc<Inner>);
 
 struct Inner {
     me: NodeId,
     store: Arc<CachedStore<Arc<dyn Store>>>,
-    /// `None` once no more work is taken.
+    /// `None` after [`ReplicaHandle::close`].
     queue: RefCell<Option<Queue>>,
-    /// Whether the ring has chains.
+    /// Whether the cluster uses chain replication.
     chains: bool,
     bridge: BridgeSender,
-    locals: Locals,
+    locals: LocalRecipients,
     fatal: Fatal,
 }
 
-impl Front {
-    /// Over `store`; `queue` leads to its writer.
+impl ReplicaHandle {
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -49,66 +48,64 @@ impl Front {
         queue: Queue,
         chains: bool,
         bridge: BridgeSender,
-        locals: Locals,
+        locals: LocalRecipients,
         fatal: Fatal,
-    ) -> Front {
+    ) -> ReplicaHandle {
         let queue = RefCell::new(Some(queue));
-        Front(Rc::new(Inner { me, store, queue, chains, bridge, locals, fatal }))
+        ReplicaHandle(Rc::new(Inner { me, store, queue, chains, bridge, locals, fatal }))
     }
 
-    /// A message of the register, of chains, of catch-up or of a scan.
+    /// Handles a protocol message from a coordinator, a chain, anti-entropy or a scan.
     pub fn take(&self, from: NodeId, message: Message, cause: Cause) {
         match message {
             Message::Query(query) => {
                 if let Some(out) = self.query(from, &query, cause) {
-                    self.let_out(out);
+                    self.send_answer(out);
                 }
             }
             message => self.enqueue(Work::Message { from, message, cause }),
         }
     }
 
-    /// Asks for a new ballot and this replica's promise of it. For the coordinators of the same
-    /// node.
+    /// Requests a new ballot and this replica's promise for it. For local coordinators only.
     pub fn begin(&self, key: Key, above: u64, cause: Cause) {
         self.enqueue(Work::Begin { key, above, cause });
     }
 
-    /// Answers a query of the node's own router. Also returns the cause for flow records.
+    /// Answers a query of the local router. Also returns the cause for flow records.
     pub fn query_of_own(&self, query: &Query, cause: Cause) -> Option<(Message, Cause)> {
-        let Out { message, origin, .. } = self.query(self.0.me, query, cause)?;
+        let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, cause)?;
         let cause = self.0.locals.recorder.local(&message, origin);
         Some((message, cause))
     }
 
-    /// Answers a query at once, because the store shows durable records only. `None`: this replica
-    /// takes no more work, or its store has failed.
-    fn query(&self, from: NodeId, query: &Query, cause: Cause) -> Option<Out> {
+    /// Answers without the writer, which is safe because the store shows only durable records.
+    /// `None` if the replica is closed or its store has failed.
+    fn query(&self, from: NodeId, query: &Query, cause: Cause) -> Option<PendingAnswer> {
         let votes = self.0.queue.borrow().as_ref().map(Queue::votes)?;
         if !votes {
-            // The asker must not wait for a replica that is still copying.
+            // Refuse explicitly, so that the caller does not wait for a learner.
             let (key, round) = (query.key.clone(), Round::Query(query.ask));
             let message = NoVote { key, round, reason: Reason::Learning }.into();
-            return Some(Out { to: from, message, origin: Origin::from(cause) });
+            return Some(PendingAnswer { to: from, message, origin: Origin::from(cause) });
         }
         let queue = waited(cause.at, self.0.locals.recorder.now());
         let origin = Origin { cause, queue, handling: 0 };
         let message = Acceptor::answer_to(query, self.stored(&query.key)?.as_ref()).into();
-        Some(Out { to: from, message, origin })
+        Some(PendingAnswer { to: from, message, origin })
     }
 
-    /// The durable record of a key, for people.
+    /// The durable record of a key, for inspection.
     pub(super) fn read(&self, key: &Key) -> Option<Record> {
         self.stored(key)?
     }
 
-    /// What is stored of a key. `None`: the store has failed, which ends the node.
+    /// `None` if the store has failed, which stops the node.
     fn stored(&self, key: &Key) -> Option<Cached> {
         self.0.store.read(key).map_err(|error| self.0.fatal.store(&error)).ok()
     }
 
-    /// An answer leaves.
-    pub(super) fn let_out(&self, Out { to, message, origin }: Out) {
+    pub(super) fn send_answer(&self, PendingAnswer { to, message, origin }: PendingAnswer) {
         let Inner { me, chains, bridge, locals, .. } = &*self.0;
         if to != *me {
             bridge.send(to, &message, origin);
@@ -120,34 +117,34 @@ impl Front {
             return self.enqueue(Work::Message { from, message, cause });
         }
         let receiver = message.receiver();
-        let told = FromNode { from, message, cause };
+        let delivery = FromNode { from, message, cause };
         match receiver {
-            Actor::Sync => locals.sync.do_send(told),
-            Actor::Scan => locals.scan.do_send(told),
-            _ => locals.routers.tell(told),
+            Actor::Sync => locals.anti_entropy.do_send(delivery),
+            Actor::Scan => locals.scan.do_send(delivery),
+            _ => locals.routers.deliver(delivery),
         }
     }
 
-    /// Adds work for the writer. If its queue is full, the round goes on without this replica.
+    /// Queues work for the writer. If the queue is full, the round continues without this replica.
     pub(super) fn enqueue(&self, work: Work) {
         let pushed = self.0.queue.borrow().as_ref().map_or(Ok(()), |queue| queue.push(work));
-        let Err(turned) = pushed else { return };
-        let Turned { work, reason } = *turned;
+        let Err(result) = pushed else { return };
+        let RejectedWork { work, reason } = *result;
         let origin = Origin::from(work.cause());
         if let Some((to, message)) = no_vote(self.0.me, &work, reason) {
-            self.let_out(Out { to, message, origin });
+            self.send_answer(PendingAnswer { to, message, origin });
         }
     }
 
-    /// Adds work that must not be lost. Returns the work if it must wait.
-    pub(super) fn enqueue_surely(&self, work: Work) -> Option<Work> {
+    /// Queues work that must not be lost. Returns the work if the caller must retry it.
+    pub(super) fn enqueue_reliably(&self, work: Work) -> Option<Work> {
         match self.0.queue.borrow().as_ref() {
-            Some(queue) => queue.push_surely(work).err().map(|turned| turned.work),
+            Some(queue) => queue.push_reliably(work).err().map(|result| result.work),
             None => Some(work),
         }
     }
 
-    /// Takes no more work from any clone.
+    /// Stops accepting work, in all clones.
     pub(super) fn close(&self) {
         self.0.queue.take();
     }
@@ -156,7 +153,7 @@ impl Front {
         self.0.chains
     }
 
-    pub(super) fn locals(&self) -> &Locals {
+    pub(super) fn locals(&self) -> &LocalRecipients {
         &self.0.locals
     }
 
@@ -169,7 +166,7 @@ impl Front {
     }
 }
 
-/// The message that tells the sender that this replica does not vote in its round.
+/// The `NoVote` answer to rejected work, and its recipient.
 fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)> {
     let (to, key, round) = match work {
         Work::Begin { key, .. } => (me, key, Round::Begin),
@@ -179,9 +176,9 @@ fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)>
             _ => return None,
         },
         Work::Install { .. }
-        | Work::Part { .. }
+        | Work::RoleChange { .. }
         | Work::Tick
-        | Work::Repeat(_)
+        | Work::Resend(_)
         | Work::Forget { .. } => return None,
     };
     Some((to, NoVote { key: key.clone(), round, reason }.into()))

@@ -1,4 +1,4 @@
-//! Answers to catch-up and scans: digests, rows, records.
+//! Listings: the digests, rows and records that anti-entropy and scans request.
 
 use crate::{
     messages::LocalRows,
@@ -13,14 +13,14 @@ use simpledynamo_protocol::{
 };
 use std::ops::ControlFlow;
 
-/// Bytes of records in one answer. The first record is sent whatever its size: it fits in a frame.
+/// Bytes of records per answer. The first record is sent whatever its size.
 const RECORDS_BYTES_MAX: usize = 512 * 1024;
-/// Rows in one answer, whatever is asked.
+/// The most rows per answer, whatever the request asks for.
 const ROWS_MAX: u32 = 4_096;
-/// Bytes of keys in one answer.
+/// Bytes of keys per answer.
 const KEYS_BYTES_MAX: usize = 512 * 1024;
 
-/// The digests of a range, or the number of its keys for a scan. `None`: there is no such range.
+/// The digests of a range, or its key counts for a scan. `None` if the range is unknown.
 pub(super) fn digests(
     digests: &Digests,
     ask: &AskDigests,
@@ -58,7 +58,7 @@ pub(super) fn list<S: Store>(
     Ok(Listed { ask: ask.ask, rows, next, votes, absent_floor }.into())
 }
 
-/// The records of some keys, as many as fit.
+/// The records of the requested keys, as many as fit in one answer.
 pub(super) fn fetch<S: Store>(store: &CachedStore<S>, ask: &Fetch) -> Result<Message, StoreError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
     for key in &ask.keys {
@@ -86,7 +86,7 @@ pub(super) fn local_page<S: Store>(
     Ok(LocalRows { rows: page.rows, next: page.next })
 }
 
-/// Rows of one page. All rows with the same prefix are on the same page.
+/// One page of rows. Rows with the same position prefix are never split across pages.
 struct Page<T> {
     rows: Vec<T>,
     most: usize,

@@ -1,25 +1,15 @@
-//! The replica of this node: what it stores of every key, and how it answers for it.
+//! Replica: the actor that owns this node's copy of the data.
 //!
-//! Coordinators, catch-up and scans of all nodes send their questions here. A query is answered at
-//! once from the store, which shows durable records only. Everything that may change something goes
-//! to the writer thread (`writer`). Its answers leave when the change is durable. So a disk that
-//! stalls delays writes and nothing else.
+//! It answers the coordinators, anti-entropy and scans of all nodes. Queries are answered
+//! immediately from the store, which shows only durable records. Anything that may write goes
+//! through the `queue` to the `writer` thread, and is answered once the change is durable. A
+//! stalled disk therefore delays only writes.
 //!
-//! If the writer's queue is full, the answer is [`NoVote`](message::NoVote), at once: the round
-//! goes on with the other replicas.
+//! If the queue is full, the replica answers [`NoVote`](message::NoVote) immediately, and the round
+//! continues with the other replicas.
 //!
-//! | module | what it does |
-//! |---|---|
-//! | `front` | takes messages by a call, without a mailbox; one for each shard |
-//! | `queue` | the work that waits for the writer |
-//! | `writer` | decides with the acceptor, commits to the store, lets the answers out |
-//! | `overlay` | the writes of a batch before their commit |
-//! | `chain` | takes the acceptor's place if the ring has chains |
-//! | `inventory` | reads the whole store at a start |
-//! | `listing` | answers with digests, rows and records, for catch-up and scans |
-//!
-//! The actor [`Replica`] is for other threads, for the writer's results, and for what must stay in
-//! order.
+//! Callers on the same thread use a [`ReplicaHandle`]. The actor [`Replica`] serves other threads,
+//! the writer's results, and messages that must stay in order.
 
 pub mod anti_entropy;
 mod chain;
@@ -34,17 +24,17 @@ pub mod watchers;
 mod writer;
 
 pub use chain::Chains;
-pub use handle::Front;
+pub use handle::ReplicaHandle;
 pub use protocol::ReplicaProtocol;
 pub use queue::{Queue, Shared, Work};
-pub use writer::{Watch, Writer};
+pub use writer::{Writer, WriterDeps};
 
 use crate::{
-    common::shards::{Pace, Shards},
+    common::shards::{Shards, YieldCounter},
     flow::{Origin, Recorder},
     messages::{
-        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, MessageBatcher, Part, Progress,
-        Repeat,
+        Forget, FromNode, Install, LocalGet, LocalPage, LocalRows, MessageBatcher, Progress,
+        Resend, RoleChange,
     },
 };
 use actix::{
@@ -56,88 +46,77 @@ use tokio::sync::oneshot;
 
 /// An answer that waits for its commit.
 #[derive(Debug)]
-pub struct Out {
-    /// To whom.
+pub struct PendingAnswer {
     pub to: NodeId,
-    /// What.
     pub message: message::Message,
-    /// For flow records.
     pub origin: Origin,
 }
 
-/// Writer thread → replica: durable; let these out.
+/// Writer thread → replica: a batch is durable, so its answers may be sent.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Committed {
-    /// The answers, in order.
-    pub out: Vec<Out>,
-    /// With chains: whether this node votes and holds everything that is committed in all its
-    /// ranges.
+    pub out: Vec<PendingAnswer>,
+    /// With chains: whether this node votes and is in sync in all its ranges.
     pub level: Option<bool>,
 }
 
-/// Stopper → replica: take no more work. The writer ends when the queue is empty.
+/// Stopper → replica: accept no more work. The writer exits when its queue is empty.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Close;
 
-/// Where the replica's own answers go inside the node.
+/// The local actors that receive the replica's answers.
 #[derive(Clone)]
-pub struct Locals {
-    /// Answers to coordinators.
+pub struct LocalRecipients {
     pub routers: Shards<MessageBatcher>,
-    /// Answers to catch-up and sweep.
-    pub sync: Recipient<FromNode>,
-    /// Answers to scans.
+    pub anti_entropy: Recipient<FromNode>,
     pub scan: Recipient<FromNode>,
-    /// Where it is told how far this node is.
     pub membership: Recipient<Progress>,
-    /// Takes down what comes and goes.
     pub recorder: Recorder,
 }
 
-/// The replica store of one node.
 pub struct Replica {
-    front: Front,
-    /// `None` with quorums. With chains: whether this replica is level.
+    handle: ReplicaHandle,
+    /// With chains, whether this replica is in sync. `None` with quorums.
     level: Option<bool>,
     overflow: VecDeque<Work>,
-    pace: Pace,
+    yields: YieldCounter,
 }
 
 impl Replica {
-    /// The actor around `front`. With chains it also has the writer check their time-outs.
+    /// With chains, the actor also sends the writer its timeout ticks.
     #[must_use]
-    pub fn new(front: Front) -> Replica {
-        let level = front.has_chains().then_some(false);
-        Replica { front, level, overflow: VecDeque::new(), pace: Pace::default() }
+    pub fn new(handle: ReplicaHandle) -> Replica {
+        let level = handle.has_chains().then_some(false);
+        Replica { handle, level, overflow: VecDeque::new(), yields: YieldCounter::default() }
     }
 
-    /// The same where it gets messages of other threads.
+    /// Makes the actor yield regularly, because other threads fill its mailbox.
     #[must_use]
-    pub(crate) fn apart(mut self) -> Replica {
-        self.pace = Pace::of(true);
+    pub(crate) fn on_worker(mut self) -> Replica {
+        self.yields = YieldCounter::of(true);
         self
     }
 
-    /// Adds work that must not be lost, in its order. If the queue is full, the work waits in
-    /// `overflow`. There is never much of it, because catch-up lists through the same queue before
-    /// it fetches more.
-    fn enqueue_surely(&mut self, work: Work) {
+    /// Queues work that must not be lost, in order. If the queue is full, the work waits in
+    /// `overflow`. That stays small, because anti-entropy lists through the same queue before it
+    /// fetches more.
+    fn enqueue_reliably(&mut self, work: Work) {
         self.overflow.push_back(work);
         self.drain_overflow();
     }
 
     fn drain_overflow(&mut self) {
         while let Some(work) = self.overflow.pop_front() {
-            if let Some(work) = self.front.enqueue_surely(work) {
+            if let Some(work) = self.handle.enqueue_reliably(work) {
                 return self.overflow.push_front(work);
             }
         }
     }
 }
 
-/// Microseconds from one time to another, as a record holds them.
+/// The microseconds between two timestamps, saturated for a flow record.
 fn waited(from: u64, to: u64) -> u32 {
     u32::try_from(to.saturating_sub(from)).unwrap_or(u32::MAX)
 }
@@ -147,7 +126,7 @@ impl Actor for Replica {
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         if self.level.is_some() {
-            ctx.run_interval(chain::TICK, |replica, _| replica.front.enqueue(Work::Tick));
+            ctx.run_interval(chain::TICK, |replica, _| replica.handle.enqueue(Work::Tick));
         }
     }
 }
@@ -157,21 +136,21 @@ impl Handler<Forget> for Replica {
 
     fn handle(&mut self, Forget(node): Forget, _: &mut Context<Self>) -> Self::Result {
         let (done, forgotten) = oneshot::channel();
-        self.enqueue_surely(Work::Forget { node, done });
+        self.enqueue_reliably(Work::Forget { node, done });
         Box::pin(async move {
-            // `Err`: the writer has ended, so no vote counts any more.
+            // `Err`: the writer has exited, so no vote counts anymore.
             let _ = forgotten.await;
         })
     }
 }
 
-impl Handler<Repeat> for Replica {
+impl Handler<Resend> for Replica {
     type Result = ();
 
-    fn handle(&mut self, Repeat(node): Repeat, _: &mut Context<Self>) {
-        // With quorums the coordinators ask again.
-        if self.front.has_chains() {
-            self.front.enqueue(Work::Repeat(node));
+    fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
+        // With quorums, the coordinators resend.
+        if self.handle.has_chains() {
+            self.handle.enqueue(Work::Resend(node));
         }
     }
 }
@@ -181,9 +160,9 @@ impl Handler<FromNode> for Replica {
 
     fn handle(&mut self, ask: FromNode, ctx: &mut Context<Self>) {
         let FromNode { from, message, cause } = ask;
-        self.pace.keep(ctx);
-        self.front.locals().recorder.turn_apart();
-        self.front.take(from, message, cause);
+        self.yields.count(ctx);
+        self.handle.locals().recorder.turn_if_worker();
+        self.handle.take(from, message, cause);
     }
 }
 
@@ -191,17 +170,17 @@ impl Handler<Install> for Replica {
     type Result = ();
 
     fn handle(&mut self, Install { key, record }: Install, _: &mut Context<Self>) {
-        self.enqueue_surely(Work::Install { key, record });
+        self.enqueue_reliably(Work::Install { key, record });
     }
 }
 
-impl Handler<Part> for Replica {
+impl Handler<RoleChange> for Replica {
     type Result = ResponseFuture<bool>;
 
-    fn handle(&mut self, part: Part, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, change: RoleChange, _: &mut Context<Self>) -> Self::Result {
         let (done, durable) = oneshot::channel();
-        self.enqueue_surely(Work::Part { part, done });
-        // `Err`: the writer has ended before the commit, or with it.
+        self.enqueue_reliably(Work::RoleChange { change, done });
+        // `Err`: the writer exited before the change was durable.
         Box::pin(async move { durable.await.is_ok() })
     }
 }
@@ -210,7 +189,7 @@ impl Handler<Committed> for Replica {
     type Result = ();
 
     fn handle(&mut self, committed: Committed, _: &mut Context<Self>) {
-        let Locals { recorder, membership, .. } = self.front.locals();
+        let LocalRecipients { recorder, membership, .. } = self.handle.locals();
         recorder.turn();
         if let Some(level) = committed.level.filter(|_| committed.level != self.level) {
             self.level = Some(level);
@@ -218,7 +197,7 @@ impl Handler<Committed> for Replica {
         }
         self.drain_overflow();
         for out in committed.out {
-            self.front.let_out(out);
+            self.handle.send_answer(out);
         }
     }
 }
@@ -227,7 +206,7 @@ impl Handler<LocalGet> for Replica {
     type Result = Option<Record>;
 
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
-        self.front.read(&key)
+        self.handle.read(&key)
     }
 }
 
@@ -235,9 +214,9 @@ impl Handler<LocalPage> for Replica {
     type Result = MessageResult<LocalPage>;
 
     fn handle(&mut self, page: LocalPage, _: &mut Context<Self>) -> Self::Result {
-        let rows = listing::local_page(self.front.store(), page.from, page.rows);
+        let rows = listing::local_page(self.handle.store(), page.from, page.rows);
         MessageResult(rows.unwrap_or_else(|error| {
-            self.front.fatal().store(&error);
+            self.handle.fatal().store(&error);
             LocalRows::default()
         }))
     }
@@ -247,6 +226,6 @@ impl Handler<Close> for Replica {
     type Result = ();
 
     fn handle(&mut self, _: Close, _: &mut Context<Self>) {
-        self.front.close();
+        self.handle.close();
     }
 }

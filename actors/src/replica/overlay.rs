@@ -1,7 +1,7 @@
-//! The writes of a batch before their commit, and the rows as the next decision of that batch must see them.
+//! Batch overlay: the uncommitted writes of a batch, which later operations of the batch must see.
 
 use crate::{
-    common::maps::QuickMap,
+    common::maps::FastMap,
     storage::{CachedStore, Store, StoreError},
 };
 use simpledynamo_protocol::{
@@ -10,48 +10,47 @@ use simpledynamo_protocol::{
 };
 use std::{collections::hash_map::Entry, sync::Arc};
 
-/// Bytes of the records that one batch reads and makes: a small request may be for a large record.
+/// Limit on the records that one batch reads and writes. A small request may touch a large record.
 const OVERLAY_BYTES: usize = 32 << 20;
 
-/// The writes of one batch.
 #[derive(Default)]
 pub(super) struct Overlay {
-    /// In order. Their keys are [placed](Key::place).
+    /// In order. Their keys have their [ring position](Key::place) set.
     writes: Vec<Write>,
     /// Each key that the batch has read or written.
-    rows: QuickMap<Key, TouchedRow>,
+    rows: FastMap<Key, TouchedRow>,
     bytes: usize,
 }
 
 struct TouchedRow {
     /// [`Key::prefix`].
     prefix: u64,
-    /// Before the batch.
+    /// The record before the batch.
     old: Option<Record>,
-    /// Which of the writes is the key's last.
+    /// The index of the key's last write.
     written: Option<usize>,
 }
 
 impl TouchedRow {
-    /// The key's row. It is read from the store if the batch has not met it yet.
+    /// The key's row, which is read from the store on first use.
     fn of<'a>(
         key: &Key,
-        rows: &'a mut QuickMap<Key, TouchedRow>,
+        rows: &'a mut FastMap<Key, TouchedRow>,
         bytes: &mut usize,
         store: &CachedStore<Arc<dyn Store>>,
     ) -> Result<&'a mut TouchedRow, StoreError> {
         match rows.entry(key.clone()) {
             Entry::Occupied(row) => Ok(row.into_mut()),
-            Entry::Vacant(place) => {
+            Entry::Vacant(entry) => {
                 let (old, prefix) = store.read_with_prefix(key)?;
                 *bytes += old.as_ref().map_or(0, Record::bytes);
-                Ok(place.insert(TouchedRow { prefix, old, written: None }))
+                Ok(entry.insert(TouchedRow { prefix, old, written: None }))
             }
         }
     }
 }
 
-/// The key of a write, and what the write leaves there.
+/// The key of a write, and its record after the write.
 fn left_by(write: &Write) -> Option<(&Key, Option<&Record>)> {
     match write {
         Write::Put(key, record) => Some((key, Some(record))),
@@ -63,7 +62,6 @@ fn left_by(write: &Write) -> Option<(&Key, Option<&Record>)> {
 }
 
 impl Overlay {
-    /// All writes, in order.
     pub(super) fn writes(&self) -> &[Write] {
         &self.writes
     }
@@ -73,7 +71,6 @@ impl Overlay {
         self.bytes >= OVERLAY_BYTES
     }
 
-    /// Adds a write.
     pub(super) fn add(
         &mut self,
         mut write: Write,
@@ -99,7 +96,6 @@ impl Overlay {
         })
     }
 
-    /// Begins the next batch.
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.rows.clear();
@@ -107,7 +103,7 @@ impl Overlay {
     }
 }
 
-/// The stored rows with the changes of the present batch.
+/// A view of the store with the current batch's writes applied.
 pub struct BatchRows<'a> {
     pub(super) overlay: &'a mut Overlay,
     pub(super) store: &'a CachedStore<Arc<dyn Store>>,
@@ -115,10 +111,12 @@ pub struct BatchRows<'a> {
 }
 
 impl BatchRows<'_> {
-    /// What the key holds. Where the store fails, the writer ends before anything that follows is let out.
+    /// If the store fails, this returns `None` and sets `failed`. The writer then exits without
+    /// sending any answer.
     pub(super) fn read(&mut self, key: &Key) -> Option<&Record> {
         if self.overlay.is_full() {
-            // One step may read any number of rows: a tail answers all reads that are confirmed.
+            // One step may read any number of rows, because a tail answers all confirmed reads
+            // together.
             self.overlay.rows.retain(|_, row| row.written.is_some());
         }
         let Overlay { writes, rows, bytes } = self.overlay;
@@ -142,7 +140,7 @@ mod tests {
     use simpledynamo_protocol::record::Datum;
 
     #[test]
-    fn a_full_overlay_lets_go_of_what_was_read_and_keeps_what_was_written() {
+    fn a_full_overlay_evicts_read_rows_and_keeps_written_rows() {
         let store: Arc<dyn Store> = Arc::new(VolatileStore::default());
         let store = CachedStore::new(store, RecordCache::new(0));
         let datum = Datum::Live { value: vec![0; OVERLAY_BYTES / 8].into(), expires_at: None };

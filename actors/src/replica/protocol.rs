@@ -1,9 +1,10 @@
-//! What decides in the writer thread, whatever the strategy: the acceptor of every key's register, or the chains.
+//! Replica protocol: the writer's interface to the quorum acceptor and to chain replication.
 //!
-//! The writer has one step for both. It hands in the rows as the present batch has them, and carries out the effects.
+//! The writer passes in the rows as the current batch sees them, and executes the resulting
+//! effects.
 
 use super::overlay::BatchRows;
-use crate::messages::Part;
+use crate::messages::RoleChange;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
     message::{Ask, Message},
@@ -16,9 +17,8 @@ use simpledynamo_protocol::{
 
 /// The state machine that decides what this node stores and answers.
 ///
-/// Time-outs, new connections and forgotten peers concern chains only: with quorums the coordinators see to them.
+/// Only chains handle timeouts, reconnects and lost peers here. With quorums, the coordinators do.
 pub trait ReplicaProtocol: Send {
-    /// A message of another actor, of this node or of a peer.
     fn message(
         &mut self,
         now: Now,
@@ -28,10 +28,10 @@ pub trait ReplicaProtocol: Send {
         out: &mut Effects,
     );
 
-    /// The node's own coordinator wants a ballot above this round.
+    /// Starts a ballot above the round `above` for a local coordinator.
     fn begin(&mut self, _key: &Key, _above: u64, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
-    /// A chosen record is to be stored.
+    /// Stores a chosen record that anti-entropy has fetched.
     fn install(
         &mut self,
         _key: Key,
@@ -41,42 +41,39 @@ pub trait ReplicaProtocol: Send {
     ) {
     }
 
-    /// The node's part changes.
-    fn part(&mut self, now: Now, part: Part, out: &mut Effects);
+    fn change_role(&mut self, now: Now, change: RoleChange, out: &mut Effects);
 
-    /// Looks for time-outs.
+    /// Checks for timeouts.
     fn tick(&mut self, _now: Now, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
-    /// A connection with `node` is new: what was on the one before may be lost.
+    /// Resends messages that may have been lost with the last connection to `node`.
     fn repeat(&mut self, _now: Now, _node: NodeId, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
-    /// What `node` has said before counts no more.
+    /// Discards the earlier votes of `node`.
     fn forget(&mut self, _node: NodeId) {}
 
-    /// The batch is complete.
+    /// Called after the last operation of a batch, before its commit.
     fn flush(&mut self, _now: Now, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
-    /// Whether decisions need the time at which work was handed in.
+    /// Whether work must carry its enqueue time.
     fn needs_time(&self) -> bool {
         false
     }
 
-    /// How much headroom the disk has from now on.
     fn set_headroom(&mut self, headroom: Headroom);
 
-    /// The node's part.
     fn standing(&self) -> VoterState;
 
-    /// No round above it was promised or used.
+    /// No higher round was promised or used.
     fn ceiling(&self) -> u64;
 
     /// Tombstones up to this round may have been removed.
     fn absent_floor(&self) -> u64;
 
-    /// Whether this node's answer to a question about a range counts.
+    /// Whether this node's answer to a listing of the range counts toward a quorum.
     fn votes(&self, range: RangeId, ask: Ask) -> bool;
 
-    /// Whether the node holds all that is committed. `None` where catch-up finds that out.
+    /// Whether the node is in sync. `None` if anti-entropy determines that.
     fn is_level(&self) -> Option<bool> {
         None
     }
@@ -93,35 +90,35 @@ impl ReplicaProtocol for Acceptor {
     ) {
         match message {
             Message::Prepare(ask) => {
-                let held = rows.read(&ask.key);
-                self.prepare(from, &ask, held, out);
+                let stored = rows.read(&ask.key);
+                self.prepare(from, &ask, stored, out);
             }
             Message::Accept(ask) => {
-                let held = rows.read(&ask.key);
-                self.accept(from, ask, held, out);
+                let stored = rows.read(&ask.key);
+                self.accept(from, ask, stored, out);
             }
             Message::Collect(ask) => {
-                let held = rows.read(&ask.key);
-                self.collect(&ask, held, out);
+                let stored = rows.read(&ask.key);
+                self.collect(&ask, stored, out);
             }
             question => out.push(Effect::List { to: from, question }),
         }
     }
 
     fn begin(&mut self, key: &Key, above: u64, rows: &mut BatchRows<'_>, out: &mut Effects) {
-        let held = rows.read(key);
-        Acceptor::begin(self, key, above, held, out);
+        let stored = rows.read(key);
+        Acceptor::begin(self, key, above, stored, out);
     }
 
     fn install(&mut self, key: Key, record: Record, rows: &mut BatchRows<'_>, out: &mut Effects) {
-        let held = rows.read(&key);
-        Acceptor::install(self, key, record, held, out);
+        let stored = rows.read(&key);
+        Acceptor::install(self, key, record, stored, out);
     }
 
-    fn part(&mut self, _: Now, part: Part, out: &mut Effects) {
-        match part {
-            Part::Learn { ceiling, .. } => self.learn(ceiling, out),
-            Part::Vote => self.vote(),
+    fn change_role(&mut self, _: Now, change: RoleChange, out: &mut Effects) {
+        match change {
+            RoleChange::Learn { ceiling, .. } => self.learn(ceiling, out),
+            RoleChange::Vote => self.vote(),
         }
     }
 

@@ -1,10 +1,8 @@
-//! The queue of work for the writer, bounded by count and by bytes.
+//! Writer queue: the work for the writer thread, bounded by count and by bytes.
 //!
-//! Work that the queue does not take goes back to the caller, who refuses it or keeps it. With
-//! chains, work carries the time at which it was handed in. All work carries its cause, for flow
-//! records.
+//! Rejected work is returned to the caller, which refuses the request or retries later.
 
-use crate::{common::clock::Clock, flow::Cause, messages::Part};
+use crate::{common::clock::Clock, flow::Cause, messages::RoleChange};
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
     message::{Message, Reason},
@@ -26,69 +24,37 @@ use tokio::sync::{
 
 /// Operations that may wait for the writer. Further ones are refused.
 pub(super) const QUEUE_OPERATIONS: usize = 16_384;
-/// Places in the queue for work that must not be lost. Without them other work would always be
-/// first.
+/// Slots reserved for work that must not be lost, which other work would otherwise starve.
 const RESERVED: usize = 64;
 /// Bytes of records that may wait for the writer. Further ones are refused.
 pub(super) const QUEUE_BYTES: usize = 64 * 1024 * 1024;
 
-/// One thing for the writer to do.
 #[derive(Debug)]
 pub enum Work {
-    /// A message of a coordinator, of catch-up or of a scan.
-    Message {
-        /// Who asks.
-        from: NodeId,
-        /// What.
-        message: Message,
-        /// What flow records name as its cause.
-        cause: Cause,
-    },
-    /// A ballot for the node's own coordinator.
-    Begin {
-        /// Of this key.
-        key: Key,
-        /// Above this round.
-        above: u64,
-        /// What flow records name as its cause.
-        cause: Cause,
-    },
-    /// A chosen record.
-    Install {
-        /// Of this key.
-        key: Key,
-        /// The record.
-        record: Record,
-    },
-    /// The acceptor's part changes.
-    Part {
-        /// To what.
-        part: Part,
-        /// Told once the change is durable.
-        done: oneshot::Sender<()>,
-    },
-    /// Chains: look for time-outs.
+    /// A message from a coordinator, a chain, anti-entropy or a scan.
+    Message { from: NodeId, message: Message, cause: Cause },
+    /// Start a ballot above the round `above` for a local coordinator.
+    Begin { key: Key, above: u64, cause: Cause },
+    /// Store a chosen record.
+    Install { key: Key, record: Record },
+    /// Change the replica's role. `done` is notified once the change is durable.
+    RoleChange { change: RoleChange, done: oneshot::Sender<()> },
+    /// Chains: check for timeouts.
     Tick,
-    /// Chains: a connection with this node is new.
-    Repeat(NodeId),
-    /// A peer has lost its store: nothing that it said before counts any more.
-    Forget {
-        /// Which.
-        node: NodeId,
-        /// Told once its votes are forgotten.
-        done: oneshot::Sender<()>,
-    },
+    /// Chains: this peer has reconnected.
+    Resend(NodeId),
+    /// Discard the votes of a peer that has lost its store, then notify `done`.
+    Forget { node: NodeId, done: oneshot::Sender<()> },
 }
 
 impl Work {
-    /// What flow records name as its cause.
     pub(super) fn cause(&self) -> Cause {
         match self {
             Work::Message { cause, .. } | Work::Begin { cause, .. } => *cause,
             Work::Install { .. }
-            | Work::Part { .. }
+            | Work::RoleChange { .. }
             | Work::Tick
-            | Work::Repeat(_)
+            | Work::Resend(_)
             | Work::Forget { .. } => Cause::NONE,
         }
     }
@@ -104,115 +70,100 @@ impl Work {
             Work::Install { record: stored, .. } => record(stored),
             Work::Message { .. }
             | Work::Begin { .. }
-            | Work::Part { .. }
+            | Work::RoleChange { .. }
             | Work::Tick
-            | Work::Repeat(_)
+            | Work::Resend(_)
             | Work::Forget { .. } => 64,
         }
     }
 }
 
-/// Work that the queue did not take.
-pub struct Turned {
-    /// It.
+pub struct RejectedWork {
     pub work: Work,
-    /// Why.
     pub reason: Reason,
 }
 
-/// The writer's state as other threads see it. It shows only what is durable.
+/// The writer's state, published for other threads. It reflects only durable changes.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// Whether this node votes.
     pub votes: AtomicBool,
-    /// The acceptor's ceiling: no round above it was promised or used.
+    /// The acceptor's ceiling: no higher round was promised or used.
     pub ceiling: AtomicU64,
-    /// Rows stored.
     pub rows: AtomicU64,
-    /// Live rows stored.
     pub live: AtomicU64,
     /// Commits since the start.
     pub commits: AtomicU64,
-    /// Operations in them.
+    /// Operations in those commits.
     pub committed: AtomicU64,
-    /// Bytes of the disk that the store takes, updated after a commit and at most once a second.
+    /// The store's size on disk. Updated after a commit, at most once a second.
     pub disk_bytes: AtomicU64,
-    /// The number of the last durable commit, counted through all lives of the store; 0 where commits
-    /// have no numbers.
+    /// The number of the last durable commit, across all incarnations. 0 if the store does not
+    /// number its commits.
     pub last_commit: AtomicU64,
-    /// Operations that wait in the queue.
+    /// Operations in the queue.
     pub queued: AtomicUsize,
-    /// Bytes that wait in the queue.
+    /// Bytes in the queue.
     pub waiting: AtomicUsize,
 }
 
-/// Work in the queue.
 pub(super) struct Queued {
-    /// With chains: when it was handed in. An acceptor needs no time, so none is read for it.
+    /// The enqueue time. It is read only with chains, because an acceptor needs no clock.
     pub(super) now: Now,
-    /// [`Work::bytes`], counted once.
+    /// Cached [`Work::bytes`].
     pub(super) bytes: usize,
-    /// It.
     pub(super) work: Work,
 }
 
-/// The bounded way to the writer. Cheap to clone, for any thread.
+/// The sending end of the queue. Cheap to clone, and usable from any thread.
 #[derive(Clone)]
 pub struct Queue {
     waiting: Arc<Mutex<VecDeque<Queued>>>,
-    /// Rings for the first work in an empty queue.
-    bell: Sender<()>,
+    /// Wakes the writer when the queue becomes nonempty.
+    wake: Sender<()>,
     clock: Option<Clock>,
     shared: Arc<Shared>,
 }
 
 impl Queue {
-    /// A queue, its shared state, and its receiving end for the writer. Only chains need the clock.
+    /// Only chains need the clock.
     pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, QueueReceiver) {
         let shared = Arc::new(Shared::default());
-        let (bell, rung) = channel(1);
-        let queue = Queue { waiting: Arc::default(), bell, clock, shared: shared.clone() };
-        let intake = QueueReceiver {
+        let (wake, woken) = channel(1);
+        let queue = Queue { waiting: Arc::default(), wake, clock, shared: shared.clone() };
+        let receiver = QueueReceiver {
             waiting: queue.waiting.clone(),
             taken: VecDeque::new(),
-            rung,
+            woken,
             shared: shared.clone(),
         };
-        (queue, shared, intake)
+        (queue, shared, receiver)
     }
 
-    /// Whether this node votes. Everything that it had to hold before it might vote is durable
-    /// then.
+    /// Whether this node votes. If so, all data that it needed for that is durable.
     pub(super) fn votes(&self) -> bool {
         self.shared.votes.load(Ordering::SeqCst)
     }
 
-    /// Puts work in the queue.
-    ///
-    /// # Errors
-    /// The work, where too much waits already.
-    pub fn push(&self, work: Work) -> Result<(), Box<Turned>> {
+    /// Returns the work if the queue is full or closed.
+    pub fn push(&self, work: Work) -> Result<(), Box<RejectedWork>> {
         self.push_within(work, QUEUE_OPERATIONS - RESERVED)
     }
 
-    /// The same for work that must not be lost: it may also take the reserved places.
-    ///
-    /// # Errors
-    /// The work, where too much waits already.
-    pub(super) fn push_surely(&self, work: Work) -> Result<(), Box<Turned>> {
+    /// Like [`Queue::push`], but may use the reserved slots.
+    pub(super) fn push_reliably(&self, work: Work) -> Result<(), Box<RejectedWork>> {
         self.push_within(work, QUEUE_OPERATIONS)
     }
 
     #[inline]
-    fn push_within(&self, work: Work, places: usize) -> Result<(), Box<Turned>> {
+    fn push_within(&self, work: Work, capacity: usize) -> Result<(), Box<RejectedWork>> {
         let bytes = work.bytes();
         let now = self.clock.as_ref().map(Clock::now).unwrap_or_default();
         let mut waiting = self.waiting.lock();
-        if self.shared.queued.load(Ordering::Relaxed) >= places
+        if self.shared.queued.load(Ordering::Relaxed) >= capacity
             || self.shared.waiting.load(Ordering::Relaxed) + bytes > QUEUE_BYTES
-            || self.bell.is_closed()
+            || self.wake.is_closed()
         {
-            return Err(Box::new(Turned { work, reason: Reason::Overloaded }));
+            return Err(Box::new(RejectedWork { work, reason: Reason::Overloaded }));
         }
         self.shared.waiting.fetch_add(bytes, Ordering::Relaxed);
         self.shared.queued.fetch_add(1, Ordering::Relaxed);
@@ -220,60 +171,60 @@ impl Queue {
         waiting.push_back(Queued { now, bytes, work });
         drop(waiting);
         if is_first {
-            // `Err`: the bell has rung already, or the writer has ended.
-            let _ = self.bell.try_send(());
+            // `Err`: a wake-up is already pending, or the writer has exited.
+            let _ = self.wake.try_send(());
         }
         Ok(())
     }
 }
 
-/// The writer's end of the queue. It takes all that waits at once.
+/// The writer's end of the queue. It takes all queued work under one lock.
 pub(super) struct QueueReceiver {
     waiting: Arc<Mutex<VecDeque<Queued>>>,
-    /// Elder than all that waits.
+    /// Older than everything in `waiting`.
     taken: VecDeque<Queued>,
-    rung: Receiver<()>,
+    woken: Receiver<()>,
     shared: Arc<Shared>,
 }
 
 impl QueueReceiver {
     fn has_work(&mut self) -> bool {
         if self.taken.is_empty() {
-            // An emptied ring of places begins at its first place again, which is in the processor's caches.
+            // `clear` resets the deque to its first slot, which is still in the CPU cache.
             self.taken.clear();
             std::mem::swap(&mut self.taken, &mut self.waiting.lock());
         }
         !self.taken.is_empty()
     }
 
-    /// Waits for work. `false`: there is none, and every [`Queue`] is dropped.
+    /// Waits for work. Returns false once the queue is empty and every [`Queue`] is dropped.
     pub(super) async fn wait(&mut self) -> bool {
         while !self.has_work() {
-            if self.rung.recv().await.is_none() {
+            if self.woken.recv().await.is_none() {
                 return self.has_work();
             }
         }
         true
     }
 
-    /// The eldest work. It counts as waiting until [`QueueReceiver::release`].
+    /// The oldest work. It counts toward the limits until [`QueueReceiver::release`].
     #[inline]
     pub(super) fn pop(&mut self) -> Option<Queued> {
         self.has_work();
         self.taken.pop_front()
     }
 
-    /// Gives back the room of work that was popped.
+    /// Frees the capacity of popped work.
     pub(super) fn release(&self, operations: usize, bytes: usize) {
         self.shared.queued.fetch_sub(operations, Ordering::Relaxed);
         self.shared.waiting.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// Whoever waits for queued work learns that it will not be done.
+/// Drops the queued work, which wakes the callers that wait for it.
 impl Drop for QueueReceiver {
     fn drop(&mut self) {
-        self.rung.close();
+        self.woken.close();
         self.waiting.lock().clear();
     }
 }
@@ -284,35 +235,35 @@ mod tests {
     use futures::executor::block_on;
 
     #[test]
-    fn work_of_another_thread_comes_in_order_and_none_is_left_at_the_end() {
+    fn work_from_another_thread_arrives_complete_and_in_order() {
         const COUNT: u32 = 100_000;
-        let (queue, _, mut intake) = Queue::new(None);
+        let (queue, _, mut receiver) = Queue::new(None);
         std::thread::spawn(move || {
             for number in 0..COUNT {
-                while queue.push(Work::Repeat(NodeId(number))).is_err() {
+                while queue.push(Work::Resend(NodeId(number))).is_err() {
                     std::thread::yield_now();
                 }
             }
         });
         let mut next = 0;
-        while block_on(intake.wait()) {
-            let Queued { work, bytes, .. } = intake.pop().unwrap();
-            assert!(matches!(work, Work::Repeat(NodeId(number)) if number == next));
-            intake.release(1, bytes);
+        while block_on(receiver.wait()) {
+            let Queued { work, bytes, .. } = receiver.pop().unwrap();
+            assert!(matches!(work, Work::Resend(NodeId(number)) if number == next));
+            receiver.release(1, bytes);
             next += 1;
         }
         assert_eq!(next, COUNT);
     }
 
     #[test]
-    fn a_full_queue_takes_only_what_must_not_be_lost_and_an_ended_one_nothing() {
-        let (queue, _, intake) = Queue::new(None);
+    fn a_full_queue_accepts_only_reliable_work_and_a_closed_one_none() {
+        let (queue, _, receiver) = Queue::new(None);
         let taken = (0..).take_while(|_| queue.push(Work::Tick).is_ok()).count();
         assert_eq!(taken, QUEUE_OPERATIONS - RESERVED);
-        let (done, told) = oneshot::channel();
-        assert!(queue.push_surely(Work::Part { part: Part::Vote, done }).is_ok());
-        drop(intake);
-        assert!(block_on(told).is_err());
-        assert!(queue.push_surely(Work::Tick).is_err());
+        let (done, result) = oneshot::channel();
+        assert!(queue.push_reliably(Work::RoleChange { change: RoleChange::Vote, done }).is_ok());
+        drop(receiver);
+        assert!(block_on(result).is_err());
+        assert!(queue.push_reliably(Work::Tick).is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! What a start learns from the whole store: the digests, and which entities have something to do.
+//! Startup scan: reads the whole store to build the digests and the timer index.
 //!
-//! The node serves nobody meanwhile, so a large store is read with all processors.
+//! The node serves no requests meanwhile, so a large store is read in parallel.
 
 use crate::{
     replica::timer_index::TimerIndex,
@@ -15,16 +15,16 @@ use std::{
     thread,
 };
 
-/// Leading bits of a position that tell its part of the ring. Each thread takes one part after the other.
+/// The leading position bits that divide the ring into parts, which the threads take in turn.
 const PART_BITS: u32 = 6;
-/// A store of so many bytes is worth further threads.
+/// Smaller stores are read by one thread.
 const LARGE_BYTES: u64 = 256 << 20;
-/// More threads than so many would wait for each other at the digests.
+/// More threads would contend for the digests' lock.
 const THREADS_MAX: usize = 8;
 /// Rows that are added to the digests under one lock.
 const GATHERED_ROWS: usize = 256;
 
-/// Reads all rows: returns their digests, and notes entities in `due`.
+/// Returns the digests of all rows, and adds entities with pending work to `due`.
 pub(super) fn read(store: &dyn Store, ring: Ring, due: &TimerIndex) -> Result<Digests, StoreError> {
     let processors = || thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
     let threads = if store.disk_bytes() < LARGE_BYTES { 1 } else { processors() };
@@ -52,7 +52,7 @@ fn read_with(
     };
     thread::scope(|scope| {
         for _ in 1..threads {
-            // `Err`: the system gives no thread, and the others read its parts.
+            // If a thread cannot be spawned, the others read its parts.
             let _ = thread::Builder::new().spawn_scoped(scope, work);
         }
         work();
@@ -94,7 +94,7 @@ mod tests {
     };
 
     #[test]
-    fn any_number_of_threads_finds_the_digests_that_the_writes_left() {
+    fn digests_match_the_writes_for_any_number_of_threads() {
         let (store, ring) = (VolatileStore::default(), Ring::new([1, 2, 3].map(NodeId), 3));
         let mut written = Digests::new(ring.clone());
         for number in 0..2_000_u64 {

@@ -1,26 +1,26 @@
-//! The entities of this node's store that have something to do by themselves, by time.
+//! Timer index: this node's entities with pending timers, outgoing messages or jobs, ordered by due
+//! time.
 //!
-//! The writer thread keeps the index up with each commit, so nobody has to look through the rows. `letters`
-//! reads it.
+//! The writer thread updates the index with each commit, so the outbox never scans the store.
 
 use parking_lot::Mutex;
 use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
 
-/// The index; cheap to clone, for any thread.
+/// Cheap to clone, and usable from any thread.
 #[derive(Clone, Debug, Default)]
 pub struct TimerIndex(Arc<TimerTable>);
 
 #[derive(Debug, Default)]
 struct TimerTable {
-    /// With the time of the last change of each.
+    /// Maps (due time, key) to the time of the entity's last write.
     entities: Mutex<BTreeMap<(WallMillis, Key), Instant>>,
     changed: Notify,
 }
 
 impl TimerIndex {
-    /// An entity was written: it had something to do at `old`, and has at `new`.
+    /// Moves an entity's due time from `old` to `new`.
     pub(crate) fn change(&self, key: &Key, old: Option<WallMillis>, new: Option<WallMillis>) {
         if old.is_none() && new.is_none() {
             return;
@@ -35,25 +35,25 @@ impl TimerIndex {
         }
     }
 
-    /// The entities whose time has come, each with its time and its last change.
+    /// The entities that are due, each with its due time and the time of its last write.
     pub(crate) fn due(&self, now: WallMillis) -> Vec<(Key, WallMillis, Instant)> {
         let entities = self.0.entities.lock();
         let due = entities.iter().take_while(|((at, _), _)| *at <= now);
         due.map(|((at, key), changed)| (key.clone(), *at, *changed)).collect()
     }
 
-    /// When the next one is due after `now`.
+    /// The first due time after `now`.
     pub(crate) fn next(&self, now: WallMillis) -> Option<WallMillis> {
         let entities = self.0.entities.lock();
         entities.keys().map(|(at, _)| *at).find(|at| *at > now)
     }
 
-    /// Has [`TimerIndex::changed`] return: one that could not be seen to may be tried again.
+    /// Wakes [`TimerIndex::changed`], so that the outbox reconsiders the due entities.
     pub(crate) fn wake(&self) {
         self.0.changed.notify_one();
     }
 
-    /// Waits until an entity has got something to do.
+    /// Waits until an entity gets a new due time.
     pub(crate) async fn changed(&self) {
         self.0.changed.notified().await;
     }

@@ -1,10 +1,10 @@
-//! Entities that somebody watches, here or at another node. Each node that keeps a copy tells all others when it has
-//! stored a new one.
+//! Entity watches: each replica of a watched entity notifies all nodes when it stores a new state.
 //!
-//! The writer thread notes what it commits, and a task of the node tells. What is noted while it tells goes out together, so
-//! an entity that changes a thousand times a second costs no more than some two hundred messages.
+//! The writer thread collects the changed keys, and a task sends the notifications in batches. An
+//! entity that changes a thousand times a second thus causes at most about 200 notifications a
+//! second.
 
-use crate::messages::TellAll;
+use crate::messages::Broadcast;
 use actix::Recipient;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
@@ -27,36 +27,36 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long others are told of an entity unless somebody asks for it again.
-pub const AWAITED_FOR: Duration = Duration::from_secs(60);
-/// The pause after others were told.
+/// A watch expires after this time unless it is renewed.
+pub const WATCH_TTL: Duration = Duration::from_secs(60);
+/// The pause between two batches of notifications.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Keys that are known to be awaited. Whoever awaits more of them looks by himself.
+/// The most watched keys. Watchers of further keys rely on polling.
 const KEYS_MAX: usize = 100_000;
 
-/// Entities that somebody watches; cheap to clone, for any thread.
+/// The entities that any node watches. Cheap to clone, and usable from any thread.
 #[derive(Clone, Default)]
-pub(crate) struct WatchedKeys(Arc<Awaited>);
+pub(crate) struct WatchedKeys(Arc<WatchTable>);
 
 #[derive(Default)]
-struct Awaited {
-    /// Whether there may be any: so nobody else's write waits for the lock.
+struct WatchTable {
+    /// Whether any key may be watched. If not, writes skip the lock.
     any: AtomicBool,
     keys: Mutex<BTreeMap<Key, Instant>>,
     written: Mutex<BTreeSet<Key>>,
     changed: Notify,
 }
 
-/// What tells the watchers of one node, and those of all others.
+/// Notifies the watchers on this node and on all peers.
 #[derive(Clone)]
 pub(crate) struct WatchNotifier {
-    pub(crate) awaited: WatchedKeys,
+    pub(crate) watched: WatchedKeys,
     pub(crate) news: broadcast::Sender<News>,
-    pub(crate) others: Recipient<TellAll>,
+    pub(crate) others: Recipient<Broadcast>,
 }
 
 impl WatchedKeys {
-    /// This node has stored a key anew.
+    /// Called by the writer for each key of a commit.
     pub(crate) fn written(&self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
         if !self.0.any.load(Relaxed) {
             return;
@@ -68,16 +68,16 @@ impl WatchedKeys {
         }
     }
 
-    fn await_key(&self, key: Key) {
+    fn watch(&self, key: Key) {
         let (now, mut keys) = (Instant::now(), self.0.keys.lock());
         if keys.len() < KEYS_MAX || keys.contains_key(&key) {
-            keys.insert(key, now + AWAITED_FOR);
+            keys.insert(key, now + WATCH_TTL);
         }
         self.0.any.store(true, Relaxed);
     }
 
-    /// Forgets those that nobody has asked for again.
-    fn tidy(&self) {
+    /// Removes the watches that were not renewed.
+    fn expire(&self) {
         let mut keys = self.0.keys.lock();
         keys.retain(|_, until| *until > Instant::now());
         self.0.any.store(!keys.is_empty(), Relaxed);
@@ -85,39 +85,39 @@ impl WatchedKeys {
 }
 
 impl WatchNotifier {
-    /// Tells for as long as the node lives.
+    /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let mut heard = self.news.subscribe();
-        let mut tidied = Instant::now();
+        let mut expired_at = Instant::now();
         loop {
             tokio::select! {
                 news = heard.recv() => match news {
                     // An announcement with a body is about a blocking command, not an entity.
                     Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
-                        self.awaited.await_key(Key::from(&name[..]));
+                        self.watched.watch(Key::from(&name[..]));
                     }
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },
-                () = self.awaited.0.changed.notified() => {
-                    let written = std::mem::take(&mut *self.awaited.0.written.lock());
-                    written.iter().for_each(|key| self.tell(key));
+                () = self.watched.0.changed.notified() => {
+                    let written = std::mem::take(&mut *self.watched.0.written.lock());
+                    written.iter().for_each(|key| self.notify(key));
                     sleep(PAUSE).await;
                 }
             }
-            if tidied.elapsed() > AWAITED_FOR {
-                self.awaited.tidy();
-                tidied = Instant::now();
+            if expired_at.elapsed() > WATCH_TTL {
+                self.watched.expire();
+                expired_at = Instant::now();
             }
         }
     }
 
-    /// Tells watchers, here and elsewhere, that a key is worth a look.
-    pub(crate) fn tell(&self, key: &Key) {
+    /// Notifies the watchers on all nodes that a key may have changed.
+    pub(crate) fn notify(&self, key: &Key) {
         let body = Value::from(&b""[..]);
         let news = News { topic: Topic::Written, name: Value::from(&key[..]), body };
-        // Err: nobody listens here.
+        // `Err`: there is no local subscriber.
         let _ = self.news.send(news.clone());
-        self.others.do_send(TellAll(news));
+        self.others.do_send(Broadcast(news));
     }
 }

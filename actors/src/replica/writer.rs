@@ -1,16 +1,15 @@
-//! The writer thread stores what this node keeps: the acceptor decides each request, and one commit
-//! makes many of them durable.
+//! Writer thread: applies queued operations to the store, with group commit.
 //!
-//! The writer takes what has gathered in its queue, at most [`BATCH_OPERATIONS`] or
-//! [`BATCH_BYTES`]. The acceptor decides each request in order, over the store and an overlay of
-//! the batch's own writes. Then the writer commits once, and only after that lets every answer out,
-//! refusals included. There is no timer: while one sync runs, the next batch gathers. A failed
-//! commit is never tried again, and nothing after it is acknowledged: the node stops.
+//! The writer takes a batch of at most [`BATCH_OPERATIONS`] or [`BATCH_BYTES`] from its queue. The
+//! protocol decides each operation in order, seeing the store plus the batch's earlier writes. The
+//! writer then commits once, and only then sends the answers, including refusals. There is no
+//! batching timer: the next batch accumulates during the sync. A failed commit is never retried,
+//! and stops the node.
 //!
-//! Listings and digests are answered here, too, after the commit of what came before them.
+//! Listings and digests are answered here too, after the preceding writes are committed.
 
 use super::{
-    Committed, Out, Replica, listing,
+    Committed, PendingAnswer, Replica, listing,
     overlay::{BatchRows, Overlay},
     protocol::ReplicaProtocol,
     queue::{Queue, QueueReceiver, Shared, Work},
@@ -42,143 +41,129 @@ use tokio::{
     time::Instant,
 };
 
-/// Operations in one commit.
 pub(super) const BATCH_OPERATIONS: usize = 1_024;
-/// Bytes of records in one commit.
 pub(super) const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How often the store is asked how much of the disk it takes.
-const WEIGH_EVERY: Duration = Duration::from_secs(1);
-/// So many changes of chains in a row are logged one by one. That is more than a start or a death
-/// brings.
-const CHANGES_TOLD: u32 = 32;
+/// How often the store's size on disk is measured.
+const DISK_USAGE_EVERY: Duration = Duration::from_secs(1);
+/// Chain changes that are logged before the rate limit applies: more than one start or failure
+/// causes.
+const CHANGE_LOG_BURST: u32 = 32;
 
-/// What a writer reports about itself.
-pub struct Watch {
-    /// What the node counts.
+pub struct WriterDeps {
     pub metrics: Arc<Metrics>,
-    /// What flow records count their time from; none where nothing is taken down.
+    /// The zero point of flow record timestamps. `None` if recording is off.
     pub time_from: Option<Instant>,
-    /// Room on the disk.
     pub space: Arc<Space>,
-    /// Entities that have something to do.
     pub due: TimerIndex,
-    /// Takes keys that were deleted because they had expired.
+    /// Receives the keys that were deleted because they had expired.
     pub expired: broadcast::Sender<Key>,
-    /// Entities that somebody watches.
-    pub(crate) awaited: WatchedKeys,
+    pub(crate) watched: WatchedKeys,
 }
 
-/// The writer before its thread runs.
 pub struct Writer {
-    voice: Box<dyn ReplicaProtocol>,
+    protocol: Box<dyn ReplicaProtocol>,
     store: Arc<CachedStore<Arc<dyn Store>>>,
     durability: Durability,
     ring: Ring,
     digests: Digests,
     shared: Arc<Shared>,
-    intake: QueueReceiver,
+    receiver: QueueReceiver,
     clock: Clock,
-    /// With chains: when the present work was handed in.
+    /// With chains: the enqueue time of the current work.
     now: Now,
     fatal: Fatal,
     batch: Batch,
     metrics: Arc<Metrics>,
-    weighed: Option<Instant>,
+    measured_at: Option<Instant>,
     changes: LogLimiter,
-    /// What flow records count their time from; none where nothing is taken down.
+    /// The zero point of flow record timestamps. `None` if recording is off.
     time_from: Option<Instant>,
     space: Arc<Space>,
     due: TimerIndex,
     expired: broadcast::Sender<Key>,
-    awaited: WatchedKeys,
+    watched: WatchedKeys,
 }
 
-/// What one commit gathers.
+/// The state of one group commit.
 #[derive(Default)]
 struct Batch {
     overlay: Overlay,
     effects: Effects,
-    out: Vec<Out>,
-    /// Questions that are answered after the commit.
+    out: Vec<PendingAnswer>,
+    /// Listings that are answered after the commit.
     reads: Vec<(NodeId, Message, Origin)>,
     operations: u64,
-    /// The origin of the latest work that a recorded request caused. What chains pass on together
-    /// names it.
+    /// The origin of the last work that had a cause. Messages that chains send for the whole batch
+    /// use it.
     latest: Origin,
-    /// Told once something is forgotten or durable.
+    /// Notified after the commit.
     settled: Vec<oneshot::Sender<()>>,
-    /// When the batch was gathered, on the clock of flow records.
+    /// When the batch was started, as a flow record timestamp.
     gathered: u64,
 }
 
 impl Writer {
-    /// A writer over `store` and the queue to it. Reads the whole store once, for the digests.
-    ///
-    /// # Errors
-    /// The store's.
+    /// Creates a writer and its queue. Reads the whole store to build the digests.
     pub fn new(
-        voice: Box<dyn ReplicaProtocol>,
+        protocol: Box<dyn ReplicaProtocol>,
         store: Arc<CachedStore<Arc<dyn Store>>>,
         durability: Durability,
         ring: Ring,
         clock: Clock,
         fatal: Fatal,
-        watch: Watch,
+        deps: WriterDeps,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
-        let digests = startup_scan::read(&*store, ring.clone(), &watch.due)?;
-        let (queue, shared, intake) = Queue::new(voice.needs_time().then(|| clock.clone()));
+        let digests = startup_scan::read(&*store, ring.clone(), &deps.due)?;
+        let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
         let batch = Batch::default();
         let mut writer = Writer {
-            voice,
+            protocol,
             store,
             durability,
             ring,
             digests,
             shared: shared.clone(),
-            intake,
+            receiver,
             clock,
             now: Now::default(),
             fatal,
             batch,
-            metrics: watch.metrics,
-            weighed: None,
-            changes: LogLimiter::of(CHANGES_TOLD),
-            time_from: watch.time_from,
-            space: watch.space,
-            due: watch.due,
-            expired: watch.expired,
-            awaited: watch.awaited,
+            metrics: deps.metrics,
+            measured_at: None,
+            changes: LogLimiter::of(CHANGE_LOG_BURST),
+            time_from: deps.time_from,
+            space: deps.space,
+            due: deps.due,
+            expired: deps.expired,
+            watched: deps.watched,
         };
         writer.publish();
-        writer.publish_standing();
+        writer.publish_votes();
         Ok((writer, queue, shared))
     }
 
-    /// Runs until every [`Queue`] is dropped, or until a commit fails.
-    ///
-    /// # Errors
-    /// The operating system's, where it gives no thread.
+    /// Spawns the thread, which runs until every [`Queue`] is dropped or a commit fails.
     pub fn spawn(mut self, replica: Addr<Replica>) -> std::io::Result<JoinHandle<()>> {
         std::thread::Builder::new().name("writer".to_owned()).spawn(move || {
             claim_thread();
-            while futures::executor::block_on(self.intake.wait()) {
-                // Other threads that wait for this processor may have more for the batch. On busy
-                // cores this saved a quarter of the syncs, on idle ones it costs nothing.
+            while futures::executor::block_on(self.receiver.wait()) {
+                // Runnable threads may add to the batch. This saves a quarter of the syncs on busy
+                // cores, and costs nothing on idle ones.
                 std::thread::yield_now();
-                let turned = self.gather().and_then(|()| self.settle(&replica));
-                if let Err(error) = turned {
+                let result = self.gather().and_then(|()| self.settle(&replica));
+                if let Err(error) = result {
                     return self.fatal.store(&error);
                 }
             }
         })
     }
 
-    /// The same as a task of a simulated node. `sync` takes the time of a commit, and sees what the
-    /// commit will write.
+    /// Runs the writer as a task of a simulated node. `sync` is given each commit's writes, and
+    /// simulates its latency.
     #[cfg(feature = "harness")]
     pub(crate) async fn run(mut self, replica: Addr<Replica>, mut sync: impl AsyncFnMut(&[Write])) {
-        while self.intake.wait().await {
+        while self.receiver.wait().await {
             if let Err(error) = self.gather() {
                 return self.fatal.store(&error);
             }
@@ -191,50 +176,50 @@ impl Writer {
         }
     }
 
-    /// Takes one batch out of the queue, and has it decided.
+    /// Takes one batch from the queue, and runs the protocol on it.
     fn gather(&mut self) -> Result<(), StoreError> {
-        self.voice.set_headroom(self.space.look().headroom);
+        self.protocol.set_headroom(self.space.look().headroom);
         let (mut operations, mut bytes) = (0, 0);
         self.batch.gathered = self.time();
         self.batch.latest = Origin::from(Cause::NONE);
         while operations < BATCH_OPERATIONS
             && bytes < BATCH_BYTES
             && !self.batch.overlay.is_full()
-            && let Some(queued) = self.intake.pop()
+            && let Some(queued) = self.receiver.pop()
         {
-            // Time never goes back here: a thread may have been stopped between reading its clock
-            // and handing in its work.
+            // Keep the time monotonic: a thread may be preempted between reading its clock and
+            // queuing its work.
             self.now.mono = self.now.mono.max(queued.now.mono);
             self.now.steady = self.now.steady.max(queued.now.steady);
             self.now.wall = queued.now.wall;
             (operations, bytes) = (operations + 1, bytes + queued.bytes);
             self.step(queued.work)?;
         }
-        self.intake.release(operations, bytes);
-        self.decide(self.batch.latest, |voice, now, rows, out| voice.flush(now, rows, out))?;
+        self.receiver.release(operations, bytes);
+        self.decide(self.batch.latest, |protocol, now, rows, out| protocol.flush(now, rows, out))?;
         self.batch.operations = operations as u64;
         Ok(())
     }
 
-    /// Commits the batch and lets its answers out.
+    /// Commits the batch and sends its answers.
     fn settle(&mut self, replica: &Addr<Replica>) -> Result<(), StoreError> {
         self.commit()?;
         self.batch.overlay.clear();
         let reads = std::mem::take(&mut self.batch.reads);
         for (to, message, origin) in reads {
             if let Some(message) = self.read(message)? {
-                self.batch.out.push(Out { to, message, origin });
+                self.batch.out.push(PendingAnswer { to, message, origin });
             }
         }
-        // The batch keeps its memory, so that it need not grow step by step again.
+        // `append` keeps the batch's allocation for the next batch.
         let mut out = Vec::with_capacity(self.batch.out.len());
         out.append(&mut self.batch.out);
         if self.time_from.is_some() {
             let handling = waited(self.batch.gathered, self.time());
             out.iter_mut().for_each(|out| out.origin.handling = handling);
         }
-        self.publish_standing();
-        replica.do_send(Committed { out, level: self.voice.is_level() });
+        self.publish_votes();
+        replica.do_send(Committed { out, level: self.protocol.is_level() });
         for done in std::mem::take(&mut self.batch.settled) {
             // Best effort: the receiver may be gone.
             let _ = done.send(());
@@ -242,13 +227,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Microseconds on the clock of flow records; 0 where nothing is taken down.
+    /// The current flow record timestamp, or 0 if recording is off.
     fn time(&self) -> u64 {
         let micros = self.time_from.map_or(0, |from| from.elapsed().as_micros());
         u64::try_from(micros).unwrap_or(u64::MAX)
     }
 
-    /// Has one thing decided. Its writes go to the batch and its overlay.
+    /// Runs the protocol on one work item.
     fn step(&mut self, work: Work) -> Result<(), StoreError> {
         let cause = work.cause();
         let origin = Origin { cause, queue: waited(cause.at, self.batch.gathered), handling: 0 };
@@ -256,26 +241,26 @@ impl Writer {
             self.batch.latest = origin;
         }
         let mut settled = None;
-        self.decide(origin, |voice, now, rows, out| match work {
-            Work::Message { from, message, .. } => voice.message(now, from, message, rows, out),
-            Work::Begin { key, above, .. } => voice.begin(&key, above, rows, out),
-            Work::Install { key, record } => voice.install(key, record, rows, out),
-            Work::Part { part, done } => {
+        self.decide(origin, |protocol, now, rows, out| match work {
+            Work::Message { from, message, .. } => protocol.message(now, from, message, rows, out),
+            Work::Begin { key, above, .. } => protocol.begin(&key, above, rows, out),
+            Work::Install { key, record } => protocol.install(key, record, rows, out),
+            Work::RoleChange { change, done } => {
                 settled = Some(done);
-                voice.part(now, part, out);
+                protocol.change_role(now, change, out);
             }
-            Work::Tick => voice.tick(now, rows, out),
-            Work::Repeat(node) => voice.repeat(now, node, rows, out),
+            Work::Tick => protocol.tick(now, rows, out),
+            Work::Resend(node) => protocol.repeat(now, node, rows, out),
             Work::Forget { node, done } => {
                 settled = Some(done);
-                voice.forget(node);
+                protocol.forget(node);
             }
         })?;
         self.batch.settled.extend(settled);
         Ok(())
     }
 
-    /// Lets the state machine take a step, and carries its effects out.
+    /// Runs one step of the protocol, and adds its effects to the batch.
     fn decide(
         &mut self,
         origin: Origin,
@@ -284,14 +269,16 @@ impl Writer {
         let mut effects = std::mem::take(&mut self.batch.effects);
         let mut rows =
             BatchRows { overlay: &mut self.batch.overlay, store: &self.store, failed: None };
-        step(&mut *self.voice, self.now, &mut rows, &mut effects);
+        step(&mut *self.protocol, self.now, &mut rows, &mut effects);
         if let Some(error) = rows.failed {
             return Err(error);
         }
         for effect in effects.drain(..) {
             match effect {
                 Effect::Persist(write) => self.persist(write)?,
-                Effect::Send { to, message } => self.batch.out.push(Out { to, message, origin }),
+                Effect::Send { to, message } => {
+                    self.batch.out.push(PendingAnswer { to, message, origin })
+                }
                 Effect::List { to, question } => self.batch.reads.push((to, question, origin)),
                 // Only coordinators begin ballots and note decisions.
                 Effect::Begin { .. } | Effect::Note(_) => {}
@@ -301,10 +288,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a write to the batch.
     fn persist(&mut self, write: Write) -> Result<(), StoreError> {
-        if let Write::MemberState(range, seat) = &write {
-            self.changes.info(|| format!("range {range}: the chain is {}", seat.config));
+        if let Write::MemberState(range, member) = &write {
+            self.changes.info(|| format!("range {range}: the chain is {}", member.config));
         }
         self.batch.overlay.add(write, &self.store)
     }
@@ -315,15 +301,15 @@ impl Writer {
             return Ok(());
         }
         let mut deleted = 0;
-        let tells = self.expired.receiver_count() > 0;
+        let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
-            if tells && ends_expired(old, new) {
-                // Best effort: nobody may listen any more.
+            if has_subscribers && ends_expired(old, new) {
+                // Best effort: the last subscriber may be gone.
                 let _ = self.expired.send(key.clone());
             }
             self.digests.change(key, old, new);
             self.due.change(key, due_at(old), due_at(new));
-            self.awaited.written(key, old, new);
+            self.watched.written(key, old, new);
             deleted += bytes_of(old).saturating_sub(bytes_of(new));
         }
         let began = Instant::now();
@@ -337,19 +323,19 @@ impl Writer {
         Ok(())
     }
 
-    fn publish_standing(&self) {
-        let votes = self.voice.standing() == VoterState::Voter;
+    fn publish_votes(&self) {
+        let votes = self.protocol.standing() == VoterState::Voter;
         self.shared.votes.store(votes, Ordering::SeqCst);
     }
 
     fn publish(&mut self) {
         let (rows, live) = self.digests.totals();
-        self.shared.ceiling.store(self.voice.ceiling(), Ordering::SeqCst);
+        self.shared.ceiling.store(self.protocol.ceiling(), Ordering::SeqCst);
         self.shared.last_commit.store(self.store.last_commit(), Ordering::SeqCst);
         self.shared.rows.store(rows, Ordering::Relaxed);
         self.shared.live.store(live, Ordering::Relaxed);
-        if self.weighed.is_none_or(|weighed| weighed.elapsed() >= WEIGH_EVERY) {
-            self.weighed = Some(Instant::now());
+        if self.measured_at.is_none_or(|measured_at| measured_at.elapsed() >= DISK_USAGE_EVERY) {
+            self.measured_at = Some(Instant::now());
             self.shared.disk_bytes.store(self.store.disk_bytes(), Ordering::Relaxed);
         }
     }
@@ -357,12 +343,12 @@ impl Writer {
     fn read(&self, message: Message) -> Result<Option<Message>, StoreError> {
         match message {
             Message::AskDigests(ask) => {
-                let votes = self.voice.votes(ask.range, ask.ask);
+                let votes = self.protocol.votes(ask.range, ask.ask);
                 Ok(listing::digests(&self.digests, &ask, votes, self.clock.now().wall))
             }
             Message::AskList(ask) => {
-                let votes = self.voice.votes(ask.range, ask.ask);
-                let floor = self.voice.absent_floor();
+                let votes = self.protocol.votes(ask.range, ask.ask);
+                let floor = self.protocol.absent_floor();
                 listing::list(&self.store, &self.ring, &ask, votes, floor).map(Some)
             }
             Message::Fetch(ask) => listing::fetch(&self.store, &ask).map(Some),
@@ -374,19 +360,19 @@ impl Writer {
     }
 }
 
-/// Whether a value is deleted that had expired when its coordinator deleted it.
+/// Whether this write deletes a value that had already expired.
 fn ends_expired(old: Option<&Record>, new: Option<&Record>) -> bool {
     let expired_at = old.and_then(|record| record.datum.expires_at());
     matches!((expired_at, new.map(|record| &record.datum)), (Some(end), Some(Datum::Tombstone { at })) if end <= *at)
 }
 
-/// Bytes of the value.
+/// The size of a record's value.
 fn bytes_of(record: Option<&Record>) -> u64 {
     let value = record.and_then(|record| record.datum.value());
     value.map_or(0, |value| value.len() as u64)
 }
 
-/// When the entity has something to do by itself.
+/// When the record's entity next has a timer, outgoing message or job due.
 fn due_at(record: Option<&Record>) -> Option<WallMillis> {
     record.and_then(|record| record.datum.due_at())
 }
