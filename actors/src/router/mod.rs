@@ -1,27 +1,26 @@
-//! The request router: takes every operation of a client and sees it through. A node has one, or
-//! one for each shard.
+//! Request router: the entry point of every client operation. A node has one per shard.
 //!
-//! The router names each operation. It answers reads itself where it can. For everything else it
-//! picks a coordinator, at this node or another, and after a silence the next one. [`Routing`]
-//! decides all this, and the actor here executes it.
+//! The router assigns each operation its id, and performs reads itself if it can. For other
+//! operations it picks a coordinator on this or another node, and tries the next one after a
+//! timeout. The state machine [`Routing`] makes these decisions, and this actor executes them.
 //!
-//! The router also gives each key that this node coordinates to a coordinator actor (`roster`). What peers and replicas
-//! answer comes in here, too ([`MessageBatch`]), and goes on to the coordinator of its key.
+//! The router also assigns each locally coordinated key to a coordinator actor (`pool`), and
+//! forwards the replicas' answers ([`MessageBatch`]) to it.
 //!
-//! One interval drives all time-outs: those of the operations and those of the coordinators.
+//! One interval timer drives the timeouts of all operations and coordinators.
 
 use crate::{
     common::{
-        maps::QuickMap,
+        maps::FastMap,
         metrics::CommandKind,
-        shards::{Pace, Pulse},
+        shards::{Heartbeat, YieldCounter},
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
     flow::Cause,
     messages::{
-        Completed, Enter, Execute, Forget, FromNode, Heard, MessageBatch, Phase, Reconnected,
-        Repeat, RequestFigures, Restarted, StandingChanged, TimedOut, Verdict, VoterState,
+        Completed, EnterPhase, Execute, Forget, FromNode, Heard, Liveness, LivenessChanged,
+        MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, TimedOut, Verdict,
     },
     settings::{Replication, Settings},
     storage::space::Shortage,
@@ -55,63 +54,61 @@ mod watermarks;
 
 pub use siblings::RouterPart;
 
-/// How often time-outs are checked. A retry is late by half of it on average.
+/// How often timeouts are checked. A retry is late by half of this on average.
 const TICK: Duration = Duration::from_millis(5);
 
-/// A tick that is late by more than this means that the process was stopped or got no processor. A
-/// flood of messages has the same effect, because mailboxes are drained before timers run.
-const STOOD_STILL: Duration = Duration::from_millis(25);
+/// A longer gap between ticks means that the process was stopped or starved of CPU. A flood of
+/// messages has the same effect, because mailboxes are drained before timers run.
+const STALL_THRESHOLD: Duration = Duration::from_millis(25);
 
-/// A client that waits.
+/// A client that waits for its operation.
 struct Client {
     reply: oneshot::Sender<Completed>,
     key: Key,
     command: CommandKind,
     since: Time,
-    /// The record of its command.
+    /// The flow record of its command.
     cause: Cause,
     retried: bool,
 }
 
-/// The request router of one shard of a node.
 pub struct Router {
     me: NodeId,
     settings: Settings,
     phase: Phase,
     routing: Routing,
     steps: Vec<Step>,
-    /// Answers of this node's own replica to reads of this router.
+    /// The local replica's answers to this router's reads, not yet handled.
     own: Vec<(message::Message, Cause)>,
-    clients: QuickMap<u64, Client>,
-    /// An empty list for the next [`MessageBatch`].
+    clients: FastMap<u64, Client>,
+    /// An allocation to reuse for the next [`MessageBatch`].
     emptied: VecDeque<FromNode>,
-    /// Read after the messages that are being handled had arrived.
+    /// The last clock reading, taken after the current messages arrived.
     now: Now,
     suspected: BTreeSet<NodeId>,
-    ways: Rc<CoordinatorDeps>,
+    deps: Rc<CoordinatorDeps>,
     detector: Addr<Detector>,
-    roster: CoordinatorPool,
+    pool: CoordinatorPool,
     incarnation: u64,
-    pulse: Option<Arc<Pulse>>,
+    heartbeat: Option<Arc<Heartbeat>>,
     shortage: Shortage,
-    pace: Pace,
+    yields: YieldCounter,
     last_tick: Time,
-    /// When the other nodes were last told what is finished here, and what they were told.
+    /// The time and content of the last watermark report.
     reported: (Time, message::Finished),
-    figures: RequestFigures,
+    stats: RequestStats,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
 }
 
 impl Router {
-    /// The router of this life of the node. A router for a share of the keys also gets only its
-    /// share of the operations that may be in flight.
+    /// The limits on requests and coordinators are divided among the shards.
     #[must_use]
     pub fn new(
         mut settings: Settings,
         incarnation: u64,
-        RouterPart { share, pulse, shortage }: RouterPart,
-        ways: CoordinatorDeps,
+        RouterPart { share, heartbeat, shortage }: RouterPart,
+        deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
         let config = routing::Config {
@@ -130,8 +127,8 @@ impl Router {
             .one_of(share.of as u64, share.index as u64);
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(share.of);
-        let (ways, coordinators) = (Rc::new(ways), limits.coordinators.div_ceil(share.of));
-        let office = CoordinatorShared::new(&settings, incarnation, share);
+        let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(share.of));
+        let shared = CoordinatorShared::new(&settings, incarnation, share);
         Router {
             me: settings.me,
             phase: Phase::Starting,
@@ -139,38 +136,37 @@ impl Router {
             routing,
             steps: Vec::new(),
             own: Vec::new(),
-            clients: QuickMap::default(),
+            clients: FastMap::default(),
             emptied: VecDeque::new(),
             now: Now::default(),
             suspected: BTreeSet::new(),
-            roster: CoordinatorPool::new(ways.clone(), office, coordinators),
-            ways,
+            pool: CoordinatorPool::new(deps.clone(), shared, coordinators),
+            deps,
             detector,
             incarnation,
-            pace: Pace::of(pulse.is_some()),
-            pulse,
+            yields: YieldCounter::of(heartbeat.is_some()),
+            heartbeat,
             shortage,
             last_tick: Time::default(),
-            figures: RequestFigures::default(),
+            stats: RequestStats::default(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
             settings,
         }
     }
 
-    /// Asks [`Routing`] for a decision, and tells it which nodes are suspected. Call
-    /// [`Router::carry_out`] afterwards.
+    /// Calls [`Routing`] with the set of suspected nodes. Call [`Router::carry_out`] afterward.
     fn decide<R>(
         &mut self,
         decision: impl FnOnce(&mut Routing, Now, &dyn Fn(NodeId) -> bool, &mut Vec<Step>) -> R,
     ) -> R {
         let (me, able, suspected) = (self.me, self.may_coordinate(), &self.suspected);
-        // A node that cannot coordinate asks itself last.
+        // A node that cannot coordinate tries itself last.
         let doubtful = |node: NodeId| suspected.contains(&node) || node == me && !able;
         decision(&mut self.routing, self.now, &doubtful, &mut self.steps)
     }
 
-    /// The verdict on an operation that is refused on arrival. `None`: the operation is accepted.
+    /// The verdict on an operation that is rejected on arrival, or `None` if it is accepted.
     fn turned_away(&self, key: &Key, command: &Command) -> Option<Verdict> {
         if self.routing.in_flight() >= self.settings.limits.requests {
             return Some(Verdict::NotApplied(Reason::Overloaded));
@@ -186,18 +182,18 @@ impl Router {
         (!full.is_empty()).then_some(Verdict::NoRoom(full))
     }
 
-    /// Executes what was decided. `cause` is the message that led to it.
+    /// Executes the pending steps. `cause` is the message that led to them.
     fn carry_out(&mut self, cause: Cause) {
         self.carry_out_steps(cause);
         self.take_own();
     }
 
-    /// The same, without the answers that the own replica gives meanwhile.
+    /// Executes the pending steps, but leaves the local replica's answers in `own`.
     fn carry_out_steps(&mut self, cause: Cause) {
         // A step may finish an operation but never starts another, so the list only becomes
         // shorter.
         let mut steps = std::mem::take(&mut self.steps);
-        // The time-out that a further attempt, or the end, follows from.
+        // The last timeout, which is the flow cause of its operation's retry or failure.
         let mut silent: Option<(OpId, Cause)> = None;
         let caused = |op: OpId, silent: Option<(OpId, Cause)>, otherwise: Cause| {
             silent.filter(|(of, _)| *of == op).map_or(otherwise, |(_, silence)| silence)
@@ -209,14 +205,14 @@ impl Router {
                     self.ask(to, request, why, cause);
                 }
                 Step::Query { to, op, query, first } => {
-                    self.ways.metrics.read_round(first);
+                    self.deps.metrics.read_round(first);
                     self.query(to, op, query, cause);
                 }
                 Step::Finish { op, verdict, agreed } => {
                     let agreement = agreed.map(|stamp| self.note_agreement(op, stamp, cause));
                     let cause = agreement.map_or(cause, |agreement| agreement.cause);
-                    let untold = agreement.and_then(|agreement| agreement.untold);
-                    self.finish(op, verdict, caused(op, silent, cause), untold);
+                    let unrecorded = agreement.and_then(|agreement| agreement.unrecorded);
+                    self.finish(op, verdict, caused(op, silent, cause), unrecorded);
                 }
                 Step::TimedOut { op, node, by, sent } => {
                     let silence = self.note_silence(op, node, by, sent);
@@ -228,42 +224,41 @@ impl Router {
                 }
             }
         }
-        // Put back to be used again: this saves an allocation for each operation.
+        // Reusing the vector saves an allocation per operation.
         self.steps = steps;
     }
 
-    /// Asks a coordinator. `why`: the reason, if `cause` does not tell it.
+    /// Sends a request to a coordinator. `why` is the reason, if `cause` does not imply it.
     fn ask(&mut self, to: NodeId, request: Request, why: Option<&'static str>, cause: Cause) {
         if request.attempt > 1 {
-            // This counts attempts at a further coordinator. If there is another reason, it is the
-            // same coordinator.
-            self.figures.retries += u64::from(why.is_none());
-            log::debug!("{} key={} is tried again, at {to}", request.op, request.key);
+            // Count only attempts at another coordinator. With a `why`, it is the same coordinator.
+            self.stats.retries += u64::from(why.is_none());
+            log::debug!("{} key={} is retried at {to}", request.op, request.key);
         }
         let cause = self.note_choice(to, &request, why, cause);
         if to == self.me {
             let message = request.into();
-            let cause = self.ways.recorder.local(&message, cause.into());
+            let cause = self.deps.recorder.local(&message, cause.into());
             self.coordinate(FromNode { from: to, message, cause });
         } else {
-            self.ways.bridge.send(to, &request.into(), cause);
+            self.deps.bridge.send(to, &request.into(), cause);
         }
     }
 
-    /// An operation has ended. `agreed`: the stamp on which replicas agreed, if no flow record of
-    /// its own says so.
+    /// Completes an operation. `agreed` is the stamp of a read's quorum, if that has no flow record
+    /// of its own.
     fn finish(&mut self, op: OpId, verdict: Verdict, cause: Cause, agreed: Option<Stamp>) {
-        self.figures.operations += 1;
+        self.stats.operations += 1;
         let client = self.clients.remove(&op.seq);
         let took = client.as_ref().map(|client| self.now.mono.since(client.since));
         if let (Some(client), Some(took)) = (&client, took) {
-            self.ways.metrics.ended(client.command, &verdict, took);
+            self.deps.metrics.ended(client.command, &verdict, took);
             self.note_end(op, &verdict, client, cause, agreed);
         }
         match verdict {
             Verdict::Reply(_) => {}
-            Verdict::NotApplied(_) | Verdict::NoRoom(_) => self.figures.refused += 1,
-            Verdict::Unknown => self.figures.unknown += 1,
+            Verdict::NotApplied(_) | Verdict::NoRoom(_) => self.stats.refused += 1,
+            Verdict::Unknown => self.stats.unknown += 1,
         }
         if let (Some(client), Some(took)) = (client, took) {
             // Best effort: the client may be gone.
@@ -271,69 +266,69 @@ impl Router {
         }
     }
 
-    /// A coordinator at another node has answered.
+    /// Handles a coordinator's answer.
     fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
-        let receipt = self.ways.recorder.receipt(from, &message, cause);
+        let receipt = self.deps.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
             self.decide(|routing, now, doubtful, out| {
                 routing.answer(now.mono, from, answer, doubtful, out);
             });
             self.carry_out(cause);
         }
-        self.ways.recorder.taken_up(receipt);
+        self.deps.recorder.finish_receipt(receipt);
     }
 
-    /// A message between nodes.
-    fn take(&mut self, told: FromNode) {
-        match &told.message {
-            message::Message::Request(_) => return self.coordinate(told),
-            // Nobody asked for these two, so they prove no life.
+    /// Dispatches a protocol message.
+    fn take(&mut self, delivery: FromNode) {
+        match &delivery.message {
+            message::Message::Request(_) => return self.coordinate(delivery),
+            // These two are unsolicited, so they do not show that the peer answers requests.
             message::Message::Finished(finished) => {
-                return self.note_finished(told.from, *finished);
+                return self.note_finished(delivery.from, *finished);
             }
             message::Message::Announce(announce) => {
                 return self.routing.announced(announce.range, &announce.config);
             }
-            _ => self.note_life(told.from),
+            _ => self.note_alive(delivery.from),
         }
-        if routing::answers_router(&told.message) {
-            self.told(told.from, told.message, told.cause);
-        } else if let message::Message::Answer(_) = told.message {
-            self.answered(told.from, told.message, told.cause);
+        if routing::answers_router(&delivery.message) {
+            self.replica_answered(delivery.from, delivery.message, delivery.cause);
+        } else if let message::Message::Answer(_) = delivery.message {
+            self.answered(delivery.from, delivery.message, delivery.cause);
         } else {
-            self.roster.answer(told);
+            self.pool.answer(delivery);
         }
     }
 
-    /// `from` has answered something, so it is alive.
-    fn note_life(&mut self, from: NodeId) {
+    /// Records that `from` has answered.
+    fn note_alive(&mut self, from: NodeId) {
         if from == self.me {
             return;
         }
         let now = self.now.mono;
         self.routing.heard(now, from);
-        self.tell_others(now, from);
+        self.share_heard(now, from);
         if self.suspected.contains(&from) {
             self.detector.do_send(Heard { node: from });
         }
     }
 
     fn tick(&mut self) {
-        self.ways.recorder.rest();
-        self.now = self.ways.clock.now();
+        self.deps.recorder.rest();
+        self.now = self.deps.clock.now();
         let now = self.now.mono;
-        self.ways.recorder.turn_at(now);
-        if !self.hears(now) {
+        self.deps.recorder.turn_at(now);
+        if !self.sync_heartbeat(now) {
             return;
         }
         let gap = now.since(self.last_tick);
         self.last_tick = now;
-        if gap > STOOD_STILL {
+        if gap > STALL_THRESHOLD {
             let span = gap.saturating_sub(TICK);
             self.routing.stood_still(span);
         }
-        self.roster.retire(now);
-        self.roster.wake(now);
+        self.pool.retire(now);
+        self.pool.wake(now);
         self.report_finished();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
@@ -350,10 +345,10 @@ impl Actor for Router {
     }
 }
 
-impl Handler<Enter> for Router {
+impl Handler<EnterPhase> for Router {
     type Result = ();
 
-    fn handle(&mut self, Enter(phase): Enter, _: &mut Context<Self>) {
+    fn handle(&mut self, EnterPhase(phase): EnterPhase, _: &mut Context<Self>) {
         self.phase = phase;
     }
 }
@@ -363,19 +358,19 @@ impl Handler<Execute> for Router {
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
         let Execute { key, command, keep, reply } = execute;
-        self.pace.keep(ctx);
+        self.yields.count(ctx);
         if let Some(verdict) = self.turned_away(&key, &command) {
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
-            self.figures.refused += 1;
-            self.ways.metrics.turned_away(CommandKind::from(&command));
+            self.stats.refused += 1;
+            self.deps.metrics.turned_away(CommandKind::from(&command));
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
         }
-        self.now = self.ways.clock.now();
+        self.now = self.deps.clock.now();
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
         let op = self
             .decide(|routing, now, doubtful, out| routing.submit(now, of, command, doubtful, out));
-        self.ways.recorder.turn_at(self.now.mono);
+        self.deps.recorder.turn_at(self.now.mono);
         let cause = self.note_command(op, name, &key, keep);
         let since = self.now.mono;
         let client = Client { reply, key, command: kind, since, cause, retried: false };
@@ -389,25 +384,25 @@ impl Handler<MessageBatch> for Router {
 
     fn handle(&mut self, arrivals: MessageBatch, ctx: &mut Context<Self>) {
         let mut messages = arrivals.take(std::mem::take(&mut self.emptied));
-        self.now = self.ways.clock.now();
-        self.ways.recorder.turn_apart();
+        self.now = self.deps.clock.now();
+        self.deps.recorder.turn_if_worker();
         for message in messages.drain(..) {
-            self.pace.keep(ctx);
+            self.yields.count(ctx);
             self.take(message);
         }
         self.emptied = messages;
     }
 }
 
-impl Handler<StandingChanged> for Router {
+impl Handler<LivenessChanged> for Router {
     type Result = ();
 
-    fn handle(&mut self, changed: StandingChanged, _: &mut Context<Self>) {
-        match changed.standing {
-            VoterState::Suspected => self.suspected.insert(changed.node),
-            VoterState::Trusted | VoterState::Me => self.suspected.remove(&changed.node),
+    fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
+        match changed.liveness {
+            Liveness::Suspected => self.suspected.insert(changed.node),
+            Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
-        self.roster.office.calm.set(self.suspected.is_empty());
+        self.pool.shared.calm.set(self.suspected.is_empty());
     }
 }
 
@@ -415,7 +410,7 @@ impl Handler<Restarted> for Router {
     type Result = ();
 
     fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
-        self.now = self.ways.clock.now();
+        self.now = self.deps.clock.now();
         self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
         self.carry_out(Cause::NONE);
@@ -426,10 +421,10 @@ impl Handler<Reconnected> for Router {
     type Result = ();
 
     fn handle(&mut self, Reconnected(node): Reconnected, _: &mut Context<Self>) {
-        self.now = self.ways.clock.now();
+        self.now = self.deps.clock.now();
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
         self.carry_out(Cause::NONE);
-        self.roster.at_work().for_each(|coordinator| coordinator.do_send(Repeat(node)));
+        self.pool.busy().for_each(|coordinator| coordinator.do_send(Resend(node)));
         self.repeat_finished(node);
     }
 }
@@ -438,12 +433,12 @@ impl Handler<Forget> for Router {
     type Result = ResponseFuture<()>;
 
     fn handle(&mut self, forget: Forget, _: &mut Context<Self>) -> Self::Result {
-        self.routing.forget(self.ways.clock.mono(), forget.0);
-        let told: Vec<_> =
-            self.roster.at_work().map(|coordinator| coordinator.send(forget)).collect();
+        self.routing.forget(self.deps.clock.mono(), forget.0);
+        let forgotten: Vec<_> =
+            self.pool.busy().map(|coordinator| coordinator.send(forget)).collect();
         Box::pin(async move {
-            // `Err`: that coordinator has ended, and its rounds with it.
-            let _ = futures::future::join_all(told).await;
+            // `Err`: that coordinator has stopped, and so have its rounds.
+            let _ = futures::future::join_all(forgotten).await;
         })
     }
 }

@@ -1,178 +1,180 @@
-//! The coordinators of a router, and which key each of them has.
+//! Coordinator pool: assigns keys to a router's coordinator actors.
 //!
-//! Most writes are for a key that has no coordinator, and to start and end an actor costs as much as a round. So once there
-//! are as many coordinators as the limit says, such a key goes to an idle one that was not used lately. If all are at work,
-//! a further one starts, and ends soon after the work has.
+//! Most writes are for a key without a coordinator, and starting and stopping an actor costs as
+//! much as a round. So once the pool has reached its limit, a new key takes over an idle
+//! coordinator that was not used recently (clock algorithm). If all are busy, the pool grows, and
+//! shrinks again soon afterward.
 
 use crate::{
-    common::maps::QuickMap,
-    coordinator::{Coordinator, CoordinatorDeps, CoordinatorShared, DoorSign},
+    common::maps::FastMap,
+    coordinator::{Coordinator, CoordinatorDeps, CoordinatorShared, CoordinatorStatus},
     messages::{FromNode, Retire, Wake},
 };
 use actix::{Actor, Addr};
 use simpledynamo_protocol::{message::Message, record::Key, time::Time};
 use std::{rc::Rc, time::Duration};
 
-/// A coordinator ends when it was unused for this time: while it lives, it keeps its value in memory.
+/// A coordinator that is unused for this long is stopped, because it keeps its value in memory.
 const IDLE_FOR: Duration = Duration::from_secs(2);
-/// Coordinators among which an idle one is sought for a key.
-const LOOKS: usize = 16;
-/// Ticks in which all coordinators are considered for their end. If thousands ended at once, every request would wait for
-/// some 6 to 20 ms.
+/// Entries that are examined to find an idle coordinator.
+const REUSE_CANDIDATES: usize = 16;
+/// Ticks over which one retirement pass is spread. Stopping thousands of actors together would
+/// delay every request by 6 to 20 ms.
 const PASS_TICKS: usize = 256;
 
-struct Desk {
+struct PoolEntry {
     key: Key,
     coordinator: Addr<Coordinator>,
-    sign: Rc<DoorSign>,
-    /// When its last request came.
+    status: Rc<CoordinatorStatus>,
+    /// When its last request arrived.
     asked: Time,
-    /// It got a further request since it was last considered for another key.
+    /// The clock algorithm's reference bit: the key was requested again since the last check.
     is_wanted: bool,
 }
 
-impl Desk {
+impl PoolEntry {
     #[inline]
     fn send(&self, message: FromNode) {
-        self.sign.unread.update(|unread| unread + 1);
+        self.status.unread.update(|unread| unread + 1);
         self.coordinator.do_send(message);
     }
 }
 
 pub(super) struct CoordinatorPool {
-    ways: Rc<CoordinatorDeps>,
-    pub(super) office: Rc<CoordinatorShared>,
+    deps: Rc<CoordinatorDeps>,
+    pub(super) shared: Rc<CoordinatorShared>,
     limit: usize,
-    desks: Vec<Desk>,
-    /// Each key's place among the desks.
-    places: QuickMap<Key, usize>,
-    /// The desk that was last considered for another key.
+    entries: Vec<PoolEntry>,
+    /// Each key's index in `entries`.
+    index: FastMap<Key, usize>,
+    /// The cursor of the search for an entry to reuse.
     reusing: usize,
-    /// The desk that was last considered for its end.
+    /// The cursor of the retirement pass.
     retiring: usize,
 }
 
 impl CoordinatorPool {
     pub(super) fn new(
-        ways: Rc<CoordinatorDeps>,
-        office: CoordinatorShared,
+        deps: Rc<CoordinatorDeps>,
+        shared: CoordinatorShared,
         limit: usize,
     ) -> CoordinatorPool {
-        let (desks, places) = Default::default();
+        let (entries, index) = Default::default();
         CoordinatorPool {
-            ways,
-            office: Rc::new(office),
+            deps,
+            shared: Rc::new(shared),
             limit,
-            desks,
-            places,
+            entries,
+            index,
             reusing: 0,
             retiring: 0,
         }
     }
 
-    /// Coordinators alive.
     pub(super) fn len(&self) -> usize {
-        self.desks.len()
+        self.entries.len()
     }
 
-    /// The coordinators that have something to do. The others wait for nobody and have counted no vote.
-    pub(super) fn at_work(&self) -> impl Iterator<Item = &Addr<Coordinator>> {
-        self.desks.iter().filter(|desk| !desk.sign.is_idle()).map(|desk| &desk.coordinator)
+    /// The coordinators that have work. Idle ones await no answers and hold no votes.
+    pub(super) fn busy(&self) -> impl Iterator<Item = &Addr<Coordinator>> {
+        self.entries.iter().filter(|entry| !entry.status.is_idle()).map(|entry| &entry.coordinator)
     }
 
-    /// [Places](Key::place) the key, without hashing it if it has or had a coordinator.
+    /// Sets the key's [ring position](Key::place), without hashing if it has or had a coordinator.
     pub(super) fn place(&self, key: &mut Key) {
-        match self.places.get_key_value(key) {
+        match self.index.get_key_value(key) {
             Some((placed, _)) => key.place_at(placed.prefix()),
-            None => self.office.known.borrow().place(key),
+            None => self.shared.known.borrow().place(key),
         }
     }
 
-    /// Hands a request to the coordinator of its key. A key without a coordinator gets one.
+    /// Passes a request to its key's coordinator, and assigns one if necessary.
     #[inline]
     pub(super) fn request(&mut self, now: Time, request: FromNode) {
         let Some(key) = request.message.key() else { return };
-        let known = self.places.get(key).copied();
-        let at = known.unwrap_or_else(|| self.appoint(key));
-        if let Some(desk) = self.desks.get_mut(at) {
-            (desk.asked, desk.is_wanted) = (now, known.is_some());
-            desk.send(request);
+        let known = self.index.get(key).copied();
+        let at = known.unwrap_or_else(|| self.assign(key));
+        if let Some(entry) = self.entries.get_mut(at) {
+            (entry.asked, entry.is_wanted) = (now, known.is_some());
+            entry.send(request);
         }
     }
 
-    /// Hands a replica's answer to the coordinator of its key, unless the answer comes too late to matter.
+    /// Passes a replica's answer to its key's coordinator, unless it is too late to matter.
     #[inline]
     pub(super) fn answer(&self, answer: FromNode) {
-        let desk = answer.message.key().and_then(|key| self.desks.get(*self.places.get(key)?));
+        let entry = answer.message.key().and_then(|key| self.entries.get(*self.index.get(key)?));
         let is_vote = matches!(answer.message, Message::Accepted(_));
-        match desk.filter(|desk| !(is_vote && desk.sign.is_idle())) {
-            Some(desk) => desk.send(answer),
-            None => self.ways.recorder.put_aside(answer.from, &answer.message, answer.cause),
+        match entry.filter(|entry| !(is_vote && entry.status.is_idle())) {
+            Some(entry) => entry.send(answer),
+            None => self.deps.recorder.record_receipt(answer.from, &answer.message, answer.cause),
         }
     }
 
-    /// Gives the key a coordinator, and returns its place.
-    fn appoint(&mut self, key: &Key) -> usize {
+    /// Assigns a coordinator to the key, and returns its index.
+    fn assign(&mut self, key: &Key) -> usize {
         let at = self.reuse(key).unwrap_or_else(|| {
-            let (ways, office, sign) = (self.ways.clone(), self.office.clone(), Rc::default());
-            let coordinator = Coordinator::new(key.clone(), ways, office, Rc::clone(&sign)).start();
+            let (deps, shared, status) = (self.deps.clone(), self.shared.clone(), Rc::default());
+            let coordinator =
+                Coordinator::new(key.clone(), deps, shared, Rc::clone(&status)).start();
             let (key, asked) = (key.clone(), Time::default());
-            self.desks.push(Desk { key, coordinator, sign, asked, is_wanted: false });
-            self.desks.len() - 1
+            self.entries.push(PoolEntry { key, coordinator, status, asked, is_wanted: false });
+            self.entries.len() - 1
         });
-        self.places.insert(key.clone(), at);
+        self.index.insert(key.clone(), at);
         at
     }
 
     fn reuse(&mut self, key: &Key) -> Option<usize> {
-        if self.desks.len() < self.limit {
+        if self.entries.len() < self.limit {
             return None;
         }
         let mut idle = None;
-        for _ in 0..LOOKS {
-            self.reusing = (self.reusing + 1).checked_rem(self.desks.len())?;
-            let desk = self.desks.get_mut(self.reusing)?;
-            if desk.sign.is_idle() {
+        for _ in 0..REUSE_CANDIDATES {
+            self.reusing = (self.reusing + 1).checked_rem(self.entries.len())?;
+            let entry = self.entries.get_mut(self.reusing)?;
+            if entry.status.is_idle() {
                 idle = Some(self.reusing);
-                if !std::mem::take(&mut desk.is_wanted) {
+                if !std::mem::take(&mut entry.is_wanted) {
                     break;
                 }
             }
         }
-        let left = std::mem::replace(&mut self.desks.get_mut(idle?)?.key, key.clone());
-        self.places.remove(&left);
+        let left = std::mem::replace(&mut self.entries.get_mut(idle?)?.key, key.clone());
+        self.index.remove(&left);
         idle
     }
 
-    /// Wakes the coordinators whose time has come. Each of them says anew when it wants to be woken.
+    /// Wakes the coordinators that are due. Each then schedules its next wake-up.
     pub(super) fn wake(&self, now: Time) {
-        if self.office.first_wake.get().is_none_or(|first| first > now) {
+        if self.shared.first_wake.get().is_none_or(|first| first > now) {
             return;
         }
-        self.office.first_wake.set(None);
-        for desk in &self.desks {
-            match desk.sign.wake_at.get() {
-                Some(at) if at <= now => desk.coordinator.do_send(Wake),
-                Some(at) => self.office.wake_by(at),
+        self.shared.first_wake.set(None);
+        for entry in &self.entries {
+            match entry.status.wake_at.get() {
+                Some(at) if at <= now => entry.coordinator.do_send(Wake),
+                Some(at) => self.shared.wake_by(at),
                 None => {}
             }
         }
     }
 
-    /// Ends some idle coordinators: those above the limit, and those that nobody has used for a while.
+    /// Stops some idle coordinators: those above the limit, and those unused for [`IDLE_FOR`].
     pub(super) fn retire(&mut self, now: Time) {
-        for _ in 0..self.desks.len().div_ceil(PASS_TICKS) {
-            let at = (self.retiring + 1) % self.desks.len();
+        for _ in 0..self.entries.len().div_ceil(PASS_TICKS) {
+            let at = (self.retiring + 1) % self.entries.len();
             self.retiring = at;
-            let is_over = self.desks.len() > self.limit;
-            let ends =
-                |desk: &Desk| (is_over || now.since(desk.asked) >= IDLE_FOR) && desk.sign.is_idle();
-            if self.desks.get(at).is_some_and(ends) {
-                let desk = self.desks.swap_remove(at);
-                self.places.remove(&desk.key);
-                desk.coordinator.do_send(Retire);
-                if let Some(moved) = self.desks.get(at) {
-                    self.places.insert(moved.key.clone(), at);
+            let is_over = self.entries.len() > self.limit;
+            let ends = |entry: &PoolEntry| {
+                (is_over || now.since(entry.asked) >= IDLE_FOR) && entry.status.is_idle()
+            };
+            if self.entries.get(at).is_some_and(ends) {
+                let entry = self.entries.swap_remove(at);
+                self.index.remove(&entry.key);
+                entry.coordinator.do_send(Retire);
+                if let Some(moved) = self.entries.get(at) {
+                    self.index.insert(moved.key.clone(), at);
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! Reads that this router makes itself: it asks the replicas, without a coordinator.
-//! [`Routing`](simpledynamo_protocol::routing::Routing) says when.
+//! Quorum reads: the router queries the replicas directly, without a coordinator, when
+//! [`Routing`](simpledynamo_protocol::routing::Routing) allows it.
 
 use super::Router;
 use crate::flow::Cause;
@@ -10,41 +10,39 @@ use simpledynamo_protocol::{
 };
 
 impl Router {
-    /// Asks a replica for a read of this router.
     pub(super) fn query(&mut self, to: NodeId, op: OpId, query: Query, cause: Cause) {
-        // A question that is asked because others are silent is caused by the command itself.
+        // A query that follows a timeout has no cause of its own, so it uses the command.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let cause = if cause.id.is_some() { Cause { keep: begun.keep, ..cause } } else { begun };
         let message = query.into();
         if to == self.me {
-            let cause = self.ways.recorder.ask_own(&message, cause.into());
-            // Handled after the current steps, so that questions to other nodes go out first.
+            let cause = self.deps.recorder.local_request(&message, cause.into());
+            // The answer is handled after the current steps, so that queries to peers go out first.
             if let Message::Query(query) = &message {
-                self.own.extend(self.ways.replica.query_of_own(query, cause));
+                self.own.extend(self.deps.replica.query_of_own(query, cause));
             }
         } else {
-            self.ways.bridge.send(to, &message, cause);
+            self.deps.bridge.send(to, &message, cause);
         }
     }
 
-    /// Handles the answers of the own replica, and the answers to the questions that follow from
-    /// them. One after the other, because thousands of reads may turn to the own replica at once.
+    /// Handles the local replica's answers, including those to follow-up queries. A loop instead of
+    /// recursion, because thousands of reads may turn to the local replica together.
     pub(super) fn take_own(&mut self) {
         while let Some((message, cause)) = self.own.pop() {
-            self.decide_told(self.me, message);
+            self.decide_answer(self.me, message);
             self.carry_out_steps(cause);
         }
     }
 
-    /// A replica's answer to a read of this router.
-    pub(super) fn told(&mut self, from: NodeId, message: Message, cause: Cause) {
-        let receipt = self.ways.recorder.receipt(from, &message, cause);
-        self.decide_told(from, message);
+    pub(super) fn replica_answered(&mut self, from: NodeId, message: Message, cause: Cause) {
+        let receipt = self.deps.recorder.receipt(from, &message, cause);
+        self.decide_answer(from, message);
         self.carry_out(cause);
-        self.ways.recorder.taken_up(receipt);
+        self.deps.recorder.finish_receipt(receipt);
     }
 
-    fn decide_told(&mut self, from: NodeId, message: Message) {
+    fn decide_answer(&mut self, from: NodeId, message: Message) {
         #[cfg(feature = "broken-rules")]
         let answers = self.tamper.incoming(from, message);
         #[cfg(not(feature = "broken-rules"))]

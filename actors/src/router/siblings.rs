@@ -1,49 +1,48 @@
-//! What several routers of one node tell each other, so that each can judge silence.
+//! Sibling routers: how the routers of one node's shards share liveness information.
 
-use super::{Router, STOOD_STILL};
+use super::{Router, STALL_THRESHOLD};
 use crate::{
-    common::shards::{Pulse, Share},
+    common::shards::{Heartbeat, ShardIndex},
     storage::space::Shortage,
 };
 use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::sync::Arc;
 
-/// Which part of a node's keys a router serves, and what it shares with the others.
+/// A router's shard, and the state that it shares with the other routers.
 pub struct RouterPart {
-    /// Which of how many.
-    pub share: Share,
-    /// The pulse of the node's own thread, if there are several routers.
-    pub pulse: Option<Arc<Pulse>>,
+    pub share: ShardIndex,
+    /// The main thread's heartbeat, if the node has workers.
+    pub heartbeat: Option<Arc<Heartbeat>>,
     /// The nodes whose disks are nearly full.
     pub shortage: Shortage,
 }
 
 impl RouterPart {
-    /// All keys, on the node's own thread.
+    /// The only router, on the main thread.
     #[must_use]
     pub fn all(shortage: Shortage) -> RouterPart {
-        RouterPart { share: Share::ALL, pulse: None, shortage }
+        RouterPart { share: ShardIndex::ALL, heartbeat: None, shortage }
     }
 }
 
 impl Router {
-    /// Whether the node's own thread, which reads from peers, is running. If it stands still, no
-    /// router can have heard anything. Also takes over what other shards have heard.
-    pub(super) fn hears(&mut self, now: Time) -> bool {
-        let Some(pulse) = &self.pulse else { return true };
-        if now.since(pulse.last_beat()) > STOOD_STILL {
+    /// Imports when the other shards last heard from each peer. Returns false while the main thread
+    /// is stalled, because no answer can arrive then.
+    pub(super) fn sync_heartbeat(&mut self, now: Time) -> bool {
+        let Some(heartbeat) = &self.heartbeat else { return true };
+        if now.since(heartbeat.last_beat()) > STALL_THRESHOLD {
             return false;
         }
-        for (node, at) in pulse.heard() {
+        for (node, at) in heartbeat.heard() {
             self.routing.heard_elsewhere(at, node);
         }
         true
     }
 
-    /// Tells the other shards that a peer has answered.
-    pub(super) fn tell_others(&self, now: Time, node: NodeId) {
-        if let Some(pulse) = &self.pulse {
-            pulse.note(now, node);
+    /// Records for the other shards that a peer has answered.
+    pub(super) fn share_heard(&self, now: Time, node: NodeId) {
+        if let Some(heartbeat) = &self.heartbeat {
+            heartbeat.note(now, node);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The router's flow records beside its messages: where a request begins and ends, why it is tried
-//! at another node, and whether its records are kept.
+//! Router tracing: flow records for a request's start, retries and end, and the decision to keep
+//! them.
 
 use super::{Client, Router};
 use crate::flow::{Actor, Cause, Draft, Event};
@@ -12,17 +12,17 @@ use simpledynamo_protocol::{
     time::Time,
 };
 
-/// What ended a read.
+/// The quorum that completed a read.
 #[derive(Clone, Copy)]
 pub(super) struct Agreement {
     /// The record that the reply names as its cause.
     pub(super) cause: Cause,
-    /// The stamp on which the replicas agreed, if no record of its own says so.
-    pub(super) untold: Option<Stamp>,
+    /// The agreed stamp, if the quorum has no record of its own.
+    pub(super) unrecorded: Option<Stamp>,
 }
 
 impl Router {
-    /// A request begins.
+    /// Records the start of a request.
     pub(super) fn note_command(
         &self,
         op: OpId,
@@ -30,7 +30,7 @@ impl Router {
         key: &Key,
         keep: bool,
     ) -> Cause {
-        let recorder = &self.ways.recorder;
+        let recorder = &self.deps.recorder;
         if !recorder.is_on() {
             return Cause::NONE;
         }
@@ -48,12 +48,12 @@ impl Router {
         Cause { id, keep, at }
     }
 
-    /// A coordinator did not answer, or a replica that was asked for a read.
+    /// Records that a coordinator or a queried replica has timed out.
     pub(super) fn note_silence(&self, op: OpId, node: NodeId, by: Asked, sent: Time) -> Cause {
-        let waited = self.ways.clock.mono().since(sent);
-        // None if the request has ended meanwhile, at another coordinator.
+        let waited = self.deps.clock.mono().since(sent);
+        // `NONE` if another coordinator has completed the request meanwhile.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
-        let id = self.ways.recorder.record(|record| {
+        let id = self.deps.recorder.record(|record| {
             self.about(record, (op, 0), node);
             match by {
                 Asked::Coordinator => {}
@@ -67,9 +67,8 @@ impl Router {
         Cause { id, ..Cause::NONE }
     }
 
-    /// A coordinator is picked. `because` names a time-out or an answer that led to it, or nothing
-    /// for the first attempt. `why` is another reason, if there is one. Returns the cause of the
-    /// message to the coordinator.
+    /// Records the choice of a coordinator, and returns the cause for the message to it. `because`
+    /// is the timeout or answer that led to a retry. `why` is any other reason.
     pub(super) fn note_choice(
         &mut self,
         to: NodeId,
@@ -78,7 +77,7 @@ impl Router {
         because: Cause,
     ) -> Cause {
         let Request { op, attempt, .. } = *request;
-        if !self.ways.recorder.is_on() {
+        if !self.deps.recorder.is_on() {
             return Cause::NONE;
         }
         let Some(client) = self.clients.get_mut(&op.seq) else { return because };
@@ -95,7 +94,7 @@ impl Router {
             _ => (Event::Retry, "late, so asked as well"),
         };
         let keep = begun.keep || attempt > 1;
-        let id = self.ways.recorder.record(|record| {
+        let id = self.deps.recorder.record(|record| {
             self.about(record, (op, attempt), to);
             record.event(event);
             record.reason(reason);
@@ -105,14 +104,14 @@ impl Router {
         Cause { id, keep, at: begun.at }
     }
 
-    /// Replicas agree on what a read asked for. The reply, which follows at once, says it, too: unless
-    /// everything is recorded, or the request is kept, by that alone.
+    /// Records a read's quorum if everything is recorded or the request is kept. Otherwise the
+    /// reply's record carries the stamp.
     pub(super) fn note_agreement(&self, op: OpId, stamp: Stamp, cause: Cause) -> Agreement {
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
-        if !self.ways.recorder.takes_all(begun.keep) {
-            return Agreement { cause, untold: Some(stamp) };
+        if !self.deps.recorder.records_all(begun.keep) {
+            return Agreement { cause, unrecorded: Some(stamp) };
         }
-        let id = self.ways.recorder.record(|record| {
+        let id = self.deps.recorder.record(|record| {
             record.request(op, 0);
             record.from(self.me, Actor::Router);
             record.event(Event::Quorum);
@@ -121,11 +120,11 @@ impl Router {
             record.cause(cause.id);
             record.keep(begun.keep);
         });
-        Agreement { cause: Cause { id, ..cause }, untold: None }
+        Agreement { cause: Cause { id, ..cause }, unrecorded: None }
     }
 
-    /// The client is answered. Where that took long, or went wrong, what is remembered of the
-    /// request is written, here and at the key's replicas.
+    /// Records the reply. If the request was slow, failed or retried, this node and the key's
+    /// replicas write their records of it to disk.
     pub(super) fn note_end(
         &self,
         op: OpId,
@@ -134,7 +133,7 @@ impl Router {
         cause: Cause,
         agreed: Option<Stamp>,
     ) {
-        let recorder = &self.ways.recorder;
+        let recorder = &self.deps.recorder;
         if !recorder.is_on() {
             return;
         }
@@ -166,7 +165,7 @@ impl Router {
             let keep = Keep { key: client.key.clone(), op, ago }.into();
             for to in self.settings.ring.replicas_of(&client.key) {
                 if to != self.me {
-                    self.ways.bridge.send(to, &keep, Cause::NONE);
+                    self.deps.bridge.send(to, &keep, Cause::NONE);
                 }
             }
         }

@@ -1,13 +1,15 @@
-//! Keys with what they hold, for backups: a page at a time, without a question for each key.
+//! Bulk export for backups: reads keys with their values a page at a time, without one read per
+//! key.
 //!
-//! The own replica reads the records. Then a write quorum of replicas lists the same keys. Where all listings show the
-//! stamp of the own record, that record is the newest state that was chosen when they were made: the stamp names no
-//! other content, and a later state would be in one of the listings. That is the rule by which a router answers a read
-//! ([`routing`](simpledynamo_protocol::routing)), here for hundreds of keys at once.
+//! The local replica reads the records, and then a write quorum lists the same keys. If all
+//! listings show the local record's stamp, that record was the newest chosen state: a stamp
+//! identifies one value, and a newer state would appear in a listing. A router's quorum read uses
+//! the same rule ([`routing`](simpledynamo_protocol::routing)).
 //!
-//! All other keys that may be there are doubtful: somebody is writing them, or a replica has missed something.
+//! All other keys that may exist are reported as doubtful: a write is in flight, or a replica is
+//! behind.
 
-use super::{Merged, Scan};
+use super::{MergedListing, Scan};
 use crate::messages::{AskChosen, ChosenPage, LocalPage};
 use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, WrapFuture};
 use simpledynamo_protocol::{
@@ -17,9 +19,9 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeMap;
 
-/// Records that are read at once. The node does nothing else meanwhile, for about a millisecond.
+/// Records per page. Reading them blocks the node's thread for about a millisecond.
 const RECORDS: u32 = 512;
-/// Rows that a replica may list for them: it may have some that the own one lacks.
+/// Rows per listing. Other replicas may have rows that the local one lacks.
 const LISTED: u32 = 2 * RECORDS;
 
 impl Handler<AskChosen> for Scan {
@@ -31,14 +33,14 @@ impl Handler<AskChosen> for Scan {
             return Box::pin(std::future::ready(Ok(ChosenPage::default())).into_actor(self));
         };
         let to = to.min(ask.to);
-        let own = self.ways.replica.send(LocalPage { from, rows: RECORDS });
+        let own = self.deps.replica.send(LocalPage { from, rows: RECORDS });
         let page = own.into_actor(self).then(move |own, scan, _| {
             let own = own.unwrap_or_default();
             let to = own.next.map_or(to, |next| to.min(next.saturating_sub(1)));
             let listings = scan.list(range, scan.config.write_quorum, (from, to), LISTED);
-            let wall = scan.ways.clock.now().wall;
+            let wall = scan.deps.clock.now().wall;
             let page = async move {
-                let merged = Merged::of(listings.await?, wall);
+                let merged = MergedListing::of(listings.await?, wall);
                 let mut live: BTreeMap<Key, Stamp> = merged.live.into_iter().collect();
                 let mut chosen = Vec::with_capacity(live.len());
                 for (key, record) in own.rows {

@@ -1,14 +1,14 @@
-//! Scans: the keys of the whole ring, a page at a time, each range by a quorum, or by its chain's tail.
+//! Scan actor: lists and counts the cluster's keys, with a quorum or the chain's tail for each
+//! range.
 //!
-//! Any read quorum of a range's replicas holds every acknowledged write, so the union of their
-//! listings misses no live key. Where two disagree on a key, the key is read through its coordinator.
-//! Of a chain's members the tail alone answers, once its epoch was confirmed, as it does reads.
-//! Per key, not a snapshot: a key written or deleted while a scan runs may be in it or not.
+//! Every read quorum holds every acknowledged write, so the union of its listings misses no live
+//! key. A key on which the listings disagree is read through the router. With chains only the tail
+//! answers, after confirming its epoch. A scan is not a snapshot: it may or may not list a key that
+//! is written or deleted meanwhile.
 //!
-//! A backup also needs what the keys hold: see `chosen`.
-//!
-//! Caveat: pages are cut at the leading 64 bits of positions. A key whose prefix is that of a node's
-//! position (one in 2⁶¹ for five nodes) and that belongs to the range after it is not listed.
+//! Caveat: pages are cut at the leading 64 bits of ring positions. A key that shares this prefix
+//! with a node's position (one in 2⁶¹ for five nodes), and belongs to the following range, is not
+//! listed.
 
 mod export;
 
@@ -18,7 +18,7 @@ use crate::{
     flow::Cause,
     messages::{Completed, CountKeys, Execute, FromNode, Page, ScanPage, Verdict},
     replica::Replica,
-    transaction::{Maker, Transactions},
+    transaction::{Initiator, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -34,49 +34,41 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::sync::oneshot;
 
-/// How often it is looked which questions are over, and which to ask again.
+/// How often queries are checked for expiry and resending.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Silence after which replicas are asked again: a frame may be lost, and a chain may have changed.
+/// The interval for resending a query, because a frame may be lost or a chain may have changed.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// The same for the first time. The repetition tells a chain that its tail may be dead.
+/// The delay before the first resend, which signals to a chain that its tail may be dead.
 const ASK_AGAIN_FIRST: Duration = Duration::from_millis(200);
 
-/// Keys on which replicas disagree that are read at once.
+/// Doubtful keys that are read concurrently.
 const DOUBTFUL_AT_ONCE: usize = 64;
 
-/// To whom scans speak.
 pub struct ScanDeps {
-    /// The node.
     pub me: NodeId,
-    /// Its clocks.
     pub clock: Clock,
-    /// The own routers.
     pub routers: Shards<Recipient<Execute>>,
-    /// The own replica.
     pub replica: Addr<Replica>,
-    /// The peers.
     pub bridge: BridgeSender,
 }
 
-/// What a scan goes by.
 pub struct Config {
-    /// The ring.
     pub ring: Ring,
-    /// Listings that make a page of keys.
+    /// Listings needed for a page of keys.
     pub read_quorum: usize,
-    /// Listings that show which state of a key is chosen.
+    /// Listings needed to prove that a state is chosen.
     pub write_quorum: usize,
-    /// When a page is given up.
+    /// The timeout for one page.
     pub deadline: Duration,
 }
 
-struct Question {
-    /// Answers that are enough.
+struct PendingQuery {
+    /// Answers needed.
     needed: usize,
     ends: Time,
-    /// When to ask again.
+    /// When to resend.
     again: Time,
     range: RangeId,
     message: message::Message,
@@ -84,25 +76,25 @@ struct Question {
     back: oneshot::Sender<Vec<message::Message>>,
 }
 
-/// The scans of one node.
 pub struct Scan {
-    ways: ScanDeps,
+    deps: ScanDeps,
     config: Config,
     ask: Ask,
-    questions: BTreeMap<Ask, Question>,
+    questions: BTreeMap<Ask, PendingQuery>,
     transactions: Transactions,
 }
 
 impl Scan {
-    /// `ask` names the questions.
+    /// `ask` is the id of its queries.
     #[must_use]
-    pub fn new(ways: ScanDeps, config: Config, ask: Ask) -> Scan {
-        let (routers, clock) = (ways.routers.clone(), ways.clock.clone());
-        let transactions = Transactions::new(ways.me, routers, clock, Maker::Recovery);
-        Scan { ways, config, ask, questions: BTreeMap::new(), transactions }
+    pub fn new(deps: ScanDeps, config: Config, ask: Ask) -> Scan {
+        let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
+        let transactions = Transactions::new(deps.me, routers, clock, Initiator::Recovery);
+        Scan { deps, config, ask, questions: BTreeMap::new(), transactions }
     }
 
-    /// Asks all replicas of a range; so many answers as are needed come back, or nothing.
+    /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
+    /// deadline.
     fn question(
         &mut self,
         range: RangeId,
@@ -112,23 +104,25 @@ impl Scan {
         self.ask.n += 1;
         let ask = self.ask;
         let (back, answers) = oneshot::channel();
-        let (now, message) = (self.ways.clock.mono(), message(ask));
+        let (now, message) = (self.deps.clock.mono(), message(ask));
         let (ends, again) = (now + self.config.deadline, now + ASK_AGAIN_FIRST);
         let answers_of = BTreeMap::new();
-        let question = Question { needed, ends, again, range, message, answers: answers_of, back };
+        let question =
+            PendingQuery { needed, ends, again, range, message, answers: answers_of, back };
         self.send(&question);
         self.questions.insert(ask, question);
         answers
     }
 
-    /// What is left of a range from a position on, and the range; none after the last position.
+    /// The interval from `from` to the end of its range, and that range. `None` past the last
+    /// position.
     fn segment(&self, from: u64) -> Option<(u64, u64, RangeId)> {
         let mut segments = self.config.ring.segments().into_iter();
         let (begins, to, range) = segments.find(|(_, to, _)| *to >= from)?;
         Some((from.max(begins), to, range))
     }
 
-    /// Asks for so many listings of an interval.
+    /// Requests `needed` listings of an interval.
     fn list(
         &mut self,
         range: RangeId,
@@ -148,23 +142,23 @@ impl Scan {
         }
     }
 
-    /// Asks those replicas that have not answered.
-    fn send(&self, question: &Question) {
+    /// Sends the query to the replicas that have not answered.
+    fn send(&self, question: &PendingQuery) {
         let silent = |node: &NodeId| !question.answers.contains_key(node);
         for to in self.config.ring.preference_list(question.range).into_iter().filter(silent) {
             let cause = Cause::NONE;
-            if to == self.ways.me {
+            if to == self.deps.me {
                 let message = question.message.clone();
-                self.ways.replica.do_send(FromNode { from: to, message, cause });
+                self.deps.replica.do_send(FromNode { from: to, message, cause });
             } else {
-                self.ways.bridge.send(to, &question.message, cause);
+                self.deps.bridge.send(to, &question.message, cause);
             }
         }
     }
 
-    /// Questions that nobody waits for any more are dropped, the others asked again.
+    /// Drops expired and abandoned queries, and resends those that are due.
     fn tick(&mut self) {
-        let now = self.ways.clock.mono();
+        let now = self.deps.clock.mono();
         self.questions.retain(|_, question| question.ends > now && !question.back.is_closed());
         for question in self.questions.values().filter(|question| question.again <= now) {
             self.send(question);
@@ -198,7 +192,7 @@ impl Handler<FromNode> for Scan {
             return;
         }
         if let Some(question) = self.questions.remove(&ask) {
-            // Whoever asked may be gone.
+            // The caller may be gone.
             let _ = question.back.send(question.answers.into_values().collect());
         }
     }
@@ -212,10 +206,10 @@ impl Handler<ScanPage> for Scan {
             return Box::pin(async { Ok(Page::default()) });
         };
         let listings = self.list(range, self.config.read_quorum, (from, to), page.rows);
-        let (routers, wall) = (self.ways.routers.clone(), self.ways.clock.now().wall);
+        let (routers, wall) = (self.deps.routers.clone(), self.deps.clock.now().wall);
         let transactions = self.transactions.clone();
         Box::pin(async move {
-            let merged = Merged::of(listings.await?, wall);
+            let merged = MergedListing::of(listings.await?, wall);
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
             let mut doubtful = stream::iter(merged.doubtful)
                 .map(|key| exists(&routers, &transactions, key))
@@ -245,20 +239,20 @@ impl Handler<CountKeys> for Scan {
             let mut all = KeyCounts::default();
             for question in questions {
                 let answers = question.await.map_err(|_| Reason::NoQuorum)?;
-                let told = answers.iter().filter_map(|answer| match answer {
+                let per_replica = answers.iter().filter_map(|answer| match answer {
                     message::Message::Digests(digests) => {
                         Some(counts::read(digests.live, &digests.buckets))
                     }
                     _ => None,
                 });
-                all = counts::added(&all, &counts::merged(told));
+                all = counts::added(&all, &counts::merged(per_replica));
             }
             Ok(all)
         })
     }
 }
 
-/// The key, if it lives, by its coordinator.
+/// Reads the key through the router, and returns it if it exists.
 async fn exists(
     routers: &Shards<Recipient<Execute>>,
     transactions: &Transactions,
@@ -267,12 +261,12 @@ async fn exists(
     let (reply, end) = oneshot::channel();
     routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
     let exists = match end.await {
-        // An intent is in the way. Its transaction is waited for, and recovered if it stays.
+        // The key has an intent. Wait for its transaction, and recover it if necessary.
         Ok(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
-            // Only a script or another typed command would use the context.
+            // `EXISTS` does not use the context.
             let unused = (command::Context::new(0, 0), false);
-            let end = transactions.go_on(&key, &Command::Exists, *word, unused, |_| {}).await;
-            // If the outcome stays unknown, a key too many is better than one too few.
+            let end = transactions.resume(&key, &Command::Exists, *word, unused, |_| {}).await;
+            // If the outcome stays unknown, listing an extra key is better than missing one.
             end.map_or(true, |end| end.reply == Frame::Int(1))
         }
         Ok(Completed { verdict: Verdict::Reply(reply), .. }) => reply == Reply::Int(1),
@@ -284,44 +278,44 @@ async fn exists(
     Ok(exists.then_some(key))
 }
 
-/// Several replicas' listings of one interval, as one.
-struct Merged {
-    /// All agree that these live, in this state; in the order of the keys.
+/// The merged listings of one interval from several replicas.
+struct MergedListing {
+    /// Live keys on whose stamp all listings agree, sorted by key.
     live: Vec<(Key, Stamp)>,
-    /// They disagree on these.
+    /// Keys on which the listings disagree, or that have an intent.
     doubtful: Vec<Key>,
     /// Where the shortest listing ends.
     next: Option<u64>,
 }
 
-impl Merged {
-    fn of(listings: Vec<Listed>, wall: WallMillis) -> Merged {
+impl MergedListing {
+    fn of(listings: Vec<Listed>, wall: WallMillis) -> MergedListing {
         let next = listings.iter().filter_map(|listed| listed.next).min();
         let replicas = listings.len();
         let mut seen: BTreeMap<Key, Vec<(Stamp, Option<bool>)>> = BTreeMap::new();
         for row in listings.into_iter().flat_map(|listed| listed.rows) {
             if next.is_none_or(|next| Position::of(&row.key).prefix() < next) {
-                let lives = lives(&row, wall);
-                seen.entry(row.key).or_default().push((row.stamp, lives));
+                let is_live = is_live(&row, wall);
+                seen.entry(row.key).or_default().push((row.stamp, is_live));
             }
         }
         let (mut live, mut doubtful) = (Vec::new(), Vec::new());
-        for (key, held) in seen {
+        for (key, states) in seen {
             let agreed =
-                held.len() == replicas && held.windows(2).all(|two| two.first() == two.last());
-            match held.first() {
-                _ if held.iter().any(|(_, lives)| lives.is_none()) => doubtful.push(key),
+                states.len() == replicas && states.windows(2).all(|two| two.first() == two.last());
+            match states.first() {
+                _ if states.iter().any(|(_, is_live)| is_live.is_none()) => doubtful.push(key),
                 Some((stamp, Some(true))) if agreed => live.push((key, *stamp)),
-                _ if agreed || held.iter().all(|(_, lives)| *lives == Some(false)) => {}
+                _ if agreed || states.iter().all(|(_, is_live)| *is_live == Some(false)) => {}
                 _ => doubtful.push(key),
             }
         }
-        Merged { live, doubtful, next }
+        MergedListing { live, doubtful, next }
     }
 }
 
-/// None where a transaction is at the key.
-fn lives(row: &Row, wall: WallMillis) -> Option<bool> {
+/// `None` if a transaction has locked the key.
+fn is_live(row: &Row, wall: WallMillis) -> Option<bool> {
     let known = row.deleted_at.is_some() || row.expires_at.is_none_or(|at| at > ASK_PRESENT);
     known.then(|| row.deleted_at.is_none() && row.expires_at.is_none_or(|at| at > wall))
 }
