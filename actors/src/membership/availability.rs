@@ -1,16 +1,15 @@
-//! Whether this node can serve the ranges that it keeps, by what its peers say of themselves.
+//! Availability: whether this node's ranges have a quorum, judged by the peers' status reports.
 //!
-//! A peer counts while its last [`Condition`] says that it votes and is not older than [`SILENCE`]. So a node that is
-//! cut off, or that its peers refuse, finds out without a client. A peer that fell silent for that long and
-//! comes back in the same life was cut off from this node, or this node from it: then messages were missed, and
-//! sync looks for them.
+//! A peer counts if its last [`Condition`] shows that it votes and is newer than [`SILENCE`]. A
+//! partitioned or refused node thus notices without any client traffic. If a peer is silent that
+//! long and returns with the same incarnation, there was a partition, and anti-entropy starts.
 //!
-//! Caveat: peers of earlier releases never say how they are. They count while they are connected.
+//! Caveat: peers of older releases send no status. They count while they are connected.
 
 use super::Membership;
 use crate::{
-    common::peer_status::{ASK_EVERY, PeerStatus},
-    messages::{Phase, WasAway},
+    common::peer_status::{PeerStatus, STATUS_INTERVAL},
+    messages::{Phase, WasDisconnected},
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -23,39 +22,38 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
-/// A peer that has not said how it is for so long does not count: it has been asked several times.
+/// A peer that has not reported for this long, which is several polls, does not count.
 const SILENCE: Duration = Duration::from_secs(5);
-/// Where questions were not even asked for so long, this process stood still.
-const STOOD_STILL: Duration = Duration::from_secs(ASK_EVERY.as_secs() * 2);
+/// If no poll was sent for this long, this process was stalled.
+const STALL_THRESHOLD: Duration = Duration::from_secs(STATUS_INTERVAL.as_secs() * 2);
 
-/// When this node last looked around.
+/// When this node first and last polled its peers.
 #[derive(Debug)]
-pub(super) struct Looks {
+pub(super) struct PollTimes {
     first: Instant,
     last: Instant,
 }
 
-impl Looks {
-    pub(super) fn new() -> Looks {
+impl PollTimes {
+    pub(super) fn new() -> PollTimes {
         let now = Instant::now();
-        Looks { first: now, last: now }
+        PollTimes { first: now, last: now }
     }
 }
 
 impl Membership {
-    /// Asks every peer how it is.
-    pub(super) fn look_around(&mut self) {
-        if self.stood_still() {
+    pub(super) fn poll_peers(&mut self) {
+        if self.is_stalled() {
             self.note_absence();
         }
-        self.looks.last = Instant::now();
-        self.ask_conditions();
+        self.polls.last = Instant::now();
+        self.request_all_statuses();
     }
 
-    /// The ranges that this node keeps and that have no quorum.
+    /// This node's ranges that have no quorum.
     pub(super) fn unserved(&self) -> Vec<Unserved> {
         let settings = &self.settings;
-        let links = self.ways.bridge.links().into_iter();
+        let links = self.deps.bridge.links().into_iter();
         let connected: BTreeSet<_> =
             links.filter(|link| link.connected).map(|link| link.peer).collect();
         let quorum = settings.read_quorum.max(settings.write_quorum);
@@ -68,44 +66,46 @@ impl Membership {
         })
     }
 
-    /// Whether all that this node knows of is here, and it is in a position to know.
+    /// Whether this node is in sync, and has the quorums and fresh status to know that.
     pub(super) fn is_level(&self, unserved: &[Unserved]) -> bool {
-        self.progress.level && unserved.is_empty() && !self.stood_still()
+        self.progress.level && unserved.is_empty() && !self.is_stalled()
     }
 
-    /// To be called before a peer's new condition takes the place of its last one.
-    pub(super) fn hear(&mut self, from: NodeId, condition: &Condition) {
+    /// Call this before a peer's new status replaces its last one.
+    pub(super) fn detect_partition(&mut self, from: NodeId, condition: &Condition) {
         let last = self.exchange.peers().of(from);
-        let same_life = |it: &PeerStatus| it.condition.incarnation == condition.incarnation;
-        if last.filter(same_life).is_some_and(|last| last.heard.elapsed() >= SILENCE) {
+        let same_incarnation = |it: &PeerStatus| it.condition.incarnation == condition.incarnation;
+        if last.filter(same_incarnation).is_some_and(|last| last.heard.elapsed() >= SILENCE) {
             self.note_absence();
         }
     }
 
-    /// A peer that asks may have begun to vote since it last said how it is.
+    /// Polls a peer that has just polled this node, because it may have started to vote.
     pub(super) fn ask_back(&mut self, peer: NodeId) {
-        // Not before this node votes: two that wait would ask each other without a pause.
+        // Only once this node votes: two non-voters would poll each other in a tight loop.
         if self.phase == Phase::Serving && !self.votes(peer, false) {
-            self.ask_condition(peer);
+            self.request_status(peer);
         }
     }
 
     fn votes(&self, peer: NodeId, connected: bool) -> bool {
-        let life = self.met.get(&peer).map(|met| met.incarnation);
+        let incarnation = self.met.get(&peer).map(|met| met.incarnation);
         let known = self.exchange.peers().of(peer);
-        match known.filter(|known| life.is_none_or(|life| known.condition.incarnation == life)) {
+        match known.filter(|known| {
+            incarnation.is_none_or(|incarnation| known.condition.incarnation == incarnation)
+        }) {
             Some(known) => known.condition.ready && known.heard.elapsed() < SILENCE,
-            None => connected && self.looks.first.elapsed() >= SILENCE,
+            None => connected && self.polls.first.elapsed() >= SILENCE,
         }
     }
 
-    fn stood_still(&self) -> bool {
-        self.looks.last.elapsed() >= STOOD_STILL
+    fn is_stalled(&self) -> bool {
+        self.polls.last.elapsed() >= STALL_THRESHOLD
     }
 
     fn note_absence(&mut self) {
-        // Chains know by themselves who has fallen behind.
+        // Chains detect lagging members themselves.
         self.progress.level &= self.settings.replication == Replication::Chain;
-        self.ways.sync.do_send(WasAway);
+        self.deps.anti_entropy.do_send(WasDisconnected);
     }
 }

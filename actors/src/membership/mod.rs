@@ -1,34 +1,35 @@
-//! The membership table: every node of the ring, which of them are suspected, and whether this node
-//! may vote.
+//! Membership: the table of all nodes and their liveness, and the decision whether this node may
+//! vote.
 //!
-//! The view is static, from the configuration; only standings change. This actor also keeps the
-//! node's durable identity, and with it the question whether the node may vote:
+//! The set of nodes is static, from the configuration. This actor also maintains the node's durable
+//! identity, which decides how it joins:
 //!
-//! - A member that kept its store votes from its start.
-//! - A new or emptied store asks **every** peer under which store it knew this node. If none knew
-//!   another, the node is new and votes. Otherwise it has lost what it acknowledged: it learns, with
-//!   the largest ceiling of all peers as its floor, and votes when sync says that it is level.
-//! - A peer that is greeted remembers the stranger durably before it answers.
+//! - A member that still has its store votes from the start.
+//! - A node with an empty store asks **every** peer which store id it has recorded for this node.
+//!   If none knows another id, the node is new and votes. Otherwise it has lost acknowledged data.
+//!   It becomes a learner, with the largest of the peers' ceilings as its floor, and votes once
+//!   anti-entropy has caught up.
+//! - A peer records the greeting node durably before it answers.
 //!
-//! It also exchanges [`conditions`](crate::common::peer_status) with every peer.
+//! The actor also exchanges [status reports](crate::common::peer_status) with every peer.
 
 mod availability;
 mod status_exchange;
 
-pub use status_exchange::Exchange;
+pub use status_exchange::StatusExchange;
 
-use availability::Looks;
+use availability::PollTimes;
 
 use crate::{
     bridge::{BridgeHandle, PeerIdentity},
-    common::{peer_status::ASK_EVERY, shards::Shards},
+    common::{peer_status::STATUS_INTERVAL, shards::Shards},
     flow::Cause,
     messages::{
-        AskFigures, AskStatus, AskTable, AskTraffic, Enter, Forget, FromNode, Member, Met, Part,
-        Phase, Progress, Reconnected, Repeat, RequestFigures, Restarted, StandingChanged,
-        StartPass, Status, Table, TellAll, Traffic, VoterState,
+        AskRequestStats, AskStatus, AskTable, AskTraffic, Broadcast, EnterPhase, Forget, FromNode,
+        Liveness, LivenessChanged, Member, PeerConnected, Phase, Progress, Reconnected,
+        RequestStats, Resend, Restarted, RoleChange, StartPass, Status, Table, Traffic,
     },
-    replica::{Replica, Shared, anti_entropy::Sync},
+    replica::{Replica, Shared, anti_entropy::AntiEntropy},
     router::Router,
     settings::Settings,
     storage::{Identity, fatal::Fatal, space::Space},
@@ -48,71 +49,63 @@ use std::{
     time::Duration,
 };
 
-/// How often peers that have not welcomed this node are greeted again.
+/// How often a greeting is resent to peers that have not answered.
 const GREET_EVERY: Duration = Duration::from_millis(100);
-/// How often a waiting start is mentioned in the log, in greetings.
+/// A waiting start is logged once per this many greetings.
 const MENTION_EVERY: u32 = 50;
 
-/// To whom the membership table speaks.
 pub struct MembershipDeps {
-    /// The own routers.
     pub routers: Shards<Addr<Router>>,
-    /// The own replica.
     pub replica: Addr<Replica>,
-    /// Catch-up.
-    pub sync: Addr<Sync>,
-    /// The peers.
+    pub anti_entropy: Addr<AntiEntropy>,
     pub bridge: BridgeHandle,
-    /// What the writer has published.
+    /// The writer's published state.
     pub shared: Arc<Shared>,
-    /// Room on the disk.
     pub space: Arc<Space>,
 }
 
-/// The membership table of one node.
 pub struct Membership {
     settings: Settings,
     identity: Arc<Mutex<Identity>>,
-    ways: MembershipDeps,
+    deps: MembershipDeps,
     fatal: Fatal,
     phase: Phase,
-    standings: BTreeMap<NodeId, VoterState>,
+    liveness: BTreeMap<NodeId, Liveness>,
     welcomes: BTreeMap<NodeId, Welcome>,
     met: BTreeMap<NodeId, PeerIdentity>,
     greetings: u32,
     /// All peers have answered.
     admitted: bool,
     progress: Progress,
-    exchange: Exchange,
-    looks: Looks,
+    exchange: StatusExchange,
+    polls: PollTimes,
 }
 
 impl Membership {
-    /// The table from the configuration; the identity says which part this node may play.
     #[must_use]
     pub fn new(
         settings: Settings,
         identity: Arc<Mutex<Identity>>,
-        ways: MembershipDeps,
+        deps: MembershipDeps,
         fatal: Fatal,
-        exchange: Exchange,
+        exchange: StatusExchange,
     ) -> Membership {
-        let standing = |id| if id == settings.me { VoterState::Me } else { VoterState::Trusted };
-        let standings = settings.ring.nodes().map(|id| (id, standing(id))).collect();
+        let initial = |id| if id == settings.me { Liveness::Me } else { Liveness::Trusted };
+        let liveness = settings.ring.nodes().map(|id| (id, initial(id))).collect();
         Membership {
             settings,
             identity,
-            ways,
+            deps,
             fatal,
             phase: Phase::Starting,
-            standings,
+            liveness,
             welcomes: BTreeMap::new(),
             met: BTreeMap::new(),
             greetings: 0,
             admitted: false,
             progress: Progress { level: false, caught_up: false, copied: 0 },
             exchange,
-            looks: Looks::new(),
+            polls: PollTimes::new(),
         }
     }
 
@@ -122,20 +115,20 @@ impl Membership {
 
     fn enter(&mut self, phase: Phase) {
         self.phase = phase;
-        self.let_in(phase);
+        self.set_router_phase(phase);
         if phase != Phase::Starting {
-            self.ways.sync.do_send(StartPass { learner: phase == Phase::Learning });
+            self.deps.anti_entropy.do_send(StartPass { learner: phase == Phase::Learning });
         }
     }
 
-    /// Tells the routers what the node may do.
-    fn let_in(&mut self, phase: Phase) {
-        for router in self.ways.routers.iter() {
-            router.do_send(Enter(phase));
+    /// Also polls the peers once the node votes.
+    fn set_router_phase(&mut self, phase: Phase) {
+        for router in self.deps.routers.iter() {
+            router.do_send(EnterPhase(phase));
         }
         if phase == Phase::Serving {
-            // Peers ask back, and learn at once that this node votes.
-            self.ask_conditions();
+            // The peers poll back, and so learn immediately that this node votes.
+            self.request_all_statuses();
         }
     }
 
@@ -155,21 +148,21 @@ impl Membership {
             return self.admit(ctx);
         }
         for peer in &silent {
-            self.ways.bridge.send(*peer, &Greet { store }.into(), Cause::NONE);
+            self.deps.bridge.send(*peer, &Greet { store }.into(), Cause::NONE);
         }
         self.greetings += 1;
         if self.greetings.is_multiple_of(MENTION_EVERY) {
             let silent: Vec<_> = silent.iter().map(ToString::to_string).collect();
             log::info!(
-                "this store is new: waiting until all nodes have said whether they knew another \
-                 one of this node; not yet heard: {}",
+                "this store is new: waiting for all peers to report whether this node had an \
+                 earlier store; no answer yet from: {}",
                 silent.join(", ")
             );
         }
         ctx.run_later(GREET_EVERY, Membership::greet);
     }
 
-    /// All peers have answered.
+    /// Decides between voting and learning, once all peers have answered.
     fn admit(&mut self, ctx: &mut Context<Self>) {
         if std::mem::replace(&mut self.admitted, true) {
             return;
@@ -191,9 +184,9 @@ impl Membership {
                 return self.fatal.store(&error);
             }
             let ceiling = self.welcomes.values().map(|welcome| welcome.ceiling).max().unwrap_or(0);
-            log::warn!("this node lost what it stored: it copies all from its peers, then votes");
+            log::warn!("this node has lost its data: it copies it from its peers, then votes");
             let again = self.identity().has_begun_learning();
-            self.once_durable(Part::Learn { ceiling, again }, ctx, |membership| {
+            self.once_durable(RoleChange::Learn { ceiling, again }, ctx, |membership| {
                 let begun = membership.identity().begin_learning();
                 if let Err(error) = begun {
                     membership.fatal.store(&error);
@@ -202,59 +195,62 @@ impl Membership {
             self.enter(Phase::Learning);
             #[cfg(feature = "broken-rules")]
             if crate::broken::is_broken(crate::broken::Rule::LearnerSilent) {
-                let me = self.ways.replica.clone();
-                me.do_send(Part::Vote);
+                let me = self.deps.replica.clone();
+                me.do_send(RoleChange::Vote);
                 self.phase = Phase::Serving;
-                self.let_in(Phase::Serving);
+                self.set_router_phase(Phase::Serving);
             }
         } else {
-            // Its first seats in its chains must be there before a later life counts on them.
-            self.once_durable(Part::Vote, ctx, |membership| {
+            // The initial chain member states must be durable before a later incarnation relies on
+            // them.
+            self.once_durable(RoleChange::Vote, ctx, |membership| {
                 let admitted = membership.identity().admit();
                 if let Err(error) = admitted {
                     return membership.fatal.store(&error);
                 }
-                log::info!("this store is new and so is the node: it votes");
+                log::info!("this node is new to the cluster: it votes");
                 membership.enter(Phase::Serving);
             });
         }
     }
 
-    /// Changes the replica's part; does something when that is durable.
+    /// Changes the replica's role, and calls `then` once the change is durable.
     fn once_durable(
         &self,
-        part: Part,
+        change: RoleChange,
         ctx: &mut Context<Self>,
         then: impl FnOnce(&mut Membership) + 'static,
     ) {
-        let durable = self.ways.replica.send(part).into_actor(self);
+        let durable = self.deps.replica.send(change).into_actor(self);
         ctx.spawn(durable.map(move |done, membership, _| {
-            // Otherwise this node is stopping. What the next life may count on is noted by `then`: it must
-            // not be told of seats that the disk never got.
+            // Otherwise the node is stopping. `then` records what the next incarnation may rely on,
+            // so it must not run if the change never reached the disk.
             if matches!(done, Ok(true)) {
                 then(membership);
             }
         }));
     }
 
-    /// A peer starts with a store that may be new: says under which one it is known here.
+    /// Answers the greeting of a peer with a new store: reports the store id that is recorded for
+    /// it.
     fn welcome(&mut self, from: NodeId, greet: &Greet) {
-        // Remembered since its connection was let in.
+        // The peer was recorded when its connection was admitted.
         let Some(known) = self.identity().peer(from) else { return };
         let (store, known_store, incarnation) = (greet.store, known.store, known.incarnation);
-        let (routers, sync) = (self.ways.routers.clone(), self.ways.sync.clone());
-        let (shared, bridge) = (self.ways.shared.clone(), self.ways.bridge.clone());
-        let replica = self.ways.replica.clone();
-        // Before it is welcomed, nothing here may still count a vote of its former life: it is
-        // about to learn from the others what was chosen with votes that it has forgotten.
+        let (routers, anti_entropy) = (self.deps.routers.clone(), self.deps.anti_entropy.clone());
+        let (shared, bridge) = (self.deps.shared.clone(), self.deps.bridge.clone());
+        let replica = self.deps.replica.clone();
+        // Discard all votes of the peer's earlier incarnation before welcoming it. Otherwise a
+        // value could be chosen with a vote that the peer has lost, after the peer has finished
+        // learning.
         actix::spawn(async move {
             let routers = routers.iter().map(|router| router.send(Forget(from)));
             let forgotten = (
                 try_join_all(routers).await.map(drop),
-                sync.send(Forget(from)).await,
+                anti_entropy.send(Forget(from)).await,
                 replica.send(Forget(from)).await,
             );
-            // Err: this node is stopping; another welcome would come too early.
+            // `Err`: this node is stopping, and the votes may not be discarded yet.
             if let (Ok(()), Ok(()), Ok(())) = forgotten {
                 let ceiling = shared.ceiling.load(Ordering::SeqCst);
                 let welcome = Welcome { store, known_store, incarnation, ceiling };
@@ -268,10 +264,10 @@ impl Membership {
         let position = self.settings.ring.position(id);
         Member {
             id,
-            peer: self.ways.bridge.address(id).unwrap_or_else(own),
+            peer: self.deps.bridge.address(id).unwrap_or_else(own),
             position: position.map(|position| format!("{position:?}")).unwrap_or_default(),
             share: self.settings.ring.share(id),
-            standing: self.standings.get(&id).copied().unwrap_or(VoterState::Trusted),
+            standing: self.liveness.get(&id).copied().unwrap_or(Liveness::Trusted),
         }
     }
 }
@@ -280,29 +276,29 @@ impl Actor for Membership {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        let kept = {
+        let is_voter = {
             let identity = self.identity();
             self.exchange.peers().allow(identity.contents());
             identity.is_member() && identity.learner().is_none()
         };
-        // A ring of one has nobody to wait for.
+        // A single-node cluster has no peer status to wait for.
         self.allow_contents();
-        if kept {
+        if is_voter {
             self.enter(Phase::Serving)
         } else {
             self.greet(ctx)
         }
-        ctx.run_interval(ASK_EVERY, |membership, _| membership.look_around());
+        ctx.run_interval(STATUS_INTERVAL, |membership, _| membership.poll_peers());
     }
 }
 
-impl Handler<Met> for Membership {
+impl Handler<PeerConnected> for Membership {
     type Result = ();
 
-    fn handle(&mut self, Met(peer): Met, _: &mut Context<Self>) {
-        self.ask_condition(peer.id);
+    fn handle(&mut self, PeerConnected(peer): PeerConnected, _: &mut Context<Self>) {
+        self.request_status(peer.id);
         let before = self.met.insert(peer.id, peer);
-        for router in self.ways.routers.iter() {
+        for router in self.deps.routers.iter() {
             match before {
                 Some(before) if before.incarnation == peer.incarnation => {
                     router.do_send(Reconnected(peer.id));
@@ -311,7 +307,7 @@ impl Handler<Met> for Membership {
                 None => {}
             }
         }
-        self.ways.replica.do_send(Repeat(peer.id));
+        self.deps.replica.do_send(Resend(peer.id));
     }
 }
 
@@ -330,20 +326,20 @@ impl Handler<FromNode> for Membership {
                 }
             }
             message::Message::AskCondition(question) => {
-                self.tell_condition(from, question);
+                self.send_status(from, question);
                 self.ask_back(from);
             }
-            message::Message::Condition(condition) => self.told_condition(from, condition),
+            message::Message::Condition(condition) => self.receive_status(from, condition),
             other => log::debug!("from {from}: not for membership: {other}"),
         }
     }
 }
 
-impl Handler<StandingChanged> for Membership {
+impl Handler<LivenessChanged> for Membership {
     type Result = ();
 
-    fn handle(&mut self, changed: StandingChanged, _: &mut Context<Self>) {
-        self.standings.insert(changed.node, changed.standing);
+    fn handle(&mut self, changed: LivenessChanged, _: &mut Context<Self>) {
+        self.liveness.insert(changed.node, changed.liveness);
     }
 }
 
@@ -353,8 +349,8 @@ impl Handler<Progress> for Membership {
     fn handle(&mut self, progress: Progress, ctx: &mut Context<Self>) {
         self.progress = progress;
         if progress.caught_up && self.phase == Phase::Learning {
-            // Behind all installs in the replica's queue. With chains it votes already.
-            self.once_durable(Part::Vote, ctx, |membership| {
+            // Queued behind all installs. With chains the replica already votes.
+            self.once_durable(RoleChange::Vote, ctx, |membership| {
                 if membership.phase != Phase::Learning {
                     return;
                 }
@@ -362,9 +358,9 @@ impl Handler<Progress> for Membership {
                 if let Err(error) = ended {
                     return membership.fatal.store(&error);
                 }
-                log::info!("this node holds again what it had lost: it votes");
+                log::info!("this node has recovered its lost data: it votes");
                 membership.phase = Phase::Serving;
-                membership.let_in(Phase::Serving);
+                membership.set_router_phase(Phase::Serving);
             });
         }
     }
@@ -387,7 +383,7 @@ impl Handler<AskStatus> for Membership {
             let identity = self.identity();
             (identity.incarnation(), identity.store())
         };
-        let shared = &self.ways.shared;
+        let shared = &self.deps.shared;
         let unserved = self.unserved();
         let status = Status {
             phase: self.phase,
@@ -398,29 +394,29 @@ impl Handler<AskStatus> for Membership {
             level: self.is_level(&unserved),
             caught_up: self.progress.caught_up,
             copied: self.progress.copied,
-            dropped: self.ways.bridge.counters().dropped(),
+            dropped: self.deps.bridge.counters().dropped(),
             commits: shared.commits.load(Ordering::Relaxed),
             committed: shared.committed.load(Ordering::Relaxed),
             unserved,
             ..Status::default()
         };
         let asked: Vec<_> =
-            self.ways.routers.iter().map(|router| router.send(AskFigures)).collect();
+            self.deps.routers.iter().map(|router| router.send(AskRequestStats)).collect();
         Box::pin(async move {
-            let figures = join_all(asked).await.into_iter().flatten();
-            let requests = figures.fold(RequestFigures::default(), RequestFigures::and);
+            let stats = join_all(asked).await.into_iter().flatten();
+            let requests = stats.fold(RequestStats::default(), RequestStats::and);
             Status { requests, ..status }
         })
     }
 }
 
-impl Handler<TellAll> for Membership {
+impl Handler<Broadcast> for Membership {
     type Result = ();
 
-    fn handle(&mut self, TellAll(news): TellAll, _: &mut Context<Self>) {
+    fn handle(&mut self, Broadcast(news): Broadcast, _: &mut Context<Self>) {
         let news = news.into();
         for peer in self.peers() {
-            self.ways.bridge.send(peer, &news, Cause::NONE);
+            self.deps.bridge.send(peer, &news, Cause::NONE);
         }
     }
 }
@@ -429,7 +425,7 @@ impl Handler<AskTraffic> for Membership {
     type Result = MessageResult<AskTraffic>;
 
     fn handle(&mut self, _: AskTraffic, _: &mut Context<Self>) -> Self::Result {
-        let MembershipDeps { bridge, shared, space, .. } = &self.ways;
+        let MembershipDeps { bridge, shared, space, .. } = &self.deps;
         MessageResult(Traffic {
             counters: bridge.counters(),
             links: bridge.links(),

@@ -1,4 +1,4 @@
-//! Membership's exchange of conditions: asks every peer how it is, and answers the same question.
+//! Status exchange: polls every peer for its status, and answers the peers' polls.
 
 use super::Membership;
 use crate::{
@@ -17,20 +17,19 @@ use simpledynamo_protocol::{
 };
 use std::sync::atomic::Ordering;
 
-/// What asking takes: names for the questions, and the table for the answers.
-pub struct Exchange {
+pub struct StatusExchange {
     clock: Clock,
     ask: Ask,
     peers: PeerStatuses,
     own: NodeLimits,
-    /// Clocks that wander to and fro must not fill the log.
+    /// Rate limit, so that drifting clocks cannot fill the log.
     differences: LogLimiter,
 }
 
-impl Exchange {
-    /// Asks with these names, and notes the answers in `peers`.
+impl StatusExchange {
+    /// `ask` is the id of the polls. The answers are stored in `peers`.
     #[must_use]
-    pub fn new(settings: &Settings, clock: Clock, ask: Ask, peers: PeerStatuses) -> Exchange {
+    pub fn new(settings: &Settings, clock: Clock, ask: Ask, peers: PeerStatuses) -> StatusExchange {
         let grace = settings.tombstone_grace.as_millis();
         let own = NodeLimits {
             value_bytes: settings.limits.value_bytes as u64,
@@ -39,21 +38,20 @@ impl Exchange {
             tombstone_grace: u64::try_from(grace).unwrap_or(u64::MAX),
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
-        Exchange { clock, ask, peers, own, differences: LogLimiter::of(lines) }
+        StatusExchange { clock, ask, peers, own, differences: LogLimiter::of(lines) }
     }
 
-    /// The table.
     pub(super) fn peers(&self) -> &PeerStatuses {
         &self.peers
     }
 
-    /// A new question. Its number is the steady clock's time, so that the answer says how old it is.
+    /// A new poll. Its number is the steady clock's time, so the answer gives the round-trip time.
     fn question(&mut self) -> AskCondition {
         self.ask.n = self.clock.steady();
         AskCondition { ask: self.ask }
     }
 
-    /// Takes an answer; one to a former life of this node counts nothing.
+    /// Stores an answer, unless it answers an earlier incarnation of this node.
     fn answered(&self, from: NodeId, condition: Condition) {
         if (condition.ask.incarnation, condition.ask.asker)
             != (self.ask.incarnation, self.ask.asker)
@@ -68,37 +66,34 @@ impl Exchange {
 }
 
 impl Membership {
-    /// Asks every peer how it is.
-    pub(super) fn ask_conditions(&mut self) {
+    pub(super) fn request_all_statuses(&mut self) {
         let question = self.exchange.question().into();
         for peer in self.peers() {
-            self.ways.bridge.send(peer, &question, Cause::NONE);
+            self.deps.bridge.send(peer, &question, Cause::NONE);
         }
     }
 
-    /// Asks one peer, with which a connection is new.
-    pub(super) fn ask_condition(&mut self, peer: NodeId) {
+    pub(super) fn request_status(&mut self, peer: NodeId) {
         let question = self.exchange.question();
-        self.ways.bridge.send(peer, &question.into(), Cause::NONE);
+        self.deps.bridge.send(peer, &question.into(), Cause::NONE);
     }
 
-    /// Takes in what a peer says of itself.
-    pub(super) fn told_condition(&mut self, from: NodeId, condition: Condition) {
-        self.hear(from, &condition);
+    pub(super) fn receive_status(&mut self, from: NodeId, condition: Condition) {
+        self.detect_partition(from, &condition);
         let trip = self.exchange.clock.steady().saturating_sub(condition.ask.n);
         let exact = u128::from(trip) <= ROUND_TRIP_MAX.as_millis();
         let Condition { incarnation, steady, .. } = condition;
-        if self.ways.bridge.shown_clock(from, incarnation, steady, exact) {
-            return self.fatal.start_again(
-                "the clocks of this machine stood still while those of the others went on",
-            );
+        if self.deps.bridge.update_peer_clock(from, incarnation, steady, exact) {
+            return self
+                .fatal
+                .start_again("this host's clocks were suspended while its peers kept running");
         }
         self.exchange.answered(from, condition);
         self.allow_contents();
     }
 
-    /// A form of contents may be stored once every peer has said that it reads it. This node remembers it: a peer that is
-    /// away at the next start has not unlearnt it.
+    /// Enables the newest value format that every peer can read. The result is durable, so it holds
+    /// even if a peer is down at the next start.
     pub(super) fn allow_contents(&mut self) {
         let peers = self.exchange.peers();
         let are_read = |form: &u32| self.peers().all(|peer| peers.reads(peer, *form));
@@ -113,21 +108,20 @@ impl Membership {
         }
     }
 
-    /// Says how this node is.
-    pub(super) fn tell_condition(&self, to: NodeId, question: AskCondition) {
+    pub(super) fn send_status(&self, to: NodeId, question: AskCondition) {
         let (store, incarnation) = {
             let identity = self.identity();
             (identity.store(), identity.incarnation())
         };
-        let Exchange { clock, own, .. } = &self.exchange;
-        let disk = self.ways.space.look();
+        let StatusExchange { clock, own, .. } = &self.exchange;
+        let disk = self.deps.space.look();
         let condition = Condition {
             ask: question.ask,
             wall: clock.now().wall,
             steady: clock.steady(),
             store,
             incarnation,
-            commits: self.ways.shared.last_commit.load(Ordering::SeqCst),
+            commits: self.deps.shared.last_commit.load(Ordering::SeqCst),
             disk: disk.headroom.told(),
             disk_free: disk.figures.free,
             value_bytes: own.value_bytes,
@@ -139,6 +133,6 @@ impl Membership {
             contents: CONTENTS,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        self.ways.bridge.send(to, &condition.into(), Cause::NONE);
+        self.deps.bridge.send(to, &condition.into(), Cause::NONE);
     }
 }
