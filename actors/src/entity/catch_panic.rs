@@ -1,7 +1,7 @@
-//! A handler that panics harms nobody: the panic ends there, and the asker is told.
+//! Panic isolation: a panic in a handler becomes an error for the caller.
 //!
-//! Caveat: a program that is built to abort on panics ends with the first one. The profile of the program decides, not
-//! this library.
+//! Caveat: a program built with `panic = "abort"` still exits. The program's profile decides that,
+//! not this library.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,14 +16,15 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Whether this thread runs a handler just now: a panic is no matter of the node then.
+/// Whether the current thread is running an entity's handler. A panic hook can use this to ignore
+/// panics that the node will catch.
 #[must_use]
 pub fn is_handling() -> bool {
     HANDLING.get()
 }
 
-/// Runs a handler, and gives what a panic in it said.
-pub(super) fn guarded<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
+/// Runs a handler. If it panics, returns the panic message.
+pub(super) fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
@@ -35,7 +36,7 @@ pub(super) fn guarded<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
         }));
     });
     HANDLING.set(true);
-    // The state that the handler may have left half done is dropped.
+    // Unwind safety: the half-updated state is discarded.
     let end = catch_unwind(AssertUnwindSafe(handler));
     HANDLING.set(false);
     end.map_err(|_| PANIC.take().unwrap_or_else(|| "it panicked".to_owned()))

@@ -1,53 +1,54 @@
-//! Calls the handler of a message: from the bytes of the state and the message to their types, and back.
+//! Handler invocation: decodes the state and the message, calls the handler, and encodes the
+//! results.
 //!
-//! The coordinator of the entity's key comes here through `actors/data/src/families/entities.rs`, which finds the type
-//! and the stored state.
+//! The key's coordinator calls this through the entity commands of the data package, which look up
+//! the type and the stored state.
 
-use super::{Cx, Entity, Handle, Look, Takes, catch_panic::guarded, time_limit::bounded};
+use super::{
+    Cx, Entity, Handle, Look, Takes, catch_panic::catch_panic, time_limit::with_time_limit,
+};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{BodyForm, Handled, Handling, HandlingError, MessageType};
 use std::marker::PhantomData;
 
-/// An entity with one of its messages. The macro asks it for the message's type: through [`ViaHandle`] where the entity
-/// handles the message, else through [`ViaLook`].
+/// An entity type paired with a message type. The `entity!` macro calls `message_type` on it, which
+/// resolves to [`ViaHandle`] if the entity implements `Handle`, and to [`ViaLook`] otherwise
+/// (autoref specialization).
 #[derive(Debug)]
 pub struct Tied<E, M>(PhantomData<fn(E, M)>);
 
 impl<E, M> Tied<E, M> {
-    /// The only one.
     pub const NEW: Tied<E, M> = Tied(PhantomData);
 }
 
-/// For messages that change the state.
+/// For messages that may change the state.
 pub trait ViaHandle {
-    /// What a node has to know of the message.
     fn message_type(&self) -> MessageType;
 }
 
-/// For messages that only look. The compiler finds [`ViaHandle`] first.
+/// For read-only messages. Method resolution tries [`ViaHandle`] first.
 pub trait ViaLook {
-    /// What a node has to know of the message.
     fn message_type(&self) -> MessageType;
 }
 
 impl<E: Handle<M> + Takes<M>, M: DeserializeOwned> ViaHandle for Tied<E, M> {
     fn message_type(&self) -> MessageType {
-        MessageType::new(E::MESSAGE, |handling| bounded(E::NAME, handling, handle::<E, M>))
+        MessageType::new(E::MESSAGE, |handling| with_time_limit(E::NAME, handling, handle::<E, M>))
     }
 }
 
 impl<E: Look<M> + Takes<M>, M: DeserializeOwned> ViaLook for &Tied<E, M> {
     fn message_type(&self) -> MessageType {
-        MessageType::new(E::MESSAGE, |handling| bounded(E::NAME, handling, look::<E, M>))
+        MessageType::new(E::MESSAGE, |handling| with_time_limit(E::NAME, handling, look::<E, M>))
     }
 }
 
-/// The error for a message or a state that cannot be dealt with.
+/// A `REFUSED` error for this entity.
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {
     HandlingError::Refused(format!("REFUSED {}/{}: {why}", E::NAME, handling.name).into())
 }
 
-/// Reads a stored state; none where it has a form that this version of the type does not know.
+/// Decodes a stored state. `None` if this version of the type cannot read it.
 pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Option<E> {
     match stored {
         None => Some(E::default()),
@@ -69,19 +70,20 @@ fn state<E: Entity>(handling: &Handling<'_>) -> Result<E, HandlingError> {
     })
 }
 
-/// The state as people read it.
+/// Formats a stored state as JSON, for display.
 #[must_use]
 pub fn shown<E: Entity>(version: u64, state: &[u8]) -> Option<String> {
-    let read: E = guarded(|| read(Some((version, state)))).ok()??;
-    guarded(|| serde_json::to_string_pretty(&read)).ok()?.ok()
+    let read: E = catch_panic(|| read(Some((version, state)))).ok()??;
+    catch_panic(|| serde_json::to_string_pretty(&read)).ok()?.ok()
 }
 
 fn message<E: Entity, M: DeserializeOwned>(
     handling: &Handling<'_>,
     name: &str,
 ) -> Result<M, HandlingError> {
-    let wrong =
-        |why: String| refused::<E>(handling, format!("the message {name} cannot be read: {why}"));
+    let wrong = |why: String| {
+        refused::<E>(handling, format!("the message {name} cannot be decoded: {why}"))
+    };
     match handling.form {
         BodyForm::Binary => {
             postcard::from_bytes(handling.body).map_err(|error| wrong(error.to_string()))
@@ -100,7 +102,7 @@ fn written<E: Entity>(
     form: BodyForm,
 ) -> Result<Vec<u8>, HandlingError> {
     let wrong = |why: String| {
-        refused::<E>(handling, format!("what the handler gives cannot be written: {why}"))
+        refused::<E>(handling, format!("the handler's result cannot be encoded: {why}"))
     };
     match form {
         BodyForm::Binary => postcard::to_stdvec(what).map_err(|error| wrong(error.to_string())),
@@ -114,18 +116,18 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
     let mut state: E = state(handling)?;
     let message = message::<E, M>(handling, E::MESSAGE)?;
     let mut cx = Cx::new(handling.name, handling.now);
-    let reply = guarded(|| state.handle(message, &mut cx))
+    let reply = catch_panic(|| state.handle(message, &mut cx))
         .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?;
-    if let Some(why) = cx.unwritten {
+    if let Some(why) = cx.encode_error {
         return Err(refused::<E>(
             handling,
-            format!("a message that it sends cannot be written: {why}"),
+            format!("an outgoing message cannot be encoded: {why}"),
         ));
     }
     Ok(Handled {
         state: Some(written::<E>(handling, &state, BodyForm::Binary)?),
         reply: written::<E>(handling, &reply, handling.form)?,
-        letters: cx.letters,
+        letters: cx.outgoing,
         timers: cx.timers,
     })
 }
@@ -136,7 +138,7 @@ fn look<E: Look<M> + Takes<M>, M: DeserializeOwned>(
     let state: E = state(handling)?;
     let message = message::<E, M>(handling, E::MESSAGE)?;
     let cx = Cx::new(handling.name, handling.now);
-    let reply = guarded(|| state.look(message, &cx))
+    let reply = catch_panic(|| state.look(message, &cx))
         .map_err(|panic| refused::<E>(handling, format!("{} panicked: {panic}", E::MESSAGE)))?;
     Ok(Handled { reply: written::<E>(handling, &reply, handling.form)?, ..Handled::default() })
 }

@@ -1,4 +1,5 @@
-//! Entities as their authors write them: a state, and what each message does to it.
+//! Entities: your own replicated, durable actors. An entity is a state plus one handler per message
+//! type.
 //!
 //! ```
 //! use serde::{Deserialize, Serialize};
@@ -31,15 +32,16 @@
 //! # assert_eq!(<Counter as entity::Entity>::entity_type().messages.len(), 2);
 //! ```
 //!
-//! A handler must do nothing but change the state and return. Two nodes may run it for the same message
-//! at the same moment, and only one result counts. So it asks no clock but [`Cx::now`], throws no dice,
-//! and writes nowhere. The compiler cannot check that.
+//! **Handlers must be deterministic and free of side effects.** Two nodes may run a handler for the
+//! same message at the same time, and only one result is committed. Read the time from [`Cx::now`],
+//! use no random numbers, and do I/O through [`Cx::job`]. The compiler cannot check this.
 //!
-//! The stored state and the messages on the wire are in postcard, which knows fields by their places
-//! only. A state whose fields change gets a new version, see [`entity!`](crate::entity!). A message whose
-//! fields change gets a new name.
+//! States and messages are encoded with postcard, which identifies fields by position. If a state's
+//! fields change, give it a new version (see [`entity!`](crate::entity!)). If a message's fields
+//! change, give it a new name.
 
 mod catch_panic;
+#[doc(hidden)]
 mod invoke;
 pub(crate) mod outbox;
 mod time_limit;
@@ -59,140 +61,144 @@ use simpledynamo_protocol::{
 };
 use std::{marker::PhantomData, time::Duration};
 
-/// A type of entities. [`entity!`](crate::entity!) implements it.
+/// An entity type. Implement it with [`entity!`](crate::entity!).
 pub trait Entity: Default + Serialize + DeserializeOwned + 'static {
-    /// What its keys begin with.
+    /// The type's name, which prefixes the keys of its entities.
     const NAME: &'static str;
-    /// The version of its state's form.
+    /// The version of the state's encoding.
     const VERSION: u64;
 
-    /// What a node has to know of it.
+    /// The description with which the type is registered at a node.
     fn entity_type() -> EntityType;
 
-    /// Reads a state of an older version. None: it cannot.
+    /// Migrates a state of an older version. Returns `None` if it cannot.
     fn from_older(version: u64, state: &[u8]) -> Option<Self>;
 }
 
-/// Gives a message its name at an entity. [`entity!`](crate::entity!) implements it.
+/// Declares that an entity accepts the message `M`. Implement it with [`entity!`](crate::entity!).
 pub trait Takes<M>: Entity {
-    /// The name on the wire and in stored letters.
+    /// The message's name, on the wire and in stored outboxes and timers.
     const MESSAGE: &'static str;
 }
 
-/// A message that may change the entity.
+/// The handler of a message that may change the entity's state.
 pub trait Handle<M>: Entity {
-    /// What the asker is told.
+    /// The reply to the caller.
     type Reply: Serialize + DeserializeOwned;
 
-    /// Changes the state and returns the reply.
+    /// Updates the state and returns the reply.
     fn handle(&mut self, message: M, cx: &mut Cx<Self>) -> Self::Reply;
 }
 
-/// A message that only looks: two nodes are asked, and no disk waits.
+/// The handler of a read-only message. It costs a read instead of a replicated write, and waits for
+/// no disk.
 pub trait Look<M>: Entity {
-    /// What the asker is told.
+    /// The reply to the caller.
     type Reply: Serialize + DeserializeOwned;
 
-    /// Returns the reply.
+    /// Computes the reply from the state.
     fn look(&self, message: M, cx: &Cx<Self>) -> Self::Reply;
 }
 
-/// What a handler may know beside the state, and what it may want.
+/// A handler's context: the entity's name, the time, and methods for messages, jobs and timers.
 #[derive(Debug)]
 pub struct Cx<E: ?Sized> {
-    /// The entity's name, without its type's.
+    /// The entity's name, without the type prefix.
     pub key: String,
-    /// The time of the node that handles, Unix milliseconds. Another node's clock may be behind it.
+    /// The handling node's time, in Unix milliseconds. It may go backward between messages, because
+    /// the nodes' clocks differ.
     pub now: WallMillis,
-    letters: Vec<OutgoingMessage>,
+    outgoing: Vec<OutgoingMessage>,
     timers: Vec<Timer>,
-    /// Why a message that the handler gave cannot be written.
-    unwritten: Option<String>,
+    /// Why an outgoing message, job or timer is invalid.
+    encode_error: Option<String>,
     of: PhantomData<fn(&E)>,
 }
 
 impl<E: Entity> Cx<E> {
     fn new(key: &str, now: WallMillis) -> Cx<E> {
-        let (letters, timers) = (Vec::new(), Vec::new());
-        Cx { key: key.to_owned(), now, letters, timers, unwritten: None, of: PhantomData }
+        let (outgoing, timers) = (Vec::new(), Vec::new());
+        Cx { key: key.to_owned(), now, outgoing, timers, encode_error: None, of: PhantomData }
     }
 
-    /// Sends a message to another entity, or to this one, once the state is chosen. It is handled exactly once, and
-    /// messages from one entity to another one keep their order.
+    /// Sends a message to an entity, which may be this one, after the new state is committed. The
+    /// message is handled exactly once, and messages from one entity to another stay in order.
     pub fn send<T: Handle<M> + Takes<M>, M: Serialize>(&mut self, key: &str, message: M) {
         let Some(body) = self.write(&message) else { return };
         let to = entity::key(T::NAME, key).to_vec().into();
-        self.letters.push(OutgoingMessage { to, message: T::MESSAGE.into(), body: body.into() });
+        self.outgoing.push(OutgoingMessage { to, message: T::MESSAGE.into(), body: body.into() });
     }
 
-    /// Has something done outside the ring once the state is chosen, such as a mail sent. A node does it whose program knows
-    /// jobs of this name. It is done at least once, so a job may have to be recognised: it has the same id at each try.
+    /// Schedules an external side effect, such as an email, after the new state is committed. A
+    /// node with a worker for jobs of this name runs it. A job runs at least once, and has the same
+    /// id on every try, so that the worker can deduplicate. The name must not contain a slash.
     pub fn job(&mut self, name: &str, job: impl Serialize) {
         let Some(body) = self.write(&job) else { return };
         if name.contains('/') {
-            self.unwritten =
-                Some(format!("\"{name}\" cannot name a job: use a word without a slash"));
+            self.encode_error =
+                Some(format!("\"{name}\" is not a valid job name: it must not contain a slash"));
         }
         let to = jobs::address(name).into();
-        self.letters.push(OutgoingMessage { to, message: Bytes::new(), body: body.into() });
+        self.outgoing.push(OutgoingMessage { to, message: Bytes::new(), body: body.into() });
     }
 
-    /// Has this entity handle a message after so long, exactly once. The timer is stored with the state, so whichever
-    /// node is alive then sees to it.
+    /// Sets a timer: this entity handles `message` exactly once, after `span`. The timer is stored
+    /// with the state, so it survives node failures.
     pub fn after<M: Serialize>(&mut self, span: Duration, message: M)
     where
         E: Handle<M> + Takes<M>,
     {
         let Some(body) = self.write(&message) else { return };
         let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        // The last moment stands for none.
+        // `WallMillis::MAX` means "no timer".
         let at = self.now.saturating_add(span).min(WallMillis::MAX - 1);
         self.timers.push(Timer { at, message: E::MESSAGE.into(), body: body.into() });
     }
 
     fn write(&mut self, message: &impl Serialize) -> Option<Vec<u8>> {
-        let written = postcard::to_stdvec(message);
-        written.map_err(|error| self.unwritten = Some(error.to_string())).ok()
+        let to_command = postcard::to_stdvec(message);
+        to_command.map_err(|error| self.encode_error = Some(error.to_string())).ok()
     }
 }
 
-/// A message that cannot be written in postcard.
+/// The error for a message that postcard cannot encode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unwritable(pub String);
 
-fn written<E: Entity, M: Serialize>(
-    way: MessageWay,
+fn to_command<E: Entity, M: Serialize>(
+    kind: MessageWay,
     name: &str,
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
     let body = postcard::to_stdvec(message).map_err(|error| Unwritable(error.to_string()))?;
     let key = entity::key(E::NAME, key);
-    let command = entity::command(way, &key, name, &body);
+    let command = entity::command(kind, &key, name, &body);
     Ok((key, command))
 }
 
-/// The key of an entity.
+/// The key under which the entity `name` is stored.
 #[must_use]
 pub fn key<E: Entity>(name: &str) -> Key {
     entity::key(E::NAME, name)
 }
 
-/// A message for an entity, as an operation on its key.
+/// Builds the key and command that send `message` to an entity.
 ///
 /// # Errors
-/// Where the message cannot be written.
+/// If the message cannot be encoded.
 pub fn ask<E: Handle<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    written::<E, M>(MessageWay::Ask, E::MESSAGE, key, message)
+    to_command::<E, M>(MessageWay::Ask, E::MESSAGE, key, message)
 }
 
-/// A message with an id: the entity handles it once, however often it is sent within an hour.
+/// Like [`ask`], with an idempotency id: the entity handles the message once, however often it is
+/// sent within an hour.
 ///
 /// # Errors
-/// Where the message cannot be written.
+/// If the message cannot be encoded.
 pub fn ask_once<E: Handle<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
@@ -204,21 +210,21 @@ pub fn ask_once<E: Handle<M> + Takes<M>, M: Serialize>(
     Ok((key, command))
 }
 
-/// A message that only looks, as an operation on the entity's key.
+/// Builds the key and command that send a read-only message to an entity.
 ///
 /// # Errors
-/// Where the message cannot be written.
+/// If the message cannot be encoded.
 pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    written::<E, M>(MessageWay::Look, E::MESSAGE, key, message)
+    to_command::<E, M>(MessageWay::Look, E::MESSAGE, key, message)
 }
 
-/// Reads a state as it is stored; that of an entity which is not there is the default.
+/// Decodes a stored state. An entity that does not exist has the default state.
 ///
 /// # Errors
-/// Where this program does not know its form.
+/// If this program cannot read the state's version.
 pub fn state<E: Entity>(seen: &SeenState) -> Result<E, String> {
     let stored = (seen.form > 0).then_some((seen.form, &seen.state[..]));
     invoke::read(stored).ok_or_else(|| {
@@ -226,31 +232,31 @@ pub fn state<E: Entity>(seen: &SeenState) -> Result<E, String> {
     })
 }
 
-/// Reads a job that a handler gave.
+/// Decodes the payload that a handler passed to [`Cx::job`].
 ///
 /// # Errors
-/// Where it is not of this type.
+/// If the bytes are not a `J`.
 pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
     postcard::from_bytes(job).map_err(|error| error.to_string())
 }
 
-/// Reads the reply to a message.
+/// Decodes the reply to a message.
 ///
 /// # Errors
-/// Where it is not of this type.
+/// If the bytes are not an `R`.
 pub fn reply<R: DeserializeOwned>(bytes: &Value) -> Result<R, String> {
     postcard::from_bytes(bytes).map_err(|error| error.to_string())
 }
 
-/// Names a type of entities, and the messages that it takes.
+/// Declares an entity type and the messages that it accepts.
 ///
-/// `entity!(Counter as "counter": Add, Get);` names each message as its type is named; `Add as "add"` gives it another
-/// name. Both names are stored and sent, so they never change.
+/// `entity!(Counter as "counter": Add, Get);` names each message after its type, and `Add as "add"`
+/// sets another name. Type and message names are stored and sent, so they must never change.
 ///
-/// A state whose fields have changed gets the next version, and a function that reads the older ones:
-/// `entity!(Counter as "counter", version 2, from old_counter: Add, Get);` with
-/// `fn old_counter(version: u64, state: &[u8]) -> Option<Counter>`. While nodes of both versions run, those of the older
-/// one leave entities of the newer one to the others.
+/// When the state's fields change, raise the version and name a function that migrates older
+/// states: `entity!(Counter as "counter", version 2, from old_counter: Add, Get);` with `fn
+/// old_counter(version: u64, state: &[u8]) -> Option<Counter>`. During a rolling upgrade, nodes of
+/// the older version leave upgraded entities to the newer nodes.
 #[macro_export]
 macro_rules! entity {
     ($entity:ty as $name:literal $(, version $version:literal, from $older:path)?
@@ -260,7 +266,7 @@ macro_rules! entity {
             const VERSION: u64 = $crate::entity!(@first $($version,)? 1);
 
             fn entity_type() -> $crate::entity::EntityType {
-                #[allow(unused_imports, reason = "a type may only handle, or only look")]
+                #[allow(unused_imports, reason = "a type may implement only `Handle` or only `Look`")]
                 use $crate::entity::{ViaHandle, ViaLook};
                 $crate::entity::EntityType {
                     name: $name,

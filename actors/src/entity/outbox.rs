@@ -1,9 +1,10 @@
-//! What entities do by themselves: their letters are delivered, their timers handled, and their jobs offered to those who do
-//! them.
+//! Outbox: delivers entities' outgoing messages, fires their timers, and offers their jobs to
+//! workers.
 //!
-//! The first of an entity's nodes sees to it. Each further one waits longer before it does, so it acts only where those
-//! before it are dead or do not know the type. If two act at once, nothing happens twice: a letter is taken from its sender
-//! and handled by its receiver in one transaction, and a timer is removed by the write that handles it.
+//! The entity's first replica does this work. Each later replica waits longer, so it acts only if
+//! the earlier ones are down or do not know the type. Two nodes acting together duplicate nothing:
+//! one transaction removes a message from the sender and applies it to the receiver, and the write
+//! that handles a timer also removes it.
 
 use crate::{
     common::{clock::Clock, log_limit::LogLimiter},
@@ -30,20 +31,18 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How much longer than the node before it each of an entity's nodes waits.
+/// How much longer each replica waits than the one before it.
 const STAGGER: Duration = Duration::from_millis(250);
-/// The shortest pause after a failed try. It doubles with each, up to [`PAUSE_MAX`].
+/// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// The longest pause after a failed try.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The longest sleep: a wall clock may be set.
+/// The longest sleep, because the wall clock may be set.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-/// After so long the log says that nobody does a job, milliseconds.
-const JOB_WAITS: WallMillis = 5_000;
-/// Entities that are seen to at the same time.
-const AT_ONCE: usize = 64;
+/// Milliseconds after which an unclaimed job is logged.
+const JOB_WARN_AFTER: WallMillis = 5_000;
+/// Entities that are processed at the same time.
+const CONCURRENCY_MAX: usize = 64;
 
-/// What sees to the letters and timers of one node's entities.
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
     pub(crate) ring: Ring,
@@ -52,103 +51,109 @@ pub(crate) struct Outbox {
     pub(crate) transactions: Transactions,
     pub(crate) entities: EntityTypes,
     pub(crate) value_bytes_max: usize,
-    pub(crate) teller: WatchNotifier,
+    pub(crate) notifier: WatchNotifier,
 }
 
-/// Entities that could not be seen to, or are just now.
+/// The entities that are being processed or are backing off.
 #[derive(Default)]
-struct Tries {
+struct RetryState {
     busy: BTreeSet<Key>,
-    /// Failed tries in a row, and when the next one may begin.
+    /// Consecutive failures, and the time of the next try.
     failed: BTreeMap<Key, (u32, Instant)>,
 }
 
 impl Outbox {
-    /// Sees to them for as long as the node lives.
+    /// Runs until the node stops.
     pub(crate) async fn run(self) {
         if self.entities == EntityTypes::NONE {
             return;
         }
-        let letters = Rc::new(self);
-        let tries: Rc<RefCell<Tries>> = Rc::default();
-        let lines = Rc::new(LogLimiter::default());
+        let outbox = Rc::new(self);
+        let retries: Rc<RefCell<RetryState>> = Rc::default();
+        let log_limiter = Rc::new(LogLimiter::default());
         loop {
-            let (now, wall) = (Instant::now(), letters.clock.now().wall);
+            let (now, wall) = (Instant::now(), outbox.clock.now().wall);
             let mut next = now + SLEEP_MAX;
-            let due = letters.due.due(wall);
+            let due = outbox.due.due(wall);
             {
-                let mut tries = tries.borrow_mut();
+                let mut retries = retries.borrow_mut();
                 let keys: BTreeSet<&Key> = due.iter().map(|(key, ..)| key).collect();
-                tries.failed.retain(|key, _| keys.contains(key));
+                retries.failed.retain(|key, _| keys.contains(key));
             }
             for (key, at, changed) in due {
-                let Some(place) = letters.place(&key) else { continue };
+                let Some(rank) = outbox.rank(&key) else { continue };
                 let begins = {
-                    let tries = tries.borrow();
-                    if tries.busy.contains(&key) || tries.busy.len() >= AT_ONCE {
+                    let retries = retries.borrow();
+                    if retries.busy.contains(&key) || retries.busy.len() >= CONCURRENCY_MAX {
                         continue;
                     }
-                    let turn = changed + STAGGER * place;
-                    tries.failed.get(&key).map_or(turn, |(_, next)| turn.max(*next))
+                    let turn = changed + STAGGER * rank;
+                    retries.failed.get(&key).map_or(turn, |(_, next)| turn.max(*next))
                 };
                 if begins > now {
                     next = next.min(begins);
                     continue;
                 }
-                tries.borrow_mut().busy.insert(key.clone());
-                let (letters, tries, lines) = (letters.clone(), tries.clone(), lines.clone());
+                retries.borrow_mut().busy.insert(key.clone());
+                let (outbox, retries, log_limiter) =
+                    (outbox.clone(), retries.clone(), log_limiter.clone());
                 tokio::task::spawn_local(async move {
-                    let done = letters.see_to(&key, at, &lines).await;
-                    tries.borrow_mut().ended(key, done);
-                    letters.due.wake();
+                    let done = outbox.process(&key, at, &log_limiter).await;
+                    retries.borrow_mut().ended(key, done);
+                    outbox.due.wake();
                 });
             }
-            if let Some(at) = letters.due.next(wall) {
+            if let Some(at) = outbox.due.next(wall) {
                 next = next.min(now + Duration::from_millis(at - wall));
             }
-            // Err: the time has come.
-            let _ = timeout(next.saturating_duration_since(now), letters.due.changed()).await;
+            // `Err`: the sleep ended without a change.
+            let _ = timeout(next.saturating_duration_since(now), outbox.due.changed()).await;
         }
     }
 
-    /// Which of the entity's nodes this one is; none where it only stores a copy for others.
-    fn place(&self, key: &Key) -> Option<u32> {
-        let place = self.ring.replicas_of(key).iter().position(|node| *node == self.me)?;
-        u32::try_from(place).ok()
+    /// This node's position among the entity's replicas, if it is one.
+    fn rank(&self, key: &Key) -> Option<u32> {
+        let rank = self.ring.replicas_of(key).iter().position(|node| *node == self.me)?;
+        u32::try_from(rank).ok()
     }
 
-    /// Delivers all letters of an entity, or has its timers handled. Whether that succeeded.
-    async fn see_to(&self, key: &Key, at: WallMillis, lines: &LogLimiter) -> bool {
+    /// Delivers all of an entity's outgoing messages, or fires its timers. Returns whether that
+    /// succeeded.
+    async fn process(&self, key: &Key, at: WallMillis, log_limiter: &LogLimiter) -> bool {
         if let Some((name, id)) = jobs::names(key) {
-            self.offer(key, (name, id), at, lines);
+            self.offer(key, (name, id), at, log_limiter);
             return false;
         }
         loop {
-            let has_letters = at == 0;
-            let told = if has_letters { self.deliver(key).await } else { self.wake(key).await };
-            match told {
-                Ok(Frame::Int(1..)) if has_letters => {}
+            let has_messages = at == 0;
+            let result = if has_messages { self.deliver(key).await } else { self.wake(key).await };
+            match result {
+                Ok(Frame::Int(1..)) if has_messages => {}
                 Ok(Frame::Int(_)) => return true,
-                // It was refused for good, so its sender is rid of it.
+                // The receiver refused the message permanently, so it has left the outbox.
                 Ok(refused) => {
-                    lines.warn(|| {
-                        format!("entity {key}: a message for which nobody waits: {refused:?}")
+                    log_limiter.warn(|| {
+                        format!(
+                            "entity {key}: an outgoing message was refused and dropped: {refused:?}"
+                        )
                     });
                 }
                 Err(why) => {
-                    lines.info(|| format!("entity {key}: its letters and timers wait: {why}"));
+                    log_limiter.info(|| {
+                        format!("entity {key}: outgoing messages and timers are delayed: {why}")
+                    });
                     return false;
                 }
             }
         }
     }
 
-    /// Tells all nodes of a job. It stays due until one of them has put it off.
-    fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, lines: &LogLimiter) {
-        self.teller.tell(key);
-        if self.clock.now().wall.saturating_sub(at) > JOB_WAITS {
-            lines.warn(|| {
-                format!("{id}: a job waits, since no node does jobs named \"{name}\", or all that do are busy")
+    /// Announces a job to all nodes. It stays due until a worker claims it.
+    fn offer(&self, key: &Key, (name, id): (&str, &str), at: WallMillis, log_limiter: &LogLimiter) {
+        self.notifier.notify(key);
+        if self.clock.now().wall.saturating_sub(at) > JOB_WARN_AFTER {
+            log_limiter.warn(|| {
+                format!("{id}: a job waits: no node has a worker for jobs named \"{name}\", or all workers are busy")
             });
         }
     }
@@ -166,16 +171,16 @@ impl Outbox {
             context: self.context(),
             keep: false,
         };
-        self.transactions.execute(command, |_| {}).await.map(|whole| whole.reply)
+        self.transactions.execute(command, |_| {}).await.map(|result| result.reply)
     }
 
     async fn wake(&self, key: &Key) -> Result<Frame, Failure> {
-        let whole = self.transactions.ask(key, entity::wake(key), (self.context(), false), |_| {});
-        whole.await.map(|whole| whole.reply)
+        let result = self.transactions.ask(key, entity::wake(key), (self.context(), false), |_| {});
+        result.await.map(|result| result.reply)
     }
 }
 
-impl Tries {
+impl RetryState {
     fn ended(&mut self, key: Key, done: bool) {
         self.busy.remove(&key);
         if done {

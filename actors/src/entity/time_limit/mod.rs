@@ -1,13 +1,13 @@
-//! How long a handler may take: its asker may have to wait, its node does not.
+//! Handler time limits: a slow handler may delay its caller, but not its node.
 //!
-//! A node's thread serves many keys, and nothing in Rust can end a function from outside. So a message that was quick
-//! so far is handled on the node's thread, and every other one on a thread of its own, for which the node's thread waits
-//! no longer than [`SHARED_MAX`]. After that the asker's node takes over: it handles the message apart from all others, and
-//! gives it up after [`ALONE_MAX`].
+//! A node's thread serves many keys, and Rust cannot interrupt a function. Only message types that
+//! have been fast so far are handled inline. Others run on a new thread, for which the node waits
+//! up to [`INLINE_MAX`]. After that the caller's node takes over: it runs the handler in the
+//! background, and abandons it after [`HANDLER_MAX`].
 //!
-//! Caveats. A thread that was given up goes on until its handler returns. A message that was always quick and then
-//! does not end holds up the thread that trusted it; other nodes get the message as one in doubt, and do not trust it.
-//! [`watch`](self::watchdog) has the log say so.
+//! Caveats. An abandoned thread runs until its handler returns. A handler that was always fast and
+//! then hangs blocks the node's thread, which the [`watchdog`] logs. The request is retried at
+//! other nodes as one in doubt, which they do not handle inline.
 
 mod watchdog;
 
@@ -26,28 +26,29 @@ use std::{
 };
 use watchdog::WatchedHandler;
 
-/// For so long a handler may hold up a thread of its node.
-const SHARED_MAX: Duration = Duration::from_millis(50);
-/// For so long a handler may keep its asker waiting.
-const ALONE_MAX: Duration = Duration::from_secs(1);
-/// For so long a message that was slow goes to a thread of its own at once.
+/// How long a handler may block a node's thread.
+const INLINE_MAX: Duration = Duration::from_millis(50);
+/// How long a handler may keep its caller waiting.
+const HANDLER_MAX: Duration = Duration::from_secs(1);
+/// How long a message type counts as slow, and goes straight to the background.
 const SLOW_FOR: Duration = Duration::from_secs(10);
-/// Handlers of one message that were given up and go on. Further messages of its name are refused.
+/// Abandoned handlers of one message type that may still be running. Further messages of that type
+/// are refused.
 const GIVEN_UP_MAX: u64 = 4;
 
-/// What [`MessageFigures::pace`](simpledynamo_data::entity::MessageFigures::pace) is of a message that was quick. 0: nobody has
-/// handled it here. Any other number: it was slow, and counts as slow until then.
+/// The value of a message type's `pace` if it was fast. 0 means never handled here. Any other value
+/// is the time until which it counts as slow.
 const QUICK: u64 = 1;
 
 static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-static LINES: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
+static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
 
 fn millis(at: Instant) -> u64 {
     u64::try_from(at.saturating_duration_since(*BEGIN).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Has a message handled, for as long as whoever waits can wait.
-pub(super) fn bounded(
+/// Runs a handler within the time limit of `handling.waiter`.
+pub(super) fn with_time_limit(
     type_name: &'static str,
     handling: &Handling<'_>,
     handler: Handler,
@@ -56,54 +57,53 @@ pub(super) fn bounded(
     let (pace, now) = (figures.pace.load(Relaxed), millis(Instant::now()));
     match handling.waiter {
         Waiter::Nobody => handler(handling),
-        Waiter::Thread if pace == QUICK => here(type_name, handling, handler),
+        Waiter::Thread if pace == QUICK => run_inline(type_name, handling, handler),
         Waiter::Thread | Waiter::ThreadInDoubt if pace > now.max(QUICK) => Err(HandlingError::Slow),
-        Waiter::Thread | Waiter::ThreadInDoubt => match apart(handling, handler, SHARED_MAX) {
-            Apart::Ended(end) => {
-                figures.pace.store(QUICK, Relaxed);
-                end
+        Waiter::Thread | Waiter::ThreadInDoubt => {
+            match run_on_thread(handling, handler, INLINE_MAX) {
+                ThreadOutcome::Ended(end) => {
+                    figures.pace.store(QUICK, Relaxed);
+                    end
+                }
+                ThreadOutcome::NotBegun => Err(HandlingError::Slow),
+                ThreadOutcome::GivenUp => {
+                    slow(type_name, handling, "takes longer than 50 ms");
+                    Err(HandlingError::Slow)
+                }
             }
-            Apart::NotBegun => Err(HandlingError::Slow),
-            Apart::GivenUp => {
-                slow(type_name, handling, "takes longer than 50 ms");
-                Err(HandlingError::Slow)
-            }
-        },
+        }
         Waiter::Asker => {
             let refused = |why: &str| {
                 let text = format!("REFUSED {type_name}/{}: {name} {why}", handling.name);
                 Err(HandlingError::Refused(text.into()))
             };
             if figures.given_up.load(Relaxed) >= GIVEN_UP_MAX {
-                return refused(
-                    "took too long before, and some of its handlers have not ended yet",
-                );
+                return refused("timed out earlier, and some of those handlers are still running");
             }
-            match apart(handling, handler, ALONE_MAX) {
-                Apart::Ended(end) => end,
-                Apart::NotBegun => refused("found no thread in time"),
-                Apart::GivenUp => {
-                    slow(type_name, handling, "takes longer than 1 s and was given up");
-                    refused("takes longer than 1 s, so it was given up")
+            match run_on_thread(handling, handler, HANDLER_MAX) {
+                ThreadOutcome::Ended(end) => end,
+                ThreadOutcome::NotBegun => refused("could not get a thread in time"),
+                ThreadOutcome::GivenUp => {
+                    slow(type_name, handling, "takes longer than 1 s and was abandoned");
+                    refused("takes longer than 1 s, so it was abandoned")
                 }
             }
         }
     }
 }
 
-/// The message counts as slow for a while.
+/// Marks the message type as slow for [`SLOW_FOR`], and logs a warning.
 fn slow(type_name: &str, handling: &Handling<'_>, how: &str) {
     let figures = &handling.message.figures;
     figures.was_slow();
     figures.pace.store(millis(Instant::now() + SLOW_FOR).max(QUICK + 1), Relaxed);
     let (entity, message) = (handling.name, handling.message.name);
-    LINES.warn(|| {
+    LOG.warn(|| {
         format!("{type_name}/{entity}: the handler of {message} {how}; a handler should only change its state and return")
     });
 }
 
-/// On the thread that waits.
-fn here(
+fn run_inline(
     type_name: &'static str,
     handling: &Handling<'_>,
     handler: Handler,
@@ -114,18 +114,17 @@ fn here(
     drop(watched);
     let took = began.elapsed();
     handling.message.figures.ended(end.is_ok(), took);
-    if took > SHARED_MAX {
+    if took > INLINE_MAX {
         slow(type_name, handling, &format!("took {} ms", took.as_millis()));
     }
     end
 }
 
-/// What became of a handler on a thread of its own.
-enum Apart {
+enum ThreadOutcome {
     Ended(Result<Handled, HandlingError>),
-    /// The machine had no thread for it, or no time.
+    /// The thread could not be spawned, or did not start in time.
     NotBegun,
-    /// It goes on, and what it gives is dropped.
+    /// The handler is still running, and its result will be discarded.
     GivenUp,
 }
 
@@ -134,9 +133,9 @@ enum HandlerProgress {
     Ended(Result<Handled, HandlingError>),
 }
 
-fn apart(handling: &Handling<'_>, handler: Handler, most: Duration) -> Apart {
-    let (tell, told) = mpsc::channel();
-    // Whoever sets it first decides: the handler has ended, or was given up.
+fn run_on_thread(handling: &Handling<'_>, handler: Handler, most: Duration) -> ThreadOutcome {
+    let (sender, receiver) = mpsc::channel();
+    // The first side to set this decides whether the handler has finished or is abandoned.
     let over = Arc::new(AtomicBool::new(false));
     let work = HandlerWork {
         name: handling.name.to_owned(),
@@ -147,20 +146,20 @@ fn apart(handling: &Handling<'_>, handler: Handler, most: Duration) -> Apart {
         message: handling.message.clone(),
     };
     let (figures, is_over) = (handling.message.figures.clone(), over.clone());
-    let life = move || {
-        // Err: nobody waits any more, which `over` says, too.
-        let _ = tell.send(HandlerProgress::Begun);
+    let thread_main = move || {
+        // `Err`: the caller has stopped waiting, which `over` shows too.
+        let _ = sender.send(HandlerProgress::Begun);
         let began = Instant::now();
         let end = work.carry_out(handler);
         figures.ended(end.is_ok(), began.elapsed());
         if is_over.swap(true, Relaxed) {
             figures.given_up.fetch_sub(1, Relaxed);
         } else {
-            let _ = tell.send(HandlerProgress::Ended(end));
+            let _ = sender.send(HandlerProgress::Ended(end));
         }
     };
-    let begun = thread::Builder::new().name("handler".to_owned()).spawn(life).is_ok();
-    let wait = || told.recv_timeout(most);
+    let begun = thread::Builder::new().name("handler".to_owned()).spawn(thread_main).is_ok();
+    let wait = || receiver.recv_timeout(most);
     let given_up = &handling.message.figures.given_up;
     let mut progress = if begun { wait() } else { Err(RecvTimeoutError::Disconnected) };
     let has_begun = matches!(progress, Ok(HandlerProgress::Begun));
@@ -170,18 +169,18 @@ fn apart(handling: &Handling<'_>, handler: Handler, most: Duration) -> Apart {
     if let Err(RecvTimeoutError::Timeout) = progress {
         given_up.fetch_add(1, Relaxed);
         if !over.swap(true, Relaxed) {
-            return if has_begun { Apart::GivenUp } else { Apart::NotBegun };
+            return if has_begun { ThreadOutcome::GivenUp } else { ThreadOutcome::NotBegun };
         }
         given_up.fetch_sub(1, Relaxed);
-        progress = told.recv().map_err(|_| RecvTimeoutError::Disconnected);
+        progress = receiver.recv().map_err(|_| RecvTimeoutError::Disconnected);
     }
     match progress {
-        Ok(HandlerProgress::Ended(end)) => Apart::Ended(end),
-        Ok(HandlerProgress::Begun) | Err(_) => Apart::NotBegun,
+        Ok(HandlerProgress::Ended(end)) => ThreadOutcome::Ended(end),
+        Ok(HandlerProgress::Begun) | Err(_) => ThreadOutcome::NotBegun,
     }
 }
 
-/// A message with all that its handler is given.
+/// An owned copy of a handler's input.
 struct HandlerWork {
     name: String,
     now: u64,

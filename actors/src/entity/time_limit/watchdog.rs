@@ -1,4 +1,4 @@
-//! Says in the log that a handler holds up a node's thread. The thread itself cannot, until the handler has ended.
+//! Watchdog: logs handlers that block a node's thread, which cannot log that itself.
 
 use parking_lot::Mutex;
 use std::{
@@ -8,10 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often threads are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// What a thread handles just now.
 #[derive(Clone, Copy)]
 struct RunningHandler {
     since: Instant,
@@ -19,16 +17,16 @@ struct RunningHandler {
     message: &'static str,
 }
 
-type Place = Mutex<Option<RunningHandler>>;
+type HandlerSlot = Mutex<Option<RunningHandler>>;
 
-/// The threads that handle messages; none before the first one does.
-static PLACES: Mutex<Option<Vec<Weak<Place>>>> = Mutex::new(None);
+/// One slot per thread that runs handlers. `None` until the watchdog has started.
+static SLOTS: Mutex<Option<Vec<Weak<HandlerSlot>>>> = Mutex::new(None);
 
 thread_local! {
-    static OWN: OnceCell<Arc<Place>> = const { OnceCell::new() };
+    static OWN: OnceCell<Arc<HandlerSlot>> = const { OnceCell::new() };
 }
 
-/// This thread handles a message, until this is dropped.
+/// Marks the current thread as running a handler, until it is dropped.
 pub(super) struct WatchedHandler;
 
 impl WatchedHandler {
@@ -38,7 +36,7 @@ impl WatchedHandler {
         message: &'static str,
     ) -> WatchedHandler {
         OWN.with(|own| {
-            *own.get_or_init(announce).lock() = Some(RunningHandler { since, type_name, message })
+            *own.get_or_init(register).lock() = Some(RunningHandler { since, type_name, message })
         });
         WatchedHandler
     }
@@ -46,35 +44,35 @@ impl WatchedHandler {
 
 impl Drop for WatchedHandler {
     fn drop(&mut self) {
-        OWN.with(|own| own.get().map(|place| place.lock().take()));
+        OWN.with(|own| own.get().map(|slot| slot.lock().take()));
     }
 }
 
-fn announce() -> Arc<Place> {
-    let place = Arc::new(Place::default());
-    let mut places = PLACES.lock();
-    if places.is_none() {
-        // Err: without it the log says less.
+fn register() -> Arc<HandlerSlot> {
+    let slot = Arc::new(HandlerSlot::default());
+    let mut slots = SLOTS.lock();
+    if slots.is_none() {
+        // Best effort: without the watchdog only its log lines are missing.
         let _ = thread::Builder::new().name("handler watch".to_owned()).spawn(watch);
     }
-    let places = places.get_or_insert_default();
-    places.retain(|place| place.strong_count() > 0);
-    places.push(Arc::downgrade(&place));
-    place
+    let slots = slots.get_or_insert_default();
+    slots.retain(|slot| slot.strong_count() > 0);
+    slots.push(Arc::downgrade(&slot));
+    slot
 }
 
-/// Tells of each handler after one second, two, four and so on.
+/// Logs each blocked handler after 1, 2, 4, … seconds.
 fn watch() {
     loop {
-        thread::sleep(LOOK_EVERY);
-        let places = PLACES.lock().iter().flatten().filter_map(Weak::upgrade).collect::<Vec<_>>();
+        thread::sleep(CHECK_EVERY);
+        let slots = SLOTS.lock().iter().flatten().filter_map(Weak::upgrade).collect::<Vec<_>>();
         for RunningHandler { since, type_name, message } in
-            places.iter().filter_map(|place| *place.lock())
+            slots.iter().filter_map(|slot| *slot.lock())
         {
             let seconds = since.elapsed().as_secs();
             if seconds.is_power_of_two() {
                 log::error!(
-                    "{type_name}: a handler of {message} has not returned for {seconds} s, and this node waits for it; if it never does, start the node again"
+                    "{type_name}: a handler of {message} has not returned for {seconds} s, and blocks this node; if it does not return, restart the node"
                 );
             }
         }
