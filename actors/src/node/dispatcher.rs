@@ -1,12 +1,12 @@
-//! The door: takes in what peers send and hands it to the actor it is for.
+//! Dispatcher: routes each message from a peer to the local actor that handles it.
 
 use super::Addresses;
 use crate::{
     bridge::{Inbound, PeerIdentity},
     common::{peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder},
-    messages::{FromNode, Heard, MessageBatcher, Met, Probed},
-    replica::Front,
+    messages::{FromNode, Heard, MessageBatcher, PeerConnected, Probed},
+    replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
 use simpledynamo_protocol::{
@@ -17,16 +17,15 @@ use simpledynamo_protocol::{
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::broadcast;
 
-/// Takes in what peers send and hands it to the actor it is for.
-pub(super) struct Door {
+pub(super) struct Dispatcher {
     pub(super) addresses: Addresses,
     pub(super) routers: Shards<MessageBatcher>,
-    /// The replica's front for this thread.
-    pub(super) replica: Front,
-    /// Whether keys are spread over threads. Each thread answers the queries for its own keys then.
-    pub(super) spread: bool,
+    /// The main thread's replica handle.
+    pub(super) replica: ReplicaHandle,
+    /// If so, each worker answers the queries for its own keys.
+    pub(super) has_workers: bool,
     pub(super) identity: Arc<Mutex<Identity>>,
-    /// The last commit of the store when this life began.
+    /// The store's last commit number when this incarnation started.
     pub(super) commits: u64,
     pub(super) peers: PeerStatuses,
     pub(super) news: broadcast::Sender<News>,
@@ -34,16 +33,16 @@ pub(super) struct Door {
     pub(super) recorder: Recorder,
 }
 
-impl Door {
+impl Dispatcher {
     fn for_replica(&self, from: NodeId, message: Message, cause: Cause) {
         match &message {
-            Message::Query(query) if self.spread => {
+            Message::Query(query) if self.has_workers => {
                 let shard = self.addresses.shards.of(&query.key);
                 return shard.replica.do_send(FromNode { from, message, cause });
             }
-            // Routers go by it, too.
+            // The routers need the new chain configuration too.
             Message::Announce(_) => {
-                self.routers.tell(FromNode { from, message: message.clone(), cause });
+                self.routers.deliver(FromNode { from, message: message.clone(), cause });
             }
             _ => {}
         }
@@ -55,12 +54,12 @@ impl Door {
     }
 }
 
-impl Inbound for Door {
+impl Inbound for Dispatcher {
     fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
         let addresses = &self.addresses;
         match message.receiver() {
             Actor::Router | Actor::Coordinator => {
-                self.routers.tell(FromNode { from, message, cause });
+                self.routers.deliver(FromNode { from, message, cause });
             }
             Actor::Replica => self.for_replica(from, message, cause),
             Actor::Detector => match message {
@@ -69,7 +68,7 @@ impl Inbound for Door {
                 }
                 _ => addresses.detector.do_send(Heard { node: from }),
             },
-            Actor::Sync => addresses.sync.do_send(FromNode { from, message, cause }),
+            Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause }),
             Actor::Membership => {
                 addresses.membership.do_send(FromNode { from, message, cause });
@@ -82,7 +81,7 @@ impl Inbound for Door {
             }
             Actor::Client => {
                 if let Message::News(news) = message {
-                    // Without clients here nobody listens.
+                    // Fails only if there is no subscriber.
                     drop(self.news.send(news));
                 }
             }
@@ -90,7 +89,7 @@ impl Inbound for Door {
     }
 
     fn met(&self, peer: PeerIdentity) {
-        self.addresses.membership.do_send(Met(peer));
+        self.addresses.membership.do_send(PeerConnected(peer));
     }
 
     fn admitted(&self, peer: PeerIdentity) {
@@ -101,10 +100,10 @@ impl Inbound for Door {
     }
 
     fn past(&self, peer: NodeId, store: u64) -> Past {
-        let Some(lives) = self.identity().peer(peer) else { return Past::default() };
-        let told = self.peers.of(peer).map(|known| known.condition);
-        let told = told.filter(|it| (it.store, it.incarnation) == (store, lives.life));
-        lives.past(store, told.map_or(0, |condition| condition.commits))
+        let Some(incarnations) = self.identity().peer(peer) else { return Past::default() };
+        let status = self.peers.of(peer).map(|known| known.condition);
+        let status = status.filter(|it| (it.store, it.incarnation) == (store, incarnations.life));
+        incarnations.past(store, status.map_or(0, |condition| condition.commits))
     }
 
     fn has_forgotten(&self, peer: PeerIdentity, past: Past) -> bool {
@@ -119,7 +118,7 @@ impl Inbound for Door {
         forgotten
     }
 
-    fn later_life(&self, peer: PeerIdentity) -> Option<u64> {
+    fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
         self.identity().peer(peer.id)?.later_than(peer.store, peer.incarnation)
     }
 }

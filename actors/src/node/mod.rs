@@ -1,8 +1,8 @@
-//! One node: opens its directory, starts its actors, connects them.
+//! Node startup and shutdown: opens the data directory, then starts and connects the actors.
 //!
-//! Contexts are made first, so that every actor knows the others' addresses when it starts; nothing
-//! is looked up in a registry. The system is single-threaded but for the writer thread below the
-//! replica and, where the configuration says so, `workers`.
+//! All contexts are created first, so every actor is given the others' addresses without a
+//! registry. A node runs on one thread, apart from the replica's writer thread and any configured
+//! `workers`.
 
 mod dispatcher;
 pub mod preload;
@@ -10,7 +10,7 @@ mod workers;
 
 pub(crate) use workers::ShardPlace;
 
-use dispatcher::Door;
+use dispatcher::Dispatcher;
 use workers::{Threads, WaitingShards};
 
 use crate::{
@@ -19,18 +19,19 @@ use crate::{
         clock::Clock,
         metrics::Metrics,
         peer_status::PeerStatuses,
-        shards::{BEAT, Pulse, Shards},
+        shards::{HEARTBEAT_INTERVAL, Heartbeat, Shards},
         threads::claim_thread,
     },
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
     entity::outbox::Outbox,
     flow::{self, Recorder},
-    membership::{Exchange, Membership, MembershipDeps},
+    membership::{Membership, MembershipDeps, StatusExchange},
     messages::{Execute, MessageBatcher, NodeHandle},
     replica::{
-        Chains, Close, Front, Locals, Queue, Replica, ReplicaProtocol, Shared, Watch, Writer,
-        anti_entropy::{AntiEntropyDeps, Sync},
+        Chains, Close, LocalRecipients, Queue, Replica, ReplicaHandle, ReplicaProtocol, Shared,
+        Writer, WriterDeps,
+        anti_entropy::{AntiEntropy, AntiEntropyDeps},
         timer_index::TimerIndex,
         watchers::{WatchNotifier, WatchedKeys},
     },
@@ -44,7 +45,7 @@ use crate::{
         fatal::{End, Fatal},
         space::{Shortage, Space},
     },
-    transaction::{Maker, Transactions},
+    transaction::{Initiator, Transactions},
 };
 use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{
@@ -68,15 +69,15 @@ use tokio::{
     task::JoinSet,
 };
 
-/// What is told to this node's clients and nobody has taken in yet; beyond that the eldest goes.
-const NEWS_KEPT: usize = 16 * 1024;
+/// The capacity of the notification channels. A lagging subscriber loses the oldest.
+const NOTIFICATIONS_MAX: usize = 16 * 1024;
 
-/// Why a node cannot start; `Display` has the mend.
+/// Why a node cannot start. `Display` includes advice.
 #[derive(Debug)]
 pub enum StartError {
-    /// Its directory.
+    /// The data directory is unusable.
     Store(StoreError),
-    /// The network, or a thread.
+    /// A socket or thread could not be created.
     Io(io::Error),
 }
 
@@ -115,32 +116,31 @@ pub struct Stopper {
     identity: Arc<Mutex<Identity>>,
     recorder: Recorder,
     flow_writer: Option<JoinHandle<()>>,
-    /// What sees to entities; it ends when this is dropped.
+    /// The outbox and the watch notifier, which end when this is dropped.
     tasks: JoinSet<()>,
 }
 
 impl Stopper {
-    /// Waits until the node must stop by itself; says why.
+    /// Waits for a fatal error, and returns its description.
     pub async fn failed(&mut self) -> String {
         match self.failed.wait_for(Option::is_some).await {
-            Ok(told) => told.as_ref().map(|end| end.why.clone()).unwrap_or_default(),
+            Ok(failure) => failure.as_ref().map(|end| end.why.clone()).unwrap_or_default(),
             Err(_) => "the node has ended".to_owned(),
         }
     }
 
-    /// Whether the node ended for a reason that a new start mends.
+    /// Whether a restart can fix the fatal error.
     #[must_use]
     pub fn may_start_again(&self) -> bool {
         self.failed.borrow().as_ref().is_some_and(|end| end.again)
     }
 
-    /// The connections to the other nodes.
     #[must_use]
     pub fn bridge(&self) -> BridgeHandle {
         self.bridge.clone()
     }
 
-    /// Ends in order: no more messages, what is queued is committed, the stop is noted.
+    /// Shuts down cleanly: closes the bridge, commits the queued work, and records the clean stop.
     pub async fn stop(mut self) {
         self.tasks.abort_all();
         self.bridge.stop();
@@ -149,39 +149,39 @@ impl Stopper {
             shard.replica.do_send(Close);
         }
         if let Some(writer) = self.writer.take() {
-            // Err: it panicked, which the panic hook has told.
+            // `Err`: the thread panicked, which the panic hook has logged.
             let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         }
         if let Some(threads) = self.threads {
             threads.end().await;
         }
         let me = self.recorder.reader();
-        self.recorder.node_fact(flow::Event::Stop, NodeId(0), |_| {});
+        self.recorder.node_event(flow::Event::Stop, NodeId(0), |_| {});
         me.close();
         if let Some(writer) = self.flow_writer.take() {
-            // Err: it panicked, which the panic hook has told.
+            // `Err`: the thread panicked, which the panic hook has logged.
             let _ = tokio::task::spawn_blocking(move || writer.join()).await;
         }
         let store = self.store.clone();
         match tokio::task::spawn_blocking(move || store.settle()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                return log::warn!("what was stored last could not be synced: {error}");
+                return log::warn!("the last writes could not be synced: {error}");
             }
-            // It panicked, which the panic hook has told.
+            // The task panicked, which the panic hook has logged.
             Err(_) => return,
         }
         let noted = self.identity.lock().unwrap_or_else(PoisonError::into_inner).stop_clean();
         if let Err(error) = noted {
-            log::warn!("the stop could not be noted: {error}");
+            log::warn!("the clean shutdown could not be recorded: {error}");
         }
     }
 }
 
-/// Starts one node. To be called inside an actix system.
+/// Starts a node. Must be called inside an actix system.
 ///
 /// # Errors
-/// Its directory cannot be used, or its peer address cannot be listened at.
+/// If the data directory is unusable, or the peer address cannot be bound.
 pub async fn start<N: Net>(
     net: N,
     settings: Settings,
@@ -199,7 +199,7 @@ pub async fn start<N: Net>(
     wire(net, parts, ShardPlace::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
-/// What the node's directory must be.
+/// The identity that the data directory must match.
 pub(crate) fn expected(settings: &Settings, boot: String, clock: &Clock, salt: u64) -> Expected {
     Expected {
         node: settings.me,
@@ -212,7 +212,7 @@ pub(crate) fn expected(settings: &Settings, boot: String, clock: &Clock, salt: u
     }
 }
 
-/// An open node before its actors run.
+/// An opened node whose actors have not started.
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
     pub(crate) identity: Identity,
@@ -220,31 +220,31 @@ pub(crate) struct Parts {
     pub(crate) clock: Clock,
 }
 
-/// Starts the actors over an open store; `drive` lets the writer run. Where shards have no threads,
-/// in a simulation, flow records are not written to files, and are in memory only.
+/// Starts the actors on an open store. `drive` starts the writer. In a simulation, where shards
+/// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
     Parts { settings, identity, store, clock }: Parts,
-    place: ShardPlace,
+    mode: ShardPlace,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
     let (me, incarnation) = (settings.me, identity.incarnation());
     let myself = PeerIdentity { id: me, store: identity.store(), incarnation };
     let voter = identity.is_member() && identity.learner().is_none();
-    let standing = if voter { VoterState::Voter } else { VoterState::Outside };
+    let voter_state = if voter { VoterState::Voter } else { VoterState::Outside };
     let identity = Arc::new(Mutex::new(identity));
     let (fatal, failed) = Fatal::new(identity.clone());
-    let of_store = fatal.clone();
-    store.inner().on_failure(Box::new(move |error| of_store.store(error)));
+    let on_failure = fatal.clone();
+    store.inner().on_failure(Box::new(move |error| on_failure.store(error)));
 
     let space = Arc::new(Space::new(store.inner().clone()));
     let flow = settings.data_dir.join(flow::files::DIRECTORY);
-    let flow = (place == ShardPlace::Threads).then_some(flow);
+    let flow = (mode == ShardPlace::Threads).then_some(flow);
     let (recorder, flow_writer) =
         Recorder::start(me, incarnation, &settings.flow, flow.as_deref(), clock.clone(), &space)?;
     let time_from = recorder.is_on().then(|| clock.origin());
 
-    // Damage that these first reads find must be marked, or every start would fail on it.
+    // Corruption found by these first reads must be recorded, or every start would fail on it.
     let mark_damage = |error: &StoreError| {
         if error.is_corrupt() {
             fatal.store(error);
@@ -252,41 +252,41 @@ pub(crate) async fn wire<N: Net>(
     };
     let meta = store.meta().inspect_err(mark_damage)?;
     let durable = Durable { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
-    let kept = store.chains().inspect_err(mark_damage)?;
-    let voice = voice(&settings, incarnation, durable, &kept, standing, &clock);
+    let chain_state = store.chains().inspect_err(mark_damage)?;
+    let protocol = protocol(&settings, incarnation, durable, &chain_state, voter_state, &clock);
     let ring = settings.ring.clone();
     let metrics = Arc::new(Metrics::of(settings.entities));
     let due = TimerIndex::default();
-    let awaited = WatchedKeys::default();
-    let (expired, _) = broadcast::channel(NEWS_KEPT);
-    let watch = Watch {
+    let watched = WatchedKeys::default();
+    let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
+    let watch = WriterDeps {
         metrics: metrics.clone(),
         time_from,
         space: space.clone(),
         due: due.clone(),
         expired: expired.clone(),
-        awaited: awaited.clone(),
+        watched: watched.clone(),
     };
-    let (durability, its_store) = (settings.durability, store.clone());
+    let (durability, writer_store) = (settings.durability, store.clone());
     let (writer, queue, shared) =
-        Writer::new(voice, its_store, durability, ring, clock.clone(), fatal.clone(), watch)
+        Writer::new(protocol, writer_store, durability, ring, clock.clone(), fatal.clone(), watch)
             .inspect_err(mark_damage)?;
 
     let actors = Contexts::default();
-    let apart = WaitingShards::prepare(settings.workers, place).await?;
-    let addresses = actors.addresses(apart.as_ref());
+    let workers = WaitingShards::prepare(settings.workers, mode).await?;
+    let addresses = actors.addresses(workers.as_ref());
     let bridge = Bridge::new(&settings);
     let chains = settings.replication == Replication::Chain;
-    let (outlet, locals) = (bridge.outlet(&recorder), addresses.locals(&recorder));
-    let (its_store, its_queue) = (store.clone(), queue.clone());
-    let front = Front::new(me, its_store, its_queue, chains, outlet, locals, fatal.clone());
+    let (sender, locals) = (bridge.sender(&recorder), addresses.locals(&recorder));
+    let replica_handle =
+        ReplicaHandle::new(me, store.clone(), queue.clone(), chains, sender, locals, fatal.clone());
     let peers = PeerStatuses::default();
-    let (news, _) = broadcast::channel(NEWS_KEPT);
-    let door = Door {
+    let (news, _) = broadcast::channel(NOTIFICATIONS_MAX);
+    let dispatcher = Dispatcher {
         addresses: addresses.clone(),
         routers: addresses.routers(),
-        replica: front.clone(),
-        spread: apart.is_some(),
+        replica: replica_handle.clone(),
+        has_workers: workers.is_some(),
         identity: identity.clone(),
         commits: store.last_commit(),
         peers: peers.clone(),
@@ -294,12 +294,12 @@ pub(crate) async fn wire<N: Net>(
         fatal: fatal.clone(),
         recorder: recorder.clone(),
     };
-    let bridge = bridge.start(net, &settings, myself, &recorder, door).await?;
+    let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let flow = recorder.reader();
     let shortage = Shortage::new(me, space, peers.clone());
     let node = Node {
         addresses,
-        front,
+        replica_handle,
         bridge: bridge.clone(),
         clock,
         settings,
@@ -310,19 +310,19 @@ pub(crate) async fn wire<N: Net>(
         metrics,
         recorder,
     };
-    let threads = apart.map(|apart| apart.run(&node.of_shards(&store, &queue)));
+    let threads = workers.map(|workers| workers.run(&node.shard_parts(&store, &queue)));
     let has_shards = threads.is_some();
-    // The writer ends when every way to it is gone.
+    // The writer exits only when every clone of its queue is dropped.
     drop(queue);
     let membership = node.membership(identity.clone(), shared);
     actors.run(&node, membership, (voter, has_shards));
 
     let others = node.addresses.membership.clone().recipient();
-    let teller = WatchNotifier { awaited, news: news.clone(), others };
-    let letters = node.letters(due, teller.clone());
+    let notifier = WatchNotifier { watched, news: news.clone(), others };
+    let outbox = node.outbox(due, notifier.clone());
     let mut tasks = JoinSet::new();
-    tasks.spawn_local(letters.run());
-    tasks.spawn_local(teller.run());
+    tasks.spawn_local(outbox.run());
+    tasks.spawn_local(notifier.run());
     let (replica, shards) = (node.addresses.replica.clone(), node.addresses.shards.clone());
     let writer = drive(writer, replica.clone())?;
     let recorder = node.recorder.clone();
@@ -343,33 +343,34 @@ pub(crate) async fn wire<N: Net>(
     Ok((node.addresses.handle((node.peers, news, expired), node.metrics, flow, grace), stopper))
 }
 
-/// What decides in the writer.
-fn voice(
+/// The writer's state machine for the configured replication strategy.
+fn protocol(
     settings: &Settings,
     incarnation: u64,
     durable: Durable,
-    kept: &chain::Kept,
-    standing: VoterState,
+    chain_state: &chain::Kept,
+    voter_state: VoterState,
     clock: &Clock,
 ) -> Box<dyn ReplicaProtocol> {
     if settings.replication == Replication::Quorum {
-        return Box::new(Acceptor::new(settings.me, durable, standing));
+        return Box::new(Acceptor::new(settings.me, durable, voter_state));
     }
-    let of_chain = chain::Settings {
+    let chain_settings = chain::Settings {
         me: settings.me,
         ring: settings.ring.clone(),
         request_timeout: settings.request_timeout,
         value_bytes_max: settings.limits.value_bytes,
         entities: settings.entities,
     };
-    let chain = Chain::new(of_chain, incarnation, durable, kept, standing, clock.mono());
+    let chain =
+        Chain::new(chain_settings, incarnation, durable, chain_state, voter_state, clock.mono());
     Box::new(Chains::new(chain))
 }
 
-/// What the actors of a node are made of.
+/// The dependencies from which a node's actors are built.
 struct Node {
     addresses: Addresses,
-    front: Front,
+    replica_handle: ReplicaHandle,
     bridge: BridgeHandle,
     clock: Clock,
     settings: Settings,
@@ -390,43 +391,42 @@ impl Node {
         Ask { incarnation: self.incarnation, asker, n: 0 }
     }
 
-    /// The router of all keys, where they are not spread over threads.
+    /// The single router of a node without workers.
     fn router(&self) -> Router {
         let Addresses { shards, detector, .. } = self.addresses.clone();
-        let (router, replica) = (shards.of(&[]).tray.clone(), self.front.clone());
-        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
+        let (router, replica) = (shards.of(&[]).batcher.clone(), self.replica_handle.clone());
+        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let ways = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
+        let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
         let part = RouterPart::all(self.shortage.clone());
-        Router::new(self.settings.clone(), self.incarnation, part, ways, detector)
+        Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
 
-    /// What sees to the letters and timers of the node's entities.
-    fn letters(&self, due: TimerIndex, teller: WatchNotifier) -> Outbox {
+    fn outbox(&self, due: TimerIndex, notifier: WatchNotifier) -> Outbox {
         let Settings { me, ring, entities, limits, .. } = self.settings.clone();
-        let (clock, execute) = (self.clock.clone(), self.addresses.doors());
-        let transactions = Transactions::new(me, execute, clock.clone(), Maker::Outbox);
+        let (clock, execute) = (self.clock.clone(), self.addresses.executors());
+        let transactions = Transactions::new(me, execute, clock.clone(), Initiator::Outbox);
         let value_bytes_max = limits.value_bytes;
-        Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, teller }
+        Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier }
     }
 
-    /// Beats from now on.
-    fn pulse(&self) -> Arc<Pulse> {
+    /// Starts the main thread's heartbeat.
+    fn heartbeat(&self) -> Arc<Heartbeat> {
         let peers = self.settings.peers.iter().map(|peer| peer.id);
-        let pulse = Arc::new(Pulse::new(self.clock.clone(), peers));
-        let (beating, recorder) = (Arc::downgrade(&pulse), self.recorder.clone());
+        let heartbeat = Arc::new(Heartbeat::new(self.clock.clone(), peers));
+        let (beating, recorder) = (Arc::downgrade(&heartbeat), self.recorder.clone());
         actix::spawn(async move {
-            while let Some(pulse) = beating.upgrade() {
-                pulse.beat();
+            while let Some(heartbeat) = beating.upgrade() {
+                heartbeat.beat();
                 recorder.turn();
-                drop(pulse);
-                tokio::time::sleep(BEAT).await;
+                drop(heartbeat);
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
         });
-        pulse
+        heartbeat
     }
 
-    fn of_shards(
+    fn shard_parts(
         &self,
         store: &Arc<CachedStore<Arc<dyn Store>>>,
         queue: &Queue,
@@ -436,12 +436,12 @@ impl Node {
             incarnation: self.incarnation,
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
-            twin: self.recorder.twin(),
-            links: self.bridge.outlet().links(),
+            for_other_thread: self.recorder.for_other_thread(),
+            links: self.bridge.sender().links(),
             store: store.clone(),
             queue: queue.clone(),
             fatal: self.fatal.clone(),
-            pulse: self.pulse(),
+            heartbeat: self.heartbeat(),
             shortage: self.shortage.clone(),
             addresses: self.addresses.clone(),
         }
@@ -453,33 +453,33 @@ impl Node {
         let listeners = routers.chain([membership]).collect();
         let peers = self.settings.peers.iter().map(|peer| peer.id);
         let ask = self.ask(askers::DETECTOR);
-        let (clock, bridge) = (self.clock.clone(), self.bridge.outlet());
+        let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let ways = DetectorDeps { clock, bridge, listeners, metrics, recorder };
-        Detector::new(peers, ways, ask)
+        let deps = DetectorDeps { clock, bridge, listeners, metrics, recorder };
+        Detector::new(peers, deps, ask)
     }
 
     fn membership(&self, identity: Arc<Mutex<Identity>>, shared: Arc<Shared>) -> Membership {
-        let Addresses { shards, replica, sync, .. } = self.addresses.clone();
+        let Addresses { shards, replica, anti_entropy, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
         let (bridge, space) = (self.bridge.clone(), self.shortage.own().clone());
-        let ways = MembershipDeps { routers, replica, sync, bridge, shared, space };
+        let deps = MembershipDeps { routers, replica, anti_entropy, bridge, shared, space };
         let (clock, ask) = (self.clock.clone(), self.ask(askers::CONDITION));
-        let exchange = Exchange::new(&self.settings, clock, ask, self.peers.clone());
-        Membership::new(self.settings.clone(), identity, ways, self.fatal.clone(), exchange)
+        let exchange = StatusExchange::new(&self.settings, clock, ask, self.peers.clone());
+        Membership::new(self.settings.clone(), identity, deps, self.fatal.clone(), exchange)
     }
 
-    fn sync(&self, learner: bool) -> Sync {
-        let (routers, replica) = (self.addresses.doors(), self.addresses.replica.clone());
+    fn anti_entropy(&self, learner: bool) -> AntiEntropy {
+        let (routers, replica) = (self.addresses.executors(), self.addresses.replica.clone());
         let membership = self.addresses.membership.clone().recipient();
-        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
+        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let ring = self.settings.ring.clone();
         let catch_up = CatchUp::new(me, ring.clone(), learner, self.ask(askers::CATCH_UP));
         let ages = (self.settings.tombstone_grace, self.settings.longest_lifetime());
         let sweep = Sweep::new(me, ring, ages, self.ask(askers::SWEEP));
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let space = self.shortage.own().clone();
-        let ways = AntiEntropyDeps {
+        let deps = AntiEntropyDeps {
             me,
             clock,
             routers,
@@ -490,32 +490,32 @@ impl Node {
             recorder,
             space,
         };
-        Sync::new(ways, catch_up, sweep, self.has_chains())
+        AntiEntropy::new(deps, catch_up, sweep, self.has_chains())
     }
 
     fn scan(&self) -> Scan {
-        let (routers, replica) = (self.addresses.doors(), self.addresses.replica.clone());
-        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.outlet());
-        let ways = ScanDeps { me, clock, routers, replica, bridge };
+        let (routers, replica) = (self.addresses.executors(), self.addresses.replica.clone());
+        let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
+        let deps = ScanDeps { me, clock, routers, replica, bridge };
         let Settings { ring, mut read_quorum, mut write_quorum, deadline, .. } =
             self.settings.clone();
         if self.has_chains() {
-            // The tail's listing.
+            // Only the tail answers a listing.
             (read_quorum, write_quorum) = (1, 1);
         }
         let config = scan::Config { ring, read_quorum, write_quorum, deadline };
-        Scan::new(ways, config, self.ask(askers::SCAN))
+        Scan::new(deps, config, self.ask(askers::SCAN))
     }
 }
 
-/// Every actor's context before it runs.
+/// The actors' contexts, before the actors run.
 #[derive(Default)]
 struct Contexts {
     router: Context<Router>,
     replica: Context<Replica>,
     detector: Context<Detector>,
     membership: Context<Membership>,
-    sync: Context<Sync>,
+    anti_entropy: Context<AntiEntropy>,
     scan: Context<Scan>,
 }
 
@@ -524,73 +524,71 @@ impl Contexts {
         if !has_shards {
             self.router.run(node.router());
         }
-        self.replica.run(Replica::new(node.front.clone()));
+        self.replica.run(Replica::new(node.replica_handle.clone()));
         self.detector.run(node.detector());
-        self.sync.run(node.sync(!voter));
+        self.anti_entropy.run(node.anti_entropy(!voter));
         self.scan.run(node.scan());
         self.membership.run(membership);
     }
 
-    fn addresses(&self, apart: Option<&WaitingShards>) -> Addresses {
+    fn addresses(&self, workers: Option<&WaitingShards>) -> Addresses {
         let own = || Shard::new(self.router.address(), self.replica.address());
         Addresses {
-            shards: apart.map_or_else(|| own().into(), WaitingShards::addresses),
+            shards: workers.map_or_else(|| own().into(), WaitingShards::addresses),
             replica: self.replica.address(),
             detector: self.detector.address(),
             membership: self.membership.address(),
-            sync: self.sync.address(),
+            anti_entropy: self.anti_entropy.address(),
             scan: self.scan.address(),
         }
     }
 }
 
-/// The actors of a shard that are spoken to from outside it.
+/// The addresses of a shard's actors.
 #[derive(Clone)]
 struct Shard {
-    /// Of its operations and coordinators.
     router: Addr<Router>,
-    /// Takes messages between nodes for the router.
-    tray: MessageBatcher,
+    /// Batches protocol messages for the router.
+    batcher: MessageBatcher,
     /// Answers queries.
     replica: Addr<Replica>,
 }
 
 impl Shard {
     fn new(router: Addr<Router>, replica: Addr<Replica>) -> Shard {
-        Shard { tray: MessageBatcher::new(router.clone().recipient()), router, replica }
+        Shard { batcher: MessageBatcher::new(router.clone().recipient()), router, replica }
     }
 }
 
-/// Every actor's address.
 #[derive(Clone)]
 struct Addresses {
     shards: Shards<Shard>,
-    /// Lets out what was committed, and takes what concerns the node as a whole.
+    /// The main replica, which sends committed answers and handles node-wide messages.
     replica: Addr<Replica>,
     detector: Addr<Detector>,
     membership: Addr<Membership>,
-    sync: Addr<Sync>,
+    anti_entropy: Addr<AntiEntropy>,
     scan: Addr<Scan>,
 }
 
 impl Addresses {
-    fn locals(&self, recorder: &Recorder) -> Locals {
-        Locals {
+    fn locals(&self, recorder: &Recorder) -> LocalRecipients {
+        LocalRecipients {
             routers: self.routers(),
-            sync: self.sync.clone().recipient(),
+            anti_entropy: self.anti_entropy.clone().recipient(),
             scan: self.scan.clone().recipient(),
             membership: self.membership.clone().recipient(),
             recorder: recorder.clone(),
         }
     }
 
-    /// The routers, for messages between nodes.
+    /// The routers, for protocol messages.
     fn routers(&self) -> Shards<MessageBatcher> {
-        self.shards.map(|shard| shard.tray.clone())
+        self.shards.map(|shard| shard.batcher.clone())
     }
 
-    /// The routers, for operations.
-    fn doors(&self) -> Shards<Recipient<Execute>> {
+    /// The routers, for client operations.
+    fn executors(&self) -> Shards<Recipient<Execute>> {
         self.shards.map(|shard| shard.router.clone().recipient())
     }
 
@@ -603,7 +601,7 @@ impl Addresses {
     ) -> NodeHandle {
         NodeHandle {
             tombstone_grace,
-            execute: self.doors(),
+            execute: self.executors(),
             scan: self.scan.clone().recipient(),
             chosen: self.scan.clone().recipient(),
             count: self.scan.recipient(),
@@ -612,7 +610,7 @@ impl Addresses {
             table: self.membership.clone().recipient(),
             status: self.membership.clone().recipient(),
             traffic: self.membership.clone().recipient(),
-            tell_all: self.membership.recipient(),
+            broadcast: self.membership.recipient(),
             news,
             expired,
             peers,

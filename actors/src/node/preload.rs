@@ -1,10 +1,10 @@
-//! Filling the directory of a node that has never run.
+//! Preloading: fills the data directory of a node that has never run, for an offline restore.
 //!
-//! Each key gets the state of a first write under the first ballot of its first node, and all its nodes get the same. So the
-//! directories are those of a ring in which every key was written once, by a coordinator that all replicas answered, and
-//! that was stopped then: a state that rings reach by themselves. The ceiling says that this round is used up.
+//! Each key gets version 1 under the first ballot of its first replica, identically on all
+//! replicas. A running cluster could reach the same state by writing every key once and stopping.
+//! The ceiling marks that round as used.
 //!
-//! Caveat: with chains a record's ballot names the epoch of its chain. Such directories cannot be filled.
+//! Caveat: this does not work with chains, where a record's ballot contains its chain's epoch.
 
 use crate::{
     common::clock::Clock,
@@ -25,31 +25,31 @@ use std::{collections::BTreeMap, io};
 
 /// The round under which all keys are written.
 const ROUND: u64 = 1;
-/// Records that are committed together.
+/// Records per commit.
 const BATCH: usize = 4_096;
 
 /// A directory that is being filled.
 pub struct Preload {
     ring: Ring,
-    /// The ranges that the node keeps, with their first nodes.
+    /// This node's ranges, each with its first replica.
     coordinators: BTreeMap<RangeId, NodeId>,
     parts: NodeStore,
     batch: Vec<Write>,
 }
 
 impl Preload {
-    /// Makes the directory that the settings name, which must not be there yet.
-    ///
-    /// # Errors
-    /// It is there, the ring has chains, or the operating system's.
+    /// Creates the data directory. Fails if it exists, or if the cluster uses chains.
     pub fn begin(settings: &Settings) -> Result<Preload, StartError> {
         let refused = |why: String| StartError::Io(io::Error::other(why));
         let dir = &settings.data_dir;
         if settings.replication == Replication::Chain {
-            return Err(refused("the ring has chains: start it, and restore into it".to_owned()));
+            return Err(refused(
+                "the cluster uses chains: start it, and restore into the running cluster"
+                    .to_owned(),
+            ));
         }
         if dir.try_exists()? {
-            return Err(refused(format!("{} is there already", dir.display())));
+            return Err(refused(format!("{} already exists", dir.display())));
         }
         let salt = getrandom::u64().map_err(io::Error::other)?;
         let expected = expected(settings, boot_id(), &Clock::system(), salt);
@@ -60,10 +60,8 @@ impl Preload {
         Ok(Preload { ring, coordinators, parts, batch: Vec::new() })
     }
 
-    /// Adds a key, unless other nodes keep it. No key may come twice with different contents.
-    ///
-    /// # Errors
-    /// The store's.
+    /// Adds a key if this node is one of its replicas. A key must not be added twice with different
+    /// values.
     pub fn put(&mut self, key: &Key, datum: &Datum) -> Result<(), StartError> {
         let Some(node) = self.coordinators.get(&self.ring.range_of(key)) else { return Ok(()) };
         let stamp = Stamp { ballot: Ballot { round: ROUND, node: *node }, version: 1 };
@@ -78,10 +76,7 @@ impl Preload {
         Ok(())
     }
 
-    /// Makes everything durable. The node can be started then.
-    ///
-    /// # Errors
-    /// The store's.
+    /// Makes everything durable, so that the node can be started.
     pub fn end(mut self) -> Result<(), StartError> {
         self.batch.push(Write::Ceiling(ROUND));
         self.commit()?;

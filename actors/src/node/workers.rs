@@ -1,4 +1,4 @@
-//! Threads of shards: how they come to run, and end.
+//! Worker threads: starts and stops the threads of a node's shards.
 
 use super::{Addresses, Shard};
 use crate::{
@@ -6,12 +6,12 @@ use crate::{
     common::{
         clock::Clock,
         metrics::Metrics,
-        shards::{Pulse, Shards, Share},
+        shards::{Heartbeat, ShardIndex, Shards},
         threads::claim_thread,
     },
     coordinator::CoordinatorDeps,
-    flow::Twin,
-    replica::{Front, Queue, Replica},
+    flow::RecorderHandle,
+    replica::{Queue, Replica, ReplicaHandle},
     router::{Router, RouterPart},
     settings::Settings,
     storage::{CachedStore, Store, fatal::Fatal, space::Shortage},
@@ -23,26 +23,26 @@ use tokio::sync::oneshot;
 /// Where the actors of shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShardPlace {
-    /// Each on a thread of its own.
+    /// Each shard on its own thread.
     Threads,
-    /// On this thread: a simulation sees every message.
+    /// All shards on the current thread, so that a simulation sees every message.
     #[cfg_attr(not(feature = "harness"), expect(dead_code, reason = "simulations only"))]
     Here,
 }
 
-/// What the actors of a shard are made of; any thread may make them.
+/// The dependencies of a shard's actors, which can be sent to its thread.
 #[derive(Clone)]
 pub(super) struct ShardParts {
     pub(super) settings: Settings,
     pub(super) incarnation: u64,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) twin: Twin,
+    pub(super) for_other_thread: RecorderHandle,
     pub(super) links: Links,
     pub(super) store: Arc<CachedStore<Arc<dyn Store>>>,
     pub(super) queue: Queue,
     pub(super) fatal: Fatal,
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) shortage: Shortage,
     pub(super) addresses: Addresses,
 }
@@ -59,24 +59,24 @@ impl ShardContexts {
         Shard::new(self.router.address(), self.replica.address())
     }
 
-    /// On the shard's own thread.
-    fn run(self, share: Share, parts: ShardParts) {
-        let router = self.shard().tray;
+    /// Must be called on the shard's thread.
+    fn run(self, share: ShardIndex, parts: ShardParts) {
+        let router = self.shard().batcher;
         let ShardParts { settings, incarnation, clock, metrics, store, queue, fatal, .. } = parts;
-        let recorder = parts.twin.open();
-        let bridge = parts.links.outlet(recorder.clone());
+        let recorder = parts.for_other_thread.open();
+        let bridge = parts.links.sender(recorder.clone());
         let locals = parts.addresses.locals(&recorder);
-        let (me, outlet) = (settings.me, bridge.clone());
-        let replica = Front::new(me, store, queue, false, outlet, locals, fatal);
-        self.replica.run(Replica::new(replica.clone()).apart());
-        let ways = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
-        let part = RouterPart { share, pulse: Some(parts.pulse), shortage: parts.shortage };
+        let (me, sender) = (settings.me, bridge.clone());
+        let replica = ReplicaHandle::new(me, store, queue, false, sender, locals, fatal);
+        self.replica.run(Replica::new(replica.clone()).on_worker());
+        let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
+        let part = RouterPart { share, heartbeat: Some(parts.heartbeat), shortage: parts.shortage };
         let detector = parts.addresses.detector;
-        self.router.run(Router::new(settings, incarnation, part, ways, detector));
+        self.router.run(Router::new(settings, incarnation, part, deps, detector));
     }
 }
 
-/// Shards that have addresses and wait for what they are made of.
+/// Shards that have addresses, and wait for their [`ShardParts`].
 pub(super) struct WaitingShards {
     addresses: Shards<Shard>,
     parts: Vec<oneshot::Sender<ShardParts>>,
@@ -84,70 +84,66 @@ pub(super) struct WaitingShards {
 }
 
 impl WaitingShards {
-    /// Prepares so many; none where there are to be none.
-    ///
-    /// # Errors
-    /// The operating system's, where it gives no thread.
+    /// Spawns `count` shards. Returns `None` if `count` is 0.
     pub(super) async fn prepare(
         count: usize,
-        place: ShardPlace,
+        mode: ShardPlace,
     ) -> io::Result<Option<WaitingShards>> {
         let (mut addresses, mut parts) = (Vec::new(), Vec::new());
         let mut threads = Threads::default();
         for index in 0..count {
-            let share = Share { index, of: count };
-            let (tell, told) = oneshot::channel();
-            let (give, given) = oneshot::channel();
-            let life = move || async move {
+            let share = ShardIndex { index, of: count };
+            let (send_shard, shard) = oneshot::channel();
+            let (send_parts, receive_parts) = oneshot::channel();
+            let shard_main = move || async move {
                 claim_thread();
                 let contexts = ShardContexts::default();
                 // Err: this node is stopping.
-                if tell.send(contexts.shard()).is_ok()
-                    && let Ok(parts) = given.await
+                if send_shard.send(contexts.shard()).is_ok()
+                    && let Ok(parts) = receive_parts.await
                 {
                     contexts.run(share, parts);
                 }
             };
-            match place {
-                ShardPlace::Here => drop(actix::spawn(life())),
+            match mode {
+                ShardPlace::Here => drop(actix::spawn(shard_main())),
                 ShardPlace::Threads => {
                     let arbiter = Arbiter::try_new()?;
-                    arbiter.spawn_fn(|| drop(actix::spawn(life())));
+                    arbiter.spawn_fn(|| drop(actix::spawn(shard_main())));
                     threads.0.push(arbiter);
                 }
             }
-            addresses.push(told.await.map_err(|_| io::Error::other("a shard did not start"))?);
-            parts.push(give);
+            addresses.push(shard.await.map_err(|_| io::Error::other("a shard did not start"))?);
+            parts.push(send_parts);
         }
         let waiting = |addresses| WaitingShards { addresses, parts, threads };
         Ok(Shards::all(addresses).map(waiting))
     }
 
-    /// Where they can be reached.
     pub(super) fn addresses(&self) -> Shards<Shard> {
         self.addresses.clone()
     }
 
-    /// Lets them run; gives their threads.
+    /// Starts the shards' actors.
     pub(super) fn run(self, parts: &ShardParts) -> Threads {
-        for give in self.parts {
+        for send_parts in self.parts {
             // Err: this node is stopping.
-            let _ = give.send(parts.clone());
+            let _ = send_parts.send(parts.clone());
         }
         self.threads
     }
 }
 
-/// The threads of shards; they end when this is dropped.
+/// The shards' threads, which stop when this is dropped.
 #[derive(Default)]
 pub(super) struct Threads(Vec<Arbiter>);
 
 impl Threads {
-    /// Ends them and waits for it.
+    /// Stops and joins the threads.
     pub(super) async fn end(mut self) {
         for thread in std::mem::take(&mut self.0) {
             thread.stop();
-            // Err: it panicked, which the panic hook has told.
+            // `Err`: the thread panicked, which the panic hook has logged.
             let _ = tokio::task::spawn_blocking(move || thread.join()).await;
         }
     }
