@@ -1,44 +1,18 @@
-//! The cluster runtime of SimpleDynamo: one node is one actor system.
+//! The cluster runtime of SimpleDynamo: each node is one actix actor system.
 //!
-//! ```text
-//!                     clients                          peers
-//!                        │ Execute                       │ framed TCP (bridge)
-//!                        ▼                               ▼
-//!   detector ◄──────── router ◄───────────────────── Inbound
-//!      │  TimedOut,      │  ▲                              │
-//!      │  Heard          │  │ FromNode                     │ take
-//!      ▼       FromNode  ▼  │                              ▼
-//!   membership      coordinator (a key) ── take ───────► replica ── Work ──► writer thread
-//!      │                     └─ bridge ─► peers            │ ▲                  │
-//!      │ StartPass                                         │ └──── Committed ───┘
-//!      ▼                                                   │
-//!   sync, scan ◄────────────────── FromNode ───────────────┘
-//! ```
-//!
-//! | actor | duty |
+//! | actor | job |
 //! |---|---|
-//! | [`router`] | the only door: names operations, picks coordinators, tries the next on silence |
-//! | [`coordinator`] | one a key in use: drives the key's rounds, in order |
-//! | [`replica`] | what this node stores, with a writer thread that commits in groups |
-//! | [`detector`] | who is believed dead, from answers and time-outs only |
-//! | [`membership`] | the ring as configured, standings, and whether this node may vote |
-//! | [`sync`] | anti-entropy: copies what this node missed |
-//! | [`scan`] | keys of the whole ring |
-//! | [`bridge`] | the same messages to and from other nodes |
+//! | `membership` | lists the nodes, and decides whether this node may vote |
+//! | `router` | sends each client operation to a coordinator, and retries after a timeout |
+//! | `coordinator` | runs the consensus rounds of one key |
+//! | `replica` | stores this node's copy of the data, with group commit and anti-entropy |
+//! | `detector` | suspects nodes that do not answer |
 //!
-//! Actors of a user's own are in `entity`. `letters` delivers what they send, and has their timers handled.
+//! The actors do the I/O, and the state machines of [`simpledynamo_protocol`] make the decisions.
+//! `docs/architecture.md` has the full code map.
 //!
-//! [`flow`] takes down what they do, for people who ask.
-//!
-//! With the feature `harness` there is also `harness`: whole nodes on simulated time and network,
-//! with faults injected between them.
-//!
-//! The actors decide nothing: `simpledynamo_protocol` does. Everything between nodes is
-//! [`simpledynamo_protocol::message::Message`]; inside a node each message is a struct with its
-//! reader and its meaning, in [`messages`].
-//!
-//! The modules are layers: an actor imports those that it starts or steers, and speaks to those above it through
-//! recipients of single messages. `tests/tidy.rs` fails where two import each other.
+//! Applications define their own replicated actors with [`mod@entity`]. The feature `harness` adds
+//! the module `harness`, which runs whole nodes with simulated time, network and faults.
 
 #[doc(hidden)]
 pub mod bridge;
