@@ -371,6 +371,12 @@ impl Engine {
 
 #[cfg(test)]
 impl Engine {
+    /// The error for a background failure in an engine that has run for [`PROBATION`].
+    pub(super) fn background_error_after_probation(&mut self) -> StoreError {
+        self.opened -= PROBATION;
+        self.error("write", fjall::Error::Poisoned)
+    }
+
     /// Starts a background flush.
     pub(super) fn start_flush(&self) {
         assert!(self.rows.rotate_memtable().unwrap());

@@ -21,6 +21,8 @@ use std::{
 };
 
 const COMMITS: u64 = 30;
+pub(crate) const CLUSTER: u64 = 0xc1;
+pub(crate) const STRATEGY: &str = "quorum, 3 replicas, read 2, write 2";
 
 /// What happens to a file.
 type Damage = Box<dyn Fn(&Path)>;
@@ -28,8 +30,8 @@ type Damage = Box<dyn Fn(&Path)>;
 fn try_open(path: &Path) -> Result<NodeStore, StoreError> {
     let expected = Expected {
         node: NodeId(5554),
-        cluster: 0xc1,
-        strategy: "quorum, 3 replicas, read 2, write 2".to_owned(),
+        cluster: CLUSTER,
+        strategy: STRATEGY.to_owned(),
         durability: Durability::Sync,
         boot: "boot 1".to_owned(),
         now: 0,

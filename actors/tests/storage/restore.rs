@@ -1,8 +1,10 @@
 //! Restoring a set-aside store.
 
-use crate::damage::{edit, files, open};
+use crate::damage::{CLUSTER, STRATEGY, edit, files, open};
 use simpledynamo_actors::{
-    settings::Durability,
+    bridge::net::Tcp,
+    node::{self, StartError},
+    settings::{Durability, Flow, FlowMode, Limits, Replication, Settings, SyncMethod},
     storage::{NodeStore, Restore, Restored, Store, accept_loss, damaged_stores},
 };
 use simpledynamo_protocol::{
@@ -12,9 +14,9 @@ use simpledynamo_protocol::{
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     },
-    ring::{NodeId, RangeId, chain_config::MemberState},
+    ring::{NodeId, RangeId, Ring, chain_config::MemberState},
 };
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 fn put(key: u64, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
@@ -106,22 +108,67 @@ fn commits_after_a_damaged_one_in_the_log_are_restored() {
     assert_eq!(versions, [Some(1), Some(1), None, Some(1), Some(1)]);
 }
 
-#[test]
-fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged() {
-    const KEYS: u64 = 2_000;
-    let dir = tempfile::tempdir().unwrap();
-    let node = member(dir.path());
+const KEYS: u64 = 2_000;
+
+/// Creates a store whose [`KEYS`] records are in one table file only.
+fn flush_to_table(dir: &Path) {
+    let node = member(dir);
     let batch: Vec<_> = (0..KEYS).map(|key| put(key, 1)).collect();
     node.store.commit(&batch, Durability::Sync).unwrap();
     node.store.settle().unwrap();
     drop(node);
-    let store = dir.path().join("store");
+    let store = dir.join("store");
     let database = fjall::Database::builder(&store).open().unwrap();
     let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
     rows.rotate_memtable_and_wait().unwrap();
     drop((rows, database));
     // As after a rotation of the journal: only the table has the rows.
     fs::write(store.join("0.jnl"), []).unwrap();
+}
+
+/// The store opens; the node finds the damage when it first scans its records.
+#[test]
+fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
+    let dir = tempfile::tempdir().unwrap();
+    flush_to_table(dir.path());
+    edit(&files(&dir.path().join("store/keyspaces/1/tables"))[0], |bytes| bytes[10_000] ^= 1);
+    assert_eq!(open(dir.path()).identity.learner(), None);
+
+    let (me, second) = (NodeId(5554), Duration::from_secs(1));
+    let settings = Settings {
+        me,
+        listen: ([127, 0, 0, 1], 0).into(),
+        peers: Vec::new(),
+        ring: Ring::new([me], 1),
+        replication: Replication::Quorum,
+        read_quorum: 1,
+        write_quorum: 1,
+        request_timeout: second,
+        hedge_after: second,
+        deadline: second,
+        tombstone_grace: second,
+        workers: 1,
+        strategy: STRATEGY.to_owned(),
+        durability: Durability::Sync,
+        sync_method: SyncMethod::default(),
+        limits: Limits::default(),
+        flow: Flow { mode: FlowMode::Off, ..Flow::default() },
+        cluster_id: CLUSTER,
+        secrets: Vec::new(),
+        data_dir: dir.path().into(),
+        entities: Default::default(),
+    };
+    let error = actix_rt::System::new().block_on(node::start(Tcp, settings)).err().unwrap();
+    assert!(matches!(&error, StartError::Store(error) if error.is_corrupt()), "{error}");
+
+    assert!(open(dir.path()).identity.learner().is_some());
+    assert_eq!(damaged_stores(dir.path()).len(), 1);
+}
+
+#[test]
+fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    flush_to_table(dir.path());
     let node = open(dir.path());
     drop(set_aside(dir.path(), node));
     let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());

@@ -241,6 +241,23 @@ fn a_power_cut_at_any_point_loses_no_synced_commit_and_leaves_no_damage() {
     }
 }
 
+/// A learner drops the commits after a damaged one, and then reuses their numbers.
+#[test]
+fn a_segment_removed_at_a_start_stays_removed_after_a_power_cut() {
+    power_cut::start_recording();
+    let mut sample = Sample::new(SyncMethod::Fdatasync);
+    sample.commit(1, Durability::Sync);
+    let first = sample.turn(None);
+    sample.commit(2, Durability::Sync);
+    // The start reuses a segment of full size, and then removes the other one.
+    File::options().write(true).open(first).unwrap().set_len(SEGMENT_BYTES).unwrap();
+    CommitLog::begin(sample.dir.path(), 1, SyncMethod::Fdatasync).unwrap();
+
+    let image = tempfile::tempdir().unwrap();
+    power_cut::cut_power(power_cut::recorded(), 0, image.path());
+    assert_eq!(Sample::read_in(image.path(), 1, false).unwrap(), 1);
+}
+
 #[test]
 fn commits_of_any_length_come_back() {
     let dir = tempfile::tempdir().unwrap();

@@ -174,6 +174,28 @@ fn a_power_cut_loses_no_commit_that_the_store_called_durable() {
     }
 }
 
+/// A closed segment is never synced, so its commits are durable only in the engine.
+#[test]
+fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
+    for batch in [&[][..], &[Write::Ceiling(1)]] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = EngineStore::open(&dir.path().join("store")).unwrap();
+        // Large enough to force a rotation.
+        let datum = Datum::Live { value: Value::from(vec![b'v'; 64 << 20]), expires_at: None };
+        let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
+        store.commit(&[Write::Put(Key::from("large"), record)], Durability::Os).unwrap();
+        store.commit(batch, Durability::Sync).unwrap();
+        assert_eq!(store.engine().held(), 1, "{batch:?}");
+    }
+}
+
+#[test]
+fn a_background_failure_after_a_long_uptime_allows_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut engine = Engine::open(&dir.path().join("store"), None).unwrap();
+    assert!(engine.background_error_after_probation().room_needed().is_some());
+}
+
 #[test]
 fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
     let worth = |seconds, free| {
