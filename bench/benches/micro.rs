@@ -1,23 +1,29 @@
-//! What the small steps of an operation cost, each by itself.
+//! Micro-benchmarks: `cargo bench --manifest-path bench/Cargo.toml`
 //!
-//! `cargo bench --manifest-path bench/Cargo.toml`
-//!
-//! A write of 100 B as a replica sees it: its command is parsed, its message encoded and decoded, the
-//! acceptor decides, and an actor hands it to the next. Nothing here is judged by time; the figures are for
-//! people who change these steps.
+//! Measures the steps of a 100 B write separately: parsing the command, encoding and decoding the
+//! message, the acceptor's decision, and a hop between actors. No check depends on these times.
 
 use actix::prelude::{Actor, Context, Handler, Message as ActorMessage};
 use bytes::BytesMut;
 use divan::{Bencher, black_box, counter::ItemsCount};
 use simpledynamo::fuzz::requests;
 use simpledynamo_actors::bridge::codec::{Decoder, encode};
-use simpledynamo_protocol::{record::{ballot::{Ballot, Stamp}, dedup::DedupTable, Datum, Key, Record}, message::{Accept, Ask, Message, Prepare, Query}, register::acceptor::{Acceptor, Durable, VoterState}, ring::NodeId};
+use simpledynamo_protocol::{
+    message::{Accept, Ask, Message, Prepare, Query},
+    record::{
+        Datum, Key, Record,
+        ballot::{Ballot, Stamp},
+        dedup::DedupTable,
+    },
+    register::acceptor::{Acceptor, Durable, VoterState},
+    ring::NodeId,
+};
 
 const ME: NodeId = NodeId(5554);
 const PEER: NodeId = NodeId(5556);
-/// Largest frame of the shipped configuration.
+/// The frame limit of the default configuration.
 const FRAME_BYTES: usize = 2 << 20;
-/// Messages an actor is sent before it is waited for.
+/// Messages sent to an actor per iteration.
 const HOPS: usize = 1_000;
 
 fn main() {
@@ -32,7 +38,7 @@ fn stamp(round: u64) -> Stamp {
     Stamp { ballot: Ballot { round, node: PEER }, version: round }
 }
 
-/// A key's state with a value of 100 B.
+/// A record with a 100 B value.
 fn record(round: u64) -> Record {
     let datum = Datum::Live { value: vec![b'v'; 100].into(), expires_at: None };
     Record { stamp: stamp(round), datum, recent: DedupTable::default() }
@@ -59,7 +65,7 @@ fn codec_decode_accept(bencher: Bencher) {
     bencher.with_inputs(input).bench_local_values(|mut frame| decoder.decode(&mut frame));
 }
 
-/// Phase two at a replica, of a new version of a key it holds.
+/// Paxos phase two at a replica, for a new version of an existing key.
 #[divan::bench]
 fn acceptor_accept(bencher: Bencher) {
     let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
@@ -72,7 +78,7 @@ fn acceptor_accept(bencher: Bencher) {
     });
 }
 
-/// Phase one at a replica, each time of a larger ballot.
+/// Paxos phase one at a replica, with a higher ballot each time.
 #[divan::bench]
 fn acceptor_prepare(bencher: Bencher) {
     let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
@@ -87,7 +93,7 @@ fn acceptor_prepare(bencher: Bencher) {
     });
 }
 
-/// A read at a replica whose state is what the asker believes.
+/// A read at a replica whose stamp the caller already has.
 #[divan::bench]
 fn acceptor_query(bencher: Bencher) {
     let acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
@@ -101,7 +107,7 @@ fn acceptor_query(bencher: Bencher) {
     });
 }
 
-/// What a client sends, in batches of 16.
+/// A pipeline of 16 copies of a command.
 fn commands(one: &[u8]) -> BytesMut {
     let bytes = one.repeat(16);
     bytes.as_slice().into()
@@ -128,7 +134,7 @@ fn parse_16_sets_of_100_bytes(bencher: Bencher) {
         .bench_local_values(|mut input| assert_eq!(requests(&mut input), 16));
 }
 
-/// An actor that counts what it is sent, and tells once all is there.
+/// An actor that counts down its messages and signals after the last one.
 struct Counter {
     left: usize,
     done: Option<tokio::sync::oneshot::Sender<()>>,
@@ -138,7 +144,7 @@ impl Actor for Counter {
     type Context = Context<Self>;
 }
 
-/// A message as large as one that carries a key and a record.
+/// A message with the size of a key and a record.
 #[derive(ActorMessage)]
 #[rtype(result = "()")]
 struct Hop(#[expect(dead_code, reason = "only its size matters")] Accept);
@@ -151,13 +157,13 @@ impl Handler<Hop> for Counter {
         if self.left == 0
             && let Some(done) = self.done.take()
         {
-            // Whoever waits is there until it is told.
+            // The receiver waits for this signal, so the send cannot fail.
             let _ = done.send(());
         }
     }
 }
 
-/// From `do_send` to the handler, a thousand messages one behind the other.
+/// Time from `do_send` to the handler, for a thousand consecutive messages.
 #[divan::bench]
 fn mailbox_1000_hops(bencher: Bencher) {
     let system = actix_rt::System::new();

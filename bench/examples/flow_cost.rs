@@ -1,7 +1,8 @@
-//! What one flow record costs: `cargo run --release -p simpledynamo-actors --example flow_cost`.
+//! Cost of one flow record: `cargo run --release --manifest-path bench/Cargo.toml --example
+//! flow_cost`.
 //!
-//! Prints nanoseconds a record for a message sent with everything off, in memory only (the default for
-//! most requests), and written to files as well; of the last, the time of the node's thread.
+//! Prints nanoseconds per sent message with recording off, in memory only (the default for most
+//! requests), and also to files. The file writer's thread is not counted.
 
 use simpledynamo_actors::{
     common::clock::Clock,
@@ -16,10 +17,9 @@ use simpledynamo_protocol::{
 };
 use std::{error::Error, hint::black_box, sync::Arc, time::Instant};
 
-/// Records of one measurement: some rounds through the memory.
+/// Enough records to wrap around the in-memory buffer several times.
 const RECORDS: u32 = 300_000;
 
-#[allow(clippy::print_stdout, reason = "it measures and tells")]
 fn main() -> Result<(), Box<dyn Error>> {
     let me = NodeId(5554);
     let stamp = Stamp { ballot: Ballot { round: 3, node: me }, version: 9 };
@@ -48,7 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         let counts = recorder.reader().counts();
         println!(
-            "{name:8} {:6.1} ns a record, {counts:?}",
+            "{name:8} {:6.1} ns per record, {counts:?}",
             took.as_nanos() as f64 / f64::from(RECORDS)
         );
     }

@@ -1,7 +1,7 @@
-//! The load generator as a program: `bench/run` builds and calls it.
+//! The load generator's executable, which `bench/run` builds and calls.
 //!
-//! It is an example of its package, not a binary: `cargo install --git` takes a repository in which one
-//! package has binaries.
+//! It is an example rather than a binary, because `cargo install --git` requires that only one
+//! package in the repository has binaries.
 
 use std::process::ExitCode;
 

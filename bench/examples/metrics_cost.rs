@@ -1,8 +1,6 @@
-//! What counting costs: nanoseconds for one counter, one histogram, one whole operation.
+//! Cost of metrics: nanoseconds per counter update, histogram update and operation.
 //!
-//! `cargo run --release -p simpledynamo-actors --example metrics_cost`
-
-#![allow(clippy::print_stdout, reason = "its result")]
+//! `cargo run --release --manifest-path bench/Cargo.toml --example metrics_cost`
 
 use simpledynamo_actors::common::metrics::{CommandKind, Metrics};
 use simpledynamo_protocol::{

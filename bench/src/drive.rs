@@ -1,14 +1,14 @@
-//! One run: connect, warm up, count, let what is in flight end.
+//! Driver of one benchmark run: connect, warm up, measure, drain.
 //!
-//! In a closed loop each connection sends its next batch when the last is answered. In an open loop one
-//! timer goes through the offered rate and hands each operation to the next client in turn; the client
-//! sends it at once, whatever else it waits for.
+//! In a closed loop each connection sends its next batch when the previous one is answered. In an
+//! open loop a timer issues operations at the offered rate, round-robin over the clients,
+//! regardless of outstanding replies.
 
 use crate::{
     etcd,
-    machine::{Timer, processor_time, processor_times, strike},
+    host::{Timer, processor_time, processor_times, send_signal},
     meter::{Meter, Record},
-    plan::{Blow, Plan, Protocol, Supply},
+    plan::{Dataset, Fault, Plan, Protocol},
     redis,
 };
 use std::{
@@ -19,17 +19,17 @@ use std::{
 };
 use tokio::{task::spawn_local, time::sleep};
 
-/// How often connections are looked at for what waits too long.
+/// How often connections are checked for timeouts.
 const SWEEP: Duration = Duration::from_millis(20);
-/// Beyond the clients' own patience, how long the end of a run waits for what is in flight.
+/// How long the drain waits beyond the clients' timeout.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// What all clients of a run share.
+/// State shared by all clients of a run.
 pub struct Run {
     pub plan: Plan,
-    pub supply: Rc<Supply>,
+    pub dataset: Rc<Dataset>,
     pub meter: RefCell<Option<Meter>>,
-    /// No further operation begins.
+    /// No new operation may start.
     pub over: Cell<bool>,
 }
 
@@ -46,7 +46,7 @@ impl Run {
         }
     }
 
-    /// Whether the address at this place is not the victim's.
+    /// Whether the address is not the victim's.
     pub fn is_live(&self, address: std::net::SocketAddr) -> bool {
         self.plan.victim != Some(address)
     }
@@ -54,25 +54,24 @@ impl Run {
 
 /// All clients of one protocol.
 pub trait Clients {
-    /// Begins work in a closed loop.
+    /// Starts the closed loop.
     fn begin(&self);
-    /// Sends one operation, due then, from client number `client`.
+    /// Sends one open-loop operation from client number `client`.
     fn issue(&self, client: usize, due: Instant);
-    /// Gives up what waits for too long.
+    /// Closes connections that have timed out.
     fn sweep(&self, now: Instant);
     /// Whether nothing is in flight.
     fn is_idle(&self) -> bool;
-    /// Counts all that is still in flight as failed.
+    /// Counts all operations in flight as failed.
     fn give_up(&self, now: Instant);
 }
 
-/// Does the run.
 pub async fn run(plan: Plan) -> io::Result<Record> {
     plan.check()?;
     raise_open_files();
-    let supply = Supply::new(plan.keys, plan.value_bytes, plan.workload)?;
-    let supply = Rc::new(supply.of_round(plan.round));
-    let run = Rc::new(Run { plan, supply, meter: RefCell::new(None), over: Cell::new(false) });
+    let dataset = Dataset::new(plan.keys, plan.value_bytes, plan.workload)?;
+    let dataset = Rc::new(dataset.of_round(plan.round));
+    let run = Rc::new(Run { plan, dataset, meter: RefCell::new(None), over: Cell::new(false) });
     let clients: Rc<dyn Clients> = match run.plan.protocol {
         Protocol::Redis => Rc::new(redis::connect(&run).await?),
         Protocol::Etcd => Rc::new(etcd::connect(&run).await?),
@@ -88,23 +87,23 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
         None
     };
     let sweeper = spawn_local(sweep(Rc::clone(&clients)));
-    if let (Some(blow), Some(pid)) = (run.plan.blow, run.plan.victim_pid) {
-        let at = from + Duration::from_secs_f64(run.plan.blow_after);
+    if let (Some(fault), Some(pid)) = (run.plan.fault, run.plan.victim_pid) {
+        let at = from + Duration::from_secs_f64(run.plan.fault_after);
         spawn_local(async move {
             sleep(at.saturating_duration_since(Instant::now())).await;
-            if let Err(error) = strike(pid, blow == Blow::Kill) {
-                eprintln!("load: process {pid} could not be struck: {error}");
+            if let Err(error) = send_signal(pid, fault == Fault::Kill) {
+                eprintln!("load: cannot signal process {pid}: {error}");
             }
         });
     }
     sleep(from.saturating_duration_since(Instant::now())).await;
-    let before = used(&run);
+    let before = cpu_times(&run);
     sleep(until.saturating_duration_since(Instant::now())).await;
-    let after = used(&run);
+    let after = cpu_times(&run);
     run.over.set(true);
-    let patience = Instant::now() + run.plan.timeout() + GRACE;
+    let deadline = Instant::now() + run.plan.timeout() + GRACE;
     let is_late = || offered.as_ref().is_some_and(|offered| !offered.is_finished());
-    while (is_late() || !clients.is_idle()) && Instant::now() < patience {
+    while (is_late() || !clients.is_idle()) && Instant::now() < deadline {
         sleep(SWEEP).await;
     }
     sweeper.abort();
@@ -116,23 +115,23 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
     Ok(meter.record(&run.plan, between(before.0, after.0), between(before.1, after.1)))
 }
 
-/// Processor time of the servers and of this process.
-fn used(run: &Run) -> (Option<Duration>, Option<Duration>) {
+/// CPU time of the servers and of this process.
+fn cpu_times(run: &Run) -> (Option<Duration>, Option<Duration>) {
     (processor_times(&run.plan.server_pid), processor_time(std::process::id()))
 }
 
-/// Hands out operations at the offered rate.
+/// Issues operations at the offered rate.
 async fn offer(run: Rc<Run>, clients: Rc<dyn Clients>, begin: Instant, until: Instant) {
     let timer = match Timer::new() {
         Ok(timer) => timer,
-        Err(error) => return eprintln!("load: no timer: {error}"),
+        Err(error) => return eprintln!("load: cannot create the timer: {error}"),
     };
     for number in 0u64.. {
         let due = begin + Duration::from_secs_f64(number as f64 / run.plan.rate);
         if due >= until {
             return;
         }
-        // Also where it is late, so that replies are read between.
+        // Yield regularly even when behind schedule, so that replies are read.
         let pause = due > Instant::now() || number.is_multiple_of(64);
         if pause && let Err(error) = timer.until(due).await {
             return eprintln!("load: the timer failed: {error}");
@@ -148,8 +147,8 @@ async fn sweep(clients: Rc<dyn Clients>) {
     }
 }
 
-/// Thousands of connections need as many descriptors. Where the limit cannot be raised, connecting says
-/// what is wrong.
+/// Raises the descriptor limit for thousands of connections. If that fails, a later connect reports
+/// the problem.
 fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

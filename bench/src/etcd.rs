@@ -1,7 +1,8 @@
-//! Clients of etcd: one HTTP/2 connection each, as many calls on it at once as the pipeline is deep.
+//! etcd clients: one HTTP/2 connection each, with the pipeline depth as the number of concurrent
+//! calls.
 //!
-//! A call that is late, or a connection that breaks, sends the client to the next address, as etcd's own
-//! client does. The operation counts as failed and is not sent again.
+//! After a timeout or a broken connection the client moves to the next address, as etcd's own
+//! client does. The operation counts as failed and is not retried.
 
 use crate::{
     drive::{Clients, Run},
@@ -9,7 +10,7 @@ use crate::{
         CallError, Channel, Empty, PUT, PutRequest, RANGE, RangeRequest, RangeResponse, STATUS,
         StatusResponse,
     },
-    plan::{Ask, Draw, Supply, key},
+    plan::{Dataset, Generator, Operation, key},
 };
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -26,46 +27,42 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Pause after an address refused, before the next is tried.
+/// Pause after a failed connection attempt.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// A client's connection, and which one it is.
+/// A client's connection. `index` counts its connection attempts.
 #[derive(Clone)]
 struct Current {
     channel: Channel,
     address: SocketAddr,
-    place: usize,
+    index: usize,
 }
 
 struct Client {
     run: Rc<Run>,
     current: RefCell<Option<Current>>,
-    /// The address that is next; held while somebody connects.
+    /// Index of the next address. Locked while a task connects.
     next: Mutex<usize>,
-    draw: RefCell<Draw>,
+    generator: RefCell<Generator>,
     in_flight: Cell<usize>,
-    /// When the operations in flight were due, for those that never end.
+    /// The due times of the operations in flight, to report those that never finish.
     due: RefCell<std::collections::BTreeMap<u64, Instant>>,
     numbers: Cell<u64>,
 }
 
-/// All of a run's clients.
 pub struct Etcd {
     clients: Vec<Rc<Client>>,
 }
 
-/// Connects every client.
-///
-/// # Errors
-/// The first connection that does not come about.
+/// Connects all clients, or fails at the first connection error.
 pub async fn connect(run: &Rc<Run>) -> io::Result<Etcd> {
     let mut clients = Vec::new();
-    for place in 0..run.plan.connections {
+    for index in 0..run.plan.connections {
         let client = Client {
             run: Rc::clone(run),
             current: RefCell::new(None),
-            next: Mutex::new(place),
-            draw: RefCell::new(Draw::new(&run.supply, place)),
+            next: Mutex::new(index),
+            generator: RefCell::new(Generator::new(&run.dataset, index)),
             in_flight: Cell::new(0),
             due: RefCell::default(),
             numbers: Cell::new(0),
@@ -96,7 +93,7 @@ impl Clients for Etcd {
         }
     }
 
-    /// Every call has its own time-out.
+    /// Every call has its own timeout.
     fn sweep(&self, _now: Instant) {}
 
     fn is_idle(&self) -> bool {
@@ -117,24 +114,24 @@ impl Client {
         let number = self.numbers.replace(self.numbers.get() + 1);
         self.in_flight.set(self.in_flight.get() + 1);
         self.due.borrow_mut().insert(number, due);
-        let ask = self.draw.borrow_mut().next();
-        let patience = self.run.plan.timeout();
-        let connected = self.connected(due + patience).await;
+        let op = self.generator.borrow_mut().next();
+        let limit = self.run.plan.timeout();
+        let connected = self.connected(due + limit).await;
         let (ended, live) = match connected {
             None => (Err("no connection".to_owned()), true),
             Some(current) => {
-                let ended = timeout(patience, self.call(&current.channel, &ask)).await;
-                let late = || Err(CallError::Broken(format!("no answer in {patience:?}")));
+                let ended = timeout(limit, self.call(&current.channel, &op)).await;
+                let late = || Err(CallError::Broken(format!("no answer in {limit:?}")));
                 let ended = ended.unwrap_or_else(|_| late());
                 if matches!(ended, Err(CallError::Broken(_))) {
                     self.leave(&current);
                 }
-                let told = |(CallError::Broken(why) | CallError::Refused(why)): CallError| why;
-                (ended.map_err(told), self.run.is_live(current.address))
+                let message = |(CallError::Broken(why) | CallError::Refused(why)): CallError| why;
+                (ended.map_err(message), self.run.is_live(current.address))
             }
         };
         self.in_flight.set(self.in_flight.get() - 1);
-        // Given up by the end of the run: counted there.
+        // `give_up` has already counted this operation.
         if self.due.borrow_mut().remove(&number).is_none() {
             return;
         }
@@ -144,24 +141,24 @@ impl Client {
         }
     }
 
-    async fn call(&self, channel: &Channel, ask: &Ask) -> Result<(), CallError> {
-        let supply = &self.run.supply;
-        if ask.write {
-            return channel.call(PUT, &put(supply, ask.key, ask.place)).await.map(|_| ());
+    async fn call(&self, channel: &Channel, op: &Operation) -> Result<(), CallError> {
+        let dataset = &self.run.dataset;
+        if op.write {
+            return channel.call(PUT, &put(dataset, op.key, op.offset)).await.map(|_| ());
         }
-        let key = Bytes::copy_from_slice(&key(ask.key));
+        let key = Bytes::copy_from_slice(&key(op.key));
         let answer = channel.call(RANGE, &RangeRequest { key: key.clone() }).await?;
         let found = RangeResponse::decode(answer);
         let found = found.map_err(|error| CallError::Broken(error.to_string()))?;
         let refused = |why: &str| Err(CallError::Refused(why.to_owned()));
         match found.kvs.as_slice() {
-            [pair] if pair.key == key && supply.is_value(ask.key, &pair.value) => Ok(()),
-            [] => refused("the key is not there"),
-            _ => refused("a value that nobody wrote to this key"),
+            [pair] if pair.key == key && dataset.is_value(op.key, &pair.value) => Ok(()),
+            [] => refused("missing key"),
+            _ => refused("wrong value for this key"),
         }
     }
 
-    /// The connection, after connecting where there is none; none if that takes until then.
+    /// Returns the connection, and reconnects if necessary. Returns `None` at the deadline.
     async fn connected(&self, until: Instant) -> Option<Current> {
         loop {
             if let Some(current) = self.current.borrow().clone() {
@@ -181,40 +178,39 @@ impl Client {
     }
 
     async fn connect_next(&self, next: &mut usize) -> io::Result<()> {
-        let place = *next;
+        let index = *next;
         *next += 1;
-        let address = self.run.plan.address[place % self.run.plan.address.len()];
+        let address = self.run.plan.address[index % self.run.plan.address.len()];
         let channel = Channel::open(address).await?;
-        *self.current.borrow_mut() = Some(Current { channel, address, place });
+        *self.current.borrow_mut() = Some(Current { channel, address, index });
         Ok(())
     }
 
-    /// Forgets this connection, unless a newer one is there.
+    /// Drops this connection, unless it has already been replaced.
     fn leave(&self, current: &Current) {
         let mut now = self.current.borrow_mut();
-        if now.as_ref().is_some_and(|now| now.place == current.place) {
+        if now.as_ref().is_some_and(|now| now.index == current.index) {
             *now = None;
         }
     }
 }
 
-/// The write of a key.
-pub fn put(supply: &Supply, number: u64, place: usize) -> PutRequest {
-    let mut value = BytesMut::with_capacity(supply.value_bytes);
-    supply.put_value(&mut value, number, place);
+pub fn put(dataset: &Dataset, number: u64, offset: usize) -> PutRequest {
+    let mut value = BytesMut::with_capacity(dataset.value_bytes);
+    dataset.put_value(&mut value, number, offset);
     PutRequest { key: Bytes::copy_from_slice(&key(number)), value: value.freeze() }
 }
 
-/// The place of the address whose server says that it leads.
+/// Returns the index of the leader's address.
 pub async fn leader(addresses: &[SocketAddr]) -> io::Result<usize> {
-    for (place, address) in addresses.iter().enumerate() {
+    for (index, address) in addresses.iter().enumerate() {
         let channel = Channel::open(*address).await?;
         let answer = channel.call(STATUS, &Empty {}).await;
         let answer = answer.map_err(|error| io::Error::other(format!("{error:?}")))?;
         let status = StatusResponse::decode(answer).map_err(io::Error::other)?;
         if status.header.is_some_and(|header| header.member_id == status.leader) {
-            return Ok(place);
+            return Ok(index);
         }
     }
-    Err(io::Error::other("no server says that it leads"))
+    Err(io::Error::other("no server is the leader"))
 }

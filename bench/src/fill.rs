@@ -1,9 +1,9 @@
-//! Keys written before a run, as fast as the servers take them, and waiting for servers.
+//! Preloading: writes all keys before a run, and probes whether servers accept writes.
 
 use crate::{
     etcd::put,
     grpc::{CallError, Channel, PUT, PutRequest, RequestOp, TXN, TxnRequest},
-    plan::{Protocol, Supply, Workload, parts},
+    plan::{Dataset, Protocol, Workload, parts},
     redis,
     resp::{self, Reply},
 };
@@ -15,20 +15,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Connections that write side by side.
+/// Concurrent connections.
 const WRITERS: usize = 16;
-/// Keys in a batch; etcd allows 128 operations a transaction.
+/// Keys per batch; etcd allows 128 operations per transaction.
 const BATCH_KEYS: u64 = 100;
-/// Bytes of values in a batch at most, unless one value is larger: etcd takes requests up to 1.5 MiB.
+/// Value bytes per batch, unless a single value is larger. etcd limits requests to 1.5 MiB.
 const BATCH_BYTES: u64 = 1 << 20;
-/// Attempts at one batch: a ring that has just started may refuse a few.
+/// Retries per connection, because a cluster that has just started may refuse some writes.
 const ATTEMPTS: u32 = 50;
-/// Pause between attempts.
+/// Pause between retries.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long one attempt to get an answer may take.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// Timeout of a probe.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is to be written where.
 pub struct Fill {
     pub protocol: Protocol,
     pub address: Vec<SocketAddr>,
@@ -38,17 +37,17 @@ pub struct Fill {
 
 impl Fill {
     pub async fn run(self) -> io::Result<()> {
-        let supply = Rc::new(Supply::new(self.keys, self.value_bytes, Workload::Write)?);
+        let dataset = Rc::new(Dataset::new(self.keys, self.value_bytes, Workload::Write)?);
         let size = u64::try_from(self.value_bytes).unwrap_or(u64::MAX).max(1);
         let batch = (BATCH_BYTES / size).clamp(1, BATCH_KEYS);
         let left: Rc<RefCell<Vec<_>>> = Rc::new(RefCell::new(parts(self.keys, batch).collect()));
         let mut writers = JoinSet::new();
         for at in 0..WRITERS {
             let address = self.address[at % self.address.len()];
-            let (left, supply) = (Rc::clone(&left), Rc::clone(&supply));
+            let (left, dataset) = (Rc::clone(&left), Rc::clone(&dataset));
             match self.protocol {
-                Protocol::Redis => writers.spawn_local(fill_redis(address, left, supply)),
-                Protocol::Etcd => writers.spawn_local(fill_etcd(address, left, supply)),
+                Protocol::Redis => writers.spawn_local(fill_redis(address, left, dataset)),
+                Protocol::Etcd => writers.spawn_local(fill_etcd(address, left, dataset)),
             };
         }
         while let Some(ended) = writers.join_next().await {
@@ -60,7 +59,7 @@ impl Fill {
 
 type Left = Rc<RefCell<Vec<Range<u64>>>>;
 
-async fn fill_redis(address: SocketAddr, left: Left, supply: Rc<Supply>) -> io::Result<()> {
+async fn fill_redis(address: SocketAddr, left: Left, dataset: Rc<Dataset>) -> io::Result<()> {
     let (mut reader, mut writer) = redis::open(address).await?.into_split();
     let mut attempts = 0;
     let (mut out, mut bytes) = (BytesMut::new(), BytesMut::new());
@@ -69,9 +68,9 @@ async fn fill_redis(address: SocketAddr, left: Left, supply: Rc<Supply>) -> io::
         let mut missing = keys.end - keys.start;
         out.clear();
         for number in keys.clone() {
-            resp::set(&mut out, &supply, number, number as usize);
+            resp::set(&mut out, &dataset, number, number as usize);
         }
-        // Both at once: a server that waits for its replies to be read takes nothing more.
+        // Write and read concurrently: a server stops reading while its replies are unread.
         let batch = out.split();
         let write = spawn_local(async move { writer.write_all(&batch).await.map(|()| writer) });
         let mut refused = None;
@@ -99,12 +98,12 @@ async fn fill_redis(address: SocketAddr, left: Left, supply: Rc<Supply>) -> io::
     }
 }
 
-async fn fill_etcd(address: SocketAddr, left: Left, supply: Rc<Supply>) -> io::Result<()> {
+async fn fill_etcd(address: SocketAddr, left: Left, dataset: Rc<Dataset>) -> io::Result<()> {
     let channel = Channel::open(address).await?;
     let mut attempts = 0;
     loop {
         let Some(keys) = left.borrow_mut().pop() else { return Ok(()) };
-        let put = |number: u64| RequestOp { put: Some(put(&supply, number, number as usize)) };
+        let put = |number: u64| RequestOp { put: Some(put(&dataset, number, number as usize)) };
         let transaction = TxnRequest { success: keys.clone().map(put).collect() };
         match channel.call(TXN, &transaction).await {
             Ok(_) => {}
@@ -120,9 +119,9 @@ async fn fill_etcd(address: SocketAddr, left: Left, supply: Rc<Supply>) -> io::R
     }
 }
 
-/// Tries one write at an address: servers that have just started take none at first.
-pub async fn takes_writes(protocol: Protocol, address: SocketAddr) -> io::Result<()> {
-    match timeout(ANSWER_TIME, write_one(protocol, address)).await {
+/// Tries one write, to test whether a server is ready.
+pub async fn probe_write(protocol: Protocol, address: SocketAddr) -> io::Result<()> {
+    match timeout(REPLY_TIMEOUT, write_one(protocol, address)).await {
         Ok(ended) => ended.map_err(|error| io::Error::other(format!("{address}: {error}"))),
         Err(_) => Err(io::Error::other(format!("{address}: no answer"))),
     }

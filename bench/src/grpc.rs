@@ -1,9 +1,8 @@
-//! The few messages of etcd's version 3 that a generator needs, and unary gRPC calls over HTTP/2.
+//! Minimal gRPC client for etcd's v3 API: unary calls over HTTP/2.
 //!
-//! The messages are written by hand, with the field numbers of etcd's `rpc.proto`; fields that nobody here
-//! looks at are left out, which Protocol Buffers allow. A unary call is a frame of five bytes and a
-//! message each way; a gRPC library would bring a code generator and a good part of the generator's
-//! processor time.
+//! The messages are handwritten with the field numbers of etcd's `rpc.proto`, and omit unused
+//! fields. A unary call is a five-byte header and one message each way. A gRPC library would add a
+//! code generator and much CPU time in the load generator.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::{Builder, SendRequest};
@@ -20,7 +19,7 @@ pub struct PutRequest {
     pub value: Bytes,
 }
 
-/// Linearizable, as `serializable` is left out.
+/// Linearizable, because `serializable` is omitted.
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -48,7 +47,7 @@ pub struct TxnRequest {
     pub success: Vec<RequestOp>,
 }
 
-/// Of the kinds of operation only a put.
+/// Only the put variant of the operation.
 #[derive(Clone, PartialEq, Message)]
 pub struct RequestOp {
     #[prost(message, optional, tag = "2")]
@@ -77,17 +76,16 @@ pub const RANGE: &str = "/etcdserverpb.KV/Range";
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Length of the message header: a compression flag and the length.
 const FRAME_BYTES: usize = 5;
-/// What a server may send unread, bytes: many answers of the largest value.
+/// HTTP/2 flow control window, large enough for several of the largest replies.
 const WINDOW: u32 = 8 * 1024 * 1024;
 
-/// Why a call brought nothing.
 #[derive(Debug)]
 pub enum CallError {
     /// The server answered with an error.
     Refused(String),
-    /// The connection is of no further use.
+    /// The connection is unusable.
     Broken(String),
 }
 
@@ -105,18 +103,18 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Connects; the connection is driven by a task until all its users are gone.
+    /// Connects, and spawns a task that drives the connection until all clones are dropped.
     pub async fn open(address: SocketAddr) -> io::Result<Channel> {
         let stream = crate::redis::open(address).await?;
         let mut builder = Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-        // Every call on it meets the same end.
+        // Each call on the connection reports the error itself.
         spawn_local(async move { drop(connection.await) });
         Ok(Channel { sender, authority: address.to_string() })
     }
 
-    /// One unary call: the answer's message.
+    /// Makes a unary call and returns the encoded response.
     pub async fn call(&self, path: &str, message: &impl Message) -> Result<Bytes, CallError> {
         let mut sender = self.sender.clone().ready().await?;
         let request = Request::post(format!("http://{}{path}", self.authority))
@@ -138,9 +136,9 @@ impl Channel {
         let trailers = body.trailers().await?;
         match status.or_else(|| trailers.as_ref().and_then(self::status)) {
             Some(Ok(())) if bytes.len() >= FRAME_BYTES => Ok(bytes.split_off(FRAME_BYTES).freeze()),
-            Some(Ok(())) => Err(CallError::Broken("half an answer".to_owned())),
+            Some(Ok(())) => Err(CallError::Broken("truncated response".to_owned())),
             Some(Err(why)) => Err(CallError::Refused(why)),
-            None => Err(CallError::Broken("an answer without a status".to_owned())),
+            None => Err(CallError::Broken("response without a status".to_owned())),
         }
     }
 }
@@ -150,12 +148,12 @@ fn frame(message: &impl Message) -> Bytes {
     let mut bytes = BytesMut::with_capacity(FRAME_BYTES + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    // There is room for it.
+    // Cannot fail: the buffer is large enough.
     let _ = message.encode(&mut bytes);
     bytes.freeze()
 }
 
-/// What headers or trailers say of the call's end; none where they say nothing.
+/// Returns the gRPC status in the headers or trailers, if there is one.
 fn status(headers: &http::HeaderMap) -> Option<Result<(), String>> {
     let status = headers.get("grpc-status")?;
     if status.as_bytes() == b"0" {

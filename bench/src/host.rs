@@ -1,4 +1,4 @@
-//! What the operating system knows and does: processor time, a fine timer, signals.
+//! Host facilities: CPU time, a high-resolution timer, signals, and stall detection.
 
 use nix::time::ClockId;
 use rustix::{
@@ -17,14 +17,13 @@ use std::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// Processor time a process has used, user and system, all threads, to the nanosecond; none where it
-/// is gone.
+/// User and system CPU time of a process, with nanosecond resolution. `None` if it has exited.
 pub fn processor_time(pid: u32) -> Option<Duration> {
     let pid = nix::unistd::Pid::from_raw(i32::try_from(pid).ok()?);
     Some(ClockId::pid_cpu_clock_id(pid).ok()?.now().ok()?.into())
 }
 
-/// All of them together; none where one is gone or none is named.
+/// Total CPU time of the processes. `None` if one has exited or the list is empty.
 pub fn processor_times(pids: &[u32]) -> Option<Duration> {
     if pids.is_empty() {
         return None;
@@ -33,13 +32,13 @@ pub fn processor_times(pids: &[u32]) -> Option<Duration> {
 }
 
 /// Sends SIGKILL or SIGSTOP.
-pub fn strike(pid: u32, kill: bool) -> io::Result<()> {
+pub fn send_signal(pid: u32, kill: bool) -> io::Result<()> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| io::Error::other("no such process"))?;
     Ok(kill_process(pid, if kill { Signal::KILL } else { Signal::STOP })?)
 }
 
-/// A timer of the kernel: tokio's own counts in whole milliseconds, more than many an operation takes.
+/// A timerfd timer. Tokio's timer has millisecond resolution, which is longer than many operations.
 pub struct Timer {
     descriptor: AsyncFd<OwnedFd>,
 }
@@ -48,16 +47,15 @@ impl Timer {
     pub fn new() -> io::Result<Timer> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let descriptor = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        // SAFETY: the descriptor is owned by what is registered, so it stays open and the same.
+        // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged.
         let descriptor = unsafe { AsyncFd::register(descriptor)? };
         Ok(Timer { descriptor })
     }
 
-    /// Waits until then.
     pub async fn until(&self, then: Instant) -> io::Result<()> {
         let left = then.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            // Others must run too where the timer is always late.
+            // Yield, so that a caller that is always late cannot starve other tasks.
             tokio::task::yield_now().await;
             return Ok(());
         }
@@ -79,25 +77,23 @@ impl Timer {
     }
 }
 
-/// How often the machine itself stood still: what no server on it can be faster than.
+/// Pauses of the host itself, which put a floor under any server's tail latency.
 pub struct Stalls {
-    /// Times in which a thread that does nothing but look at the clock did not run for [`STALL`].
+    /// How often a spinning thread was not scheduled for at least [`STALL`].
     pub count: usize,
-    /// The longest.
     pub longest: Duration,
-    /// All of them together, as a share of the processors' time.
+    /// Their total duration, as a share of the observed CPU time.
     pub share: f64,
 }
 
-/// From here on a gap is a stall.
+/// The shortest gap that counts as a stall.
 pub const STALL: Duration = Duration::from_millis(2);
 
-/// Keeps all processors busy for so long and looks for gaps. With `synced`, a file, one of the busy threads
-/// appends to it and syncs instead: where a virtual machine's disk is worked for in its host's processor
-/// time, that time may be missing here.
+/// Spins on all processors for `time`, and measures the gaps. With `synced`, one thread appends to
+/// that file and syncs instead, because a hypervisor may take CPU time from its guest for disk I/O.
 pub fn stalls(time: Duration, processors: usize, synced: Option<&Path>) -> io::Result<Stalls> {
     let begun = Instant::now();
-    let look = move || {
+    let spin = move || {
         let (mut last, mut gaps) = (begun, Vec::new());
         while last.duration_since(begun) < time {
             let now = Instant::now();
@@ -109,12 +105,12 @@ pub fn stalls(time: Duration, processors: usize, synced: Option<&Path>) -> io::R
         }
         gaps
     };
-    let looking = processors.saturating_sub(usize::from(synced.is_some())).max(1);
-    let lookers: Vec<_> = (0..looking).map(|_| std::thread::spawn(look)).collect();
+    let spinning = processors.saturating_sub(usize::from(synced.is_some())).max(1);
+    let spinners: Vec<_> = (0..spinning).map(|_| std::thread::spawn(spin)).collect();
     let written = synced.map_or(Ok(()), |path| sync_until(path, begun + time));
-    let gaps: Vec<_> = lookers.into_iter().filter_map(|one| one.join().ok()).flatten().collect();
+    let gaps: Vec<_> = spinners.into_iter().filter_map(|one| one.join().ok()).flatten().collect();
     written?;
-    let whole = time.as_secs_f64() * looking as f64;
+    let whole = time.as_secs_f64() * spinning as f64;
     Ok(Stalls {
         count: gaps.len(),
         longest: gaps.iter().max().copied().unwrap_or_default(),
@@ -122,7 +118,7 @@ pub fn stalls(time: Duration, processors: usize, synced: Option<&Path>) -> io::R
     })
 }
 
-/// Appends to a new file and syncs, again and again; removes it.
+/// Appends to a new file and syncs until `end`, then removes the file.
 fn sync_until(path: &Path, end: Instant) -> io::Result<()> {
     let mut file = File::create(path)?;
     while Instant::now() < end {
@@ -137,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalls_are_no_longer_than_the_time_looked_at() {
+    fn stalls_are_measured_and_the_file_is_removed() {
         let file = std::env::temp_dir().join(format!("stalls-{}", std::process::id()));
         for synced in [None, Some(&*file)] {
             let found = stalls(Duration::from_millis(20), 2, synced).unwrap();

@@ -1,12 +1,12 @@
-//! `load instructions`: how many instructions a read and a write take, by the part that a node has in them.
+//! `load instructions`: instructions per read and write, by the node's role.
 //!
-//! Callgrind counts what the processes execute in user space, so a busy machine does not change the figures: repeats
-//! differ by a few per cent. All keys have the same three replicas and all clients are at one of the two other nodes. So one
-//! node takes the requests, one coordinates them, two are replicas, and the fifth has no part in them: what it does
-//! meanwhile is background, and is taken off the others.
+//! Callgrind counts user-space instructions, so load on the host has little effect; repeats differ
+//! by a few percent. All keys share three replicas, and all clients connect to one of the other two
+//! nodes. One node thus receives the requests, one coordinates, two are further replicas, and the
+//! fifth is idle. Its count is background work, and is subtracted from the others.
 //!
-//! Caveats: callgrind knows no SHA instructions, so hashing weighs more than it does on most processors. The system's own
-//! work is not counted. Ring and clients are some fifty times slower, so more batches hold a single write.
+//! Callgrind lacks the SHA instructions, so hashing is overweighted. Kernel work is not counted.
+//! Everything runs about fifty times slower, so more batches hold only one write.
 
 use crate::suite::servers::{IDS, free_ports, local};
 use clap::Args;
@@ -22,32 +22,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Clients at a time.
+/// Concurrent clients.
 const CLIENTS: usize = 64;
-/// Keys that are read and written.
 const KEYS: usize = 500;
-/// How long the nodes may take to come up.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout for the nodes' startup and for each reply.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// `load instructions`
 #[derive(Args)]
 pub struct Instructions {
-    /// The programs; each is compared with the first
+    /// The executables to measure; each is compared with the first
     #[arg(required = true)]
     programs: Vec<PathBuf>,
-    /// Operations that are counted, of each kind
+    /// Number of measured operations of each kind
     #[arg(long, default_value_t = 8_000)]
     operations: u32,
-    /// Fail where a program takes more than so many times the instructions of the first
+    /// Fail if an executable needs more than this multiple of the first one's instructions
     #[arg(long, value_name = "RATIO")]
     at_most: Option<f64>,
 }
 
-/// What one operation takes.
+/// Instructions per operation.
 struct Cost {
     front: f64,
     coordinator: f64,
-    /// Each of the two.
+    /// The mean of the two other replicas.
     replica: f64,
 }
 
@@ -59,7 +58,7 @@ impl Cost {
 
 impl Instructions {
     pub fn run(self) -> io::Result<()> {
-        println!("instructions an operation, in user space; quorums, durability = \"os\", 100 B");
+        println!("instructions per operation, in user space; quorums, durability = \"os\", 100 B");
         println!(
             "{:24} {:>9} {:>12} {:>13} {:>9}",
             "", "front", "coordinator", "other replica", "all nodes"
@@ -91,17 +90,17 @@ impl Instructions {
     }
 }
 
-/// A ring under callgrind; its processes and files go with it.
-struct Ring {
+/// A cluster under callgrind. Dropping it kills the processes and removes the files.
+struct Cluster {
     dir: PathBuf,
     clients: Vec<SocketAddr>,
     nodes: Vec<Child>,
 }
 
-impl Drop for Ring {
+impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
-            // Err: it has ended.
+            // Fails if the process has already exited.
             let _ = node.kill();
             let _ = node.wait();
         }
@@ -110,18 +109,18 @@ impl Drop for Ring {
 }
 
 fn measure(program: &Path, kind: &str, operations: u32) -> io::Result<Cost> {
-    let ring = Ring::start(program)?;
-    let front = ring.front()?;
-    let keys = ring.keys(front)?;
+    let cluster = Cluster::start(program)?;
+    let front = cluster.front()?;
+    let keys = cluster.keys(front)?;
     if kind == "GET" {
-        drive(ring.clients[front], "SET", &keys, KEYS as u32)?;
+        drive(cluster.clients[front], "SET", &keys, KEYS as u32)?;
     }
-    drive(ring.clients[front], kind, &keys, operations / 2)?;
-    ring.count("on")?;
-    drive(ring.clients[front], kind, &keys, operations)?;
-    ring.count("off")?;
-    let [coordinator, second, third] = ring.replicas(&keys[0])?;
-    let counted = ring.end()?;
+    drive(cluster.clients[front], kind, &keys, operations / 2)?;
+    cluster.count("on")?;
+    drive(cluster.clients[front], kind, &keys, operations)?;
+    cluster.count("off")?;
+    let [coordinator, second, third] = cluster.replicas(&keys[0])?;
+    let counted = cluster.end()?;
     let idle = (0..IDS.len()).find(|at| ![front, coordinator, second, third].contains(at));
     let idle = counted[idle.unwrap_or(front)];
     let each = |at: usize| (counted[at] - idle) / f64::from(operations);
@@ -129,12 +128,12 @@ fn measure(program: &Path, kind: &str, operations: u32) -> io::Result<Cost> {
     Ok(Cost { front: each(front), coordinator: each(coordinator), replica })
 }
 
-impl Ring {
-    fn start(program: &Path) -> io::Result<Ring> {
+impl Cluster {
+    fn start(program: &Path) -> io::Result<Cluster> {
         let dir = std::env::temp_dir().join(format!("dynamo-instructions-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let ports = free_ports(3 * IDS.len())?;
-        // Nobody is to be taken for dead for being slow.
+        // Long timeouts, so that no slow node is suspected.
         let mut text = String::from(
             "durability = \"os\"\nrequest_timeout = \"30s\"\nhedge_after = \"60s\"\ndeadline = \"60s\"\n",
         );
@@ -147,9 +146,9 @@ impl Ring {
         }
         fs::write(dir.join("cluster.toml"), text)?;
         let clients = ports.chunks(3).map(|ports| local(ports[0])).collect();
-        let mut ring = Ring { dir, clients, nodes: Vec::new() };
+        let mut cluster = Cluster { dir, clients, nodes: Vec::new() };
         for id in IDS {
-            let log = File::create(ring.log(id))?;
+            let log = File::create(cluster.log(id))?;
             let mut command = Command::new("valgrind");
             command.args([
                 "--tool=callgrind",
@@ -157,58 +156,62 @@ impl Ring {
                 "--callgrind-out-file=/dev/null",
             ]);
             command.arg(fs::canonicalize(program)?).arg("node").arg(id.to_string());
-            command.current_dir(&ring.dir).stdin(Stdio::null());
+            command.current_dir(&cluster.dir).stdin(Stdio::null());
             command.stdout(log.try_clone()?).stderr(log);
             let node = command.spawn();
-            ring.nodes.push(node.map_err(|error| io::Error::other(format!("valgrind: {error}")))?);
+            cluster
+                .nodes
+                .push(node.map_err(|error| io::Error::other(format!("valgrind: {error}")))?);
         }
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         for (at, id) in IDS.iter().enumerate() {
-            while !ring.ask(at, "SET ready 1").is_ok_and(|reply| reply == ["+OK"]) {
-                if Instant::now() > until || ring.nodes[at].try_wait()?.is_some() {
-                    let log = fs::read_to_string(ring.log(*id))?;
+            while !cluster.request(at, "SET ready 1").is_ok_and(|reply| reply == ["+OK"]) {
+                if Instant::now() > until || cluster.nodes[at].try_wait()?.is_some() {
+                    let log = fs::read_to_string(cluster.log(*id))?;
                     return Err(io::Error::other(format!("node {id} does not serve:\n{log}")));
                 }
                 thread::sleep(Duration::from_millis(200));
             }
-            // Every command is slow here, and would be noted as such. Err: an older version has no such setting.
-            let _ = ring.ask(at, "CONFIG SET slowlog-log-slower-than 1000000000");
+            // Keep the slowed commands out of the slow log. Older versions lack this setting.
+            let _ = cluster.request(at, "CONFIG SET slowlog-log-slower-than 1000000000");
         }
-        Ok(ring)
+        Ok(cluster)
     }
 
     fn log(&self, id: u32) -> PathBuf {
         self.dir.join(format!("{id}.log"))
     }
 
-    fn ask(&self, at: usize, line: &str) -> io::Result<Vec<String>> {
-        Connection::open(self.clients[at])?.ask(line)
+    fn request(&self, at: usize, line: &str) -> io::Result<Vec<String>> {
+        Connection::open(self.clients[at])?.request(line)
     }
 
-    /// The places of a key's replicas, the coordinator first.
+    /// The node indexes of a key's replicas, coordinator first.
     fn replicas(&self, key: &str) -> io::Result<[usize; 3]> {
-        let told = self.ask(0, &format!("DYNAMO WHERE {key}"))?;
-        let place = |word: &String| IDS.iter().position(|id| word.ends_with(&id.to_string()));
-        let places: Vec<_> = told.iter().filter_map(place).collect();
-        places.try_into().map_err(|_| io::Error::other(format!("DYNAMO WHERE says {told:?}")))
+        let response = self.request(0, &format!("DYNAMO WHERE {key}"))?;
+        let index = |word: &String| IDS.iter().position(|id| word.ends_with(&id.to_string()));
+        let indexes: Vec<_> = response.iter().filter_map(index).collect();
+        indexes
+            .try_into()
+            .map_err(|_| io::Error::other(format!("DYNAMO WHERE returned {response:?}")))
     }
 
-    /// A node that has no part in the first key.
+    /// A node that is not a replica of the first key.
     fn front(&self) -> io::Result<usize> {
         let replicas = self.replicas("key:0")?;
         Ok((0..IDS.len()).find(|at| !replicas.contains(at)).unwrap_or_default())
     }
 
-    /// Keys with the replicas of the first.
+    /// Finds keys with the same replicas as the first key.
     fn keys(&self, front: usize) -> io::Result<Vec<String>> {
         let wanted = self.replicas("key:0")?;
-        let (mut keys, mut asked) = (Vec::new(), Connection::open(self.clients[front])?);
+        let (mut keys, mut connection) = (Vec::new(), Connection::open(self.clients[front])?);
         for number in 0.. {
             let key = format!("key:{number}");
-            let told = asked.ask(&format!("DYNAMO WHERE {key}"))?;
+            let response = connection.request(&format!("DYNAMO WHERE {key}"))?;
             let first = IDS[wanted[0]].to_string();
             let same =
-                told.iter().find(|word| IDS.iter().any(|id| word.ends_with(&id.to_string())));
+                response.iter().find(|word| IDS.iter().any(|id| word.ends_with(&id.to_string())));
             if same.is_some_and(|word| word.ends_with(&first)) {
                 keys.push(key);
             }
@@ -219,7 +222,7 @@ impl Ring {
         Ok(keys)
     }
 
-    /// Counts from now on, or no longer.
+    /// Switches callgrind's instrumentation "on" or "off".
     fn count(&self, switch: &str) -> io::Result<()> {
         for node in &self.nodes {
             let mut command = Command::new("callgrind_control");
@@ -231,7 +234,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Ends all nodes; what each has counted.
+    /// Stops all nodes, and returns their instruction counts.
     fn end(mut self) -> io::Result<Vec<f64>> {
         for node in &self.nodes {
             let pid = rustix::process::Pid::from_child(node);
@@ -250,7 +253,7 @@ impl Ring {
     }
 }
 
-/// So many operations by all clients together.
+/// Runs `operations` operations, spread over all clients.
 fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io::Result<()> {
     let (begun, value) = (AtomicU32::new(0), "v".repeat(100));
     let client = || -> io::Result<()> {
@@ -261,12 +264,12 @@ fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io:
                 return Ok(());
             }
             let key = &keys[number as usize % keys.len()];
-            let told = match kind {
-                "SET" => connection.ask(&format!("SET {key} {value}"))?,
-                _ => connection.ask(&format!("GET {key}"))?,
+            let response = match kind {
+                "SET" => connection.request(&format!("SET {key} {value}"))?,
+                _ => connection.request(&format!("GET {key}"))?,
             };
-            if told.first().is_none_or(|reply| reply.starts_with('-')) {
-                return Err(io::Error::other(format!("{kind} {key}: {told:?}")));
+            if response.first().is_none_or(|reply| reply.starts_with('-')) {
+                return Err(io::Error::other(format!("{kind} {key}: {response:?}")));
             }
         }
     };
@@ -278,23 +281,23 @@ fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io:
     })
 }
 
-/// Commands as lines, which are sent as client libraries send them; replies as their lines.
+/// A minimal blocking RESP client.
 struct Connection(BufReader<TcpStream>);
 
 impl Connection {
     fn open(to: SocketAddr) -> io::Result<Connection> {
         let stream = TcpStream::connect(to)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         Ok(Connection(BufReader::new(stream)))
     }
 
-    /// The reply's lines; those of an array without the lines that only say how long something is.
-    fn ask(&mut self, line: &str) -> io::Result<Vec<String>> {
+    /// Sends a command, and returns the reply's lines without the length prefixes.
+    fn request(&mut self, line: &str) -> io::Result<Vec<String>> {
         let words: Vec<_> =
             line.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
         self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
-        let (mut left, mut told) = (1, Vec::new());
+        let (mut left, mut response) = (1, Vec::new());
         while left > 0 {
             let mut line = String::new();
             if self.0.read_line(&mut line)? == 0 {
@@ -304,12 +307,12 @@ impl Connection {
             let number = || line.get(1..).and_then(|number| number.parse::<usize>().ok());
             match line.as_bytes().first() {
                 Some(b'*') => left += number().unwrap_or(0),
-                // Its text is the next line.
+                // The string's content is on the next line.
                 Some(b'$') if line != "$-1" => left += 1,
-                _ => told.push(line),
+                _ => response.push(line),
             }
             left -= 1;
         }
-        Ok(told)
+        Ok(response)
     }
 }

@@ -1,30 +1,30 @@
-//! `load`: drives key-value servers, measures what they do, and writes the report.
+//! `load`: a load generator for key-value servers, with the benchmark suite and its report.
 //!
-//! One generator for every server that is compared: the same keys, values, clients and clocks, so that
-//! what differs is the server. It speaks the Redis protocol ([`redis`]) and etcd's version 3 ([`etcd`]).
+//! All servers get the same keys, values, clients and clocks. The generator speaks the Redis
+//! protocol ([`redis`]) and etcd's v3 API ([`etcd`]).
 //!
-//! | module | its one duty |
+//! | module | purpose |
 //! |---|---|
-//! | [`plan`] | what a run is made of: clients, keys, values, pace |
-//! | [`drive`] | one run from the first connection to its [`meter::Record`] |
-//! | [`meter`] | what was measured: latencies, gaps, errors |
-//! | [`redis`], [`etcd`] | one protocol's clients each |
-//! | [`fill`] | keys written beforehand, and waiting until servers take writes |
-//! | [`machine`] | processor time of processes, a timer finer than a millisecond, signals |
-//! | [`suite`] | all that is measured: servers started and ended, runs in turn, records kept |
-//! | [`instructions`] | what a read and a write cost, counted by callgrind |
-//! | [`report`] | records → tables and plots |
+//! | [`plan`] | parameters of a run: clients, keys, values, rate |
+//! | [`drive`] | executes one run and returns its [`meter::Record`] |
+//! | [`meter`] | latency, gap and error statistics |
+//! | [`redis`], [`etcd`] | protocol clients |
+//! | [`fill`] | preloading and readiness probes |
+//! | [`host`] | CPU time, a high-resolution timer, signals, stalls |
+//! | [`suite`] | starts servers, schedules runs, stores results |
+//! | [`instructions`] | instruction counts with callgrind |
+//! | [`report`] | tables and plots |
 //!
-//! Everything runs on one thread: the generator shares its processors with the servers, and its own time
-//! for an operation stands in every record. `bench/run` calls `load suite`; `load run` is for drivers of
-//! one's own, such as a profiler.
+//! The generator uses one thread, because it shares the processors with the servers. Every record
+//! includes its CPU time per operation. `bench/run` calls `load suite`; `load run` suits custom
+//! setups, such as profiling.
 
 mod drive;
 mod etcd;
 mod fill;
 mod grpc;
+mod host;
 mod instructions;
-mod machine;
 mod meter;
 mod plan;
 mod redis;
@@ -36,19 +36,19 @@ use clap::{Args, Parser, Subcommand};
 use std::{io, net::SocketAddr, process::ExitCode};
 
 #[derive(Parser)]
-#[command(about = "Drives key-value servers and measures them; bench/run uses it")]
+#[command(about = "Load generator and benchmark suite for key-value servers; see bench/run")]
 struct Arguments {
     #[command(subcommand)]
-    command: What,
+    command: Subcommands,
 }
 
 #[derive(Subcommand)]
-enum What {
-    /// Measure etcd, Redis and this ring and write the report; bench/run calls it
+enum Subcommands {
+    /// Measure etcd, Redis and SimpleDynamo, and write the report; bench/run calls this
     Suite(Box<suite::Suite>),
-    /// Count the instructions of a read and a write; bench/instructions calls it
+    /// Count the instructions of a read and a write; bench/instructions calls this
     Instructions(instructions::Instructions),
-    /// One run against servers that are up; prints its record as a line of JSON
+    /// Do one run against running servers, and print the result as a line of JSON
     Run(Box<plan::Plan>),
     /// Write all keys of a run once
     Fill(Fill),
@@ -67,14 +67,14 @@ struct Fill {
     value_bytes: usize,
 }
 
-/// The program `load`, which is `examples/load.rs`.
+/// Entry point of `examples/load.rs`.
 #[must_use]
 pub fn main() -> ExitCode {
     match run(Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.kind() == io::ErrorKind::Interrupted => {
             eprintln!(
-                "load: interrupted; what was measured is kept, the next run goes on from there"
+                "load: interrupted; the results so far are kept, and the next run resumes there"
             );
             ExitCode::from(130)
         }
@@ -85,23 +85,23 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(what: What) -> io::Result<()> {
-    match what {
-        What::Suite(suite) => suite.run(),
-        What::Instructions(instructions) => instructions.run(),
-        What::Run(plan) => {
-            let record = alone(drive::run(*plan))?;
+fn run(command: Subcommands) -> io::Result<()> {
+    match command {
+        Subcommands::Suite(suite) => suite.run(),
+        Subcommands::Instructions(instructions) => instructions.run(),
+        Subcommands::Run(plan) => {
+            let record = block_on(drive::run(*plan))?;
             println!("{}", serde_json::to_string(&record)?);
             Ok(())
         }
-        What::Fill(Fill { protocol, address, keys, value_bytes }) => {
-            alone(fill::Fill { protocol, address, keys, value_bytes }.run())
+        Subcommands::Fill(Fill { protocol, address, keys, value_bytes }) => {
+            block_on(fill::Fill { protocol, address, keys, value_bytes }.run())
         }
     }
 }
 
-/// Runs on this thread alone.
-fn alone<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+/// Runs a future on a new single-threaded runtime.
+fn block_on<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     tokio::task::LocalSet::new().block_on(&runtime, future)
 }

@@ -1,12 +1,12 @@
-//! What was measured in a run.
+//! Statistics of a run: throughput, latency, gaps and errors.
 //!
-//! An operation's latency counts from when it was *due*: in a closed loop when it was sent, in an open
-//! loop when the offered rate asked for it, whether or not anything could be sent then. A server that
-//! stands still is thus charged for every operation that it kept from being sent (Gil Tene's
-//! "coordinated omission").
+//! Latency counts from when an operation was *due*. In a closed loop that is when it was sent; in
+//! an open loop it is its scheduled time, even if it could not be sent then. A stalled server is
+//! thus charged for every operation that it delayed, which avoids Gil Tene's "coordinated
+//! omission".
 //!
-//! What fails is counted and its waiting is kept apart: a gap is a time without a *success*, and the slowest
-//! operation is the slowest of all, failed or not.
+//! Failed operations are excluded from rates and percentiles, but count toward the slowest
+//! operation. A gap is a period without a *success*.
 
 use crate::plan::{Plan, Workload};
 use hdrhistogram::Histogram;
@@ -17,18 +17,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Latencies above this are kept as this: far above any client's patience.
+/// Latencies are capped at this value, far above any client timeout.
 const LATENCY_MAX: Duration = Duration::from_secs(300);
 
-/// One run, as a line of JSON. Times in microseconds.
+/// One result, stored as a line of JSON. Times are in microseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// Which part of the plan it belongs to.
+    /// The name of the suite's part that produced it.
     pub part: String,
-    /// The build of the program that was measured; empty for others than this ring.
+    /// Hash of the measured `dynamo` executable; empty for other systems.
     pub build: String,
-    /// When it was written, seconds since 1970.
+    /// Unix time in seconds at which it was stored.
     pub at: u64,
     pub kind: String,
     pub system: String,
@@ -39,10 +39,10 @@ pub struct Record {
     pub wait: u32,
     pub keys: u64,
     pub value_bytes: usize,
-    /// Operations offered in a second; 0 in a closed loop.
+    /// Operations offered per second; 0 in a closed loop.
     pub offered: f64,
     pub seconds: f64,
-    /// Successes.
+    /// Successful operations.
     pub operations: u64,
     pub ops_per_second: f64,
     pub p50_us: f64,
@@ -52,31 +52,31 @@ pub struct Record {
     pub errors: u64,
     /// The first error's text.
     pub error: Option<String>,
-    /// The longest time without a success.
+    /// The longest period without a success.
     pub gap_us: f64,
-    /// Whether it lasted until the end of the run: it is at least so long.
+    /// The gap lasted until the end of the run, so it is a lower limit.
     pub gap_at_end: bool,
-    /// Processor time of all server processes for one operation; none where one died.
+    /// CPU time of all server processes per operation; `None` if one died.
     pub server_cpu_us: Option<f64>,
-    /// Processor time of this generator for one operation.
+    /// CPU time of the generator per operation.
     pub generator_cpu_us: f64,
-    /// The part of one processor that this generator used, 0 to 1.
+    /// The generator's use of one processor, from 0 to 1.
     pub generator_busy: f64,
-    /// What happened to the victim: `kill` or `stop`.
-    pub blow: Option<String>,
-    /// The slowest operation of connections to others than the victim, and how many of theirs failed.
+    /// The injected fault: `kill` or `stop`.
+    #[serde(rename = "blow")]
+    pub fault: Option<String>,
+    /// The slowest operation and the error count, excluding connections to the victim.
     pub slowest_live_us: f64,
     pub errors_live: u64,
-    /// What a run is called, or a figure that is no run: its name, value and unit. Such records are
-    /// written by [`crate::suite`].
+    /// A run's label, or the name, value and unit of a single measurement from [`crate::suite`].
     pub name: Option<String>,
     pub value: f64,
     pub unit: String,
 }
 
 impl Record {
-    /// In a few words.
-    pub fn told(&self) -> String {
+    /// A one-line summary.
+    pub fn summary(&self) -> String {
         if self.workload.is_none() {
             let name = self.name.as_deref().unwrap_or_default();
             return match name.contains('\n') {
@@ -84,10 +84,10 @@ impl Record {
                 false => format!("{name}: {:.3} {}", self.value, self.unit),
             };
         }
-        let mut told = format!("{:.0}/s, p99 {:.2} ms", self.ops_per_second, self.p99_us / 1e3);
+        let mut text = format!("{:.0}/s, p99 {:.2} ms", self.ops_per_second, self.p99_us / 1e3);
         if self.kind == "failover" {
             let _ = write!(
-                told,
+                text,
                 ", gap {:.1} ms, slowest on others {:.1} ms",
                 self.gap_us / 1e3,
                 self.slowest_live_us / 1e3
@@ -95,13 +95,13 @@ impl Record {
         }
         if self.errors > 0 {
             let _ =
-                write!(told, ", {} errors: {}", self.errors, self.error.as_deref().unwrap_or("-"));
+                write!(text, ", {} errors: {}", self.errors, self.error.as_deref().unwrap_or("-"));
         }
-        told
+        text
     }
 }
 
-/// Counts while a run goes on.
+/// Collects statistics during a run.
 pub struct Meter {
     from: Instant,
     until: Instant,
@@ -118,8 +118,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Counts from `from` until `until`; an open loop by when operations are due, a closed one by when
-    /// they end.
+    /// Counts the operations in `from..until`: by due time in an open loop, and by completion time
+    /// in a closed loop.
     pub fn new(from: Instant, until: Instant, open: bool) -> io::Result<Meter> {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MAX.as_nanos() as u64, 3);
         Ok(Meter {
@@ -143,7 +143,7 @@ impl Meter {
         at >= self.from && at < self.until
     }
 
-    /// An operation that was due then succeeded now, over a connection to a live node or the victim.
+    /// Records a success. `live` is false for a connection to the victim.
     pub fn done(&mut self, due: Instant, now: Instant, live: bool) {
         if now >= self.from {
             self.gap = self.gap.max(now.min(self.until).saturating_duration_since(self.last));
@@ -157,7 +157,7 @@ impl Meter {
         }
     }
 
-    /// It failed, or nobody knows.
+    /// Records a failure or an unknown outcome.
     pub fn failed(&mut self, due: Instant, now: Instant, live: bool, why: &str) {
         if self.counts(due, now) {
             self.errors += 1;
@@ -174,7 +174,7 @@ impl Meter {
         }
     }
 
-    /// The record of a run that is over. `server` and `generator`: processor time used meanwhile.
+    /// Returns the run's result. `server` and `generator` are the CPU time used during the run.
     pub fn record(
         mut self,
         plan: &Plan,
@@ -212,7 +212,7 @@ impl Meter {
             generator_cpu_us: each(generator.unwrap_or_default()),
             generator_busy: generator.unwrap_or_default().as_secs_f64() / seconds,
             name: plan.note.clone(),
-            blow: plan.blow.map(|blow| format!("{blow:?}").to_lowercase()),
+            fault: plan.fault.map(|fault| format!("{fault:?}").to_lowercase()),
             slowest_live_us: micros(self.slowest_live),
             errors_live: self.errors_live,
             error: self.error,
@@ -243,10 +243,10 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn open_loop_counts_from_when_it_was_due() {
+    fn open_loop_latency_counts_from_the_due_time() {
         let start = Instant::now();
         let mut meter = Meter::new(start, start + 1000 * MS, true).unwrap();
-        // Nothing for 300 ms, then all that was due meanwhile at once.
+        // A 300 ms stall, after which all delayed operations complete together.
         for due in 0..300 {
             meter.done(start + due * MS, start + 300 * MS, true);
         }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_break_no_gap_and_the_end_counts() {
+    fn a_gap_spans_failures_and_lasts_until_the_end() {
         let start = Instant::now();
         let mut meter = Meter::new(start, start + 100 * MS, true).unwrap();
         meter.done(start, start + MS, true);

@@ -1,16 +1,16 @@
-//! Clients of the Redis protocol: one connection each.
+//! Redis clients, with one connection each.
 //!
-//! A connection is a task that reads replies; commands are written straight from whoever decides to
-//! send, the task itself in a closed loop, the pace-maker in an open one. What the socket does not
-//! take at once is written by a task of its own.
+//! Each connection has a task that reads replies. In a closed loop that task also writes the
+//! commands; in an open loop the rate timer does. A separate task writes any bytes that the socket
+//! does not accept immediately.
 //!
-//! A broken or silent connection loses what was in flight: nobody knows its outcome, so it counts as
-//! failed and is not sent again. The client goes on at the next address, or at the one that the
-//! Sentinels name.
+//! Operations in flight on a broken or silent connection have an unknown outcome. They count as
+//! failed and are not retried. The client moves to the next address, or to the master that the
+//! Sentinels report.
 
 use crate::{
     drive::{Clients, Run},
-    plan::Draw,
+    plan::Generator,
     resp::{self, Reply},
 };
 use bytes::{Buf, BytesMut};
@@ -32,29 +32,38 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Room for replies that is made at a time at least, bytes.
+/// Minimum free space in the read buffer.
 const READ_BYTES: usize = 16 * 1024;
-/// Pause after an address refused, before the next is tried.
+/// Pause after a failed connection attempt.
 const RETRY: Duration = Duration::from_millis(5);
-/// How long a Sentinel, or a connection, may take.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
+/// Timeout for connecting and for a Sentinel's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the next reply on a connection belongs to.
+/// The command that a pending reply answers.
 enum Expected {
-    /// A write that ends with its reply.
-    Write { due: Instant },
-    /// A read of this key.
-    Read { due: Instant, key: u64 },
-    /// A write that ends with the WAIT behind it.
-    Held { due: Instant },
-    /// The WAIT.
-    Wait { since: Instant },
+    /// A write that completes with its reply.
+    Write {
+        due: Instant,
+    },
+    Read {
+        due: Instant,
+        key: u64,
+    },
+    /// A write that completes with the following WAIT.
+    AwaitsWait {
+        due: Instant,
+    },
+    Wait {
+        since: Instant,
+    },
 }
 
 impl Expected {
     fn since(&self) -> Instant {
         match self {
-            Expected::Write { due } | Expected::Read { due, .. } | Expected::Held { due } => *due,
+            Expected::Write { due } | Expected::Read { due, .. } | Expected::AwaitsWait { due } => {
+                *due
+            }
             Expected::Wait { since } => *since,
         }
     }
@@ -63,16 +72,16 @@ impl Expected {
 struct State {
     writer: Option<Rc<OwnedWriteHalf>>,
     address: SocketAddr,
-    /// Not yet taken by the socket.
+    /// Bytes that the socket has not accepted yet.
     out: BytesMut,
     flushing: bool,
     expected: VecDeque<Expected>,
-    /// Writes answered, their WAIT not yet.
-    held: Vec<Instant>,
-    /// Due while there was no connection.
+    /// Due times of answered writes whose WAIT is pending.
+    unacked: Vec<Instant>,
+    /// Due times of operations that await a connection.
     backlog: VecDeque<Instant>,
-    draw: Draw,
-    /// When the present connection began to wait for its eldest reply.
+    generator: Generator,
+    /// Since when the connection has been waiting for its oldest reply.
     waiting_since: Option<Instant>,
 }
 
@@ -82,16 +91,13 @@ struct Client {
     state: RefCell<State>,
 }
 
-/// All of a run's clients.
 pub struct Redis {
     clients: Vec<Rc<Client>>,
     readers: RefCell<Vec<OwnedReadHalf>>,
 }
 
-/// Connects every client.
-///
-/// # Errors
-/// The first connection that does not come about: a run that begins with less is another run.
+/// Connects all clients. Fails at the first connection error, because a run with fewer clients is
+/// not comparable.
 pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
     let (mut clients, mut readers) = (Vec::new(), Vec::new());
     for number in 0..run.plan.connections {
@@ -103,9 +109,9 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
             out: BytesMut::new(),
             flushing: false,
             expected: VecDeque::new(),
-            held: Vec::new(),
+            unacked: Vec::new(),
             backlog: VecDeque::new(),
-            draw: Draw::new(&run.supply, number),
+            generator: Generator::new(&run.dataset, number),
             waiting_since: None,
         };
         let run = Rc::clone(run);
@@ -119,10 +125,10 @@ pub async fn connect(run: &Rc<Run>) -> io::Result<Redis> {
     Ok(redis)
 }
 
-/// A connection; commands are gathered here, so the kernel must not wait for more.
+/// Connects with `TCP_NODELAY`, because commands are already batched.
 pub async fn open(address: SocketAddr) -> io::Result<TcpStream> {
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{address}: {error}"));
-    let stream = timeout(ANSWER_TIME, TcpStream::connect(address)).await;
+    let stream = timeout(REPLY_TIMEOUT, TcpStream::connect(address)).await;
     let stream = stream.map_err(|late| named(late.into()))?.map_err(named)?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -131,7 +137,7 @@ pub async fn open(address: SocketAddr) -> io::Result<TcpStream> {
 impl Redis {
     fn start(&self) {
         for (client, reader) in self.clients.iter().zip(self.readers.take()) {
-            spawn_local(Rc::clone(client).live(reader));
+            spawn_local(Rc::clone(client).serve(reader));
         }
     }
 }
@@ -173,15 +179,15 @@ impl Clients for Redis {
 }
 
 impl Client {
-    /// One client, through all its connections, until the run's tasks are dropped: an open loop that is
-    /// late still hands out operations after its end.
-    async fn live(self: Rc<Client>, reader: OwnedReadHalf) {
+    /// Runs a client, with reconnects, until its task is dropped. It must outlive the measurement,
+    /// because a late open loop still issues operations afterward.
+    async fn serve(self: Rc<Client>, reader: OwnedReadHalf) {
         let mut reader = Some(reader);
-        let mut place = self.number;
+        let mut index = self.number;
         loop {
             let Some(mut current) = reader.take() else {
-                place += 1;
-                match self.reconnect(place).await {
+                index += 1;
+                match self.reconnect(index).await {
                     Ok(fresh) => reader = Some(fresh),
                     Err(_) => sleep(RETRY).await,
                 }
@@ -193,12 +199,12 @@ impl Client {
         }
     }
 
-    async fn reconnect(&self, place: usize) -> io::Result<OwnedReadHalf> {
+    async fn reconnect(&self, index: usize) -> io::Result<OwnedReadHalf> {
         let plan = &self.run.plan;
         let address = if plan.sentinel.is_empty() {
-            plan.address[place % plan.address.len()]
+            plan.address[index % plan.address.len()]
         } else {
-            master(plan.sentinel[place % plan.sentinel.len()]).await?
+            master(plan.sentinel[index % plan.sentinel.len()]).await?
         };
         let (reader, writer) = open(address).await?.into_split();
         let mut state = self.state.borrow_mut();
@@ -207,14 +213,14 @@ impl Client {
         Ok(reader)
     }
 
-    /// Sends what is to be sent now.
+    /// Sends the backlog in an open loop, or the next batch in a closed loop.
     fn send(self: &Rc<Client>) {
         let mut state = self.state.borrow_mut();
         if self.run.plan.is_open() {
             self.send_backlog(&mut state);
         } else if !self.run.over.get() {
             let now = Instant::now();
-            let due = vec_of(now, self.run.plan.pipeline);
+            let due = repeated(now, self.run.plan.pipeline);
             self.write(&mut state, due);
         }
     }
@@ -231,15 +237,15 @@ impl Client {
         let wait = self.run.plan.wait;
         let (mut written, mut since) = (false, Instant::now());
         for due in due {
-            let ask = state.draw.next();
-            resp::command(&mut state.out, &self.run.supply, &ask);
+            let op = state.generator.next();
+            resp::command(&mut state.out, &self.run.dataset, &op);
             since = due;
-            state.expected.push_back(match ask.write {
-                true if wait > 0 => Expected::Held { due },
+            state.expected.push_back(match op.write {
+                true if wait > 0 => Expected::AwaitsWait { due },
                 true => Expected::Write { due },
-                false => Expected::Read { due, key: ask.key },
+                false => Expected::Read { due, key: op.key },
             });
-            written |= ask.write && wait > 0;
+            written |= op.write && wait > 0;
         }
         if written {
             resp::wait(&mut state.out, wait);
@@ -257,7 +263,7 @@ impl Client {
         match writer.try_write(&state.out) {
             Ok(taken) => state.out.advance(taken),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            // The reader meets the same error and sees to it.
+            // The reader gets the same error and handles it.
             Err(_) => return,
         }
         if !state.out.is_empty() {
@@ -266,7 +272,7 @@ impl Client {
         }
     }
 
-    /// Writes on as the socket takes it.
+    /// Writes the remaining bytes as the socket becomes writable.
     async fn flush_rest(self: Rc<Client>, writer: Rc<OwnedWriteHalf>) {
         while writer.writable().await.is_ok() {
             let mut state = self.state.borrow_mut();
@@ -285,12 +291,12 @@ impl Client {
         }
     }
 
-    /// Reads until the connection is of no further use; why.
+    /// Reads replies until the connection fails, and returns the reason.
     async fn read(self: &Rc<Client>, reader: &mut OwnedReadHalf) -> String {
-        let room = READ_BYTES.max(self.run.plan.value_bytes);
-        let mut bytes = BytesMut::with_capacity(room);
+        let capacity = READ_BYTES.max(self.run.plan.value_bytes);
+        let mut bytes = BytesMut::with_capacity(capacity);
         loop {
-            bytes.reserve(room);
+            bytes.reserve(capacity);
             match reader.read_buf(&mut bytes).await {
                 Ok(0) => return "connection closed".to_owned(),
                 Ok(_) => {}
@@ -302,7 +308,7 @@ impl Client {
         }
     }
 
-    /// Takes all replies that are whole.
+    /// Processes all complete replies in the buffer.
     fn take(self: &Rc<Client>, bytes: &mut BytesMut) -> Result<(), String> {
         let now = Instant::now();
         let mut state = self.state.borrow_mut();
@@ -310,25 +316,25 @@ impl Client {
         let live = self.run.is_live(state.address);
         while let Some((reply, size)) = resp::reply(bytes) {
             let Some(expected) = state.expected.pop_front() else {
-                return Err("a reply that nobody asked for".to_owned());
+                return Err("a reply without a request".to_owned());
             };
-            self.end(&mut state.held, expected, reply, now, live)?;
+            self.end(&mut state.unacked, expected, reply, now, live)?;
             bytes.advance(size);
             state.waiting_since = Some(now);
         }
         if state.expected.is_empty() {
             state.waiting_since = None;
             if !self.run.plan.is_open() && !self.run.over.get() {
-                self.write(state, vec_of(now, self.run.plan.pipeline));
+                self.write(state, repeated(now, self.run.plan.pipeline));
             }
         }
         Ok(())
     }
 
-    /// Ends what a reply belongs to.
+    /// Completes the operations that a reply answers.
     fn end(
         &self,
-        held: &mut Vec<Instant>,
+        unacked: &mut Vec<Instant>,
         expected: Expected,
         reply: Reply<'_>,
         now: Instant,
@@ -339,15 +345,15 @@ impl Client {
                 self.run.done(due, now, live)
             }
             (Expected::Read { due, key }, Reply::Bulk(value)) => {
-                if self.run.supply.is_value(key, value) {
+                if self.run.dataset.is_value(key, value) {
                     self.run.done(due, now, live);
                 } else {
-                    self.run.failed(due, now, live, "a value that nobody wrote to this key");
+                    self.run.failed(due, now, live, "wrong value for this key");
                 }
             }
-            (Expected::Held { due }, Reply::Simple | Reply::Integer(_)) => held.push(due),
+            (Expected::AwaitsWait { due }, Reply::Simple | Reply::Integer(_)) => unacked.push(due),
             (Expected::Wait { .. }, Reply::Integer(replicas)) => {
-                for due in held.drain(..) {
+                for due in unacked.drain(..) {
                     if replicas >= i64::from(self.run.plan.wait) {
                         self.run.done(due, now, live);
                     } else {
@@ -360,12 +366,12 @@ impl Client {
                 if !matches!(expected, Expected::Wait { .. }) {
                     self.run.failed(expected.since(), now, live, &why);
                 }
-                // A master that became a replica: the Sentinels know the new one.
+                // The master may have become a replica, so reconnect through the Sentinels.
                 if !self.run.plan.sentinel.is_empty() {
                     return Err(why);
                 }
                 if matches!(expected, Expected::Wait { .. }) {
-                    for due in held.drain(..) {
+                    for due in unacked.drain(..) {
                         self.run.failed(due, now, live, &why);
                     }
                 }
@@ -374,14 +380,14 @@ impl Client {
         Ok(())
     }
 
-    /// The connection is gone, and so is what was in flight on it.
+    /// Fails all operations in flight after the connection is lost.
     fn lost(&self, now: Instant, why: &str) {
         let mut state = self.state.borrow_mut();
         let live = self.run.is_live(state.address);
-        let held = std::mem::take(&mut state.held);
+        let unacked = std::mem::take(&mut state.unacked);
         let expected = std::mem::take(&mut state.expected);
         let ended = expected.iter().filter(|it| !matches!(it, Expected::Wait { .. }));
-        for due in held.into_iter().chain(ended.map(Expected::since)) {
+        for due in unacked.into_iter().chain(ended.map(Expected::since)) {
             self.run.failed(due, now, live, why);
         }
         state.writer = None;
@@ -390,7 +396,7 @@ impl Client {
         state.waiting_since = None;
     }
 
-    /// Ends a connection that has been silent for too long; its reader sees the end.
+    /// Shuts down a connection that has timed out, which wakes its reader.
     fn sweep(&self, now: Instant) {
         let state = self.state.borrow();
         let waited = state.waiting_since.map(|since| now.saturating_duration_since(since));
@@ -403,21 +409,21 @@ impl Client {
     }
 }
 
-fn vec_of(due: Instant, count: usize) -> impl Iterator<Item = Instant> {
+fn repeated(due: Instant, count: usize) -> impl Iterator<Item = Instant> {
     std::iter::repeat_n(due, count)
 }
 
 fn describe(reply: Reply<'_>) -> String {
     match reply {
         Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
-        Reply::Nil => "the key is not there".to_owned(),
+        Reply::Nil => "missing key".to_owned(),
         other => format!("an unexpected reply: {other:?}"),
     }
 }
 
-/// The master that a Sentinel names; the master's name is `bench`.
+/// Queries a Sentinel for the address of the master named `bench`.
 async fn master(sentinel: SocketAddr) -> io::Result<SocketAddr> {
-    let strange = || io::Error::other("the Sentinel names no master");
+    let no_master = || io::Error::other("the Sentinel names no master");
     let mut stream = open(sentinel).await?;
     stream.write_all(b"SENTINEL GET-MASTER-ADDR-BY-NAME bench\r\n").await?;
     let mut bytes = BytesMut::new();
@@ -428,11 +434,11 @@ async fn master(sentinel: SocketAddr) -> io::Result<SocketAddr> {
         if let [_, _, host, _, port, ..] = lines.as_slice()
             && lines.len() > 5
         {
-            return format!("{host}:{port}").parse().map_err(|_| strange());
+            return format!("{host}:{port}").parse().map_err(|_| no_master());
         }
-        let read = timeout(ANSWER_TIME, stream.read_buf(&mut bytes)).await??;
+        let read = timeout(REPLY_TIMEOUT, stream.read_buf(&mut bytes)).await??;
         if read == 0 || text.starts_with("*-1") {
-            return Err(strange());
+            return Err(no_master());
         }
     }
 }

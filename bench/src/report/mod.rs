@@ -1,7 +1,7 @@
-//! Records → report: medians of rounds, tables, plots.
+//! Benchmark report: turns records into tables and plots.
 //!
-//! A cell is all runs of one kind that differ in nothing but the round; every figure of the report is the
-//! median over them.
+//! A *cell* is a set of runs that differ only in their round. The report shows the median of each
+//! cell.
 
 mod plots;
 mod tables;
@@ -10,7 +10,7 @@ use crate::{meter::Record, plan::Workload};
 use std::{collections::BTreeMap, fs, io, path::Path};
 pub use tables::thousands;
 
-/// What makes runs comparable.
+/// The parameters that identify a cell.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub kind: String,
@@ -20,16 +20,15 @@ pub struct Key {
     pub value_bytes: usize,
     pub keys: u64,
     pub system: String,
-    pub blow: Option<String>,
+    pub fault: Option<String>,
     pub name: Option<String>,
 }
 
-/// The runs of a cell, by key.
 pub type Cells = BTreeMap<Key, Vec<Record>>;
 
-/// The median of one figure over runs; 0 for none.
-pub fn median(runs: &[Record], figure: impl Fn(&Record) -> f64) -> f64 {
-    let mut all: Vec<_> = runs.iter().map(figure).collect();
+/// The median of a metric over the runs, or 0 if there are none.
+pub fn median(runs: &[Record], metric: impl Fn(&Record) -> f64) -> f64 {
+    let mut all: Vec<_> = runs.iter().map(metric).collect();
     all.sort_by(f64::total_cmp);
     let middle = all.len() / 2;
     match all.len() {
@@ -39,7 +38,7 @@ pub fn median(runs: &[Record], figure: impl Fn(&Record) -> f64) -> f64 {
     }
 }
 
-/// All records of a file. A last line that is cut off, by whatever ended the run, is left out.
+/// Reads all records of a file, ignoring a truncated last line.
 pub fn read(path: &Path) -> io::Result<Vec<Record>> {
     let text = fs::read_to_string(path)?;
     let line = |(at, line): (usize, &str)| {
@@ -61,7 +60,7 @@ fn cells(records: &[Record]) -> Cells {
             value_bytes: record.value_bytes,
             keys: record.keys,
             system: record.system.clone(),
-            blow: record.blow.clone(),
+            fault: record.fault.clone(),
             name: record.name.clone(),
         };
         cells.entry(key).or_default().push(record.clone());
@@ -69,7 +68,7 @@ fn cells(records: &[Record]) -> Cells {
     cells
 }
 
-/// The best median rate of a system without pipelining, 0 if it was not measured.
+/// A system's best median rate without pipelining, or 0 if it was not measured.
 pub fn best(records: &[Record], system: &str, workload: Workload) -> f64 {
     let cells = cells(records);
     let wanted = |key: &Key| {

@@ -1,4 +1,4 @@
-//! The report's plots: SVG, so that they can be read in any browser and compared as text.
+//! The report's plots, in SVG so that they display in any browser and can be diffed.
 
 use super::{Cells, Key, median, tables::systems};
 use crate::{meter::Record, plan::Workload};
@@ -8,10 +8,10 @@ use std::{io, path::Path};
 const SIZE: (u32, u32) = (900, 480);
 const FONT: (&str, i32) = ("sans-serif", 15);
 
-/// A line: a name and its points.
+/// A series' name and points.
 type Line = (String, Vec<(f64, f64)>);
 
-/// A plot of lines over logarithmic axes.
+/// A line plot with logarithmic axes.
 struct Plot {
     file: &'static str,
     title: &'static str,
@@ -20,7 +20,7 @@ struct Plot {
     lines: Vec<Line>,
 }
 
-/// Draws what there are records for; the names of the files.
+/// Draws the plots that have data, and returns their file names.
 pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
     let rate: fn(&Record) -> f64 = |run| run.ops_per_second;
     let rates = |file, title, workload| Plot {
@@ -52,7 +52,7 @@ pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
                 |run| run.p99_us / 1e3,
             ),
         },
-        sweep("report-sizes.svg", "ring-sync by size of values", "bytes", "sizes", |key| {
+        sweep("report-sizes.svg", "ring-sync by value size", "bytes", "sizes", |key| {
             key.value_bytes as f64
         }),
         sweep("report-keys.svg", "ring-sync by number of keys", "keys", "keys", |key| {
@@ -67,7 +67,7 @@ pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
         ),
         Plot {
             file: "report-simulation.svg",
-            title: "Messages for an operation, simulated",
+            title: "Messages per operation, simulated",
             x: "nodes",
             y: "messages",
             lines: simulated(cells),
@@ -75,7 +75,7 @@ pub fn draw(cells: &Cells, out: &Path) -> io::Result<Vec<String>> {
     ];
     let mut files = Vec::new();
     for plot in plots {
-        // One point makes no line.
+        // A line needs at least two points.
         if plot.lines.iter().any(|(_, points)| points.len() > 1) {
             let path = out.join(plot.file);
             lines(&plot, &path).map_err(|error| io::Error::other(error.to_string()))?;
@@ -100,7 +100,7 @@ fn by_system(
     systems(cells, wanted).into_iter().map(line).collect()
 }
 
-/// Messages of reads and of writes, by the number of nodes.
+/// Messages per read and write, by the number of nodes.
 fn simulated(cells: &Cells) -> Vec<Line> {
     let mut lines = std::collections::BTreeMap::<String, Vec<(f64, f64)>>::new();
     for (key, runs) in cells.iter().filter(|(key, _)| key.kind == "simulation") {
@@ -129,7 +129,7 @@ fn by_workload(
     [("writes", Workload::Write), ("reads", Workload::Read)].into_iter().map(line).collect()
 }
 
-/// The range of one coordinate, a little wider than the points.
+/// An axis range, slightly wider than the points.
 fn range(points: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
     let (mut least, mut most) = (f64::MAX, f64::MIN_POSITIVE);
     for point in points.filter(|point| *point > 0.0) {

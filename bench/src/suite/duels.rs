@@ -1,81 +1,81 @@
-//! Duels: two systems are up at the same time, and take the same load of writes in turn.
+//! Paired runs ("duels"): two systems run side by side, and receive the same write load
+//! alternately.
 //!
-//! A shared machine changes its speed by half within a minute. So the ratios that the ring is judged by come from runs that
-//! are a second apart, after both systems have been under load for a while.
-//!
-//! Caveat: the system that waits for its turn still does its upkeep.
+//! The speed of a shared host can change by half within a minute. Ratios therefore come from runs
+//! that are one second apart, after both systems have warmed up. The idle system still does its
+//! background work.
 
 use super::servers::Group;
 use crate::meter::Record;
 
-/// The kind of their records. A record's system is one of [`SIDES`], its name that of its duel.
+/// The kind of these records. Their system is one of [`SIDES`], and their name is the duel's.
 pub const KIND: &str = "duel";
-/// The ring, and what it is compared with.
+/// The stored names of SimpleDynamo and its baseline.
 pub const SIDES: [&str; 2] = ["ring", "rival"];
 
-/// What a duel is about.
+/// The scenario that a duel measures.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Contest {
-    /// Writes a second.
+pub enum Scenario {
+    /// Writes per second.
     Rate,
-    /// The same with 16 writes in each client's pipeline.
+    /// Writes per second with a pipeline depth of 16.
     Pipelined,
-    /// The 99th percentile while both are offered half of the ring's rate.
+    /// The 99th percentile latency while both systems are offered half of SimpleDynamo's rate.
     Tail,
-    /// Processor time while the ring has ten times more keys than its caches hold.
+    /// CPU time while SimpleDynamo has ten times more keys than its caches hold.
     ManyKeys,
 }
 
-impl Contest {
-    /// The figure of a run, and its unit.
-    pub fn figure(self) -> (fn(&Record) -> f64, &'static str) {
+impl Scenario {
+    /// Returns the metric to compare, and its unit.
+    pub fn metric(self) -> (fn(&Record) -> f64, &'static str) {
         match self {
-            Contest::Rate | Contest::Pipelined => (|run| run.ops_per_second, "writes/s"),
-            Contest::Tail => (|run| run.p99_us, "p99, µs"),
-            Contest::ManyKeys => (|run| run.server_cpu_us.unwrap_or(f64::NAN), "CPU, µs a write"),
+            Scenario::Rate | Scenario::Pipelined => (|run| run.ops_per_second, "writes/s"),
+            Scenario::Tail => (|run| run.p99_us, "p99, µs"),
+            Scenario::ManyKeys => {
+                (|run| run.server_cpu_us.unwrap_or(f64::NAN), "CPU, µs per write")
+            }
         }
     }
 }
 
-/// Two systems and what is compared.
 #[derive(Clone, Copy)]
 pub struct Duel {
-    pub ring: Group,
-    /// Redis and Valkey are sent `WAIT 1`.
-    pub rival: Group,
-    pub contest: Contest,
+    pub cluster: Group,
+    /// Redis and Valkey receive `WAIT 1`.
+    pub baseline: Group,
+    pub scenario: Scenario,
 }
 
 impl Duel {
-    /// Words with slashes between.
     pub fn name(self) -> String {
-        let contest = match self.contest {
-            Contest::Rate => "rate",
-            Contest::Pipelined => "pipelined",
-            Contest::Tail => "tail",
-            Contest::ManyKeys => "many-keys",
+        let scenario = match self.scenario {
+            Scenario::Rate => "rate",
+            Scenario::Pipelined => "pipelined",
+            Scenario::Tail => "tail",
+            Scenario::ManyKeys => "many-keys",
         };
-        format!("{}/{}/{contest}", self.ring.name(), self.rival.name())
+        format!("{}/{}/{scenario}", self.cluster.name(), self.baseline.name())
     }
 }
 
-const SYNC: Group = Group::Ring { chain: false, sync: true };
-const OS: Group = Group::Ring { chain: false, sync: false };
+const SYNC: Group = Group::Dynamo { chain: false, sync: true };
+const OS: Group = Group::Dynamo { chain: false, sync: false };
 
-const fn duel(ring: Group, rival: Group, contest: Contest) -> Duel {
-    Duel { ring, rival, contest }
+const fn duel(cluster: Group, baseline: Group, scenario: Scenario) -> Duel {
+    Duel { cluster, baseline, scenario }
 }
 
-/// All, in the order of the report.
+/// All duels, in report order.
 pub const DUELS: [Duel; 10] = [
-    duel(SYNC, Group::RedisAof, Contest::Rate),
-    duel(OS, Group::Redis, Contest::Rate),
-    duel(Group::RingOfThree { sync: true }, Group::RedisAof, Contest::Rate),
-    duel(Group::RingOfThree { sync: false }, Group::Redis, Contest::Rate),
-    duel(OS, Group::Redis, Contest::Pipelined),
-    duel(SYNC, Group::Etcd, Contest::Rate),
-    duel(SYNC, Group::ValkeyAof, Contest::Rate),
-    duel(OS, Group::Valkey, Contest::Rate),
-    duel(SYNC, Group::RedisAof, Contest::Tail),
-    duel(SYNC, SYNC, Contest::ManyKeys),
+    duel(SYNC, Group::RedisAof, Scenario::Rate),
+    duel(OS, Group::Redis, Scenario::Rate),
+    duel(Group::DynamoOfThree { sync: true }, Group::RedisAof, Scenario::Rate),
+    duel(Group::DynamoOfThree { sync: false }, Group::Redis, Scenario::Rate),
+    duel(OS, Group::Redis, Scenario::Pipelined),
+    duel(SYNC, Group::Etcd, Scenario::Rate),
+    duel(SYNC, Group::ValkeyAof, Scenario::Rate),
+    duel(OS, Group::Valkey, Scenario::Rate),
+    duel(SYNC, Group::RedisAof, Scenario::Tail),
+    duel(SYNC, SYNC, Scenario::ManyKeys),
 ];

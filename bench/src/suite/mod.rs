@@ -1,17 +1,17 @@
-//! `load suite`: measures what [`plan`] has, part by part, and writes the report.
+//! `load suite`: runs the parts of the [`plan`], and writes the report.
 //!
-//! What is measured is appended to `bench/results/SIZE.jsonl` at once and not measured again, so a run that
-//! was ended goes on where it was. Two things make a part count as not measured: `--again`, and for this
-//! ring another build of the program than the records are of.
+//! Each result is appended to `bench/results/SIZE.jsonl` immediately, so an interrupted suite
+//! resumes where it stopped. A part is repeated only with `--again`, or if it measured a different
+//! build of SimpleDynamo.
 //!
-//! One thread does all, and asks between any two steps whether it was interrupted.
+//! The suite runs on one thread, and checks for interrupts between steps.
 
 pub mod duels;
 mod parts;
 pub mod plan;
 pub mod servers;
 
-use crate::{machine, meter::Record, report};
+use crate::{host, meter::Record, report};
 use clap::Args;
 use plan::{Block, Part, Size, chosen};
 use servers::{Group, Servers};
@@ -28,45 +28,46 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// How long the machine is looked at for stalls of its own before a run.
-const STALLS_LOOKED: Duration = Duration::from_secs(10);
-/// How often a run asks whether it was interrupted.
-const LOOK: Duration = Duration::from_millis(50);
+/// How long the host's stalls are measured before the suite.
+const STALL_PROBE_TIME: Duration = Duration::from_secs(10);
+/// How often a run checks for an interrupt.
+const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// `load suite`
 #[derive(Args)]
 pub struct Suite {
-    /// About six minutes: few runs, short ones
+    /// Fewer and shorter runs: about six minutes
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// Long runs and ten million keys: hours
+    /// Long runs and ten million keys: takes hours
     #[arg(long)]
     full: bool,
-    /// Only parts with these words in their name, such as `failover`, `ring-sync`, `write/64/1`, `etcd`;
-    /// may be given more than once
+    /// Run only the parts whose name contains these words, such as `failover`, `ring-sync`,
+    /// `write/64/1` or `etcd`; may be repeated
     #[arg(long, value_name = "WORDS")]
     only: Vec<String>,
-    /// Measure also what has been measured
+    /// Repeat parts that already have results
     #[arg(long)]
     again: bool,
-    /// Measure nothing, write the report of what was measured
+    /// Only write the report from the stored results
     #[arg(long)]
     report: bool,
-    /// Print the names of all parts and end
+    /// Print the names of all parts and exit
     #[arg(long)]
     list: bool,
-    /// Where report.md and its plots go; by default bench/, with --quick bench/results/quick/
+    /// Directory for report.md and its plots; the default is bench/, or bench/results/quick/ with
+    /// --quick
     #[arg(long)]
     out: Option<PathBuf>,
     /// The directory bench/
     #[arg(long, hide = true)]
     here: PathBuf,
-    /// The program that is measured
+    /// The executable to measure
     #[arg(long, hide = true)]
     dynamo: PathBuf,
 }
 
-/// Whether a person wants the end; set by SIGINT and SIGTERM.
+/// A flag that SIGINT and SIGTERM set.
 #[derive(Clone)]
 pub struct Interrupt(Arc<AtomicBool>);
 
@@ -79,13 +80,13 @@ impl Interrupt {
         Ok(Interrupt(flag))
     }
 
-    /// An error once it was wanted.
+    /// Fails if an interrupt has arrived.
     pub fn check(&self) -> io::Result<()> {
         let wanted = self.0.load(Ordering::Relaxed);
         if wanted { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
     }
 
-    /// Waits so long.
+    /// Sleeps, and fails early on an interrupt.
     pub fn sleep(&self, time: Duration) -> io::Result<()> {
         let until = Instant::now() + time;
         loop {
@@ -94,22 +95,23 @@ impl Interrupt {
             if left.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(LOOK));
+            std::thread::sleep(left.min(POLL_EVERY));
         }
     }
 }
 
-/// Runs a future on a runtime of its own: all its tasks and connections end with it.
-pub fn alone<T>(
+/// Runs a future until it ends or is interrupted. Its runtime is then dropped, with all tasks and
+/// connections.
+pub fn run_interruptible<T>(
     interrupt: &Interrupt,
     future: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    crate::alone(async {
+    crate::block_on(async {
         tokio::select! {
             ended = future => ended,
             interrupted = async {
                 loop {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_EVERY).await;
                     if let Err(error) = interrupt.check() {
                         return error;
                     }
@@ -119,15 +121,15 @@ pub fn alone<T>(
     })
 }
 
-/// A run of the suite.
+/// One invocation of the suite.
 struct Session {
     settings: &'static plan::Settings,
     dynamo: PathBuf,
-    /// Of the program that is measured.
+    /// Hash of the measured executable.
     build: String,
-    /// Programs and directories of this package.
+    /// The directory `bench/`.
     here: PathBuf,
-    /// The servers' data: in the repository, so on a disk.
+    /// The servers' data directory. It is in the repository, so that it is on a real disk.
     data: PathBuf,
     file: PathBuf,
     records: Vec<Record>,
@@ -160,7 +162,7 @@ impl Suite {
         let _lock = lock(&results)?;
         let mut session = Session::open(&self, size, &results)?;
         if !self.report {
-            blocks.retain(|block| block.group.is_none_or(Group::is_here));
+            blocks.retain(|block| block.group.is_none_or(Group::is_installed));
             session.measure(&blocks, &self)?;
         }
         let out = self.out.unwrap_or_else(|| match size {
@@ -173,18 +175,18 @@ impl Suite {
         match session.failed {
             0 => Ok(()),
             failed => Err(io::Error::other(format!(
-                "{failed} parts failed and are left out; they are tried again the next time"
+                "{failed} parts failed and are omitted; the next run retries them"
             ))),
         }
     }
 }
 
-/// Two that measure at a time measure each other.
+/// Prevents concurrent suites, which would distort each other's results.
 fn lock(results: &std::path::Path) -> io::Result<File> {
     let file = File::create(results.join("lock"))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(_) => Err(io::Error::other("another bench/run is at work here")),
+        Err(_) => Err(io::Error::other("another bench/run is already running here")),
     }
 }
 
@@ -194,7 +196,7 @@ impl Session {
         let mut records = if file.exists() { report::read(&file)? } else { Vec::new() };
         let build = if suite.report { String::new() } else { build(&suite.dynamo)? };
         if !suite.report {
-            // Figures of another program are no figures of this one.
+            // Discard the results of other builds.
             records.retain(|record| record.build.is_empty() || record.build == build);
             records.retain(|record| !suite.again || !chosen(&record.part, &suite.only));
         }
@@ -236,10 +238,10 @@ impl Session {
                 let why = format!("no part has {:?} in its name; --list shows all", suite.only);
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
             }
-            self.say("all of it has been measured; --again measures it again");
+            self.progress("all selected parts have results; --again repeats them");
             return Ok(());
         }
-        self.say(&format!(
+        self.progress(&format!(
             "{count} of {all} parts, about {:.0} minutes",
             (seconds / 60.0).max(1.0)
         ));
@@ -247,7 +249,7 @@ impl Session {
         self.about(suite)?;
         for (block, (count, seconds)) in blocks.iter().zip(sizes) {
             if count > 0 {
-                self.say(&format!("{}: {count} parts, about {seconds:.0} s", block.title));
+                self.progress(&format!("{}: {count} parts, about {seconds:.0} s", block.title));
                 let parts: Vec<_> =
                     left(self, block).into_iter().map(|at| &block.parts[at]).collect();
                 self.block(block, &parts)?;
@@ -256,36 +258,36 @@ impl Session {
         Ok(())
     }
 
-    /// Does a block. What goes wrong is told and left out, unless a person wants the end.
+    /// Runs a block's parts. A failed part is reported and skipped; only an interrupt aborts.
     fn block(&mut self, block: &Block, parts: &[&Part]) -> io::Result<()> {
         let begun = Instant::now();
         let mut bench = match self.bench(block) {
             Ok(bench) => bench,
-            Err(error) => return self.missed(parts.len(), &block.title, error),
+            Err(error) => return self.skip_failed(parts.len(), &block.title, error),
         };
         bench.start_seconds = begun.elapsed().as_secs_f64();
         for (at, part) in parts.iter().enumerate() {
             let ended = self.part(&mut bench, block, part);
-            let ended = ended.and_then(|records| self.keep(part, records));
+            let ended = ended.and_then(|records| self.store(part, records));
             if let Err(error) = ended {
-                self.missed(1, &part.name, error)?;
+                self.skip_failed(1, &part.name, error)?;
             }
             if let Some(Err(error)) = bench.servers.as_mut().map(Servers::check) {
-                return self.missed(parts.len() - at - 1, &block.title, error);
+                return self.skip_failed(parts.len() - at - 1, &block.title, error);
             }
         }
         Ok(())
     }
 
-    fn missed(&mut self, parts: usize, what: &str, error: io::Error) -> io::Result<()> {
+    fn skip_failed(&mut self, parts: usize, what: &str, error: io::Error) -> io::Result<()> {
         self.interrupt.check()?;
         self.failed += parts;
         eprintln!("load: {what}: {error}");
         Ok(())
     }
 
-    /// Appends what a part brought.
-    fn keep(&mut self, part: &Part, records: Vec<Record>) -> io::Result<()> {
+    /// Stores a part's results.
+    fn store(&mut self, part: &Part, records: Vec<Record>) -> io::Result<()> {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut file = File::options().create(true).append(true).open(&self.file)?;
         for mut record in records {
@@ -295,14 +297,14 @@ impl Session {
             if !others.iter().any(|other| record.system.starts_with(other)) {
                 record.build.clone_from(&self.build);
             }
-            self.say(&format!("  {}: {}", part.name, record.told()));
+            self.progress(&format!("  {}: {}", part.name, record.summary()));
             writeln!(file, "{}", serde_json::to_string(&record)?)?;
             self.records.push(record);
         }
         Ok(())
     }
 
-    /// Writes the records anew, without those that do not count any more.
+    /// Rewrites the results file without the discarded records.
     fn save(&self) -> io::Result<()> {
         let fresh = self.file.with_extension("new");
         let mut file = io::BufWriter::new(File::create(&fresh)?);
@@ -313,12 +315,12 @@ impl Session {
         fs::rename(fresh, &self.file)
     }
 
-    fn say(&self, what: &str) {
+    fn progress(&self, what: &str) {
         let seconds = self.began.elapsed().as_secs();
         println!("{:3}:{:02}  {what}", seconds / 60, seconds % 60);
     }
 
-    /// What the report says of the machine and the programs; the last session's stands.
+    /// Records the host and the program versions for the report, replacing older entries.
     fn about(&mut self, suite: &Suite) -> io::Result<()> {
         self.records.retain(|record| record.kind != "about");
         let first = |path: &str, start: &str| {
@@ -328,48 +330,48 @@ impl Session {
         };
         let cores = std::thread::available_parallelism()?;
         let stalls = |synced: Option<&std::path::Path>| {
-            let found = machine::stalls(STALLS_LOOKED, cores.get(), synced)?;
+            let found = host::stalls(STALL_PROBE_TIME, cores.get(), synced)?;
             io::Result::Ok(format!(
-                "{} times for {} ms or longer in {} s, {:.1} % of the time, the longest {:.0} ms",
+                "{} stalls of {} ms or longer in {} s, {:.1} % of the time, the longest {:.0} ms",
                 found.count,
-                machine::STALL.as_millis(),
-                STALLS_LOOKED.as_secs(),
+                host::STALL.as_millis(),
+                STALL_PROBE_TIME.as_secs(),
                 found.share * 100.0,
                 found.longest.as_secs_f64() * 1000.0
             ))
         };
         let (busy, synced) = (stalls(None)?, stalls(Some(&self.file.with_extension("synced")))?);
-        let git = told(
+        let git = first_line(
             "git",
             &["-C", &suite.here.display().to_string(), "describe", "--always", "--dirty"],
         );
         let lines = [
             format!(
-                "measured: `bench/run`, size `{}`, {} rounds of {} s a run",
+                "measured: `bench/run`, size `{}`, {} rounds of {} s per run",
                 suite.size().name(),
                 self.settings.rounds,
                 self.settings.seconds
             ),
             format!(
-                "processor: {}, {cores} of them for servers and generator together",
+                "processor: {}, {cores} cores shared by servers and generator",
                 first("/proc/cpuinfo", "model name")
             ),
             format!("memory: {}", first("/proc/meminfo", "MemTotal")),
             format!("kernel: Linux {}", first("/proc/sys/kernel/osrelease", "")),
             format!(
                 "file system: {}",
-                told("stat", &["-f", "-c", "%T", &suite.here.display().to_string()])
+                first_line("stat", &["-f", "-c", "%T", &suite.here.display().to_string()])
             ),
             format!("load average before: {}", first("/proc/loadavg", "")),
-            format!("stalls before the run, with nothing but a busy thread a processor: {busy}"),
-            format!("stalls where one of them writes to the disk and syncs instead: {synced}"),
+            format!("host before the run, with one spinning thread per processor: {busy}"),
+            format!("host while one of these threads writes and syncs instead: {synced}"),
             format!(
                 "SimpleDynamo: {}, commit {git}",
-                told(&self.dynamo.display().to_string(), &["--version"])
+                first_line(&self.dynamo.display().to_string(), &["--version"])
             ),
-            format!("etcd: {}", told("etcd", &["--version"])),
-            format!("Redis: {}", told("redis-server", &["--version"])),
-            format!("Valkey: {}", told("valkey-server", &["--version"])),
+            format!("etcd: {}", first_line("etcd", &["--version"])),
+            format!("Redis: {}", first_line("redis-server", &["--version"])),
+            format!("Valkey: {}", first_line("valkey-server", &["--version"])),
         ];
         let record = |line: String| Record {
             kind: "about".to_owned(),
@@ -381,14 +383,14 @@ impl Session {
     }
 }
 
-/// The first line that a program prints.
-fn told(program: &str, arguments: &[&str]) -> String {
+/// The first line of a program's output.
+fn first_line(program: &str, arguments: &[&str]) -> String {
     let ended = Command::new(program).args(arguments).output();
     let text = ended.map(|ended| String::from_utf8_lossy(&ended.stdout).into_owned());
     text.unwrap_or_default().lines().next().unwrap_or("unknown").to_owned()
 }
 
-/// Which program is measured: a number made of its bytes.
+/// Identifies a build by the hash of its executable.
 fn build(dynamo: &std::path::Path) -> io::Result<String> {
     let named =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", dynamo.display()));

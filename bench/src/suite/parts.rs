@@ -1,19 +1,20 @@
-//! What each part does: from servers that are up to records.
+//! Execution of the suite's parts: each one measures running servers and returns records.
 
 use super::{
-    Session, alone,
-    duels::{self, Contest, Duel},
+    Session,
+    duels::{self, Duel, Scenario},
     plan::{
-        BLOW_AFTER, Block, CACHE_VALUE, COMMANDS, DUEL_PAIRS, DUEL_WARMUP, FAILOVER_CLIENTS,
-        FAILOVER_RATE, Part, Task, wait,
+        Block, CACHE_VALUE, COMMANDS, DUEL_PAIRS, DUEL_WARMUP, FAILOVER_CLIENTS, FAILOVER_RATE,
+        FAULT_AFTER, Part, Task, wait,
     },
+    run_interruptible,
     servers::{Group, IDS, Servers},
 };
 use crate::{
     drive,
     fill::Fill,
     meter::Record,
-    plan::{Blow, Plan, Protocol, Workload},
+    plan::{Fault, Plan, Protocol, Workload},
     report,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -25,24 +26,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes of a value where nothing else is said.
+/// The default value size in bytes.
 const VALUE: usize = 100;
-/// Seconds between the last write and the look at memory.
+/// Delay between the last write and the memory measurement.
 const REST: Duration = Duration::from_secs(5);
-/// Filling overloads a ring, and leaves some replicas behind. Within this time each node has begun a pass that copies.
+/// Preloading overloads the cluster, so some replicas fall behind. Within this time every node has
+/// started an anti-entropy pass.
 const SETTLING: Duration = Duration::from_secs(45);
-/// Clients of the runs at half the peak load.
 const HALF_PEAK_CLIENTS: usize = 64;
-/// Milliseconds after which a client gives a silent connection up when a server is struck.
-const FAILOVER_PATIENCE: u64 = 1_000;
-/// The node of a ring that loses its disk: of the shipped ids it has the largest share.
+/// Client timeout in failover runs, in milliseconds.
+const FAILOVER_TIMEOUT_MS: u64 = 1_000;
+/// Index of the node that loses its disk. With the default ids it has the largest share of keys.
 const WIPED: usize = 2;
 
-/// The servers of a block.
+/// A block's running servers.
 pub(super) struct Bench {
     pub(super) servers: Option<Servers>,
     pub(super) start_seconds: f64,
-    /// Keys that are there, and the size of their values; none before they are needed.
+    /// The number and value size of the preloaded keys, if any.
     filled: Option<(u64, usize)>,
 }
 
@@ -52,7 +53,7 @@ impl Bench {
     }
 }
 
-fn figure(kind: &str, system: &str, name: &str, value: f64, unit: &str) -> Record {
+fn measurement(kind: &str, system: &str, name: &str, value: f64, unit: &str) -> Record {
     Record {
         kind: kind.to_owned(),
         system: system.to_owned(),
@@ -63,8 +64,9 @@ fn figure(kind: &str, system: &str, name: &str, value: f64, unit: &str) -> Recor
     }
 }
 
-/// Operations a second of a client that lets each find its keys idle: a transaction's last writes follow its answer.
-const UNHURRIED: f64 = 100.0;
+/// Operations per second for single-client runs. The low rate lets a transaction finish its writes
+/// after the reply, before the next one starts.
+const SINGLE_CLIENT_RATE: f64 = 100.0;
 
 impl Session {
     pub(super) fn bench(&self, block: &Block) -> io::Result<Bench> {
@@ -102,13 +104,13 @@ impl Session {
                 (plan.round, plan.workload) = (*round, *workload);
                 (plan.connections, plan.pipeline) = (*connections, *pipeline);
                 if *kind == COMMANDS && *connections == 1 {
-                    plan.rate = UNHURRIED;
+                    plan.rate = SINGLE_CLIENT_RATE;
                 }
                 Ok(vec![self.drive(plan)?])
             }
             Task::Duel(duel) => self.duel(bench, *duel),
             Task::HalfPeak { system, workload } => self.half_peak(bench, system, *workload),
-            Task::Failover { blow, victim } => self.failover(bench, *blow, *victim),
+            Task::Failover { fault, victim } => self.failover(bench, *fault, *victim),
             Task::Memory => self.memory(bench, block.fill),
             Task::Restart => Ok(vec![self.restart(bench, block.fill)?]),
             Task::CatchUp => Ok(vec![self.catch_up(bench)?]),
@@ -117,7 +119,7 @@ impl Session {
         }
     }
 
-    /// Writes keys, unless just these are there.
+    /// Preloads the keys, unless they are already there.
     fn fill(&self, bench: &mut Bench, wanted: (u64, usize)) -> io::Result<()> {
         if bench.filled == Some(wanted) {
             return Ok(());
@@ -126,7 +128,7 @@ impl Session {
         let (keys, value_bytes) = wanted;
         let address = servers.addresses.clone();
         let fill = Fill { protocol: servers.protocol, address, keys, value_bytes };
-        alone(&self.interrupt, fill.run())?;
+        run_interruptible(&self.interrupt, fill.run())?;
         bench.filled = Some(wanted);
         Ok(())
     }
@@ -146,37 +148,38 @@ impl Session {
     }
 
     fn drive(&self, plan: Plan) -> io::Result<Record> {
-        alone(&self.interrupt, drive::run(plan))
+        run_interruptible(&self.interrupt, drive::run(plan))
     }
 
-    fn duel(&self, rival: &mut Bench, duel: Duel) -> io::Result<Vec<Record>> {
+    fn duel(&self, baseline: &mut Bench, duel: Duel) -> io::Result<Vec<Record>> {
         let dir = self.data.join("ring");
-        let servers = Servers::start(duel.ring, &self.dynamo, &dir, "", &self.interrupt)?;
-        let mut ring = Bench { servers: Some(servers), start_seconds: 0.0, filled: None };
-        self.fill(&mut ring, (self.settings.ring_keys(duel), VALUE))?;
-        if duel.contest == Contest::ManyKeys {
+        let servers = Servers::start(duel.cluster, &self.dynamo, &dir, "", &self.interrupt)?;
+        let mut cluster = Bench { servers: Some(servers), start_seconds: 0.0, filled: None };
+        self.fill(&mut cluster, (self.settings.dynamo_keys(duel), VALUE))?;
+        if duel.scenario == Scenario::ManyKeys {
             self.interrupt.sleep(SETTLING)?;
-            ring.servers()?.level(0)?;
+            cluster.servers()?.wait_in_sync(0)?;
         }
         let [ours, theirs] = duels::SIDES;
-        let mut plans = [self.plan(&mut ring, ours)?, self.plan(rival, theirs)?];
-        plans[1].wait = u32::from(!duel.rival.is_ring() && plans[1].protocol == Protocol::Redis);
+        let mut plans = [self.plan(&mut cluster, ours)?, self.plan(baseline, theirs)?];
+        plans[1].wait =
+            u32::from(!duel.baseline.is_dynamo() && plans[1].protocol == Protocol::Redis);
         for plan in &mut plans {
             (plan.kind, plan.note) = (duels::KIND.to_owned(), Some(duel.name()));
-            plan.pipeline = if duel.contest == Contest::Pipelined { 16 } else { 1 };
+            plan.pipeline = if duel.scenario == Scenario::Pipelined { 16 } else { 1 };
             self.drive(Plan { seconds: DUEL_WARMUP, round: 0, ..plan.clone() })?;
         }
         let mut records = Vec::new();
         for round in 1..=DUEL_PAIRS {
             let mut rate = 0.0;
-            if duel.contest == Contest::Tail {
+            if duel.scenario == Scenario::Tail {
                 rate = (self.drive(plans[0].clone())?.ops_per_second / 2.0).round();
             }
             for plan in &plans {
                 records.push(self.drive(Plan { round, rate, ..plan.clone() })?);
             }
         }
-        ring.servers()?.check()?;
+        cluster.servers()?.check()?;
         Ok(records)
     }
 
@@ -188,7 +191,7 @@ impl Session {
     ) -> io::Result<Vec<Record>> {
         let best = report::best(&self.records, system, workload);
         if best == 0.0 {
-            return Err(io::Error::other(format!("needs throughput/{system} measured before")));
+            return Err(io::Error::other(format!("measure throughput/{system} first")));
         }
         let plan = self.plan(bench, system)?;
         let record = self.drive(Plan {
@@ -205,7 +208,7 @@ impl Session {
     fn failover(
         &self,
         bench: &mut Bench,
-        blow: Blow,
+        fault: Fault,
         victim: Option<usize>,
     ) -> io::Result<Vec<Record>> {
         let servers = bench.servers()?;
@@ -225,33 +228,33 @@ impl Session {
             workload: Workload::Mixed,
             connections: FAILOVER_CLIENTS,
             rate: FAILOVER_RATE,
-            seconds: BLOW_AFTER + self.settings.after_blow,
-            timeout: FAILOVER_PATIENCE,
+            seconds: FAULT_AFTER + self.settings.after_fault,
+            timeout: FAILOVER_TIMEOUT_MS,
             sentinel,
-            blow: Some(blow),
+            fault: Some(fault),
             victim_pid: pid,
             victim: Some(address),
-            blow_after: BLOW_AFTER,
-            note: Some(if group.is_ring() { title } else { "the leader".to_owned() }),
+            fault_after: FAULT_AFTER,
+            note: Some(if group.is_dynamo() { title } else { "the leader".to_owned() }),
             ..plan
         })?;
         let servers = bench.servers()?;
-        match blow {
-            Blow::Stop => servers.resume(at)?,
-            Blow::Kill => servers.kill(at)?,
+        match fault {
+            Fault::Stop => servers.resume(at)?,
+            Fault::Kill => servers.kill(at)?,
         }
-        if group.is_ring() {
-            if blow == Blow::Kill {
+        if group.is_dynamo() {
+            if fault == Fault::Kill {
                 servers.launch(at)?;
             }
-            servers.level(at)?;
+            servers.wait_in_sync(at)?;
         }
         Ok(vec![record])
     }
 
     fn start(&self, bench: &mut Bench) -> io::Result<Record> {
         let (seconds, servers) = (bench.start_seconds, bench.servers()?);
-        Ok(figure("start", servers.group.name(), "first start, empty", seconds, "s"))
+        Ok(measurement("start", servers.group.name(), "first start, empty", seconds, "s"))
     }
 
     fn restart(&self, bench: &mut Bench, keys: u64) -> io::Result<Record> {
@@ -261,7 +264,7 @@ impl Session {
         servers.launch_all()?;
         let seconds = begun.elapsed().as_secs_f64();
         let name = format!("restart with {} keys", report::thousands(keys as f64));
-        Ok(figure("start", servers.group.name(), &name, seconds, "s"))
+        Ok(measurement("start", servers.group.name(), &name, seconds, "s"))
     }
 
     fn memory(&self, bench: &mut Bench, keys: u64) -> io::Result<Vec<Record>> {
@@ -269,39 +272,41 @@ impl Session {
         let servers = bench.servers()?;
         let mut records = Vec::new();
         for at in 0..servers.pids().len() {
-            let held = if servers.group.is_ring() {
+            let stored = if servers.group.is_dynamo() {
                 servers.status(at)?["rows"].as_u64().unwrap_or_default()
             } else {
                 keys
             };
             let megabytes = servers.resident(at)? as f64 / 1e6;
             let (system, title) = (servers.group.name(), servers.title(at));
-            records
-                .push(Record { keys: held, ..figure("memory", system, &title, megabytes, "MB") });
+            records.push(Record {
+                keys: stored,
+                ..measurement("memory", system, &title, megabytes, "MB")
+            });
         }
         Ok(records)
     }
 
     fn catch_up(&self, bench: &mut Bench) -> io::Result<Record> {
         let servers = bench.servers()?;
-        // Its data must be elsewhere: a ring that has just started may not hold all of it three times.
-        servers.level(WIPED)?;
+        // Wait until the other replicas have its data; a new cluster may not be fully replicated.
+        servers.wait_in_sync(WIPED)?;
         servers.kill(WIPED)?;
         servers.wipe(WIPED)?;
         let begun = Instant::now();
         servers.launch(WIPED)?;
-        let status = servers.level(WIPED)?;
+        let status = servers.wait_in_sync(WIPED)?;
         let seconds = begun.elapsed().as_secs_f64();
-        let held = status["rows"].as_f64().unwrap_or_default();
-        if held == 0.0 {
-            return Err(io::Error::other("the node says that it is level, and holds nothing"));
+        let stored = status["rows"].as_f64().unwrap_or_default();
+        if stored == 0.0 {
+            return Err(io::Error::other("the node reports being in sync, but has no keys"));
         }
         let name = format!(
-            "node {} loses its disk: {} keys there again after {seconds:.1} s, its start included",
+            "node {} loses its disk: {} keys recovered after {seconds:.1} s, including startup",
             IDS[WIPED],
-            report::thousands(held)
+            report::thousands(stored)
         );
-        Ok(figure("catch-up", servers.group.name(), &name, held / seconds, "keys/s"))
+        Ok(measurement("catch-up", servers.group.name(), &name, stored / seconds, "keys/s"))
     }
 
     fn cache_memory(&self, bench: &mut Bench) -> io::Result<Vec<Record>> {
@@ -315,12 +320,12 @@ impl Session {
             let rows = status["rows"].as_f64().unwrap_or_default();
             let values = rows * CACHE_VALUE as f64 / 1e6;
             let name = format!("node {id}: resident, with {values:.0} MB of values");
-            records.push(Record { keys, ..figure("cache", system, &name, resident, "MB") });
+            records.push(Record { keys, ..measurement("cache", system, &name, resident, "MB") });
         }
         Ok(records)
     }
 
-    /// Runs a program to its end, or to the person's; what it printed.
+    /// Runs a program until it exits or the suite is interrupted, and returns its output.
     fn output(&self, mut command: Command) -> io::Result<String> {
         let path = self.file.with_extension("out");
         command.stdout(std::fs::File::create(&path)?).stdin(Stdio::null());
@@ -331,7 +336,7 @@ impl Session {
                 break ended;
             }
             if let Err(interrupted) = self.interrupt.sleep(Duration::from_millis(50)) {
-                // With what it has started itself.
+                // Kill its child processes too.
                 if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
                     kill_process_group(group, Signal::KILL)?;
                 }
@@ -352,7 +357,7 @@ impl Session {
         text.lines().map(line).collect()
     }
 
-    /// A program of this package.
+    /// The path of one of this package's executables.
     fn built(&self, name: &str) -> PathBuf {
         self.here.join("../target/bench/release").join(name)
     }
@@ -363,6 +368,6 @@ impl Session {
         command.arg(self.here.join("Cargo.toml"));
         command.arg("--target-dir").arg(self.here.join("../target/bench"));
         let text = self.output(command)?;
-        Ok(vec![figure("micro", "", &text, 0.0, "")])
+        Ok(vec![measurement("micro", "", &text, 0.0, "")])
     }
 }

@@ -1,20 +1,20 @@
-//! What is measured, in which order, and about how long it takes.
+//! The suite's schedule: what is measured, in which order, and the estimated durations.
 //!
-//! A [`Block`] is what is done with servers that are started once; a [`Part`] is the least that can be
-//! chosen, left out or measured again. Blocks take turns: every round has each system once, so that a
-//! machine that becomes slower does so for all.
+//! A [`Block`] uses one set of running servers. A [`Part`] is the smallest unit that can be
+//! selected or repeated. Every round covers each system once, so that a host that slows down
+//! affects all alike.
 //!
-//! Caveat: the times are those of a quiet machine with two processors; a slower one takes longer, and
-//! nothing is cut short for it.
+//! The estimates are for an idle host with two processors. A slower host takes longer; no run is
+//! cut short.
 
 use super::{
-    duels::{self, Contest, DUELS, Duel},
+    duels::{self, DUELS, Duel, Scenario},
     servers::{Group, IDS},
 };
-use crate::plan::{Blow, Workload};
+use crate::plan::{Fault, Workload};
 use clap::ValueEnum;
 
-/// How much is measured.
+/// The size of the suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Size {
     Quick,
@@ -32,58 +32,58 @@ impl Size {
     }
 }
 
-/// The settings of a size.
+/// The parameters of a suite size.
 pub struct Settings {
     pub rounds: u32,
-    /// Seconds of a run that are counted, and before.
+    /// Seconds of measurement per run.
     pub seconds: f64,
     pub warmup: f64,
-    /// Keys written before, where nothing else is said.
+    /// The default number of preloaded keys.
     pub keys: u64,
-    /// Clients and depth of pipeline.
+    /// Pairs of client count and pipeline depth.
     shapes: &'static [(usize, usize)],
     workloads: &'static [Workload],
-    /// Groups that are only measured beside others.
-    beside: &'static [Group],
-    /// Seconds of a failover run after the blow; two come before it.
-    pub after_blow: f64,
-    /// Nodes of a ring that are struck, by place.
+    /// Groups that are measured only with the reduced set [`SECONDARY`].
+    secondary: &'static [Group],
+    /// Seconds that a failover run continues after the fault.
+    pub after_fault: f64,
+    /// Indexes of the nodes that failover runs kill or stop.
     victims: &'static [usize],
-    /// Keys of the runs about memory, restart and catch-up.
+    /// Keys for the memory, restart and catch-up measurements.
     pub many_keys: u64,
     key_counts: &'static [u64],
     value_sizes: &'static [usize],
     client_counts: &'static [usize],
-    /// Values of [`CACHE_VALUE`] bytes, for more data than memory.
+    /// Keys with [`CACHE_VALUE`] bytes each, for runs with more data than memory.
     pub cache_keys: u64,
     ring_sizes: &'static [u32],
-    /// How many of [`DUELS`] are fought.
+    /// How many of [`DUELS`] to run.
     duels: usize,
 }
 
-/// Bytes of a value where there is to be more data than memory.
+/// Value size in bytes for runs with more data than memory.
 pub const CACHE_VALUE: usize = 4_000;
-/// All values of a run over sizes together, at most: the ring's cache is no part of that question.
+/// Limit on the total data in value size runs, so that it fits in the cache.
 const SIZES_BYTES: u64 = 32 << 20;
-/// Operations offered in a second when a server is struck, and by how many clients.
+/// Operations offered per second in failover runs.
 pub const FAILOVER_RATE: f64 = 2_000.0;
 pub const FAILOVER_CLIENTS: usize = 32;
-/// Seconds from the start of counting to the blow.
-pub const BLOW_AFTER: f64 = 2.0;
-/// Pairs of runs in a duel.
+/// Seconds from the start of the measurement to the fault.
+pub const FAULT_AFTER: f64 = 2.0;
 pub const DUEL_PAIRS: u32 = 9;
-/// Seconds of load before a duel: a new node makes the segments of its log meanwhile.
+/// Seconds of warm-up before a duel, during which a new node preallocates its log segments.
 pub const DUEL_WARMUP: f64 = 6.0;
-/// A node's 64 MiB of cache hold some 150,000 records of 100 B, and five nodes keep three copies of each key.
+/// A node's 64 MiB cache holds about 150,000 records of 100 B, and five nodes keep three copies of
+/// each key.
 pub const TEN_CACHES_KEYS: u64 = 2_500_000;
 
 use Workload::{Mixed, Read, Write, Zipf};
 
-/// The kind of runs with other commands.
+/// The record kind of runs with other commands.
 pub const COMMANDS: &str = "commands";
 
-/// Shapes and workloads of a group that is measured beside others.
-const BESIDE: (&[(usize, usize)], &[Workload]) = (&[(64, 1), (64, 16)], &[Write, Read]);
+/// The shapes and workloads for secondary groups.
+const SECONDARY: (&[(usize, usize)], &[Workload]) = (&[(64, 1), (64, 16)], &[Write, Read]);
 
 /// Systems whose other commands are measured.
 const COMPARED: [&str; 2] = ["redis-aof-wait", "ring-sync"];
@@ -95,8 +95,8 @@ const QUICK: Settings = Settings {
     keys: 20_000,
     shapes: &[(1, 1), (64, 1), (64, 16)],
     workloads: &[Write, Read, Mixed, Zipf],
-    beside: &[Group::RingOfThree { sync: true }],
-    after_blow: 4.0,
+    secondary: &[Group::DynamoOfThree { sync: true }],
+    after_fault: 4.0,
     victims: &[2],
     many_keys: 100_000,
     key_counts: &[10_000, 100_000],
@@ -113,19 +113,19 @@ const DEFAULT: Settings = Settings {
     warmup: 0.2,
     keys: 100_000,
     shapes: &[(1, 1), (16, 1), (64, 1), (256, 1), (1, 16), (16, 16), (64, 16), (256, 16)],
-    beside: &[
+    secondary: &[
         Group::ValkeyAof,
-        Group::RingOfThree { sync: true },
+        Group::DynamoOfThree { sync: true },
         Group::Valkey,
-        Group::RingOfThree { sync: false },
+        Group::DynamoOfThree { sync: false },
     ],
-    after_blow: 6.0,
+    after_fault: 6.0,
     victims: &[0, 1, 2, 3, 4],
     many_keys: 1_000_000,
     key_counts: &[10_000, 100_000, 1_000_000],
     value_sizes: &[10, 100, 1_000, 10_000, 100_000, 1 << 20],
     client_counts: &[1, 16, 64, 256, 1_000, 5_000],
-    // 384 MB a node on average: ten times the 4 MiB for records and the engine's own 32 MiB.
+    // 384 MB per node on average: ten times the record cache (4 MiB) plus the block cache (32 MiB).
     cache_keys: 160_000,
     ring_sizes: &[5, 10, 20, 30, 50],
     duels: DUELS.len(),
@@ -149,30 +149,29 @@ impl Size {
     }
 }
 
-/// What is done with servers that are started once.
+/// Parts that share one set of running servers.
 pub struct Block {
     pub title: String,
-    /// Which servers; none where there are none.
+    /// The servers to start, if any.
     pub group: Option<Group>,
-    /// Lines of the ring's `[limits]`.
+    /// Lines for the `[limits]` section of cluster.toml.
     pub limits: &'static str,
-    /// Keys of 100 B written before the first part.
+    /// The number of 100 B values to preload.
     pub fill: u64,
     pub parts: Vec<Part>,
 }
 
-/// The least that can be chosen.
+/// The smallest selectable unit of the suite.
 pub struct Part {
-    /// Words with slashes between, such as `throughput/ring-sync/write/64/1/r2`.
+    /// A path such as `throughput/ring-sync/write/64/1/r2`.
     pub name: String,
-    /// About how long it takes.
+    /// Estimated duration.
     pub seconds: f64,
     pub task: Task,
 }
 
-/// What a part does.
 pub enum Task {
-    /// One run in a closed loop, perhaps over keys and values of its own.
+    /// One closed-loop run.
     Run {
         kind: &'static str,
         system: &'static str,
@@ -180,28 +179,33 @@ pub enum Task {
         workload: Workload,
         connections: usize,
         pipeline: usize,
-        /// Written again before it, where that has not just been done: keys, bytes of a value.
+        /// The key count and value size to preload, if they differ from the block's.
         refill: Option<(u64, usize)>,
     },
-    /// Runs of the block's servers, the rival, in turn with runs of a ring.
+    /// Alternating runs of SimpleDynamo and the block's servers.
     Duel(Duel),
-    /// An open loop at half of the best rate that was measured.
-    HalfPeak { system: &'static str, workload: Workload },
-    /// A server is struck; the place of a node, or whoever leads.
-    Failover { blow: Blow, victim: Option<usize> },
-    /// How long the start on an empty directory took.
+    /// An open loop at half of the best measured rate.
+    HalfPeak {
+        system: &'static str,
+        workload: Workload,
+    },
+    /// Kills or stops the node with this index, or the leader.
+    Failover {
+        fault: Fault,
+        victim: Option<usize>,
+    },
+    /// Startup time on an empty directory.
     Start,
     /// Resident memory of every server.
     Memory,
-    /// All are stopped and started again.
+    /// Restart time of all servers.
     Restart,
-    /// A node loses its disk.
+    /// Catch-up rate of a node that lost its disk.
     CatchUp,
-    /// Resident memory beside what is on disk.
+    /// Resident memory with more data than memory.
     CacheMemory,
-    /// A ring of so many nodes in simulation.
+    /// Message counts in a simulated cluster with this many nodes.
     Simulation(u32),
-    /// The micro-benchmarks.
     Micro,
 }
 
@@ -209,7 +213,7 @@ fn part(name: String, seconds: f64, task: Task) -> Part {
     Part { name, seconds, task }
 }
 
-/// What the report calls one way to drive a group: `-wait` sends WAIT 1.
+/// The report's names for a group's configurations. `-wait` sends `WAIT 1`.
 pub fn systems(group: Group) -> &'static [&'static str] {
     match group {
         Group::Redis => &["redis", "redis-wait"],
@@ -217,16 +221,16 @@ pub fn systems(group: Group) -> &'static [&'static str] {
         Group::Valkey => &["valkey-wait"],
         Group::ValkeyAof => &["valkey-aof-wait"],
         Group::Etcd => &["etcd"],
-        Group::Ring { chain: false, sync: true } => &["ring-sync"],
-        Group::Ring { chain: false, sync: false } => &["ring-os"],
-        Group::Ring { chain: true, sync: true } => &["chain-sync"],
-        Group::Ring { chain: true, sync: false } => &["chain-os"],
-        Group::RingOfThree { sync: true } => &["ring3-sync"],
-        Group::RingOfThree { sync: false } => &["ring3-os"],
+        Group::Dynamo { chain: false, sync: true } => &["ring-sync"],
+        Group::Dynamo { chain: false, sync: false } => &["ring-os"],
+        Group::Dynamo { chain: true, sync: true } => &["chain-sync"],
+        Group::Dynamo { chain: true, sync: false } => &["chain-os"],
+        Group::DynamoOfThree { sync: true } => &["ring3-sync"],
+        Group::DynamoOfThree { sync: false } => &["ring3-os"],
     }
 }
 
-/// Replicas that each write waits for.
+/// The number of replicas that each write waits for.
 pub fn wait(system: &str) -> u32 {
     u32::from(system.ends_with("-wait"))
 }
@@ -248,17 +252,17 @@ fn word(workload: Workload) -> &'static str {
 }
 
 impl Settings {
-    /// All blocks, in order.
+    /// All blocks, in execution order.
     pub fn blocks(&self) -> Vec<Block> {
         let mut blocks: Vec<_> =
             DUELS.iter().take(self.duels).map(|duel| self.duel(*duel)).collect();
         for round in 1..=self.rounds {
-            let groups = Group::ALL.iter().chain(self.beside);
+            let groups = Group::ALL.iter().chain(self.secondary);
             blocks.extend(groups.map(|group| self.throughput(*group, round)));
         }
-        let [quorum, chain] = [false, true].map(|chain| Group::Ring { chain, sync: true });
+        let [quorum, chain] = [false, true].map(|chain| Group::Dynamo { chain, sync: true });
         for group in [Group::Etcd, Group::Redis, quorum, chain] {
-            blocks.extend([Blow::Kill, Blow::Stop].map(|blow| self.failover(group, blow)));
+            blocks.extend([Fault::Kill, Fault::Stop].map(|fault| self.failover(group, fault)));
         }
         for group in [Group::Etcd, Group::RedisAof, quorum, chain] {
             blocks.push(self.at_rest(group));
@@ -266,7 +270,8 @@ impl Settings {
         blocks.extend([self.sizes(quorum), self.key_counts(quorum), self.client_counts(quorum)]);
         blocks.push(self.cache(quorum));
         blocks.push(self.simulation());
-        blocks.push(alone("micro-benchmarks", part("micro".to_owned(), 25.0, Task::Micro)));
+        blocks
+            .push(without_servers("micro-benchmarks", part("micro".to_owned(), 25.0, Task::Micro)));
         blocks
     }
 
@@ -274,26 +279,26 @@ impl Settings {
         self.warmup + self.seconds + 0.1
     }
 
-    /// Keys that the ring has in a duel.
-    pub fn ring_keys(&self, duel: Duel) -> u64 {
-        if duel.contest == Contest::ManyKeys { TEN_CACHES_KEYS } else { self.keys }
+    /// The number of keys that SimpleDynamo holds in a duel.
+    pub fn dynamo_keys(&self, duel: Duel) -> u64 {
+        if duel.scenario == Scenario::ManyKeys { TEN_CACHES_KEYS } else { self.keys }
     }
 
     fn duel(&self, duel: Duel) -> Block {
         let runs = 2.0 * (DUEL_WARMUP + f64::from(DUEL_PAIRS) * self.run_seconds());
-        let seconds = runs + fill_seconds(self.ring_keys(duel), 100);
+        let seconds = runs + fill_seconds(self.dynamo_keys(duel), 100);
         let parts =
             vec![part(format!("{}/{}", duels::KIND, duel.name()), seconds, Task::Duel(duel))];
-        let title = format!("{} in turn with {}", duel.ring.name(), duel.rival.name());
-        Block { title, group: Some(duel.rival), limits: "", fill: self.keys, parts }
+        let title = format!("{} paired with {}", duel.cluster.name(), duel.baseline.name());
+        Block { title, group: Some(duel.baseline), limits: "", fill: self.keys, parts }
     }
 
     fn throughput(&self, group: Group, round: u32) -> Block {
         let mut parts = Vec::new();
         let all = (self.shapes, self.workloads);
-        let (shapes, workloads) = if group.is_beside() { BESIDE } else { all };
+        let (shapes, workloads) = if group.is_secondary() { SECONDARY } else { all };
         for system in systems(group) {
-            // A WAIT changes nothing for a read.
+            // WAIT does not affect reads.
             let makes_sense = |workload: &&Workload| wait(system) == 0 || **workload != Read;
             for workload in workloads.iter().filter(makes_sense).copied() {
                 for (connections, pipeline) in shapes.iter().copied() {
@@ -313,7 +318,7 @@ impl Settings {
                     parts.push(part(name, self.run_seconds(), task));
                 }
             }
-            if round == self.rounds && !group.is_beside() {
+            if round == self.rounds && !group.is_secondary() {
                 for workload in [Write, Read].iter().filter(makes_sense).copied() {
                     let name = format!("half-peak/{system}/{}", word(workload));
                     let task = Task::HalfPeak { system, workload };
@@ -328,12 +333,12 @@ impl Settings {
         Block { title, group: Some(group), limits: "", fill: self.keys, parts }
     }
 
-    /// Writes of all kinds, by the two systems whose promises are nearest to each other.
+    /// Runs of all write commands, for the two systems with the most similar guarantees.
     fn commands(&self, group: Group) -> Vec<Part> {
         let compared = systems(group).iter().filter(|name| COMPARED.contains(name));
         let runs = compared.flat_map(|system| {
             let all = Workload::COMMANDS.into_iter().flat_map(|it| [(it, 1), (it, 64)]);
-            // Of a transaction the latency counts, of the others how many there can be.
+            // Measure latency for transactions, and throughput for the other commands.
             let all =
                 all.filter(|(it, clients)| *it == Write || (it.keys() > 1) == (*clients == 1));
             all.map(move |(workload, connections)| (*system, workload, connections))
@@ -348,18 +353,18 @@ impl Settings {
         runs.map(one).collect()
     }
 
-    fn failover(&self, group: Group, blow: Blow) -> Block {
-        let word = if blow == Blow::Kill { "kill" } else { "stop" };
-        let victims: Vec<Option<usize>> = if group.is_ring() {
+    fn failover(&self, group: Group, fault: Fault) -> Block {
+        let word = if fault == Fault::Kill { "kill" } else { "stop" };
+        let victims: Vec<Option<usize>> = if group.is_dynamo() {
             self.victims.iter().map(|at| Some(*at)).collect()
         } else {
             vec![None]
         };
         let parts = victims.into_iter().map(|victim| {
-            let whom = victim.map_or("leader".to_owned(), |at| IDS[at].to_string());
-            let name = format!("failover/{}/{word}/{whom}", group.name());
-            let seconds = BLOW_AFTER + self.after_blow + 1.0;
-            part(name, seconds, Task::Failover { blow, victim })
+            let target = victim.map_or("leader".to_owned(), |at| IDS[at].to_string());
+            let name = format!("failover/{}/{word}/{target}", group.name());
+            let seconds = FAULT_AFTER + self.after_fault + 1.0;
+            part(name, seconds, Task::Failover { fault, victim })
         });
         let title = format!("failover of {}, {word}", group.name());
         Block { title, group: Some(group), limits: "", fill: self.keys, parts: parts.collect() }
@@ -372,7 +377,7 @@ impl Settings {
             part(format!("memory/{name}"), 5.0, Task::Memory),
             part(format!("restart/{name}"), 3.0, Task::Restart),
         ];
-        if group.is_ring() {
+        if group.is_dynamo() {
             let seconds = 2.0 + self.many_keys as f64 / 50_000.0;
             parts.push(part(format!("catch-up/{name}"), seconds, Task::CatchUp));
         }
@@ -380,7 +385,7 @@ impl Settings {
         Block { title, group: Some(group), limits: "", fill: self.many_keys, parts }
     }
 
-    /// Two runs, writes and reads, that differ from the next two in one setting.
+    /// A write run and a read run for each value of one parameter.
     fn sweep<T: Copy>(
         &self,
         group: Group,
@@ -392,7 +397,7 @@ impl Settings {
         for (value, workload) in values.iter().flat_map(|value| [(*value, Write), (*value, Read)]) {
             let (word_of, connections, refill) = shape(value);
             let name = format!("{kind}/{}/{word_of}/{}", group.name(), word(workload));
-            // Reads find what the writes before them found.
+            // Reads reuse the keys that were preloaded for the writes.
             let (keys, bytes) = refill.filter(|_| workload == Write).unwrap_or_default();
             let seconds = self.run_seconds() + fill_seconds(keys, bytes);
             let system = group.name();
@@ -409,13 +414,7 @@ impl Settings {
             (bytes.to_string(), 16, Some((keys, bytes)))
         };
         let parts = self.sweep(group, "sizes", self.value_sizes, shape);
-        Block {
-            title: "sizes of values".to_owned(),
-            group: Some(group),
-            limits: "",
-            fill: 0,
-            parts,
-        }
+        Block { title: "value sizes".to_owned(), group: Some(group), limits: "", fill: 0, parts }
     }
 
     fn key_counts(&self, group: Group) -> Block {
@@ -450,28 +449,28 @@ impl Settings {
             part(format!("simulation/{nodes}"), 0.2 * f64::from(*nodes), Task::Simulation(*nodes))
         };
         let parts = self.ring_sizes.iter().map(of).collect();
-        Block { title: "rings in simulation".to_owned(), group: None, limits: "", fill: 0, parts }
+        Block { title: "simulated clusters".to_owned(), group: None, limits: "", fill: 0, parts }
     }
 }
 
-fn alone(title: &str, part: Part) -> Block {
+fn without_servers(title: &str, part: Part) -> Block {
     Block { title: title.to_owned(), group: None, limits: "", fill: 0, parts: vec![part] }
 }
 
-/// How long so many keys and their values take to be written, about.
+/// Estimated time to preload the keys.
 fn fill_seconds(keys: u64, bytes: usize) -> f64 {
     keys as f64 / 50_000.0 + (keys * bytes as u64) as f64 / 20e6
 }
 
 impl Block {
-    /// About how long it takes with these of its parts.
+    /// Estimated duration with the given parts.
     pub fn seconds(&self, parts: &[&Part]) -> f64 {
         let start = if self.group.is_some() { 1.5 } else { 0.0 };
         start + fill_seconds(self.fill, 100) + parts.iter().map(|part| part.seconds).sum::<f64>()
     }
 }
 
-/// Whether a part is among those asked for: one of them stands in its name, whole words.
+/// Whether a part's name matches one of the filters, on whole path components.
 pub fn chosen(name: &str, only: &[String]) -> bool {
     let name = format!("/{name}/");
     only.is_empty() || only.iter().any(|wanted| name.contains(&format!("/{wanted}/")))
@@ -489,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_has_a_name_of_its_own() {
+    fn part_names_are_unique() {
         for size in [Size::Quick, Size::Default, Size::Full] {
             let blocks = size.settings().blocks();
             let names: Vec<_> =

@@ -1,11 +1,10 @@
-//! Starting, striking and ending the servers that are measured.
+//! Server processes under test: start, fault injection and shutdown.
 //!
-//! Every server listens on loopback ports that are free, below the range from which Linux takes ports of
-//! outgoing connections: a killed server finds its own free again. Its data is in a directory that goes
-//! with it. All processes end with this one, whatever ends it: on the way out by [`Servers`]' `Drop`, and
-//! else by the kernel (`PR_SET_PDEATHSIG`).
+//! Servers listen on free loopback ports below Linux's ephemeral range, so that a killed server can
+//! rebind its ports. Dropping [`Servers`] kills the processes and removes their data. If this
+//! process dies first, the kernel kills them (`PR_SET_PDEATHSIG`).
 
-use super::{Interrupt, alone};
+use super::{Interrupt, run_interruptible};
 use crate::{etcd, fill, plan::Protocol};
 use std::{
     fmt::Write as _,
@@ -18,20 +17,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Where free ports are looked for.
+/// The range to search for free ports.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// The nodes of the ring.
+/// The node ids of the cluster.
 pub const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
-/// How long servers may take to come up.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a node may take to copy all that it lacks.
-const LEVEL_TIME: Duration = Duration::from_secs(300);
-/// How long a server may take to end when it is asked to.
-const END_TIME: Duration = Duration::from_secs(10);
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// Servers that are started together.
+/// A system and configuration whose servers are started together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
     Etcd,
@@ -39,15 +35,15 @@ pub enum Group {
     Redis,
     /// `appendfsync always`.
     RedisAof,
-    /// As Redis, with its fastest relative that Debian has.
+    /// Like `Redis`, with Valkey.
     Valkey,
     ValkeyAof,
-    Ring {
+    Dynamo {
         chain: bool,
         sync: bool,
     },
-    /// Quorums on as many nodes as etcd and Redis have servers.
-    RingOfThree {
+    /// Three nodes with quorums, to match the server count of etcd and Redis.
+    DynamoOfThree {
         sync: bool,
     },
 }
@@ -57,10 +53,10 @@ impl Group {
         Group::Etcd,
         Group::Redis,
         Group::RedisAof,
-        Group::Ring { chain: false, sync: true },
-        Group::Ring { chain: false, sync: false },
-        Group::Ring { chain: true, sync: true },
-        Group::Ring { chain: true, sync: false },
+        Group::Dynamo { chain: false, sync: true },
+        Group::Dynamo { chain: false, sync: false },
+        Group::Dynamo { chain: true, sync: true },
+        Group::Dynamo { chain: true, sync: false },
     ];
 
     pub fn name(self) -> &'static str {
@@ -70,25 +66,25 @@ impl Group {
             Group::RedisAof => "redis-aof",
             Group::Valkey => "valkey",
             Group::ValkeyAof => "valkey-aof",
-            Group::Ring { chain: false, sync: true } => "ring-sync",
-            Group::Ring { chain: false, sync: false } => "ring-os",
-            Group::Ring { chain: true, sync: true } => "chain-sync",
-            Group::Ring { chain: true, sync: false } => "chain-os",
-            Group::RingOfThree { sync: true } => "ring3-sync",
-            Group::RingOfThree { sync: false } => "ring3-os",
+            Group::Dynamo { chain: false, sync: true } => "ring-sync",
+            Group::Dynamo { chain: false, sync: false } => "ring-os",
+            Group::Dynamo { chain: true, sync: true } => "chain-sync",
+            Group::Dynamo { chain: true, sync: false } => "chain-os",
+            Group::DynamoOfThree { sync: true } => "ring3-sync",
+            Group::DynamoOfThree { sync: false } => "ring3-os",
         }
     }
 
-    pub fn is_ring(self) -> bool {
-        matches!(self, Group::Ring { .. } | Group::RingOfThree { .. })
+    pub fn is_dynamo(self) -> bool {
+        matches!(self, Group::Dynamo { .. } | Group::DynamoOfThree { .. })
     }
 
-    /// Only measured beside others, with 64 clients.
-    pub fn is_beside(self) -> bool {
-        matches!(self, Group::Valkey | Group::ValkeyAof | Group::RingOfThree { .. })
+    /// Whether the group is measured only with 64 clients.
+    pub fn is_secondary(self) -> bool {
+        matches!(self, Group::Valkey | Group::ValkeyAof | Group::DynamoOfThree { .. })
     }
 
-    /// The program, where it may be missing.
+    /// The server executable of a Redis or Valkey group.
     fn program(self) -> &'static str {
         match self {
             Group::Valkey | Group::ValkeyAof => "valkey-server",
@@ -96,8 +92,8 @@ impl Group {
         }
     }
 
-    /// Whether its program is there; all but Valkey are installed.
-    pub fn is_here(self) -> bool {
+    /// Only Valkey is optional; `bench/run` installs the others.
+    pub fn is_installed(self) -> bool {
         !matches!(self, Group::Valkey | Group::ValkeyAof)
             || Command::new(self.program()).arg("--version").output().is_ok()
     }
@@ -107,14 +103,14 @@ impl Group {
     }
 
     fn servers(self) -> usize {
-        if matches!(self, Group::Ring { .. }) { IDS.len() } else { 3 }
+        if matches!(self, Group::Dynamo { .. }) { IDS.len() } else { 3 }
     }
 }
 
-/// Servers that run, and their data.
+/// Running servers and their data.
 pub struct Servers {
     pub group: Group,
-    /// Where clients connect.
+    /// The client addresses.
     pub addresses: Vec<SocketAddr>,
     pub protocol: Protocol,
     /// Redis Sentinels, after [`Servers::start_sentinels`].
@@ -127,8 +123,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Starts all servers of a group on an empty directory and waits until each takes a write. `limits`:
-    /// lines of the ring's `[limits]`.
+    /// Starts a group's servers on an empty directory, and waits until they accept writes. `limits`
+    /// holds lines for the `[limits]` section of cluster.toml.
     pub fn start(
         group: Group,
         dynamo: &Path,
@@ -141,11 +137,14 @@ impl Servers {
         }
         fs::create_dir_all(dir)?;
         let ports = free_ports(3 * IDS.len())?;
-        let asked =
-            if group.protocol() == Protocol::Etcd || group.is_ring() { group.servers() } else { 1 };
+        let client_ports = if group.protocol() == Protocol::Etcd || group.is_dynamo() {
+            group.servers()
+        } else {
+            1
+        };
         let mut servers = Servers {
             group,
-            addresses: ports.iter().take(asked).map(|port| local(*port)).collect(),
+            addresses: ports.iter().take(client_ports).map(|port| local(*port)).collect(),
             protocol: group.protocol(),
             sentinels: Vec::new(),
             dynamo: dynamo.to_owned(),
@@ -154,19 +153,19 @@ impl Servers {
             children: Vec::new(),
             interrupt: interrupt.clone(),
         };
-        let ring = match group {
-            Group::Ring { chain, sync } => Some((chain, sync)),
-            Group::RingOfThree { sync } => Some((false, sync)),
+        let cluster = match group {
+            Group::Dynamo { chain, sync } => Some((chain, sync)),
+            Group::DynamoOfThree { sync } => Some((false, sync)),
             _ => None,
         };
-        if let Some((chain, sync)) = ring {
+        if let Some((chain, sync)) = cluster {
             fs::write(dir.join("cluster.toml"), servers.cluster(chain, sync, limits))?;
         }
         servers.launch_all()?;
         Ok(servers)
     }
 
-    /// Starts all with the data that is there.
+    /// Starts all servers on their existing data.
     pub fn launch_all(&mut self) -> io::Result<()> {
         self.children = (0..self.group.servers()).map(|_| None).collect();
         for at in 0..self.group.servers() {
@@ -180,7 +179,7 @@ impl Servers {
         let command = match self.group {
             Group::Etcd => self.etcd(at),
             Group::Redis | Group::RedisAof | Group::Valkey | Group::ValkeyAof => self.redis(at)?,
-            Group::Ring { .. } | Group::RingOfThree { .. } => {
+            Group::Dynamo { .. } | Group::DynamoOfThree { .. } => {
                 let mut command = Command::new(&self.dynamo);
                 command.arg("node").arg(IDS[at].to_string());
                 command.arg("--config").arg(self.dir.join("cluster.toml"));
@@ -198,7 +197,7 @@ impl Servers {
             .append(true)
             .open(self.dir.join(name.to_owned() + ".log"))?;
         command.stdin(std::process::Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // A group of its own: Ctrl-C is for this process, which then ends the others.
+        // Use a separate process group, so that Ctrl-C reaches only this process.
         command.process_group(0);
         // SAFETY: one system call, which allocates nothing and takes no lock.
         unsafe {
@@ -218,7 +217,7 @@ impl Servers {
         let mut command = Command::new("etcd");
         command.args(["--name", &format!("n{at}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.dir.join(at.to_string()));
-        // Only a bound on the file; the default of 2 GiB would end long runs.
+        // Raise the size limit, because long runs exceed the default of 2 GiB.
         command.args(["--quota-backend-bytes", "8589934592"]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
@@ -261,34 +260,36 @@ impl Servers {
         text
     }
 
-    /// Waits until every server takes a write, and Redis' replicas follow.
+    /// Waits until every address accepts a write, and Redis's replicas are online.
     pub fn ready(&mut self) -> io::Result<()> {
         let (protocol, addresses) = (self.protocol, self.addresses.clone());
-        self.wait_for(PATIENCE, "takes writes", |_, interrupt| {
-            addresses.iter().try_for_each(|at| alone(interrupt, fill::takes_writes(protocol, *at)))
+        self.wait_for(TIMEOUT, "a successful write", |_, interrupt| {
+            addresses
+                .iter()
+                .try_for_each(|at| run_interruptible(interrupt, fill::probe_write(protocol, *at)))
         })?;
-        if self.group.is_ring() || self.protocol == Protocol::Etcd {
+        if self.group.is_dynamo() || self.protocol == Protocol::Etcd {
             return Ok(());
         }
         let master = self.addresses[0];
-        self.wait_for(PATIENCE, "has two replicas", |_, _| {
-            let told = ask(master, "INFO replication\r\nQUIT\r\n")?;
-            let online = told.matches("state=online").count();
+        self.wait_for(TIMEOUT, "two replicas", |_, _| {
+            let response = query(master, "INFO replication\r\nQUIT\r\n")?;
+            let online = response.matches("state=online").count();
             if online == 2 { Ok(()) } else { Err(io::Error::other(format!("{online} replicas"))) }
         })
     }
 
-    /// Asks until there is no error; the last one when the patience ends, or at once where a server died.
+    /// Polls until `probe` succeeds. Fails at the timeout, or immediately if a server has died.
     fn wait_for<T>(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         what: &str,
-        mut look: impl FnMut(&Servers, &Interrupt) -> io::Result<T>,
+        mut probe: impl FnMut(&Servers, &Interrupt) -> io::Result<T>,
     ) -> io::Result<T> {
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         let interrupt = self.interrupt.clone();
         loop {
-            let why = match look(self, &interrupt) {
+            let why = match probe(self, &interrupt) {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
@@ -297,14 +298,14 @@ impl Servers {
             if Instant::now() > until {
                 let name = self.group.name();
                 return Err(io::Error::other(format!(
-                    "{name}: nobody {what} in {patience:?}: {why}"
+                    "{name}: waited {timeout:?} for {what}: {why}"
                 )));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_EVERY);
         }
     }
 
-    /// An error with the last lines of its log where a server has ended by itself.
+    /// Fails with the end of a server's log if that server has exited.
     pub fn check(&mut self) -> io::Result<()> {
         for (at, child) in self.children.iter_mut().enumerate() {
             let Some(ended) = child.as_mut().map(Child::try_wait).transpose()?.flatten() else {
@@ -314,7 +315,7 @@ impl Servers {
             let lines: Vec<_> = log.lines().rev().take(5).collect();
             let lines: Vec<_> = lines.into_iter().rev().collect();
             return Err(io::Error::other(format!(
-                "server {at} of {} ended by itself ({ended}):\n{}",
+                "server {at} of {} exited unexpectedly ({ended}):\n{}",
                 self.group.name(),
                 lines.join("\n")
             )));
@@ -322,7 +323,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Processes that run; Sentinels are none of those that do the work.
+    /// The ids of the running server processes, without Sentinels.
     pub fn pids(&self) -> Vec<u32> {
         self.children.iter().take(self.group.servers()).flatten().map(Child::id).collect()
     }
@@ -331,25 +332,25 @@ impl Servers {
         self.children.get(at)?.as_ref().map(Child::id)
     }
 
-    /// What the report calls one server.
+    /// A server's name in the report.
     pub fn title(&self, at: usize) -> String {
         match self.group {
-            Group::Ring { .. } | Group::RingOfThree { .. } => format!("node {}", IDS[at]),
+            Group::Dynamo { .. } | Group::DynamoOfThree { .. } => format!("node {}", IDS[at]),
             Group::Etcd => format!("server {at}"),
             _ if at == 0 => "master".to_owned(),
             _ => format!("replica {at}"),
         }
     }
 
-    /// The place of the server that leads: the one whose loss is felt. Rings have none.
+    /// The index of etcd's leader or Redis's master. SimpleDynamo has no leader.
     pub fn leader(&self) -> io::Result<usize> {
         match self.group {
-            Group::Etcd => alone(&self.interrupt, etcd::leader(&self.addresses)),
+            Group::Etcd => run_interruptible(&self.interrupt, etcd::leader(&self.addresses)),
             _ => Ok(0),
         }
     }
 
-    /// Kills a server unless it is dead, and waits for its end.
+    /// Kills a server if it is running, and waits for it to exit.
     pub fn kill(&mut self, at: usize) -> io::Result<()> {
         if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
             child.kill()?;
@@ -358,37 +359,37 @@ impl Servers {
         Ok(())
     }
 
-    /// Lets a stopped server go on.
+    /// Sends SIGCONT.
     pub fn resume(&self, at: usize) -> io::Result<()> {
         signal(self.pid(at), rustix::process::Signal::CONT)
     }
 
-    /// Removes the data of a node of a ring that is dead.
+    /// Removes the data of a killed SimpleDynamo node.
     pub fn wipe(&self, at: usize) -> io::Result<()> {
         fs::remove_dir_all(self.dir.join("data").join(IDS[at].to_string()))
     }
 
-    /// Ends all servers as a person would; their data stays.
+    /// Shuts all servers down with SIGTERM, and keeps their data.
     pub fn stop(&mut self) -> io::Result<()> {
         for at in 0..self.children.len() {
             signal(self.pid(at), rustix::process::Signal::TERM)?;
         }
-        let until = Instant::now() + END_TIME;
+        let until = Instant::now() + STOP_TIMEOUT;
         for child in self.children.iter_mut().flatten() {
             while child.try_wait()?.is_none() {
                 if Instant::now() > until {
                     child.kill()?;
                 }
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_EVERY);
             }
         }
         self.children.clear();
         Ok(())
     }
 
-    /// Resident memory of a server, bytes.
+    /// A server's resident memory in bytes.
     pub fn resident(&self, at: usize) -> io::Result<u64> {
-        let gone = || io::Error::other("a server is gone");
+        let gone = || io::Error::other("a server has exited");
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.pid(at).ok_or_else(gone)?))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -396,29 +397,30 @@ impl Servers {
         Ok(kilobytes.ok_or_else(gone)? * 1024)
     }
 
-    /// What a node of a ring says of itself.
+    /// Fetches a SimpleDynamo node's `/status`.
     pub fn status(&self, at: usize) -> io::Result<serde_json::Value> {
-        let told = ask(local(self.ports[at + 10]), "GET /status HTTP/1.0\r\n\r\n")?;
-        let (_, body) = told.split_once("\r\n\r\n").unwrap_or_default();
+        let response = query(local(self.ports[at + 10]), "GET /status HTTP/1.0\r\n\r\n")?;
+        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
         Ok(serde_json::from_str(body)?)
     }
 
-    /// Waits until a node of a ring serves, holds all it had missed and every node trusts every other.
-    pub fn level(&mut self, at: usize) -> io::Result<serde_json::Value> {
-        self.wait_for(LEVEL_TIME, "is level", |servers, _| {
+    /// Waits until all nodes serve, are in sync and suspect no peer. Returns the status of node
+    /// `at`.
+    pub fn wait_in_sync(&mut self, at: usize) -> io::Result<serde_json::Value> {
+        self.wait_for(SYNC_TIMEOUT, "all nodes to be in sync", |servers, _| {
             for (other, id) in IDS.iter().enumerate().take(servers.group.servers()) {
                 let status = servers.status(other)?;
                 let rows = status["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
                 let suspects = rows.iter().any(|row| row["standing"] == "suspected");
                 if suspects || status["phase"] != "serving" || status["level"] != true {
-                    return Err(io::Error::other(format!("node {id} is not level")));
+                    return Err(io::Error::other(format!("node {id} is not in sync")));
                 }
             }
             servers.status(at)
         })
     }
 
-    /// Starts three Sentinels that take the master for dead after a second of silence.
+    /// Starts three Sentinels, which fail over after one second of silence.
     pub fn start_sentinels(&mut self) -> io::Result<()> {
         self.sentinels = self.ports[3..6].iter().map(|port| local(*port)).collect();
         for at in 3..6 {
@@ -436,12 +438,14 @@ impl Servers {
             let child = self.spawn(command, &at.to_string())?;
             self.children.push(Some(child));
         }
-        self.wait_for(PATIENCE, "knows the other Sentinels", |servers, _| {
+        self.wait_for(TIMEOUT, "Sentinel discovery", |servers, _| {
             for sentinel in &servers.sentinels {
-                let told =
-                    ask(*sentinel, "SENTINEL MASTER bench\r\nQUIT\r\n")?.replace("\r\n", " ");
-                if !told.contains("num-slaves $1 2") || !told.contains("num-other-sentinels $1 2") {
-                    return Err(io::Error::other("the Sentinels do not know all"));
+                let response =
+                    query(*sentinel, "SENTINEL MASTER bench\r\nQUIT\r\n")?.replace("\r\n", " ");
+                if !response.contains("num-slaves $1 2")
+                    || !response.contains("num-other-sentinels $1 2")
+                {
+                    return Err(io::Error::other("a Sentinel has not found all servers"));
                 }
             }
             Ok(())
@@ -452,7 +456,7 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for child in self.children.iter_mut().flatten() {
-            // SIGKILL ends a stopped process too. Its data is removed: nobody waits for it to be saved.
+            // SIGKILL also ends a stopped process, and the data is discarded anyway.
             let _ = child.kill();
         }
         for child in self.children.iter_mut().flatten() {
@@ -474,29 +478,29 @@ pub fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Ports that are free now; all are held until the last is known, so that no two are the same.
+/// Finds free ports. All stay bound until the last is found, so that they are distinct.
 pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
-    // Two that look at the same time begin at different places.
+    // Concurrent processes start at different ports.
     let begin = PORTS.start + (std::process::id() * 37 % PORTS.len() as u32) as u16;
     let all = (begin..PORTS.end).chain(PORTS.start..begin);
-    let held = all.filter_map(|port| TcpListener::bind(local(port)).ok()).take(count);
-    let held: Vec<_> = held.collect();
-    if held.len() < count {
+    let listeners = all.filter_map(|port| TcpListener::bind(local(port)).ok()).take(count);
+    let listeners: Vec<_> = listeners.collect();
+    if listeners.len() < count {
         return Err(io::Error::other(format!("fewer than {count} ports of {PORTS:?} are free")));
     }
-    held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// Sends a request and reads what comes until the peer closes or is silent.
-fn ask(address: SocketAddr, request: &str) -> io::Result<String> {
+/// Sends a request, and reads until the server closes the connection or falls silent.
+fn query(address: SocketAddr, request: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500))?;
     stream.set_read_timeout(Some(Duration::from_millis(200)))?;
     stream.write_all(request.as_bytes())?;
-    let mut told = Vec::new();
-    let ended = stream.read_to_end(&mut told);
+    let mut response = Vec::new();
+    let ended = stream.read_to_end(&mut response);
     match ended {
-        // What has come is in `told`.
-        Err(error) if told.is_empty() => Err(error),
-        _ => Ok(String::from_utf8_lossy(&told).into_owned()),
+        // A timeout after some data is a normal end.
+        Err(error) if response.is_empty() => Err(error),
+        _ => Ok(String::from_utf8_lossy(&response).into_owned()),
     }
 }
