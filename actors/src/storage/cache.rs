@@ -1,14 +1,13 @@
-//! Durable records kept in memory, absent keys too.
+//! Record cache: keeps durable records, and the absence of keys, in memory.
 //!
-//! The writer thread puts every record in once its batch is durable; the replica reads, and fills in
-//! what it had to fetch. The danger of such a pair is a reader that fetches an old record, is
-//! overtaken by a commit, and then puts the old one in for good. So a reader reserves its place first
-//! and fills the reservation only if no commit has taken it since (`quick_cache`'s guards; that, a
-//! bound in bytes, and eviction that scans do not spoil are why it was chosen).
+//! The writer thread inserts each record once its batch is durable, and readers fill the cache on a
+//! miss. A slow reader must not overwrite a newer commit with the old record that it fetched. It
+//! therefore reserves the entry first (a `quick_cache` guard), and a commit cancels the
+//! reservation. `quick_cache` also offers a limit in bytes and scan-resistant eviction.
 //!
-//! Caveats: bytes are those of key, value and exactly-once results, plus a constant an entry; a record above an
-//! eighth of the whole is not cached. What is evicted depends only on the order of calls and the seed. After a failed commit the cache may be
-//! behind the disk: the node stops then.
+//! An entry weighs its key, value and deduplication table, plus a constant. Records above an eighth
+//! of the capacity are not cached. Eviction depends only on the order of calls and the seed. After
+//! a failed commit the cache may be stale, but the node then stops.
 
 use super::{ListedRow, Meta, Store, StoreError};
 use crate::settings::Durability;
@@ -28,19 +27,19 @@ use std::{
     ops::ControlFlow,
 };
 
-/// What an entry costs beside key, value and results, about: structures here and in the cache.
+/// Approximate overhead per entry, here and in `quick_cache`.
 const ENTRY_BYTES: usize = 256;
-/// Parts with a lock each; two threads use the cache, and those of shards read it.
+/// Number of independently locked shards.
 const SHARDS: usize = 4;
-/// Bytes expected of an entry: only the first allocation depends on it.
+/// Affects only the initial allocation.
 const TYPICAL_ENTRY_BYTES: usize = 512;
 
-/// A cached answer: a record, or that there is none.
+/// `None` caches the absence of a key.
 pub type Cached = Option<Record>;
 
 type Inner = Cache<Key, Entry, Weight, SeedableRandomState, DefaultLifecycle<Key, Entry>>;
 
-/// Records in memory, at most so many bytes of them. Any thread may use it.
+/// A thread-safe cache of records with a limit in bytes.
 pub struct RecordCache {
     cache: Inner,
     entry_bytes_max: u64,
@@ -49,9 +48,9 @@ pub struct RecordCache {
 #[derive(Clone)]
 struct Entry {
     cached: Cached,
-    /// Weighed once: the cache asks often.
+    /// Computed once, because the cache requests the weight often.
     bytes: u64,
-    /// [`Key::prefix`]: a key that is written again is not hashed again.
+    /// [`Key::prefix`], saved so that further writes need not hash the key again.
     prefix: u64,
 }
 
@@ -71,20 +70,20 @@ impl Weighter<Key, Entry> for Weight {
     }
 }
 
-/// The hash of a cache. Clients choose the keys, so their hash must not be theirs to choose: all its constants come from the
-/// seed. They stay for the life of the process, 48 bytes for each cache.
-fn hash_of(seed: u64) -> SeedableRandomState {
+/// Derives all hash constants from the seed, so that clients cannot choose colliding keys. Leaks 48
+/// bytes per cache.
+fn seeded_hasher(seed: u64) -> SeedableRandomState {
     SeedableRandomState::with_seed(seed, Box::leak(Box::new(SharedSeed::from_u64(seed))))
 }
 
 impl RecordCache {
-    /// A cache of about `bytes`, with a seed of its own.
+    /// Creates a cache of about `bytes`, with a random seed.
     #[must_use]
     pub fn new(bytes: usize) -> RecordCache {
         RecordCache::seeded(bytes, RandomState::new().hash_one(0))
     }
 
-    /// A cache whose evictions are the same for the same calls and seed.
+    /// Creates a cache with deterministic eviction.
     #[must_use]
     pub fn seeded(bytes: usize, seed: u64) -> RecordCache {
         let shard_bytes = bytes.div_ceil(SHARDS) as u64;
@@ -94,38 +93,35 @@ impl RecordCache {
             .estimated_items_capacity(items)
             .weight_capacity(bytes as u64)
             .build();
-        let (seed, lifecycle) = (hash_of(seed), DefaultLifecycle::default());
+        let (seed, lifecycle) = (seeded_hasher(seed), DefaultLifecycle::default());
         let cache = match options {
             Ok(options) => Cache::with_options(options, Weight, seed, lifecycle),
-            // Only for options that contradict each other; these do not.
+            // Unreachable: only contradictory options fail.
             Err(_) => Cache::with(items, bytes as u64, Weight, seed, lifecycle),
         };
         RecordCache { cache, entry_bytes_max: shard_bytes / 2 }
     }
 
-    /// What is cached of a key; none where the store must be asked.
+    /// Returns `None` on a cache miss.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Cached> {
         self.cache.get(key).map(|entry| entry.cached)
     }
 
-    /// This is the durable state of a key now. A reader that is under way does not overwrite it.
+    /// Sets the durable state of a key. A concurrent fetch cannot overwrite it.
     pub fn put(&self, key: &Key, cached: Cached) {
         let entry = Entry::new(key, cached);
         if entry.bytes > self.entry_bytes_max {
-            // Inserting what is too large would leave a reader's reservation standing, and that
-            // reader would fill it with the state before this one. Removing takes it away.
+            // An oversized insert would leave a reader's reservation in place, and the reader would
+            // fill it with the previous state. Removal cancels the reservation.
             self.cache.remove(key);
         } else {
             self.cache.insert(key.clone(), entry);
         }
     }
 
-    /// The cached state, or the one that `fetch` reads, which is then cached unless a
-    /// [`RecordCache::put`] came between. Another reader of the same key waits for this one.
-    ///
-    /// # Errors
-    /// Those of `fetch`.
+    /// Returns the cached state, or calls `fetch` and caches its result unless a
+    /// [`RecordCache::put`] intervened. Other readers of the key wait for the fetch.
     pub fn get_or_fetch<E>(
         &self,
         key: &Key,
@@ -139,56 +135,52 @@ impl RecordCache {
             GuardResult::Value(entry) => Ok(entry),
             GuardResult::Guard(guard) => {
                 let entry = Entry::new(key, fetch()?);
-                // Refused where a commit has been there: its state is newer than ours.
+                // Fails if a commit has inserted a newer state meanwhile.
                 let _refused = guard.insert(entry.clone());
                 Ok(entry)
             }
-            // Without a time limit there is none to run out.
+            // Unreachable without a timeout.
             GuardResult::Timeout => Ok(Entry::new(key, fetch()?)),
         }
     }
 
-    /// Bytes cached, about.
+    /// Approximate size of the cached entries.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.cache.weight()
     }
 }
 
-/// A store with a [`RecordCache`] in front that is always as new as the store.
+/// A store behind a write-through [`RecordCache`].
 pub struct CachedStore<S> {
     store: S,
     cache: RecordCache,
 }
 
 impl<S: Store> CachedStore<S> {
-    /// Puts `cache`, which must be empty, in front of `store`.
+    /// `cache` must be empty.
     #[must_use]
     pub fn new(store: S, cache: RecordCache) -> CachedStore<S> {
         CachedStore { store, cache }
     }
 
-    /// The store behind it.
     #[must_use]
     pub fn inner(&self) -> &S {
         &self.store
     }
 
-    /// The record where the cache knows it; none where the disk would have to be read.
+    /// Reads from the cache only. Returns `None` on a miss.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<Cached> {
         self.cache.get(key)
     }
 
-    /// As [`Store::get`], without copying the key.
-    ///
-    /// # Errors
-    /// As [`Store::get`].
+    /// Like [`Store::get`], without copying the key.
     pub fn read(&self, key: &Key) -> Result<Cached, StoreError> {
         self.cache.get_or_fetch(key, || self.store.get(key))
     }
 
-    /// The same with the key's [`Key::prefix`].
+    /// Like [`CachedStore::read`], and also returns the key's [`Key::prefix`].
     pub(crate) fn read_with_prefix(&self, key: &Key) -> Result<(Cached, u64), StoreError> {
         let entry = self.cache.entry(key, || self.store.get(key))?;
         Ok((entry.cached, entry.prefix))
@@ -284,13 +276,13 @@ mod tests {
         cached
     }
 
-    /// With the constants that the library has by itself all of them had one hash, whatever the seed.
+    /// With foldhash's default constants these keys collide under every seed.
     #[test]
-    fn no_keys_have_one_hash_under_any_seed() {
+    fn crafted_keys_do_not_collide() {
         const CONSTANT: [u8; 8] = [0x17, 0x09, 0x47, 0xb5, 0xb5, 0xd5, 0x84, 0x3f];
         let keys =
             (0..100_u64).map(|number| Key::from(&[number.to_le_bytes(), CONSTANT].concat()[..]));
-        let hash = hash_of(7);
+        let hash = seeded_hasher(7);
         let hashes: std::collections::BTreeSet<u64> = keys.map(|key| hash.hash_one(&key)).collect();
         assert_eq!(hashes.len(), 100);
     }
@@ -302,7 +294,7 @@ mod tests {
         assert_eq!(fetch(&cache, &key, None), None);
         assert_eq!(cache.get(&key), Some(None));
         cache.put(&key, record(1, 10));
-        assert_eq!(fetch(&cache, &key, None), record(1, 10), "the store is not asked");
+        assert_eq!(fetch(&cache, &key, None), record(1, 10), "the store is not read");
     }
 
     #[test]
@@ -326,11 +318,11 @@ mod tests {
         assert_eq!(cache.get(&key), None);
         let none = RecordCache::seeded(0, 1);
         none.put(&key, record(1, 10));
-        assert_eq!(none.get(&key), None, "a cache of no bytes caches nothing");
+        assert_eq!(none.get(&key), None, "a zero-sized cache stays empty");
     }
 
     #[test]
-    fn bytes_are_bounded_and_evictions_repeat() {
+    fn size_is_limited_and_eviction_is_deterministic() {
         let run = |seed| {
             let cache = RecordCache::seeded(64 << 10, seed);
             for i in 0..2_000u32 {

@@ -1,9 +1,9 @@
-//! How a node's places in chains lie in the engine: beside the node's own numbers, in a table that no
-//! client's key reaches.
+//! Row format of chain configurations and member states. They are in table 0 with the node's
+//! metadata, where no client key can collide with them.
 //!
-//! A row's key is the table byte, a name and the range's number, big-endian; its value a format byte,
-//! a CRC-32 that covers the key, and what it holds in postcard. The bytes are a contract with
-//! existing directories, golden in the tests below.
+//! The row key is the table byte, a name and the big-endian range number. The value is a format
+//! byte, a CRC-32 that also covers the key, and the postcard encoding. Existing data directories
+//! depend on these bytes, and a golden test checks them.
 
 use super::row::{Damage, checked, seal};
 use serde::{Serialize, de::DeserializeOwned};
@@ -13,45 +13,48 @@ use simpledynamo_protocol::{
     ring::{RangeId, chain_config::MemberState},
 };
 
-/// Row keys of what was accepted as a range's configuration.
+/// Key prefix of a range's accepted configuration.
 pub(super) const CONFIG: &[u8] = b"\x00chain_config";
-/// Row keys of seats.
-pub(super) const SEAT: &[u8] = b"\x00chain_seat";
+/// Key prefix of this node's member state in a range.
+pub(super) const MEMBER_STATE: &[u8] = b"\x00chain_seat";
 
-/// Value: checksum, postcard.
+/// Format byte; a checksum and the postcard encoding follow.
 const FORMAT_CHAIN: u8 = 4;
 
 pub(super) fn row_key(name: &[u8], range: RangeId) -> Vec<u8> {
     [name, &range.0.to_be_bytes()].concat()
 }
 
-/// The keys of all ranges' rows of a name: from the first, before the second.
+/// The half-open interval of all row keys with the prefix `name`.
 pub(super) fn row_range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (row_key(name, RangeId(0)), [name, &[0xff; 3]].concat())
 }
 
 pub(super) fn encode<T: Serialize>(row_key: &[u8], content: &T) -> Result<Vec<u8>, Damage> {
     let value = vec![FORMAT_CHAIN, 0, 0, 0, 0];
-    let value = postcard::to_extend(content, value).map_err(|_| "it cannot be encoded")?;
+    let value = postcard::to_extend(content, value).map_err(|_| "the row cannot be encoded")?;
     Ok(seal(row_key, value))
 }
 
 fn decode<T: DeserializeOwned>(row_key: &[u8], value: &[u8]) -> Result<T, Damage> {
-    let (FORMAT_CHAIN, body) = checked(row_key, value)? else { return Err("not a chain's format") };
-    let (content, rest) = postcard::take_from_bytes(body).map_err(|_| "it cannot be decoded")?;
-    if rest.is_empty() { Ok(content) } else { Err("bytes follow the row") }
+    let (FORMAT_CHAIN, body) = checked(row_key, value)? else {
+        return Err("wrong format for a chain row");
+    };
+    let (content, rest) =
+        postcard::take_from_bytes(body).map_err(|_| "the row cannot be decoded")?;
+    if rest.is_empty() { Ok(content) } else { Err("trailing bytes after the row") }
 }
 
-/// Adds a row to what was kept.
-pub(super) fn add(kept: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
+/// Decodes a row and adds it to the chain state.
+pub(super) fn add(chains: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
     let range = |name: &[u8]| {
         let digits = row_key.strip_prefix(name)?.try_into().ok()?;
         Some(RangeId(u16::from_be_bytes(digits)))
     };
     if let Some(range) = range(CONFIG) {
-        kept.configs.insert(range, decode::<Record>(row_key, value)?);
-    } else if let Some(range) = range(SEAT) {
-        kept.seats.insert(range, decode::<MemberState>(row_key, value)?);
+        chains.configs.insert(range, decode::<Record>(row_key, value)?);
+    } else if let Some(range) = range(MEMBER_STATE) {
+        chains.seats.insert(range, decode::<MemberState>(row_key, value)?);
     } else {
         return Err("the row's name is unknown");
     }
@@ -64,19 +67,22 @@ mod tests {
     use simpledynamo_protocol::ring::{NodeId, chain_config::Config};
 
     #[test]
-    fn seats_have_the_bytes_they_always_had() {
+    fn member_state_encoding_is_stable() {
         let config = Config::first(&[5554, 5556, 5558].map(NodeId)).keeping(|id| id.0 != 5556);
-        let seat = MemberState { config, level: 1, pure: true };
-        let key = row_key(SEAT, RangeId(3));
+        let state = MemberState { config, level: 1, pure: true };
+        let key = row_key(MEMBER_STATE, RangeId(3));
         assert_eq!(key, b"\x00chain_seat\x00\x03");
-        let value = encode(&key, &seat).unwrap();
+        let value = encode(&key, &state).unwrap();
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "04305c3b5d0202b22b01b62b010101");
-        let mut kept = Kept::default();
-        add(&mut kept, &key, &value).unwrap();
-        assert_eq!(kept.seats.get(&RangeId(3)), Some(&seat));
-        assert!(add(&mut kept, &row_key(SEAT, RangeId(4)), &value).is_err(), "under another key");
-        let (from, to) = row_range(SEAT);
-        assert!((from..to).contains(&row_key(SEAT, RangeId(u16::MAX))));
+        let mut chains = Kept::default();
+        add(&mut chains, &key, &value).unwrap();
+        assert_eq!(chains.seats.get(&RangeId(3)), Some(&state));
+        assert!(
+            add(&mut chains, &row_key(MEMBER_STATE, RangeId(4)), &value).is_err(),
+            "under another key"
+        );
+        let (from, to) = row_range(MEMBER_STATE);
+        assert!((from..to).contains(&row_key(MEMBER_STATE, RangeId(u16::MAX))));
     }
 }

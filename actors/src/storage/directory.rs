@@ -1,8 +1,8 @@
-//! A node's directory: one process at a time, files replaced as a whole.
+//! Data directory: the process lock, and atomic file replacement.
 //!
-//! The lock is an advisory one on an open file (`flock`), so it goes with the process, however that
-//! ends; a lock file left over means nothing. A file is replaced by writing another, syncing it and
-//! renaming it over the old one, then syncing the directory: a crash leaves the one or the other.
+//! The lock is an advisory `flock`, which the kernel releases when the process exits, so a leftover
+//! lock file is harmless. A file is replaced by writing and syncing a temporary file, renaming it,
+//! and syncing the directory. A crash leaves either the old or the new content.
 
 use super::StoreError;
 use std::{
@@ -12,10 +12,9 @@ use std::{
     sync::Arc,
 };
 
-/// The lock file's name.
 const LOCK: &str = "lock";
 
-/// A directory that this process has to itself until the last clone is dropped.
+/// A directory that stays locked until the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -23,10 +22,10 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Takes the directory, making it where there is none.
+    /// Locks the directory, and creates it if necessary.
     ///
     /// # Errors
-    /// [`StoreError::InUse`] where another process has it, or the operating system's.
+    /// [`StoreError::InUse`] if another process holds the lock, or an I/O error.
     pub fn open(path: &Path) -> Result<DataDir, StoreError> {
         create(path)?;
         let file = path.join(LOCK);
@@ -54,14 +53,13 @@ impl DataDir {
         Ok(DataDir { path: path.into(), _lock: Arc::new(lock) })
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// Makes a directory and its parents, durably.
+/// Durably creates a directory and its parents.
 pub(super) fn create(path: &Path) -> Result<(), StoreError> {
     let missing: Vec<_> = path
         .ancestors()
@@ -71,31 +69,30 @@ pub(super) fn create(path: &Path) -> Result<(), StoreError> {
     missing.into_iter().try_for_each(sync_parent)
 }
 
-/// Makes a new name durable.
 fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     sync(parent.unwrap_or(Path::new(".")))
 }
 
-/// Makes durable which files a directory has.
+/// Makes the directory's entries durable.
 pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
     File::open(directory)
         .and_then(|directory| directory.sync_all())
         .map_err(|e| StoreError::io(directory, "sync", e))
 }
 
-/// Makes `text` the content of `file`, durably; the old content stays until the new one is whole.
+/// Atomically and durably replaces the content of `file`.
 pub(super) fn replace(file: &Path, text: &[u8]) -> Result<(), StoreError> {
-    let fresh = file.with_extension("new");
-    let written = File::create(&fresh).and_then(|mut to| {
+    let temporary = file.with_extension("new");
+    let written = File::create(&temporary).and_then(|mut to| {
         to.write_all(text)?;
         to.sync_all()
     });
-    written.map_err(|e| StoreError::io(&fresh, "write", e))?;
-    rename(&fresh, file)
+    written.map_err(|e| StoreError::io(&temporary, "write", e))?;
+    rename(&temporary, file)
 }
 
-/// Renames a file or directory, durably.
+/// Durably renames a file or directory.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
     fs::rename(from, to).map_err(|e| StoreError::io(to, "write", e))?;
     sync_parent(to)

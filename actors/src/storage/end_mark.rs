@@ -1,17 +1,15 @@
-//! The end mark: how far the store's commits had got, in a small file beside the store.
+//! End mark: the high-water mark of acknowledged commits, in the file `store.end`.
 //!
-//! A journal that lost its end reads like a journal whose last write was torn, and a torn write may be
-//! dropped: nobody was told of it. The end mark tells the two apart. The store writes the number of each
-//! commit into the mark once that commit is durable, and before anybody is told of it. So a store that
-//! ends below its mark has lost something that it acknowledged.
+//! A truncated log looks like a log with a torn last write, which is safe to drop because it was
+//! never acknowledged. The end mark distinguishes the two. The store writes each commit's number to
+//! the mark after the log write and before the acknowledgment. A store that ends below its mark has
+//! therefore lost acknowledged commits.
 //!
-//! The mark is written in place and not synced by the commit: what is written survives the end of the
-//! process. A thread of its own syncs the mark about once a second, for the end of the machine.
+//! The mark is one fixed-length line with the number and its CRC-32. A commit overwrites it without
+//! a sync, which suffices for a process crash. A background thread syncs it about once per second.
 //!
-//! Format: one line of a fixed length, the number and a CRC-32 of it.
-//!
-//! Caveats: after a loss of power the mark may be a second old, so a loss of the commits of that second
-//! is not noticed. A read may show a commit some microseconds before the mark has it.
+//! After a power cut the mark may be a second old, so a loss of that second's commits goes
+//! unnoticed. A read may see a commit a few microseconds before the mark does.
 
 use super::{StoreError, directory};
 use std::{
@@ -28,30 +26,26 @@ use std::{
     time::Duration,
 };
 
-/// The file's name in a node's directory.
 const FILE: &str = "store.end";
-/// Length of the line.
 const LINE_BYTES: usize = 49;
-/// Where the line has the number.
+/// Position of the commit number in the line.
 const NUMBER: Range<usize> = 12..32;
-/// Where the line has the check.
+/// Position of the checksum in the line.
 const CHECK: Range<usize> = 40..48;
-/// The least time between two syncs.
+/// The minimum time between two syncs.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// What was found where the mark should be.
+/// The result of reading the end mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// No file.
     Missing,
-    /// Something that is no mark.
     Damaged,
-    /// The store had got as far as this commit.
+    /// The number of the last acknowledged commit.
     At(u64),
 }
 
 impl Mark {
-    /// Reads the mark of the node's directory `dir`.
+    /// Reads the end mark in the data directory `dir`.
     pub(super) fn read(dir: &Path) -> Result<Mark, StoreError> {
         let path = dir.join(FILE);
         match fs::read(&path) {
@@ -62,48 +56,46 @@ impl Mark {
     }
 }
 
-/// The mark of a store that is open.
+/// The end mark of an open store.
 pub(super) struct EndMark {
     path: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<MarkFile>,
     syncer: Thread,
 }
 
-struct Shared {
+struct MarkFile {
     file: File,
-    /// Something was written since the last sync began.
-    fresh: AtomicBool,
+    /// The mark was written since the last sync began.
+    dirty: AtomicBool,
     closed: AtomicBool,
 }
 
 impl EndMark {
-    /// Puts a new file in the place of the old mark, durably, and keeps it open.
+    /// Durably replaces the old mark, and starts the sync thread.
     pub(super) fn begin(dir: &Path, number: u64) -> Result<EndMark, StoreError> {
         let path = dir.join(FILE);
         directory::replace(&path, &line(number))?;
         let file = OpenOptions::new().write(true).open(&path);
         let file = file.map_err(|e| StoreError::io(&path, "open", e))?;
-        let (fresh, closed) = Default::default();
-        let shared = Arc::new(Shared { file, fresh, closed });
-        let its = shared.clone();
+        let (dirty, closed) = Default::default();
+        let shared = Arc::new(MarkFile { file, dirty, closed });
+        let for_thread = shared.clone();
         let syncer = thread::Builder::new()
             .name("end-mark".to_owned())
-            .spawn(move || its.keep_synced())
+            .spawn(move || for_thread.keep_synced())
             .map_err(|e| StoreError::io(&path, "start a thread for", e))?;
         Ok(EndMark { path, shared, syncer: syncer.thread().clone() })
     }
 
-    /// The store has got as far as this commit.
     pub(super) fn set(&self, number: u64) -> Result<(), StoreError> {
         let written = self.shared.file.write_all_at(&line(number), 0);
         written.map_err(|e| StoreError::io(&self.path, "write", e))?;
-        if !self.shared.fresh.swap(true, Ordering::SeqCst) {
+        if !self.shared.dirty.swap(true, Ordering::SeqCst) {
             self.syncer.unpark();
         }
         Ok(())
     }
 
-    /// Makes the mark as durable as the store is.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.shared.file.sync_data().map_err(|e| StoreError::io(&self.path, "sync", e))
     }
@@ -116,13 +108,13 @@ impl Drop for EndMark {
     }
 }
 
-impl Shared {
+impl MarkFile {
     fn keep_synced(&self) {
         while !self.closed.load(Ordering::SeqCst) {
-            if self.fresh.swap(false, Ordering::SeqCst) {
-                // The mark only lags behind then, as if the sync were still to come.
+            if self.dirty.swap(false, Ordering::SeqCst) {
+                // Not fatal: the mark only lags behind, as it does between syncs.
                 if let Err(error) = self.file.sync_data() {
-                    log::warn!("the end mark of the store could not be synced: {error}");
+                    log::warn!("cannot sync store.end: {error}");
                 }
                 thread::sleep(SYNC_EVERY);
             } else {
@@ -132,8 +124,8 @@ impl Shared {
     }
 }
 
-/// Always of the same length, so that a new line covers the old one. By hand, because every commit writes one:
-/// `format!` took as long as all else that a commit does for one row.
+/// Formats the mark. The length is fixed, so that each line overwrites the previous one. This
+/// avoids `format!`, which costs as much as the rest of a single-row commit.
 fn line(number: u64) -> [u8; LINE_BYTES] {
     let mut line = *b"last commit 00000000000000000000, check 00000000\n";
     let digits = line.get_mut(NUMBER).unwrap_or_default();
@@ -143,7 +135,7 @@ fn line(number: u64) -> [u8; LINE_BYTES] {
     line
 }
 
-/// Writes the number over `digits`, from the last on.
+/// Writes `number` into `digits`, right-aligned and zero-padded.
 fn fill(digits: &mut [u8], mut number: u64, base: u64) {
     for digit in digits.iter_mut().rev() {
         *digit = *b"0123456789abcdef".get((number % base) as usize).unwrap_or(&b'0');
@@ -161,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_says_the_last_number_that_was_set() {
+    fn the_mark_holds_the_last_number_set() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Mark::read(dir.path()).unwrap(), Mark::Missing);
         let mark = EndMark::begin(dir.path(), 7).unwrap();

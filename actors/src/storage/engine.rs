@@ -1,20 +1,20 @@
-//! The engine: rows of bytes on disk, in order. It is fjall, a log-structured engine.
+//! Storage engine: a wrapper around fjall, an LSM tree.
 //!
-//! The [commit log](super::commit_log) has made the rows durable before they come here. The engine takes them in large
-//! sorted batches, keeps more of them than memory holds, and merges its files beside the node's work.
+//! Rows are already durable in the [commit log](super::commit_log) when they arrive here, in large
+//! sorted batches. fjall has its own write-ahead log (the *journals*), memtable and table files,
+//! and compacts in the background.
 //!
-//! There is one keyspace, because an idle one would keep journals for ever. There are two worker threads, because with
-//! one, flushes starve behind compactions.
+//! There is only one keyspace, because an idle keyspace would pin journals forever.
 //!
-//! Two of the engine's habits are guarded against. It syncs nothing unless asked: every batch asks. And where a journal
-//! breaks, it drops the rest without an error: [`super::journal`] looks for batches that are missing first.
+//! Two fjall behaviors need care. It syncs only on request, so every batch requests a sync. It also
+//! silently drops everything after a damaged journal entry, so [`super::journal`] checks the
+//! journals first.
 
 use super::{
     StoreError,
     commit_log::LogStart,
-    directory, journal, manifest,
-    memtable::RowTable,
-    renew,
+    directory, journal, journal_rewrite, manifest,
+    memtable::Memtable,
     row::{self, Damage, LAST_COMMIT},
 };
 use crate::common::open_files;
@@ -33,72 +33,72 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The one keyspace.
 const KEYSPACE: &str = "rows";
-/// Threads that flush and compact; with one, flushes starve: 1.5 GB of memory were measured.
+/// Threads for flushes and compactions. With only one, flushes starve behind compactions, and
+/// memory was measured to reach 1.5 GB.
 const WORKER_THREADS: usize = 2;
-/// Memory for new rows before they are flushed to a segment, bytes.
+/// Size at which fjall flushes its own memtable to a table file.
 const MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
-/// Memory for blocks read from segments, bytes.
+/// Size of the block cache.
 const CACHE_BYTES: u64 = 32 * 1024 * 1024;
-/// Journals kept before flushes are forced, bytes: bounds the time of a restart.
+/// Total journal size that forces a flush. Limits the recovery time.
 const JOURNAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
-/// How often it is looked whether the engine rests.
-const REST_LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Looks in a row at which it does: a merge begins a moment after the flush before it.
-const REST_LOOKS: u32 = 10;
-/// Looks after which it is left alone: there is much to write, and that gives disk back, too.
-const REST_LOOKS_MAX: u32 = 1_500;
-/// A start repeats failed background work at once, so a permanent failure shows within this time.
+/// Poll interval while waiting for the engine to become idle.
+const IDLE_POLL_EVERY: Duration = Duration::from_millis(20);
+/// Consecutive idle polls required, because a compaction starts shortly after a flush.
+const IDLE_POLLS: u32 = 10;
+/// Polls before giving up. An engine that stays busy compacts, and so frees space, anyway.
+const IDLE_POLLS_MAX: u32 = 1_500;
+/// A start immediately repeats failed background work, so a permanent failure shows within this
+/// time.
 const PROBATION: Duration = Duration::from_secs(60);
-/// Row key of the mark that a new store is complete; its value is a number, the layout's version.
+/// Row key of the layout version. The row also shows that the store was created completely.
 const LAYOUT: &[u8] = b"\x00layout";
-/// Which tables and row keys there are.
+/// Version of the set of tables and row keys.
 const LAYOUT_VERSION: u64 = 1;
 
-/// Rows on disk.
 pub(super) struct Engine {
-    // Dropped in this order: the keyspace is part of the database.
+    // Dropped before the database that contains it.
     rows: Keyspace,
     database: Database,
     path: PathBuf,
-    held: AtomicU64,
-    /// Held by whoever writes, so that the numbers in the journals follow each other.
-    taking: Mutex<()>,
-    /// What [`Engine::weigh`] found last.
-    weight: AtomicU64,
+    checkpoint: AtomicU64,
+    /// Serializes batches, so that the commit numbers in the journals form a chain.
+    write_lock: Mutex<()>,
+    /// The last result of [`Engine::measure_size`].
+    size_on_disk: AtomicU64,
     opened: Instant,
 }
 
 impl Engine {
-    /// Opens the engine's directory `path`, or makes one where there is none.
+    /// Opens or creates the engine's directory. Creation uses a temporary directory and a rename,
+    /// so a crash cannot leave a partial store.
     ///
-    /// A new one is made beside and renamed into place: what exists is complete, wherever the process was killed.
-    ///
-    /// `log` describes the commit log, if there is one. The engine then need not have its last batch, which a loss of
-    /// power may have torn anywhere.
+    /// `log` describes the commit log, if there is one. The engine may then lack its last batch,
+    /// which a power cut may have torn anywhere.
     pub(super) fn open(path: &Path, log: Option<LogStart>) -> Result<Engine, StoreError> {
         if !path.try_exists().map_err(|e| StoreError::io(path, "open", e))? {
             Engine::create(path)?;
         }
-        let walk = check_journals(path, log.is_some())?;
+        let scan = check_journals(path, log.is_some())?;
         manifest::check(path)?;
         let mut engine = Engine::open_database(path)?;
         match engine.number(LAYOUT)? {
             LAYOUT_VERSION => {
-                engine.check_segments(walk.first())?;
-                *engine.held.get_mut() = engine.number_of(engine.get(LAST_COMMIT)?)?;
+                engine.check_table_files(scan.first())?;
+                *engine.checkpoint.get_mut() = engine.number_of(engine.get(LAST_COMMIT)?)?;
                 if !log.is_some_and(|log| log.from_zero) {
-                    engine.repair_zeroed_number(&walk)?;
+                    engine.repair_zeroed_number(&scan)?;
                 }
-                let held = engine.held();
-                if let Some(log) = log.filter(|log| held < log.held) {
-                    let what = format!("commits {} to {} are gone", held + 1, log.held);
+                let checkpoint = engine.checkpoint();
+                if let Some(log) = log.filter(|log| checkpoint < log.checkpoint) {
+                    let what =
+                        format!("commits {} to {} are missing", checkpoint + 1, log.checkpoint);
                     return Err(StoreError::corrupt(path, what));
                 }
                 Ok(engine)
             }
-            0 => Err(StoreError::corrupt(path, "the layout mark is missing")),
+            0 => Err(StoreError::corrupt(path, "the layout version is missing")),
             other => {
                 let format = u32::try_from(other).unwrap_or(u32::MAX);
                 Err(StoreError::TooNew { path: path.into(), format })
@@ -106,23 +106,23 @@ impl Engine {
         }
     }
 
-    /// Opens a damaged engine with the batches that can be read. Cuts each journal off at its first
-    /// damage, so `path` must be a copy. Also returns the number of places where batches are missing.
+    /// Opens a damaged engine with its readable batches. Truncates each journal at its first
+    /// damage, so `path` must be a copy. Also returns the number of gaps.
     pub(super) fn open_damaged(path: &Path) -> Result<(Engine, u64), StoreError> {
-        let (mut walk, mut gaps) = (journal::Walk::default(), 0);
+        let (mut scan, mut gaps) = (journal::JournalScan::default(), 0);
         for file in journals(path)? {
             let failed = |e| StoreError::io(&file, "read", e);
-            if walk.read(&file, false).map_err(failed)?.is_some() {
+            if scan.read(&file, false).map_err(failed)?.is_some() {
                 gaps += 1;
-                journal::Walk::default().read(&file, true).map_err(failed)?;
+                journal::JournalScan::default().read(&file, true).map_err(failed)?;
             }
         }
         manifest::check(path)?;
         let mut engine = Engine::open_database(path)?;
         // With 0 the whole log is replayed, which is harmless.
-        let held = engine.get(LAST_COMMIT).and_then(|row| engine.number_of(row));
-        *engine.held.get_mut() = held.unwrap_or(0);
-        gaps += u64::from(engine.check_segments(walk.first()).is_err());
+        let checkpoint = engine.get(LAST_COMMIT).and_then(|row| engine.number_of(row));
+        *engine.checkpoint.get_mut() = checkpoint.unwrap_or(0);
+        gaps += u64::from(engine.check_table_files(scan.first()).is_err());
         Ok((engine, gaps))
     }
 
@@ -132,29 +132,29 @@ impl Engine {
     /// damaged.
     ///
     /// A log that continues from commit 0 needs no repair: that release has opened the store since.
-    fn repair_zeroed_number(&self, walk: &journal::Walk) -> Result<(), StoreError> {
-        let Some(number) = walk.zeroed().filter(|_| self.held() == 0) else { return Ok(()) };
+    fn repair_zeroed_number(&self, scan: &journal::JournalScan) -> Result<(), StoreError> {
+        let Some(number) = scan.zeroed().filter(|_| self.checkpoint() == 0) else { return Ok(()) };
         log::info!(
-            "{}: an older release reset the commit number to 0; it is {number} again",
+            "{}: an older release reset the commit number to 0; restoring it to {number}",
             self.path.display()
         );
-        self.advance(&RowTable::default(), number)
+        self.advance(&Memtable::default(), number)
     }
 
     fn create(path: &Path) -> Result<(), StoreError> {
-        let fresh = path.with_extension("new");
-        match fs::remove_dir_all(&fresh) {
+        let temporary = path.with_extension("new");
+        match fs::remove_dir_all(&temporary) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(StoreError::io(&fresh, "remove", e));
+                return Err(StoreError::io(&temporary, "remove", e));
             }
             _ => {}
         }
-        let engine = Engine::open_database(&fresh)?;
+        let engine = Engine::open_database(&temporary)?;
         let mut batch = engine.database.batch().durability(Some(PersistMode::SyncAll));
         batch.insert(&engine.rows, LAYOUT, row::encode_number(LAYOUT, LAYOUT_VERSION));
         batch.commit().map_err(|e| engine.error("write", e))?;
         drop(engine);
-        directory::rename(&fresh, path)
+        directory::rename(&temporary, path)
     }
 
     fn open_database(path: &Path) -> Result<Engine, StoreError> {
@@ -168,39 +168,38 @@ impl Engine {
         let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES);
         let rows =
             database.keyspace(KEYSPACE, options).map_err(|e| engine_error(path, "open", e))?;
-        let (held, taking, weight) = Default::default();
+        let (checkpoint, write_lock, size_on_disk) = Default::default();
         Ok(Engine {
             rows,
             database,
             path: path.into(),
-            held,
-            taking,
-            weight,
+            checkpoint,
+            write_lock,
+            size_on_disk,
             opened: Instant::now(),
         })
     }
 
     fn error(&self, doing: &'static str, error: fjall::Error) -> StoreError {
         if matches!(error, fjall::Error::Poisoned)
-            && is_worth_a_restart(self.opened.elapsed(), &self.disk_figures())
+            && should_restart(self.opened.elapsed(), &self.disk_figures())
         {
             return StoreError::Background { path: self.path.clone() };
         }
         engine_error(&self.path, doing, error)
     }
 
-    /// The error of whatever comes after a failure.
+    /// The error for any operation after a failure.
     pub(super) fn failed(&self) -> StoreError {
         StoreError::Failed { path: self.path.clone() }
     }
 
-    /// What is wrong with a row.
+    /// The error for a damaged row.
     pub(super) fn damage(&self, row_key: &[u8], damage: Damage) -> StoreError {
         let shown = row_key.get(..40).unwrap_or(row_key);
         StoreError::corrupt(&self.path, format!("row {}: {damage}", shown.escape_ascii()))
     }
 
-    /// The value of a row.
     pub(super) fn get(&self, row_key: &[u8]) -> Result<Option<UserValue>, StoreError> {
         self.rows.get(row_key).map_err(|e| self.error("read", e))
     }
@@ -211,35 +210,35 @@ impl Engine {
         Ok(number.unwrap_or_default())
     }
 
-    /// The number in a row of the last commit; zero where there is none.
+    /// Decodes the value of the [`LAST_COMMIT`] row. Returns 0 if there is none.
     fn number_of(&self, value: Option<UserValue>) -> Result<u64, StoreError> {
         let numbers = value.map(|value| row::decode_commit(&value)).transpose();
         let numbers = numbers.map_err(|damage| self.damage(LAST_COMMIT, damage))?;
         Ok(numbers.map_or(0, |(number, _)| number))
     }
 
-    /// The last commit whose rows are here, with those of all commits before it.
-    pub(super) fn held(&self) -> u64 {
-        self.held.load(Ordering::SeqCst)
+    /// The engine durably has all commits up to this number.
+    pub(super) fn checkpoint(&self) -> u64 {
+        self.checkpoint.load(Ordering::SeqCst)
     }
 
-    /// Takes the rows of a table, all of them or none, durably. It has then all commits up to the table's last one.
-    pub(super) fn take(&self, table: &RowTable) -> Result<(), StoreError> {
-        self.advance(table, table.last)
+    /// Writes a memtable atomically and durably, and advances the checkpoint to its last commit.
+    pub(super) fn flush(&self, memtable: &Memtable) -> Result<(), StoreError> {
+        self.advance(memtable, memtable.last)
     }
 
-    /// Writes the rows, and raises the commit number to `number`. The number never falls: an empty
-    /// memtable has no last commit.
-    fn advance(&self, table: &RowTable, number: u64) -> Result<(), StoreError> {
-        let _taking = self.taking.lock();
-        let number = number.max(self.held());
-        self.write(table, number)?;
-        self.held.store(number, Ordering::SeqCst);
+    /// Writes the rows, and raises the checkpoint to `number`. The checkpoint never falls, although
+    /// an empty memtable's last commit is 0.
+    fn advance(&self, memtable: &Memtable, number: u64) -> Result<(), StoreError> {
+        let _guard = self.write_lock.lock();
+        let number = number.max(self.checkpoint());
+        self.write(memtable, number)?;
+        self.checkpoint.store(number, Ordering::SeqCst);
         Ok(())
     }
 
-    fn write(&self, table: &RowTable, number: u64) -> Result<(), StoreError> {
-        let rows = table.sorted();
+    fn write(&self, memtable: &Memtable, number: u64) -> Result<(), StoreError> {
+        let rows = memtable.sorted();
         let batch = OwnedWriteBatch::with_capacity(self.database.clone(), rows.len() + 1);
         let mut batch = batch.durability(Some(PersistMode::SyncData));
         for row in rows {
@@ -248,27 +247,26 @@ impl Engine {
                 None => batch.remove(&self.rows, row.key()),
             }
         }
-        batch.insert(&self.rows, LAST_COMMIT, row::encode_commit(number, self.held()));
+        batch.insert(&self.rows, LAST_COMMIT, row::encode_commit(number, self.checkpoint()));
         batch.commit().map_err(|e| self.error("write", e))
     }
 
-    /// Makes durable what an earlier release wrote without.
+    /// Syncs the journal, which an older release may have left unsynced.
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.database.persist(PersistMode::SyncData).map_err(|e| self.error("write", e))
     }
 
-    /// Fails if a background flush or compaction has failed. The engine says so only when it is
-    /// asked to write, and this write is empty. Waits like [`Engine::weigh`].
+    /// Fails if a background flush or compaction has failed. fjall reports that only to a write, so
+    /// this makes an empty one. Blocks like [`Engine::measure_size`].
     pub(super) fn check(&self) -> Result<(), StoreError> {
         self.database.persist(PersistMode::Buffer).map_err(|e| self.error("write", e))
     }
 
-    /// All rows as they are now.
     pub(super) fn snapshot(&self) -> Snapshot {
         self.database.snapshot()
     }
 
-    /// The rows of a snapshot from the first key on, before the end, in order.
+    /// Iterates over a snapshot's rows in `first..end`.
     pub(super) fn range(
         &self,
         snapshot: &Snapshot,
@@ -278,61 +276,61 @@ impl Engine {
         rows.map(|row| row.into_inner().map_err(|e| self.error("read", e)))
     }
 
-    /// Whether the segments go as far as the journals begin: else a journal is gone whose commits were in
-    /// no segment yet.
-    fn check_segments(&self, first: Option<journal::First>) -> Result<(), StoreError> {
+    /// Checks that the table files reach the first commit in the journals. Otherwise a journal with
+    /// unflushed commits is missing.
+    fn check_table_files(&self, first: Option<journal::FirstBatch>) -> Result<(), StoreError> {
         let Some(first) = first else { return Ok(()) };
         let tree = &self.rows.tree;
         let flushed = tree.get_highest_persisted_seqno().map_or(0, |newest| newest + 1);
         let row = tree.get(LAST_COMMIT, flushed.max(first.sequence));
         let row = row.map_err(|e| self.error("read", e.into()))?;
-        // A stored 0 says nothing (see `repair_zeroed_number`), but flushes are in order.
+        // A stored 0 proves nothing (see `repair_zeroed_number`), but flushes are in order.
         let overlaps = row.is_some() && flushed > first.sequence;
         let number = self.number_of(row)?;
         if number >= first.before || number == 0 && overlaps {
             return Ok(());
         }
-        let what = format!("a journal is gone, with commits {} to {}", number + 1, first.before);
+        let what =
+            format!("the journal with commits {} to {} is missing", number + 1, first.before);
         Err(StoreError::corrupt(&self.path, what))
     }
 
-    /// Has the engine remove the files that it needs no more, and merges all rows where that gives much back. The engine's
-    /// own merges keep what they have merged until the next flush: a merge beside them would need room three times.
-    pub(super) fn merge(&self) -> Result<(), StoreError> {
+    /// Removes obsolete files, then runs a major compaction if that frees enough space. fjall keeps
+    /// the inputs of its own compactions until the next flush, so without the first step the data
+    /// could need three times its size.
+    pub(super) fn compact(&self) -> Result<(), StoreError> {
         for _ in 0..2 {
-            self.let_go()?;
-            if !self.comes_to_rest() {
+            self.delete_obsolete_files()?;
+            if !self.wait_until_idle() {
                 return Ok(());
             }
         }
-        let figures = self.disk_figures();
-        let deleted = figures.files.saturating_sub(self.row_bytes()?);
-        if figures.is_merge_worth(Headroom::Low, deleted) && figures.bears_merge(deleted) {
-            self.rows.major_compact().map_err(|e| self.error("merge", e))?;
-            self.let_go()?;
-            let (before, after) = (figures.files >> 20, self.rows.disk_space() >> 20);
-            log::info!(
-                "deleted data is given back to the disk: the rows took {before} MiB, now {after} MiB"
-            );
+        let stats = self.disk_figures();
+        let deleted = stats.files.saturating_sub(self.row_bytes()?);
+        if stats.is_merge_worth(Headroom::Low, deleted) && stats.bears_merge(deleted) {
+            self.rows.major_compact().map_err(|e| self.error("compact", e))?;
+            self.delete_obsolete_files()?;
+            let (before, after) = (stats.files >> 20, self.rows.disk_space() >> 20);
+            log::info!("compaction reduced the store from {before} MiB to {after} MiB");
         }
         Ok(())
     }
 
-    /// Waits until the engine neither flushes nor merges; whether that came.
-    fn comes_to_rest(&self) -> bool {
-        let mut quiet = 0;
-        for _ in 0..REST_LOOKS_MAX {
-            thread::sleep(REST_LOOK_EVERY);
+    /// Waits until no flush or compaction runs. Returns false on a timeout.
+    fn wait_until_idle(&self) -> bool {
+        let mut idle_polls = 0;
+        for _ in 0..IDLE_POLLS_MAX {
+            thread::sleep(IDLE_POLL_EVERY);
             let busy = self.database.active_compactions() + self.database.outstanding_flushes();
-            quiet = if busy == 0 { quiet + 1 } else { 0 };
-            if quiet == REST_LOOKS {
+            idle_polls = if busy == 0 { idle_polls + 1 } else { 0 };
+            if idle_polls == IDLE_POLLS {
                 return true;
             }
         }
         false
     }
 
-    /// Bytes of all rows, as a merge would leave them.
+    /// Size of all live rows, which is what a major compaction would leave.
     fn row_bytes(&self) -> Result<u64, StoreError> {
         let mut bytes = 0;
         for entry in self.database.snapshot().iter(&self.rows) {
@@ -342,25 +340,26 @@ impl Engine {
         Ok(bytes)
     }
 
-    /// The engine removes files that were merged only with the next flush, and flushes only what there is.
-    pub(super) fn let_go(&self) -> Result<(), StoreError> {
-        self.take(&RowTable::default())?;
+    /// Makes fjall delete obsolete table files. It does so only during a flush, and flushes only a
+    /// non-empty memtable, so this first rewrites the checkpoint row.
+    pub(super) fn delete_obsolete_files(&self) -> Result<(), StoreError> {
+        self.flush(&Memtable::default())?;
         self.rows.rotate_memtable_and_wait().map_err(|e| self.error("flush", e))
     }
 
-    /// Finds out how much of the disk it takes. Waits while fjall writes or syncs its journal, so no commit calls this.
-    pub(super) fn weigh(&self) {
-        self.weight.store(self.database.disk_space().unwrap_or(0), Ordering::Relaxed);
+    /// Measures the size on disk. Blocks while fjall writes or syncs its journal, so commits must
+    /// not call this.
+    pub(super) fn measure_size(&self) {
+        self.size_on_disk.store(self.database.disk_space().unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Bytes of the disk that it took when it was last weighed.
+    /// The size on disk at the last measurement.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.weight.load(Ordering::Relaxed)
+        self.size_on_disk.load(Ordering::Relaxed)
     }
 
-    /// How full the disk is.
     pub(super) fn disk_figures(&self) -> DiskFigures {
-        // A directory that is gone is found out by whoever writes there.
+        // If the directory is gone, the next write reports that.
         let Ok(disk) = statvfs(&self.path) else { return DiskFigures::default() };
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
         let (size, free) = (bytes(disk.blocks()), bytes(disk.blocks_available()));
@@ -384,52 +383,54 @@ impl Engine {
 
     /// Writes the commit number 0, as older releases did for an empty memtable.
     pub(super) fn zero_number(&self) {
-        self.write(&RowTable::default(), 0).unwrap();
-        self.held.store(0, Ordering::SeqCst);
+        self.write(&Memtable::default(), 0).unwrap();
+        self.checkpoint.store(0, Ordering::SeqCst);
     }
 }
 
-/// Whether a full disk may have caused a background failure, of which the engine gives no cause. The
-/// disk may have been full for a moment only, so an engine that has worked for a while gets a restart.
-pub(super) fn is_worth_a_restart(age: Duration, disk: &DiskFigures) -> bool {
+/// Whether a full disk may have caused a background failure; fjall does not report the cause. The
+/// disk may have been full only briefly, so an engine that has run for a while always gets a
+/// restart.
+pub(super) fn should_restart(age: Duration, disk: &DiskFigures) -> bool {
     age >= PROBATION || Headroom::Ample.after(disk).is_short()
 }
 
 /// The engine's journals, oldest first.
 fn journals(path: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    let journals = renew::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
-    // Without one the engine begins to count anew, and no longer sees what it has.
+    let journals =
+        journal_rewrite::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
+    // Without a journal fjall restarts its sequence numbers, and no longer sees its rows.
     if journals.is_empty() {
-        return Err(StoreError::corrupt(path, "its journal is gone"));
+        return Err(StoreError::corrupt(path, "the journal is missing"));
     }
     Ok(journals)
 }
 
-/// Looks for commits that the engine would drop without a word.
-fn check_journals(path: &Path, logged: bool) -> Result<journal::Walk, StoreError> {
+/// Checks for commits that fjall would silently drop.
+fn check_journals(path: &Path, logged: bool) -> Result<journal::JournalScan, StoreError> {
     let journals = journals(path)?;
-    let mut walk = journal::Walk::default();
+    let mut scan = journal::JournalScan::default();
     let last = journals.last().cloned().filter(|_| logged);
     for file in journals {
         let may_break = last.as_ref() == Some(&file);
-        let missing = walk.read(&file, may_break).map_err(|e| StoreError::io(&file, "read", e))?;
+        let missing = scan.read(&file, may_break).map_err(|e| StoreError::io(&file, "read", e))?;
         if let Some(what) = missing {
             return Err(StoreError::corrupt(&file, what));
         }
     }
-    Ok(walk)
+    Ok(scan)
 }
 
-/// Tells damage from a disk that refuses and from the engine's own refusals.
+/// Classifies a fjall error as corruption, an I/O error, or another engine error.
 fn engine_error(path: &Path, doing: &'static str, error: fjall::Error) -> StoreError {
     let reason = format!("{error:?}");
     match error {
         fjall::Error::Io(e) | fjall::Error::Storage(LsmError::Io(e)) => match e.kind() {
-            // Files end early or are missing: something took them. Where the file that makes a store
-            // of a directory is, the engine tries to make one, and finds the others there.
+            // Truncated or missing files. `AlreadyExists` means that the version file is missing:
+            // fjall then tries to create a database, and finds the other files.
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::InvalidData
-            // A place or a length that no file has.
+            // An impossible offset or length.
             | io::ErrorKind::InvalidInput
             | io::ErrorKind::NotFound
             | io::ErrorKind::AlreadyExists
@@ -445,7 +446,7 @@ fn engine_error(path: &Path, doing: &'static str, error: fjall::Error) -> StoreE
         | fjall::Error::Unrecoverable => StoreError::corrupt(path, reason),
         fjall::Error::Locked => StoreError::InUse { path: path.into(), by: None },
         fjall::Error::Poisoned => StoreError::Failed { path: path.into() },
-        // The engine's list of errors may grow.
+        // fjall's error type is non-exhaustive.
         _ => StoreError::Engine { path: path.into(), reason },
     }
 }

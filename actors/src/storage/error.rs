@@ -1,4 +1,4 @@
-//! What can go wrong with a node's directory, each with the path and the mend.
+//! Storage errors. Each message names the path and the remedy.
 
 use crate::settings::KEY_BYTES_MAX;
 use std::{
@@ -6,102 +6,70 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What a start needs of the disk beside copies of journals: the identity, the engine's first files.
+/// Free space that a start needs for the identity and the engine's first files, not counting
+/// journal copies.
 pub const START_BYTES: u64 = 16 << 20;
 
-/// An error of the store or of the node's directory. `Display` says what to do.
+/// An error of the store or the data directory.
 #[derive(Debug)]
 pub enum StoreError {
-    /// Another process has the directory.
+    /// Another process has locked the directory.
     InUse {
-        /// The directory.
         path: PathBuf,
-        /// The process, where its lock file tells.
+        /// The process id from the lock file, if readable.
         by: Option<u32>,
     },
     /// The directory belongs to another node, cluster or strategy.
     Foreign {
         /// The identity file.
         path: PathBuf,
-        /// What differs.
+        /// The name of the setting that differs.
         what: &'static str,
-        /// As the directory has it.
+        /// Its value in the directory.
         found: String,
-        /// As the configuration has it.
+        /// Its value in the configuration.
         expected: String,
     },
-    /// There are records, but nothing says whose.
-    Unclaimed {
-        /// The directory.
-        path: PathBuf,
-    },
+    /// The directory has records but no identity file.
+    Unclaimed { path: PathBuf },
     /// Written by a newer release.
-    TooNew {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        format: u32,
-    },
-    /// Bytes that were once written as something else.
-    Corrupt {
-        /// The file or directory.
-        path: PathBuf,
-        /// What was found.
-        what: String,
-    },
-    /// The operating system refused.
+    TooNew { path: PathBuf, format: u32 },
+    /// Stored data is damaged or missing.
+    Corrupt { path: PathBuf, what: String },
     Io {
-        /// The file or directory.
         path: PathBuf,
-        /// What was tried: "write", "open".
+        /// The failed operation, such as "write" or "open".
         doing: &'static str,
-        /// Its reason.
         source: io::Error,
     },
-    /// A journal cannot be written anew, which a start after an end that was not orderly needs.
+    /// The disk is too full for recovery after an unclean shutdown.
     NoRoom {
-        /// The journal.
+        /// The journal or commit log that must be rewritten.
         path: PathBuf,
-        /// What its copy takes of the disk, bytes.
+        /// The space that this needs.
         bytes: u64,
     },
-    /// The engine refused, and it is neither damage nor the operating system.
-    Engine {
-        /// The store's directory.
-        path: PathBuf,
-        /// The engine's words.
-        reason: String,
-    },
-    /// An earlier commit failed; what the disk holds is not known until the next start.
-    Failed {
-        /// The store's directory.
-        path: PathBuf,
-    },
+    /// An engine error that is neither corruption nor an I/O error.
+    Engine { path: PathBuf, reason: String },
+    /// An earlier commit failed. The state of the disk is unknown until the next start.
+    Failed { path: PathBuf },
     /// A background flush or compaction of the engine failed, possibly on a full disk; the engine
     /// only logs the cause. A restart repeats the work.
-    Background {
-        /// The store's directory.
-        path: PathBuf,
-    },
-    /// A key that cannot be stored.
-    KeySize {
-        /// Its length.
-        bytes: usize,
-    },
+    Background { path: PathBuf },
+    /// The key is empty or too long.
+    KeySize { bytes: usize },
 }
 
 impl StoreError {
-    /// An error of the operating system at `path`.
     pub(super) fn io(path: &Path, doing: &'static str, source: io::Error) -> StoreError {
         StoreError::Io { path: path.into(), doing, source }
     }
 
-    /// Damage at `path`.
     pub(super) fn corrupt(path: &Path, what: impl Into<String>) -> StoreError {
         StoreError::Corrupt { path: path.into(), what: what.into() }
     }
 
-    /// The same error, for a second receiver. None unless its kind decides how the node ends.
+    /// Clones the error if its kind decides how the node stops.
     pub(super) fn duplicate(&self) -> Option<StoreError> {
         Some(match self {
             StoreError::Io { path, doing, source } => {
@@ -113,7 +81,7 @@ impl StoreError {
         })
     }
 
-    /// What is wrong, without the mend: for damage that is seen to.
+    /// The message without the remedy, for damage that the node handles automatically.
     #[must_use]
     pub fn finding(&self) -> String {
         match self {
@@ -122,7 +90,7 @@ impl StoreError {
         }
     }
 
-    /// Bytes that must be free before it is worth trying again; none where a full disk is not the cause.
+    /// Free bytes needed before a retry, or `None` if a full disk is not the cause.
     #[must_use]
     pub fn room_needed(&self) -> Option<u64> {
         match self {
@@ -136,7 +104,7 @@ impl StoreError {
         }
     }
 
-    /// Whether stored bytes are damaged: the node can no longer prove what it acknowledged.
+    /// Whether stored data is damaged, so that acknowledged writes may be lost.
     #[must_use]
     pub fn is_corrupt(&self) -> bool {
         matches!(self, StoreError::Corrupt { .. })
@@ -156,18 +124,19 @@ impl fmt::Display for StoreError {
             StoreError::Foreign { path, what, found, expected } => write!(
                 f,
                 "{} was written under {what} {found}, but the configuration says {expected}: \
-                 correct the configuration, or choose an empty --data-dir to start without that data",
+                 correct the configuration, or choose an empty --data-dir to start without \
+                 that data",
                 path.display()
             ),
             StoreError::Unclaimed { path } => write!(
                 f,
-                "{} holds records but no identity.toml: bring that file back, or move the \
-                 directory away and start empty; the node then copies its records from its peers",
+                "{} holds records but no identity.toml: restore that file, or move the directory \
+                 away and start empty; the node then copies its records from its peers",
                 path.display()
             ),
             StoreError::TooNew { path, format } => write!(
                 f,
-                "{} has format {format}, which this release does not know: use the release that \
+                "{} has format {format}, which this release cannot read: use the release that \
                  wrote it, or a newer one",
                 path.display()
             ),
@@ -179,34 +148,34 @@ impl fmt::Display for StoreError {
             ),
             StoreError::Io { path, doing, source } => write!(
                 f,
-                "cannot {doing} {}: {source}; see that the disk is healthy, not full, and that \
-                 this user may write there",
+                "cannot {doing} {}: {source}; check that the disk is healthy and not full, and \
+                 that this user has write permission",
                 path.display()
             ),
             StoreError::NoRoom { path, bytes } => write!(
                 f,
-                "the disk is too full to start: this node did not stop in order, so {} is written anew \
-                 first, which takes {} MiB for a moment; free as much and start the node again",
+                "the disk is too full to start: recovery after an unclean shutdown must rewrite \
+                 {}, which temporarily needs {} MiB; free that much space and restart the node",
                 path.display(),
                 bytes.div_ceil(1024 * 1024)
             ),
             StoreError::Engine { path, reason } => {
-                write!(f, "the engine refuses {}: {reason}; see the log", path.display())
+                write!(f, "storage engine error in {}: {reason}; see the log", path.display())
             }
             StoreError::Failed { path } => write!(
                 f,
-                "an earlier write to {} failed, so nothing more is accepted: see that the disk is \
-                 healthy and not full, then start the node again",
+                "an earlier write to {} failed, so the store refuses writes: check that the disk \
+                 is healthy and not full, then restart the node",
                 path.display()
             ),
             StoreError::Background { path } => write!(
                 f,
-                "a flush or compaction in {} failed, and the log has the cause: see that the disk is \
-                 healthy and not full",
+                "a flush or compaction in {} failed; the log shows the cause: check that the disk \
+                 is healthy and not full",
                 path.display()
             ),
             StoreError::KeySize { bytes } => {
-                write!(f, "a key must have 1 to {KEY_BYTES_MAX} bytes, this one has {bytes}")
+                write!(f, "a key must have 1 to {KEY_BYTES_MAX} bytes, but this one has {bytes}")
             }
         }
     }

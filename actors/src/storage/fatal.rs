@@ -1,99 +1,105 @@
-//! What ends a node from inside: a disk that fails, a store that is damaged, a directory that is an older copy. Nothing
-//! is acknowledged after it.
+//! Fatal errors: a node stops itself after a disk failure, a damaged store, or a rollback of its
+//! data directory. It acknowledges nothing afterward.
 
 use crate::storage::{Identity, StoreError};
 use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
-/// Why a node ended itself.
+/// Why a node stopped itself.
 #[derive(Clone, Debug)]
 pub(crate) struct End {
     pub(crate) why: String,
-    /// Whether a new start mends it.
+    /// Whether a restart can fix the problem.
     pub(crate) again: bool,
 }
 
-/// Ends the node; cheap to clone, for any thread.
+/// A cloneable handle that stops the node from any thread.
 #[derive(Clone)]
 pub struct Fatal {
-    tell: Arc<watch::Sender<Option<End>>>,
+    sender: Arc<watch::Sender<Option<End>>>,
     identity: Arc<Mutex<Identity>>,
 }
 
 impl Fatal {
     pub(crate) fn new(identity: Arc<Mutex<Identity>>) -> (Fatal, watch::Receiver<Option<End>>) {
-        let (tell, told) = watch::channel(None);
-        (Fatal { tell: Arc::new(tell), identity }, told)
+        let (sender, receiver) = watch::channel(None);
+        (Fatal { sender: Arc::new(sender), identity }, receiver)
     }
 
-    /// The store failed. Where its bytes are damaged, the next start knows: the node sets the store
-    /// aside and learns. After a full disk the node starts again.
+    /// Stops the node after a store error. Corruption is recorded, so that the next start sets the
+    /// store aside and becomes a learner. After a full disk the node restarts.
     pub fn store(&self, error: &StoreError) {
         if error.room_needed().is_some() {
-            log::error!("{error}; this node stops, and starts again when the disk has space");
+            log::error!("{error}; this node stops, and restarts when the disk has space");
             return self.end(End { why: error.to_string(), again: true });
         }
         if error.is_corrupt() {
             let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
             if let Err(unmarked) = identity.mark_damaged(&error.finding()) {
-                log::error!("the damage could not be noted: {unmarked}");
+                log::error!("cannot record the damage in identity.toml: {unmarked}");
             }
         }
         self.tell(&error.to_string());
     }
 
-    /// The node's directory is an older copy, as `peer` says. The next start copies what is forgotten before it votes.
+    /// Restarts the node as a learner, because `peer` has shown that its data directory is an older
+    /// copy.
     pub fn fall_behind(&self, peer: NodeId, past: Past) {
         let why = format!(
-            "this data directory is an older copy: node {peer} remembers a later life of this node, or later commits \
-             (incarnation {})",
+            "this data directory is an older copy: node {peer} remembers a later life of \
+             this node (incarnation {}), or later commits",
             past.incarnation
         );
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         match identity.fall_behind(past, &why) {
             Ok(()) => {
                 log::warn!(
-                    "{why}; the node starts again and copies what it has forgotten; where the other replicas came from \
-                     copies too and also wait, see `dynamo accept-loss`"
+                    "{why}; the node restarts and copies the missing data from its peers; if the \
+                     other replicas are older copies too and also wait, see `dynamo accept-loss`"
                 );
                 self.end(End { why, again: true });
             }
-            Err(error) => self.tell(&format!("{why}; that could not be noted: {error}")),
+            Err(error) => {
+                self.tell(&format!("{why}; cannot record this in identity.toml: {error}"))
+            }
         }
     }
 
-    /// Peers know a later life than this one, which began on an empty directory. The next life gets a later name.
+    /// Restarts the node with a higher incarnation. It started on an empty directory, but its peers
+    /// know a later `incarnation`.
     pub fn begin_above(&self, incarnation: u64) {
-        let why = format!("peers know a later life of this node, incarnation {incarnation}");
+        let why = format!("peers know a later life of this node (incarnation {incarnation})");
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        match identity.count_above(incarnation) {
+        match identity.raise_incarnation(incarnation) {
             Ok(()) => {
                 log::warn!(
-                    "{why}: the clock of this machine was set back; the node starts again under a later name"
+                    "{why}: this host's clock was set back; restarting with a higher incarnation"
                 );
                 self.end(End { why, again: true });
             }
-            Err(error) => self.tell(&format!("{why}; that could not be noted: {error}")),
+            Err(error) => {
+                self.tell(&format!("{why}; cannot record this in identity.toml: {error}"))
+            }
         }
     }
 
-    /// What this life knows of time or of others is wrong; a new one begins without it.
+    /// Restarts the node to discard wrong in-memory state about time or peers.
     pub fn start_again(&self, why: &str) {
-        log::warn!("{why}; the node starts again");
+        log::warn!("{why}; the node restarts");
         self.end(End { why: why.to_owned(), again: true });
     }
 
-    /// The node must stop for this reason.
+    /// Stops the node without a restart.
     pub fn tell(&self, what: &str) {
         log::error!("{what}; this node stops");
         self.end(End { why: what.to_owned(), again: false });
     }
 
     fn end(&self, end: End) {
-        self.tell.send_if_modified(|told| {
-            let first = told.is_none();
-            told.get_or_insert(end);
+        self.sender.send_if_modified(|reason| {
+            let first = reason.is_none();
+            reason.get_or_insert(end);
             first
         });
     }
@@ -108,7 +114,7 @@ mod tests {
     };
     use std::io::ErrorKind;
 
-    fn starts_again_after(error: &StoreError) -> bool {
+    fn restarts_after(error: &StoreError) -> bool {
         let expected = Expected {
             node: NodeId(1),
             cluster: 1,
@@ -125,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_starts_again_after_a_full_disk_and_not_after_an_io_error() {
+    fn a_node_restarts_after_a_full_disk_but_not_after_an_io_error() {
         let io = |kind: ErrorKind| StoreError::Io {
             path: "store".into(),
             doing: "write",
             source: kind.into(),
         };
-        assert!(starts_again_after(&io(ErrorKind::StorageFull)));
-        assert!(starts_again_after(&StoreError::Background { path: "store".into() }));
-        assert!(!starts_again_after(&io(ErrorKind::Other)));
+        assert!(restarts_after(&io(ErrorKind::StorageFull)));
+        assert!(restarts_after(&StoreError::Background { path: "store".into() }));
+        assert!(!restarts_after(&io(ErrorKind::Other)));
     }
 }

@@ -1,15 +1,17 @@
-//! The keeper of a store: the thread that hands rows over to the engine, and makes segments ready for the commit log.
+//! Flusher: the thread that writes sealed memtables to the engine, and prepares commit log
+//! segments.
 //!
-//! Commits wait for the keeper only where it has fallen far behind: then memory and log would grow without a bound.
+//! Commits stall only if the flusher is far behind, which limits the growth of memory and log.
 //!
-//! The keeper also watches the engine. After a failure of either, the store still serves reads and
-//! refuses commits. The keeper reports the failure as soon as the disk has space for a restart.
+//! The flusher also monitors the engine. After a failure of either, the store still serves reads
+//! but refuses commits. The flusher reports the failure as soon as the disk has space for a
+//! restart.
 
 use super::{
     FailureListener, START_BYTES, StoreError,
-    commit_log::{CommitLog, Full, NewSegment, SEGMENT_BYTES, Spare},
+    commit_log::{ClosedSegment, CommitLog, SEGMENT_BYTES, SegmentPath, SpareSegment},
     engine::Engine,
-    memtable::{RowTable, RowTables},
+    memtable::{Memtable, Memtables},
 };
 use crate::common::threads::claim_thread;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
@@ -23,75 +25,71 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Rows in memory that are handed over together, bytes.
-const TABLE_BYTES: usize = 32 << 20;
-/// A segment is filled with zeros ahead where the disk has room for so many.
-const SPARE_PART: u64 = 16;
-/// Between two parts of a segment that is filled. Without pauses, five nodes that fill segments on one disk halve each
-/// other's rate of writes.
+/// Size at which the active memtable is sealed.
+const MEMTABLE_BYTES: usize = 32 << 20;
+/// A segment is preallocated only if the free space could hold this many segments.
+const FREE_SEGMENTS_MIN: u64 = 16;
+/// Pause between chunks of preallocation. Without it, five nodes that preallocate on one disk halve
+/// each other's write rate.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How often the engine is weighed and checked: its merges change its size, or fail, by themselves.
-const WEIGH_EVERY: Duration = Duration::from_secs(1);
+/// How often the engine's size and health are checked; background compactions affect both.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// What commits and the keeper share.
-pub(super) struct Shared {
+/// State shared between commits and the flusher thread.
+pub(super) struct FlushState {
     pub(super) engine: Engine,
-    pub(super) tables: RwLock<RowTables>,
+    pub(super) memtables: RwLock<Memtables>,
     work: Mutex<FlushWork>,
     changed: Condvar,
-    /// Something went wrong: rows may be missing in the engine, and only the next start reads the log.
+    /// After a failure the engine may lack rows until the next start replays the log.
     failed: AtomicBool,
 }
 
-/// What the keeper has to do, and what it has done.
+/// The flusher's pending work and results.
 #[derive(Default)]
 struct FlushWork {
-    /// Rows for the engine, and the segment that holds them until then.
-    full: Option<(Arc<RowTable>, Full)>,
-    /// Rows are on their way to the engine.
-    handing: bool,
-    /// A segment to make.
-    wanted: Option<NewSegment>,
-    /// A segment is being made.
-    making: bool,
-    /// A segment that is ready.
-    spare: Option<Spare>,
-    /// Commits wait for a segment.
-    awaited: bool,
-    /// What went wrong.
+    /// A sealed memtable, and the segment that keeps it durable until its flush.
+    closed_segment: Option<(Arc<Memtable>, ClosedSegment)>,
+    flushing: bool,
+    /// A segment to create.
+    requested: Option<SegmentPath>,
+    /// A segment has been requested and is not ready yet.
+    creating: bool,
+    spare: Option<SpareSegment>,
+    /// A commit is stalled until the log can rotate.
+    stalled: bool,
     failure: Option<StoreError>,
     listener: Option<FailureListener>,
     closed: bool,
 }
 
 impl FlushWork {
-    /// Whether rows are on their way to the engine.
+    /// Whether a flush is pending or running.
     fn is_behind(&self) -> bool {
-        self.handing || self.full.is_some()
+        self.flushing || self.closed_segment.is_some()
     }
 }
 
-/// The running keeper. It ends when this is dropped, and touches no file afterwards.
+/// The flusher thread. Dropping it joins the thread, so no file is touched afterward.
 pub(super) struct Flusher {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<FlushState>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Flusher {
-    /// Begins to keep the engine's rows.
     pub(super) fn start(
         path: &Path,
         engine: Engine,
-        spare: Option<Spare>,
+        spare: Option<SpareSegment>,
     ) -> Result<Flusher, StoreError> {
-        engine.weigh();
+        engine.measure_size();
         let work = Mutex::new(FlushWork { spare, ..FlushWork::default() });
-        let (tables, changed, failed) = Default::default();
-        let shared = Arc::new(Shared { engine, tables, work, changed, failed });
-        let its = shared.clone();
+        let (memtables, changed, failed) = Default::default();
+        let shared = Arc::new(FlushState { engine, memtables, work, changed, failed });
+        let state = shared.clone();
         let thread = thread::Builder::new()
-            .name("keeper".to_owned())
-            .spawn(move || its.keep())
+            .name("flusher".to_owned())
+            .spawn(move || state.run())
             .map_err(|e| StoreError::io(path, "start a thread for", e))?;
         Ok(Flusher { shared, thread: Some(thread) })
     }
@@ -102,41 +100,43 @@ impl Drop for Flusher {
         self.shared.work.lock().closed = true;
         self.shared.changed.notify_all();
         if let Some(thread) = self.thread.take() {
-            // Err: it panicked, which the panic hook has told.
+            // The panic hook has already reported a panic.
             let _ = thread.join();
         }
     }
 }
 
-impl Shared {
-    fn keep(&self) {
+impl FlushState {
+    fn run(&self) {
         claim_thread();
         let mut work = self.work.lock();
-        let mut weigh_at = Instant::now() + WEIGH_EVERY;
+        let mut check_at = Instant::now() + CHECK_EVERY;
         while !work.closed {
             if self.has_failed() {
                 self.report_failure(&mut work);
                 continue;
             }
-            let done = if let Some((table, full)) = work.full.take() {
-                work.handing = true;
+            let done = if let Some((memtable, closed_segment)) = work.closed_segment.take() {
+                work.flushing = true;
                 let released = MutexGuard::unlocked(&mut work, || {
-                    self.hand_over(&table).and_then(|()| full.release(self.engine.held()))
+                    self.flush(&memtable)
+                        .and_then(|()| closed_segment.release(self.engine.checkpoint()))
                 });
-                work.handing = false;
+                work.flushing = false;
                 released.map(|spare| work.spare = work.spare.take().or(spare))
-            } else if let Some(place) = work.wanted.take() {
-                let made = MutexGuard::unlocked(&mut work, || {
+            } else if let Some(path) = work.requested.take() {
+                let created = MutexGuard::unlocked(&mut work, || {
                     let free = self.engine.disk_figures().free;
-                    let room = if free / SPARE_PART >= SEGMENT_BYTES { SEGMENT_BYTES } else { 0 };
-                    place.make(room, self.engine.held(), &|| self.pause())
+                    let capacity =
+                        if free / FREE_SEGMENTS_MIN >= SEGMENT_BYTES { SEGMENT_BYTES } else { 0 };
+                    path.create(capacity, self.engine.checkpoint(), &|| self.pause())
                 });
-                work.making = false;
-                made.map(|spare| work.spare = Some(spare))
-            } else if self.changed.wait_until(&mut work, weigh_at).timed_out() {
-                weigh_at = Instant::now() + WEIGH_EVERY;
+                work.creating = false;
+                created.map(|spare| work.spare = Some(spare))
+            } else if self.changed.wait_until(&mut work, check_at).timed_out() {
+                check_at = Instant::now() + CHECK_EVERY;
                 MutexGuard::unlocked(&mut work, || {
-                    self.engine.weigh();
+                    self.engine.measure_size();
                     self.engine.check()
                 })
             } else {
@@ -161,31 +161,30 @@ impl Shared {
             listener(failure);
         }
         if !work.closed {
-            self.changed.wait_for(work, WEIGH_EVERY);
+            self.changed.wait_for(work, CHECK_EVERY);
         }
     }
 
-    /// Sets the listener for a failure on the keeper's thread or in the engine.
+    /// Sets the listener for a failure in the flusher or the engine.
     pub(super) fn on_failure(&self, listener: FailureListener) {
         self.work.lock().listener = Some(listener);
     }
 
-    /// Leaves the disk to others for a moment. Returns whether there is time to fill more: not where the store closes, and
-    /// not where commits wait for the segment, which is of use as it is.
+    /// Throttles preallocation. Returns false if it should end early, because the store is closing
+    /// or a commit is waiting for the segment.
     fn pause(&self) -> bool {
         let mut work = self.work.lock();
-        let is_urgent = |work: &FlushWork| work.closed || work.awaited;
+        let is_urgent = |work: &FlushWork| work.closed || work.stalled;
         if !is_urgent(&work) {
             self.changed.wait_for(&mut work, PAUSE);
         }
         !is_urgent(&work)
     }
 
-    /// Has the engine take the rows of a sealed table.
-    fn hand_over(&self, table: &RowTable) -> Result<(), StoreError> {
-        self.engine.take(table)?;
-        // Readers look here first and then into the engine, which has the rows now.
-        self.tables.write().sealed = None;
+    fn flush(&self, memtable: &Memtable) -> Result<(), StoreError> {
+        self.engine.flush(memtable)?;
+        // Readers now find these rows in the engine.
+        self.memtables.write().sealed = None;
         Ok(())
     }
 
@@ -193,8 +192,8 @@ impl Shared {
         self.failed.load(Ordering::SeqCst)
     }
 
-    /// Reports what went wrong on the keeper's thread. The failure stays for the listener, because
-    /// a compaction only logs its errors.
+    /// Returns the flusher's failure, if any. The failure is also kept for the listener, because a
+    /// compaction only logs its errors.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         if !self.has_failed() {
             return Ok(());
@@ -204,16 +203,20 @@ impl Shared {
         Err(failure.unwrap_or_else(|| self.engine.failed()))
     }
 
-    /// Has commits go on in another segment and another table once the present ones are full. `bytes` are those of the
-    /// present table. Returns whether the segment that is left has commits that were not synced.
-    pub(super) fn make_room(&self, log: &mut CommitLog, bytes: usize) -> Result<bool, StoreError> {
-        if !log.is_half_full() && bytes < TABLE_BYTES / 2 {
+    /// Rotates the segment and the memtable if either is full. `bytes` is the active memtable's
+    /// size. Returns whether a segment with unsynced commits was closed.
+    pub(super) fn rotate_if_full(
+        &self,
+        log: &mut CommitLog,
+        bytes: usize,
+    ) -> Result<bool, StoreError> {
+        if !log.is_half_full() && bytes < MEMTABLE_BYTES / 2 {
             return Ok(false);
         }
         let mut work = self.work.lock();
         let spare = loop {
-            self.want_spare(&mut work, log);
-            if !log.is_full() && bytes < TABLE_BYTES {
+            self.request_spare(&mut work, log);
+            if !log.is_full() && bytes < MEMTABLE_BYTES {
                 return Ok(false);
             }
             if !work.is_behind()
@@ -221,38 +224,38 @@ impl Shared {
             {
                 break spare;
             }
-            // Soon enough, unless there is twice as much as there should be.
-            if log.written() < 2 * SEGMENT_BYTES && bytes < 2 * TABLE_BYTES {
+            // Stall only at twice the limit.
+            if log.written() < 2 * SEGMENT_BYTES && bytes < 2 * MEMTABLE_BYTES {
                 return Ok(false);
             }
             if self.has_failed() {
                 drop(work);
                 return self.check().map(|()| false);
             }
-            work.awaited = true;
+            work.stalled = true;
             self.changed.notify_all();
             self.changed.wait(&mut work);
-            work.awaited = false;
+            work.stalled = false;
         };
-        let full = log.turn(spare);
-        let unsynced = full.is_unsynced();
-        let table = self.tables.write().seal();
-        work.full = Some((table, full));
+        let closed_segment = log.rotate(spare);
+        let unsynced = closed_segment.is_unsynced();
+        let memtable = self.memtables.write().seal();
+        work.closed_segment = Some((memtable, closed_segment));
         self.changed.notify_all();
         Ok(unsynced)
     }
 
-    /// Has a segment made where none will be free soon.
-    fn want_spare(&self, work: &mut FlushWork, log: &mut CommitLog) {
-        if work.spare.is_none() && !work.making && !work.is_behind() {
-            work.making = true;
-            work.wanted = Some(log.next_place());
+    /// Requests a new segment, unless one is ready or a flush may recycle one.
+    fn request_spare(&self, work: &mut FlushWork, log: &mut CommitLog) {
+        if work.spare.is_none() && !work.creating && !work.is_behind() {
+            work.creating = true;
+            work.requested = Some(log.next_path());
             self.changed.notify_all();
         }
     }
 
-    /// Waits until the engine has the rows of all segments before the present one.
-    pub(super) fn catch_up(&self) -> Result<(), StoreError> {
+    /// Waits until the rows of all closed segments are in the engine.
+    pub(super) fn wait_for_flush(&self) -> Result<(), StoreError> {
         let mut work = self.work.lock();
         while work.is_behind() && !self.has_failed() {
             self.changed.wait(&mut work);
@@ -261,17 +264,17 @@ impl Shared {
         self.check()
     }
 
-    /// Hands over everything. No commit may come meanwhile.
-    pub(super) fn hand_over_all(&self) -> Result<(), StoreError> {
-        self.catch_up()?;
-        let table = self.tables.write().seal();
-        let handed = if table.last > self.engine.held() {
-            self.hand_over(&table)
+    /// Flushes all memtables on the calling thread. The caller must block commits.
+    pub(super) fn flush_all(&self) -> Result<(), StoreError> {
+        self.wait_for_flush()?;
+        let memtable = self.memtables.write().seal();
+        let flushed = if memtable.last > self.engine.checkpoint() {
+            self.flush(&memtable)
         } else {
-            self.tables.write().sealed = None;
+            self.memtables.write().sealed = None;
             self.engine.sync()
         };
-        self.failed.fetch_or(handed.is_err(), Ordering::SeqCst);
-        handed
+        self.failed.fetch_or(flushed.is_err(), Ordering::SeqCst);
+        flushed
     }
 }

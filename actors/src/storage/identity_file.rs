@@ -1,8 +1,7 @@
-//! The identity as a file: what is written, how it is checked, where it lies.
+//! File format and location of `identity.toml`.
 //!
-//! TOML, so that a person can read it, behind a checksum of the rest, because a flipped bit in a
-//! start count would let two lives of a node use the same names. Numbers of 64 random bits are
-//! text: TOML's integers have 63.
+//! The file is TOML for readability. It has a checksum, because a flipped bit could make a node
+//! reuse an incarnation. Random 64-bit ids are hex strings, because TOML integers are signed.
 
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
@@ -17,93 +16,99 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// The file's name in a node's directory.
 const FILE: &str = "identity.toml";
-/// The first line; the checksum of all that follows the second stands in that.
+/// The first line. It is part of the format and must match exactly.
 const HEADING: &str = "# Written by this node at every start. Changed by hand it is refused.\n";
-/// Starts the second line.
+/// Starts the second line, which holds the CRC-32 of everything below it.
 const CHECK: &str = "# check ";
-/// What this release writes while a node runs: there may be commits in a log, which older releases do not read.
+/// The format while a node runs. It locks out older releases, which would ignore the commit log.
 pub(super) const FORMAT: u32 = 3;
-/// What this release leaves after a stop in order: the log has nothing that the engine does not have.
-pub(super) const FORMAT_AT_REST: u32 = 1;
-/// Largest file read, bytes: far above what the largest ring needs.
+/// The format after a clean shutdown, when the engine has every commit.
+pub(super) const FORMAT_CLEAN: u32 = 1;
+/// Read limit, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Everything the file says.
+/// The content of the file. Its serialized field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Content {
+pub(super) struct IdentityFile {
     pub(super) format: u32,
     pub(super) store: Hex,
     pub(super) node: u32,
     pub(super) cluster: Hex,
     pub(super) strategy: String,
     pub(super) incarnation: u64,
-    /// The lives whose memory is in this directory; releases that did not note them leave it empty.
+    /// The incarnations whose state this directory contains. Empty in files of older releases.
     #[serde(default, skip_serializing_if = "Incarnations::is_empty")]
-    pub(super) lives: Incarnations,
-    /// The machine's boot at the last start.
+    #[serde(rename = "lives")]
+    pub(super) incarnations: Incarnations,
+    /// The host's boot id at the last start.
     pub(super) boot: String,
-    /// Whether acknowledged records may be with the operating system only.
+    /// Whether acknowledged records may exist only in the page cache.
     pub(super) unsynced: bool,
-    /// Whether the last run ended in order, with everything synced.
+    /// Whether the last incarnation shut down cleanly, with everything synced.
     pub(super) clean: bool,
     pub(super) member: bool,
-    /// Whether there is an end mark beside the store; releases that wrote none do not say it.
+    /// Whether the store has an end mark. Absent in files of older releases.
     #[serde(default)]
     pub(super) marked: bool,
-    /// The newest form of keys' contents that every node of the ring reads.
+    /// The newest data format version that all nodes support.
     #[serde(default)]
     pub(super) contents: u32,
-    /// Why this node must copy its records back; none where it need not.
+    /// The reason why this node is a learner, if it is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) learner: Option<String>,
-    /// Whether nothing that the store said of before that loss is left in it.
+    /// Whether the learner has dropped the state that its loss may have made stale.
     #[serde(default)]
     pub(super) begun: bool,
-    /// What is wrong with the store; none where nothing is known.
+    /// The description of known damage in the store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damaged: Option<String>,
     #[serde(default, rename = "peer")]
     pub(super) peers: Vec<Peer>,
 }
 
-/// What is known of one peer.
+/// The stored form of [`PeerIncarnations`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Peer {
     pub(super) node: u32,
     pub(super) store: Hex,
     pub(super) incarnation: u64,
-    /// The store under which it was met last; none where only the first one was noted.
+    /// The peer's latest store id. Absent in files that recorded only its first one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     latest: Option<Hex>,
-    #[serde(default)]
-    life: u64,
+    #[serde(default, rename = "life")]
+    latest_incarnation: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former: Vec<Hex>,
 }
 
 impl Peer {
-    pub(super) fn new(node: NodeId, lives: &PeerIncarnations) -> Peer {
+    pub(super) fn new(node: NodeId, known: &PeerIncarnations) -> Peer {
         Peer {
             node: node.0,
-            store: Hex(lives.store),
-            incarnation: lives.incarnation,
-            latest: Some(Hex(lives.latest)),
-            life: lives.life,
-            former: lives.former.iter().copied().map(Hex).collect(),
+            store: Hex(known.store),
+            incarnation: known.incarnation,
+            latest: Some(Hex(known.latest)),
+            latest_incarnation: known.life,
+            former: known.former.iter().copied().map(Hex).collect(),
         }
     }
 
-    pub(super) fn lives(&self) -> PeerIncarnations {
+    pub(super) fn incarnations(&self) -> PeerIncarnations {
         let (store, incarnation) = (self.store.0, self.incarnation);
         let Some(latest) = self.latest else { return PeerIncarnations::new(store, incarnation) };
         let former = self.former.iter().map(|store| store.0).collect();
-        PeerIncarnations { store, incarnation, latest: latest.0, life: self.life, former }
+        PeerIncarnations {
+            store,
+            incarnation,
+            latest: latest.0,
+            life: self.latest_incarnation,
+            former,
+        }
     }
 }
 
-/// 64 bits, written as 16 hex digits.
+/// A u64 that is serialized as 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(super) struct Hex(pub(super) u64);
@@ -133,16 +138,15 @@ impl fmt::Debug for Hex {
     }
 }
 
-/// Where an identity lies.
+/// Where an identity is stored.
 #[derive(Clone, Debug)]
 pub enum Place {
-    /// In a node's directory.
     Disk(DataDir),
-    /// In memory, for simulated nodes.
+    /// For simulated nodes.
     Memory(MemoryPlace),
 }
 
-/// An identity file in memory: clones share it, so it survives a simulated restart.
+/// An identity file in memory. Clones share it, so it survives a simulated restart.
 #[derive(Clone, Debug)]
 pub struct MemoryPlace {
     store: u64,
@@ -150,29 +154,30 @@ pub struct MemoryPlace {
 }
 
 impl MemoryPlace {
-    /// An empty place; `store` becomes the id of the store that is made there.
+    /// `store` becomes the store id of the identity that is created here.
     #[must_use]
     pub fn new(store: u64) -> MemoryPlace {
         MemoryPlace { store, text: Arc::default() }
     }
 
-    /// What is there now, apart from what is written to this one from here on.
+    /// Returns an independent copy.
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> MemoryPlace {
         let text = self.text.lock().unwrap_or_else(PoisonError::into_inner).clone();
         MemoryPlace { store: self.store, text: Arc::new(Mutex::new(text)) }
     }
 
-    /// Whether the identity there remembers the latest life of `peer`, whose own identity is at `of`.
+    /// Whether this identity knows the latest incarnation of `peer`, whose identity is `of`.
     #[cfg(feature = "harness")]
     pub(crate) fn remembers(&self, peer: NodeId, of: &MemoryPlace) -> bool {
-        let load = |place: &MemoryPlace| Place::Memory(place.clone()).load().ok().flatten();
-        let (Some(content), Some(its)) = (load(self), load(of)) else { return false };
-        let known = content.peers.iter().find(|known| known.node == peer.0).map(Peer::lives);
-        known.is_some_and(|known| (known.latest, known.life) == (its.store.0, its.incarnation))
+        let load = |memory: &MemoryPlace| Place::Memory(memory.clone()).load().ok().flatten();
+        let (Some(content), Some(theirs)) = (load(self), load(of)) else { return false };
+        let known = content.peers.iter().find(|known| known.node == peer.0).map(Peer::incarnations);
+        known
+            .is_some_and(|known| (known.latest, known.life) == (theirs.store.0, theirs.incarnation))
     }
 
-    /// Whether the identity there is that of a node that has nothing to copy back.
+    /// Whether the node is a member and not a learner.
     #[cfg(feature = "harness")]
     pub(crate) fn votes(&self) -> bool {
         let content = Place::Memory(self.clone()).load().ok().flatten();
@@ -181,7 +186,7 @@ impl MemoryPlace {
 }
 
 impl Place {
-    /// What errors name.
+    /// The path to show in errors.
     pub(super) fn path(&self) -> PathBuf {
         match self {
             Place::Disk(dir) => dir.path().join(FILE),
@@ -189,7 +194,7 @@ impl Place {
         }
     }
 
-    /// The id for a store that is made here.
+    /// Returns the id for a new store.
     pub(super) fn fresh_store(&self) -> Result<u64, StoreError> {
         match self {
             Place::Disk(_) => random_id(),
@@ -197,7 +202,7 @@ impl Place {
         }
     }
 
-    /// The id for a store that goes on after `old`, under another name.
+    /// Returns a new id for the store whose id was `old`.
     pub(super) fn next_store(&self, old: u64) -> Result<u64, StoreError> {
         match self {
             Place::Disk(_) => random_id(),
@@ -205,8 +210,8 @@ impl Place {
         }
     }
 
-    /// The stored content; none where there is no file.
-    pub(super) fn load(&self) -> Result<Option<Content>, StoreError> {
+    /// Returns `None` if there is no file.
+    pub(super) fn load(&self) -> Result<Option<IdentityFile>, StoreError> {
         let path = self.path();
         let text = match self {
             Place::Memory(memory) => {
@@ -217,8 +222,8 @@ impl Place {
         text.map(|text| parse(&path, &text)).transpose()
     }
 
-    /// Replaces the stored content, durably.
-    pub(super) fn save(&self, content: &Content) -> Result<(), StoreError> {
+    /// Atomically and durably replaces the file.
+    pub(super) fn save(&self, content: &IdentityFile) -> Result<(), StoreError> {
         let path = self.path();
         let body = toml::to_string(content)
             .map_err(|e| StoreError::io(&path, "write", io::Error::other(e)))?;
@@ -241,14 +246,14 @@ fn read(path: &Path) -> Result<Option<String>, StoreError> {
         Ok(_) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) if e.kind() == io::ErrorKind::InvalidData => {
-            Err(StoreError::corrupt(path, "not text"))
+            Err(StoreError::corrupt(path, "invalid UTF-8"))
         }
         Err(e) => Err(StoreError::io(path, "read", e)),
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<Content, StoreError> {
-    /// All that every format has.
+fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
+    /// The field that all formats share.
     #[derive(Deserialize)]
     struct AnyFormat {
         format: u32,
@@ -256,9 +261,9 @@ fn parse(path: &Path, text: &str) -> Result<Content, StoreError> {
     let checked = text.strip_prefix(HEADING).and_then(|text| text.strip_prefix(CHECK));
     let (check, body) = checked
         .and_then(|text| text.split_once('\n'))
-        .ok_or_else(|| StoreError::corrupt(path, "the first two lines are not this node's"))?;
+        .ok_or_else(|| StoreError::corrupt(path, "the two header lines are invalid"))?;
     if check != format!("{:08x}", crc32fast::hash(body.as_bytes())) {
-        return Err(StoreError::corrupt(path, "the checksum is wrong, or it was changed by hand"));
+        return Err(StoreError::corrupt(path, "wrong checksum; was the file edited?"));
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
@@ -268,7 +273,7 @@ fn parse(path: &Path, text: &str) -> Result<Content, StoreError> {
     toml::from_str(body).map_err(unreadable)
 }
 
-/// 64 bits of the operating system's randomness, never zero.
+/// A random nonzero id.
 fn random_id() -> Result<u64, StoreError> {
     let source = Path::new("/dev/urandom");
     let mut bytes = [0; 8];

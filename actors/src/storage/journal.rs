@@ -1,24 +1,24 @@
-//! A second look at the engine's journals, before it opens them.
+//! Journal check: validates the engine's journals before fjall opens them.
 //!
-//! When fjall finds an entry that it cannot read, it takes it for the torn end of the last write and
-//! cuts the journal there. That is right after a crash and wrong after a flipped bit in the middle:
-//! all commits behind it would be gone without an error, acknowledged ones too. So the journal is
-//! walked here by the same rules, and where it stops being readable, what is left is searched for the
-//! end of a complete batch. A torn write has none. Sequence numbers, which decide between two states
-//! of a row and are under no checksum, must rise.
+//! fjall treats any unreadable entry as a torn write and truncates the journal there. After a
+//! flipped bit in the middle, that would silently drop acknowledged commits. This module therefore
+//! parses each journal by the same rules, and searches the unreadable remainder for the end of a
+//! complete batch. A torn write has none. Sequence numbers order the versions of a row but have no
+//! checksum, so they are checked to increase.
 //!
-//! Only the last journal can end in a torn write. One before it that lost its end is found by the numbers
-//! of commits: each batch holds its own and that of the batch before it.
+//! Only the last journal can end in a torn write. Truncation of an earlier one shows as a gap in
+//! the commit numbers: each batch holds its own number and that of the previous batch.
+//!
+//! A torn end is truncated here. If a commit log exists, the last journal is also truncated at any
+//! damaged batch, because a power cut can keep any part of a large batch.
 //!
 //! Format (fjall 3.1.13, pinned), little-endian: batch = start, items, end; start = 1, count u32,
 //! sequence u64; item = 2, type u8, compression u8, keyspace u64, key length u16, value length u32,
 //! stored length u32, key, value; end = 3, checksum u64, `FJL` 3; clear = 4, keyspace u64.
 //!
-//! A torn end is cut off here. Where a commit log goes on from the journals, so is a batch that is damaged anywhere: it may
-//! have been large, and a loss of power keeps any part of it.
-//!
-//! Caveats: a sequence number that is wrong but still rises, or stands first in its journal, is not
-//! noticed. A client's value in a torn write can look like a batch's end: that node becomes a learner needlessly.
+//! Limits: a wrong sequence number goes unnoticed if it still increases, or is the first in its
+//! journal. A client's value in a torn write can look like the end of a batch, which needlessly
+//! makes the node a learner.
 
 use super::row::{self, LAST_COMMIT};
 use std::{
@@ -28,47 +28,45 @@ use std::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
-/// How each batch ends.
+/// The last bytes of each batch.
 const TRAILER: [u8; 4] = *b"FJL\x03";
-/// Tag, checksum, trailer: an end entry, bytes.
+/// Length of an end entry: tag, checksum and trailer.
 const END_BYTES: usize = 13;
-/// The items that a store writes.
+/// The item type of an insertion.
 const VALUE: u8 = 0;
-/// It has no value, and the engine panics where it finds one.
+/// The item type of a removal. fjall panics if such an item has a value.
 const TOMBSTONE: u8 = 1;
-/// Key and value of the row with a commit's number, bytes.
+/// Length of the key and value of the [`LAST_COMMIT`] row.
 const COMMIT_ITEM_BYTES: usize = LAST_COMMIT.len() + row::COMMIT_BYTES as usize;
-/// What is read at once, bytes.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// What of a batch is looked at.
 struct Batch {
     sequence: u64,
-    /// The number of its commit and of the one before it; none where an older release wrote it.
+    /// The batch's commit number and the previous one. Older releases did not write them.
     commit: Option<(u64, u64)>,
 }
 
-/// The first batch in the journals that has a commit's number.
+/// The first batch in the journals that has a commit number.
 #[derive(Clone, Copy)]
-pub(super) struct First {
+pub(super) struct FirstBatch {
     pub(super) sequence: u64,
-    /// The number of the commit before it.
+    /// The previous commit's number.
     pub(super) before: u64,
 }
 
-/// A walk through all journals of a store, eldest first.
+/// A scan over all journals of a store, oldest first.
 #[derive(Default)]
-pub(super) struct Walk {
-    first: Option<First>,
+pub(super) struct JournalScan {
+    first: Option<FirstBatch>,
     /// The last commit's number.
     last: Option<u64>,
     /// The newest commit number other than 0.
     last_nonzero: Option<u64>,
 }
 
-impl Walk {
-    /// Reads the next journal; says what is missing in it or before it. A journal that `may_break` ends where it breaks:
-    /// the commit log has what follows.
+impl JournalScan {
+    /// Checks the next journal, and describes any commits that are missing in or before it. With
+    /// `may_break`, damage truncates the journal instead, because the commit log has the rest.
     pub(super) fn read(&mut self, journal: &Path, may_break: bool) -> io::Result<Option<String>> {
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, File::open(journal)?);
         let (mut good, mut newest) = (0, None);
@@ -78,23 +76,23 @@ impl Walk {
             }
             if let Some((number, before)) = commit {
                 if let Some(last) = self.last.replace(number).filter(|last| *last != before) {
-                    return Ok(Some(format!("commit {before} is missing behind commit {last}")));
+                    return Ok(Some(format!("commit {before} is missing after commit {last}")));
                 }
                 self.last_nonzero =
                     [number, before].into_iter().find(|it| *it > 0).or(self.last_nonzero);
-                self.first.get_or_insert(First { sequence, before });
+                self.first.get_or_insert(FirstBatch { sequence, before });
             }
             newest = Some(sequence);
             good = reader.stream_position()?;
         }
         reader.seek(SeekFrom::Start(good))?;
         match rest(&mut reader)? {
-            Rest::Nothing => Ok(None),
-            Rest::Commits if !may_break => {
-                Ok(Some(format!("the journal breaks at byte {good}, and commits follow")))
+            JournalTail::Nothing => Ok(None),
+            JournalTail::Commits if !may_break => {
+                Ok(Some(format!("unreadable entry at byte {good}, before later commits")))
             }
-            Rest::Torn | Rest::Commits => {
-                // The engine cuts torn writes off, too, but not all of them are to its liking.
+            JournalTail::Torn | JournalTail::Commits => {
+                // fjall also truncates torn writes, but does not tolerate all of them.
                 let file = File::options().write(true).open(journal)?;
                 file.set_len(good)?;
                 file.sync_all()?;
@@ -103,8 +101,7 @@ impl Walk {
         }
     }
 
-    /// Where the journals begin; none where no batch has a commit's number.
-    pub(super) fn first(&self) -> Option<First> {
+    pub(super) fn first(&self) -> Option<FirstBatch> {
         self.first
     }
 
@@ -114,7 +111,7 @@ impl Walk {
     }
 }
 
-/// Reads over one batch; none where it is not complete or not readable.
+/// Verifies and skips one batch. Returns `None` if it is incomplete or unreadable.
 fn skip_batch(reader: &mut BufReader<File>) -> io::Result<Option<Batch>> {
     let Some(start) = take::<13>(reader)? else { return Ok(None) };
     let [1, a, b, c, d, sequence @ ..] = start else { return Ok(None) };
@@ -131,7 +128,7 @@ fn skip_batch(reader: &mut BufReader<File>) -> io::Result<Option<Batch>> {
                     return Ok(None);
                 };
                 let is_item = kind == VALUE || kind == TOMBSTONE && value == [0; 4];
-                // Without compression both lengths are the same.
+                // Without compression both lengths are equal.
                 if !is_item || value != [v0, v1, v2, v3] {
                     return Ok(None);
                 }
@@ -154,12 +151,14 @@ fn skip_batch(reader: &mut BufReader<File>) -> io::Result<Option<Batch>> {
             return Ok(None);
         }
     }
-    let Some([3, own @ .., t0, t1, t2, t3]) = take::<END_BYTES>(reader)? else { return Ok(None) };
-    let whole = [t0, t1, t2, t3] == TRAILER && own == sum.digest().to_le_bytes();
-    Ok(whole.then(|| Batch { sequence: u64::from_le_bytes(sequence), commit }))
+    let Some([3, stored_sum @ .., t0, t1, t2, t3]) = take::<END_BYTES>(reader)? else {
+        return Ok(None);
+    };
+    let intact = [t0, t1, t2, t3] == TRAILER && stored_sum == sum.digest().to_le_bytes();
+    Ok(intact.then(|| Batch { sequence: u64::from_le_bytes(sequence), commit }))
 }
 
-/// Adds the next so many bytes to the checksum; false where the file ends before.
+/// Hashes the next `rest` bytes. Returns false if the file ends first.
 fn add(reader: &mut BufReader<File>, mut rest: u64, sum: &mut Xxh3) -> io::Result<bool> {
     while rest > 0 {
         let block = reader.fill_buf()?;
@@ -174,7 +173,7 @@ fn add(reader: &mut BufReader<File>, mut rest: u64, sum: &mut Xxh3) -> io::Resul
     Ok(true)
 }
 
-/// The next bytes; none where the file ends before.
+/// Reads `N` bytes. Returns `None` if the file ends first.
 fn take<const N: usize>(reader: &mut impl Read) -> io::Result<Option<[u8; N]>> {
     let mut bytes = [0; N];
     match reader.read_exact(&mut bytes) {
@@ -184,21 +183,21 @@ fn take<const N: usize>(reader: &mut impl Read) -> io::Result<Option<[u8; N]>> {
     }
 }
 
-/// What lies behind the last readable batch.
+/// What follows the last readable batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rest {
+enum JournalTail {
     /// Zeros, or the end of the file.
     Nothing,
-    /// Something, but no batch's end: the last write was torn.
+    /// Data without the end of a batch: a torn write.
     Torn,
-    /// A batch's end.
+    /// The end of a batch.
     Commits,
 }
 
-fn rest(reader: &mut BufReader<File>) -> io::Result<Rest> {
-    let mut rest = Rest::Nothing;
-    // The last bytes of one block are looked at again with the next.
-    let mut seen: Vec<u8> = Vec::new();
+fn rest(reader: &mut BufReader<File>) -> io::Result<JournalTail> {
+    let mut rest = JournalTail::Nothing;
+    // Carries the last bytes of a block over to the next, because an end entry may span both.
+    let mut window_bytes: Vec<u8> = Vec::new();
     let zeros = vec![0; BUFFER_BYTES];
     loop {
         let block = reader.fill_buf()?;
@@ -206,20 +205,20 @@ fn rest(reader: &mut BufReader<File>) -> io::Result<Rest> {
             return Ok(rest);
         }
         let length = block.len();
-        // A journal is allocated ahead, so most of what is left are zeros: one comparison a block.
+        // Journals are preallocated, so most remaining blocks are all zeros.
         if zeros.get(..length) == Some(block) {
-            seen.clear();
+            window_bytes.clear();
         } else {
-            rest = Rest::Torn;
-            seen.extend_from_slice(block);
+            rest = JournalTail::Torn;
+            window_bytes.extend_from_slice(block);
         }
-        let found = seen
+        let found = window_bytes
             .windows(END_BYTES)
             .any(|window| window.ends_with(&TRAILER) && window.starts_with(&[3]));
         if found {
-            return Ok(Rest::Commits);
+            return Ok(JournalTail::Commits);
         }
-        seen.drain(..seen.len().saturating_sub(END_BYTES - 1));
+        window_bytes.drain(..window_bytes.len().saturating_sub(END_BYTES - 1));
         reader.consume(length);
     }
 }

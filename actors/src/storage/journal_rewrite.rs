@@ -1,19 +1,17 @@
-//! Journals are written anew after an end that was not orderly.
+//! Journal rewrite after an unclean shutdown, which guards against failed syncs ("fsyncgate").
 //!
-//! When a sync fails, Linux keeps the pages that it could not write and calls them clean. The next life
-//! reads them, syncs without an error, and takes for durable what the disk never got. Only bytes that are
-//! written once more reach the disk, and only in another file: the pages of the old one may be written
-//! where nothing was ever allocated. So each journal is copied into a new file, which is synced and takes
-//! the old one's name, before the store opens.
+//! When a sync fails, Linux keeps the unwritten pages and marks them clean. The next process reads
+//! them, syncs successfully, and wrongly considers them durable. They must be written again, and to
+//! a new file, because the old file's blocks may never have been allocated. Each journal is
+//! therefore copied, synced and renamed over the original before the store opens. A crash leaves
+//! either the old or the new journal, and the next start repeats the rewrite.
 //!
-//! The bytes go through this process: a copy made by the file system may share what is on the disk, not
-//! what is in memory. Journals are allocated ahead; what holds only zeros is left out, so the copy takes as
-//! much of the disk as there are commits in it.
+//! The copy passes through this process, because a file system copy (reflink) may share the blocks
+//! on disk and miss the cached pages. Preallocated zeros are skipped, so the copy needs only as
+//! much space as its commits.
 //!
-//! A process that is killed here leaves the old journal or the new one, and the next start begins again.
-//!
-//! Caveat: segments need none of it. The engine names a segment only once it is synced, and keeps the
-//! journal until then.
+//! Table files need no rewrite: the engine lists one in its manifest only after a successful sync,
+//! and keeps the journal until then.
 
 use super::{StoreError, directory};
 use std::{
@@ -24,12 +22,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What is copied at once, bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// How often a copy that takes long says how far it is.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+/// Interval between progress lines in the log.
+const LOG_EVERY: Duration = Duration::from_secs(2);
 
-/// The journals in the engine's directory, eldest first.
+/// Lists the engine's journals, oldest first.
 pub(super) fn journals(store: &Path) -> io::Result<Vec<PathBuf>> {
     let mut journals = Vec::new();
     for entry in fs::read_dir(store)? {
@@ -45,32 +42,31 @@ pub(super) fn journals(store: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(journals.into_iter().map(|(_, file)| file).collect())
 }
 
-/// Writes every journal of the store anew.
-pub(super) fn renew(store: &Path) -> Result<(), StoreError> {
-    let mut progress = CopyProgress { told: Instant::now(), bytes: 0 };
+pub(super) fn rewrite_journals(store: &Path) -> Result<(), StoreError> {
+    let mut progress = CopyProgress { logged_at: Instant::now(), bytes: 0 };
     for journal in journals(store).map_err(|e| StoreError::io(store, "read", e))? {
-        let fresh = journal.with_extension("new");
-        if let Err(error) = copy(&journal, &fresh, &mut progress) {
-            // A copy in part is of no use and takes room that may be short.
-            let _ = fs::remove_file(&fresh);
+        let temporary = journal.with_extension("new");
+        if let Err(error) = copy(&journal, &temporary, &mut progress) {
+            // A partial copy is useless, and the disk may be nearly full.
+            let _ = fs::remove_file(&temporary);
             return Err(match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     let bytes = fs::metadata(&journal).map_or(0, |it| it.blocks() * 512);
                     StoreError::NoRoom { path: journal, bytes }
                 }
-                _ => StoreError::io(&journal, "write anew", error),
+                _ => StoreError::io(&journal, "rewrite", error),
             });
         }
-        directory::rename(&fresh, &journal)?;
+        directory::rename(&temporary, &journal)?;
     }
     Ok(())
 }
 
 fn copy(from: &Path, to: &Path, progress: &mut CopyProgress) -> io::Result<()> {
     let mut old = File::open(from)?;
-    let fresh = File::create(to)?;
+    let temporary = File::create(to)?;
     let metadata = old.metadata()?;
-    fresh.set_permissions(metadata.permissions())?;
+    temporary.set_permissions(metadata.permissions())?;
     let (mut block, zeros) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
     let mut at = 0;
     loop {
@@ -82,27 +78,27 @@ fn copy(from: &Path, to: &Path, progress: &mut CopyProgress) -> io::Result<()> {
         };
         let bytes = block.get(..length).unwrap_or_default();
         if Some(bytes) != zeros.get(..length) {
-            fresh.write_all_at(bytes, at)?;
+            temporary.write_all_at(bytes, at)?;
             progress.copied(length as u64, from);
         }
         at += length as u64;
     }
-    fresh.set_len(at)?;
-    fresh.sync_all()
+    temporary.set_len(at)?;
+    temporary.sync_all()
 }
 
 struct CopyProgress {
-    told: Instant,
+    logged_at: Instant,
     bytes: u64,
 }
 
 impl CopyProgress {
     fn copied(&mut self, bytes: u64, journal: &Path) {
         self.bytes += bytes;
-        if self.told.elapsed() >= TELL_EVERY {
-            self.told = Instant::now();
+        if self.logged_at.elapsed() >= LOG_EVERY {
+            self.logged_at = Instant::now();
             log::info!(
-                "this node did not stop in order: its journals are written anew, {} MiB so far, now {}",
+                "rewriting journals after an unclean shutdown: {} MiB so far, now at {}",
                 self.bytes >> 20,
                 journal.display()
             );

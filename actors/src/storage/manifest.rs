@@ -1,17 +1,18 @@
-//! A look at the engine's manifests, before it opens them.
+//! Manifest check: validates the engine's manifests before fjall opens them.
 //!
-//! A manifest says which segments there are. The engine stores a checksum of the manifest, does not look at
-//! it when it opens, and panics at some damages: such a node could never start again. Where the file that
-//! names the manifest is gone, the engine takes the segments for leftovers and deletes them.
+//! A manifest lists the table files. fjall stores its checksum but does not verify it, and panics
+//! on some damage, so the node could never start again. If the file `current` is missing, fjall
+//! deletes the table files as leftovers.
 //!
-//! Format (lsm-tree 3.1, below the pinned fjall), in each directory of `keyspaces/`: `current` holds the
-//! number N of the manifest, 8 bytes, the XXH3 of `vN`, 16 bytes, both little-endian, and a zero.
+//! Format (lsm-tree 3.1, used by the pinned fjall): in each directory of `keyspaces/`, `current`
+//! holds the manifest's number N (8 bytes) and the XXH3 of the file `vN` (16 bytes), both
+//! little-endian, and a zero byte.
 
 use super::StoreError;
 use std::{fs, io, path::Path};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Looks at the manifest of each keyspace of the store.
+/// Checks the manifest of each keyspace.
 pub(super) fn check(store: &Path) -> Result<(), StoreError> {
     let keyspaces = store.join("keyspaces");
     let failed = |e| read_error(&keyspaces, e);
@@ -29,7 +30,7 @@ fn check_keyspace(keyspace: &Path) -> Result<(), StoreError> {
     let current = keyspace.join("current");
     let content = read(&current)?;
     let Some((number, [checksum @ .., 0])) = content.split_first_chunk() else {
-        return Err(StoreError::corrupt(&current, "it names no manifest"));
+        return Err(StoreError::corrupt(&current, "invalid manifest reference"));
     };
     let manifest = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     if xxh3_128(&read(&manifest)?).to_le_bytes() == checksum {
@@ -39,7 +40,7 @@ fn check_keyspace(keyspace: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// A file that is not there was taken away; a disk that refuses may have lost nothing.
+/// A missing file is corruption. Other I/O errors do not imply that data was lost.
 fn read_error(path: &Path, error: io::Error) -> StoreError {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {

@@ -1,25 +1,23 @@
-//! The store of a node: the files that hold its records, below the actors.
+//! Storage: the layer below the actors that keeps a node's records.
 //!
-//! [`Store`] is all that the replica needs of a store: one record, an atomic batch, a range in
-//! ring order. [`EngineStore`] writes records to the disk: first to a log, later to an engine. [`VolatileStore`] keeps them in memory for
-//! tests, with injected faults. [`RecordCache`] holds durable records in memory above either.
-//! [`Identity`] says whose directory this is, which life of the node it is, and whether it can still
-//! prove that it kept everything that it acknowledged. [`NodeStore::open`] puts the durable ones
-//! together in the one safe order.
+//! [`Store`] is the replica's interface: point reads, atomic batches, and scans in ring order.
+//! [`EngineStore`] implements it on disk, with a commit log in front of an LSM tree.
+//! [`VolatileStore`] implements it in memory, with fault injection for tests. [`RecordCache`]
+//! caches either. [`Identity`] records the directory's owner and incarnation, and whether
+//! acknowledged writes may have been lost. [`NodeStore::open`] opens the durable parts in a
+//! crash-safe order.
 //!
-//! A directory of a node:
-//!
-//! | entry | content |
+//! | Entry in the data directory | Content |
 //! |---|---|
-//! | `lock` | held by the running process, and its id |
-//! | `identity.toml` | [`Identity`], replaced as a whole |
+//! | `lock` | locked by the running process, and holds its id |
+//! | `identity.toml` | [`Identity`], replaced atomically |
 //! | `store/` | the engine's files |
-//! | `store.log/` | the commit log: what the engine does not have yet |
-//! | `store.end` | the number of the last commit that anybody was told of |
-//! | `store.damaged-N/`, `store.damaged-N.log/` | a store set aside at start N because it was corrupt; only [`Restore`] reads it |
+//! | `store.log/` | the commit log |
+//! | `store.end` | the end mark: the number of the last acknowledged commit |
+//! | `store.damaged-N/`, `store.damaged-N.log/` | a damaged store that incarnation N set aside; only [`Restore`] reads it |
 //!
-//! Caveat: reads may see a batch shortly before `commit` returns, never before it is durable
-//! (for [`Durability::Os`]: before the operating system has it).
+//! Reads may see a batch shortly before `commit` returns, but never before it is durable (with
+//! [`Durability::Os`]: before it is in the page cache).
 
 mod accept_loss;
 mod cache;
@@ -35,10 +33,10 @@ mod flusher;
 mod identity;
 mod identity_file;
 mod journal;
+mod journal_rewrite;
 mod manifest;
 mod memtable;
 mod open;
-mod renew;
 mod restore;
 mod row;
 mod salvage;
@@ -73,10 +71,10 @@ use simpledynamo_protocol::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 
-/// What the replica keeps beside its records.
+/// A replica's metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// No round above it has been promised or used.
+    /// No round above this one has been promised or used.
     pub ceiling: u64,
     /// The largest round of a collected tombstone.
     pub absent_floor: u64,
@@ -85,34 +83,33 @@ pub struct Meta {
 /// A row without its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedRow {
-    /// What other nodes are shown of it.
+    /// The part that is sent to other nodes.
     pub row: Row,
-    /// When the entity there has something to do by itself.
+    /// When the entity at this key next has scheduled work.
     pub due_at: Option<WallMillis>,
 }
 
 /// Receives a failure of a store's background work. It must not use the store.
 pub type FailureListener = Box<dyn FnOnce(&StoreError) + Send>;
 
-/// A replica's storage. Any thread may read; commits come from one writer thread.
+/// A replica's storage. Any thread may read, but only one thread commits.
 pub trait Store: Send + Sync + 'static {
-    /// The record of a key.
+    /// Reads a key's record.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] where its row is damaged; never "not found" instead.
+    /// [`StoreError::Corrupt`] if its row is damaged. Damage is never reported as absence.
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError>;
 
-    /// Carries out the whole batch or nothing of it; of two writes of one key the later holds.
-    /// Returns once it is durable as asked. An empty batch with [`Durability::Sync`] makes durable
-    /// all that was committed before.
+    /// Commits a batch atomically, with the requested durability. The last write to a key wins. An
+    /// empty batch with [`Durability::Sync`] makes all earlier commits durable.
     ///
     /// # Errors
-    /// [`StoreError::KeySize`] before anything is written. After any other error nobody knows what
-    /// the disk holds: the store refuses further commits and the node must stop.
+    /// [`StoreError::KeySize`] before anything is written. After any other error the state of the
+    /// disk is unknown: the store refuses further commits, and the node must stop.
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError>;
 
-    /// Visits the records whose position's prefix lies between `from` and `to`, both inclusive, in
-    /// ring order, as they stood at one moment, or, of very many, at a few. Nothing where `from` is above `to`.
+    /// Visits the records whose position prefix is in `from..=to`, in ring order. The scan sees one
+    /// snapshot, or several in sequence if there are many unflushed rows.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] at the first damaged row.
@@ -123,10 +120,7 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut dyn FnMut(Key, Record) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
-    /// As [`Store::range`], without values and exactly-once records.
-    ///
-    /// # Errors
-    /// As [`Store::range`].
+    /// Like [`Store::range`], without values and deduplication tables.
     fn list(
         &self,
         from: u64,
@@ -134,52 +128,44 @@ pub trait Store: Send + Sync + 'static {
         visit: &mut dyn FnMut(ListedRow) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
-    /// The node's own numbers; zero where none was ever committed.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`] where a row is damaged.
+    /// Reads the metadata. Fields that were never committed are 0.
     fn meta(&self) -> Result<Meta, StoreError>;
 
-    /// The number of the last commit, zero before the first. Each commit that writes something has a
-    /// number of its own, stored with it, above those of all commits before, in earlier lives too. So a
-    /// store with a lower number than it once had has lost commits, or is an old copy.
+    /// The number of the last commit, or 0. Each non-empty commit stores a number above all earlier
+    /// ones, even across restarts. A lower number than before therefore reveals lost commits or an
+    /// older copy.
     fn last_commit(&self) -> u64;
 
-    /// The next commit takes a number above `number`: for a store in the place of one that had got as
-    /// far. Stored with that commit, and forgotten where the node ends before it.
+    /// Makes the next commit's number exceed `number`, for a store that replaces one with that many
+    /// commits. This is durable only with that commit.
     fn number_above(&self, number: u64);
 
-    /// The node's places in chains; empty where none was ever committed.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`] where a row is damaged.
+    /// Reads the node's chain configurations and member states.
     fn chains(&self) -> Result<chain::Kept, StoreError>;
 
-    /// Makes everything durable, and leaves nothing that an older release could not read: for a stop in order.
-    ///
-    /// # Errors
-    /// As [`Store::commit`].
+    /// Prepares a clean shutdown: makes everything durable, in a form that older releases can read.
+    /// Fails like [`Store::commit`].
     fn settle(&self) -> Result<(), StoreError> {
         self.commit(&[], Durability::Sync)
     }
 
-    /// Bytes of the disk that it takes, about; zero where it takes none or does not know. May be a second
-    /// old.
+    /// Approximate size on disk, or 0 if unknown. May be a second old.
     fn disk_bytes(&self) -> u64 {
         0
     }
 
-    /// How full the disk is; zeros where there is none or nobody knows. Waits for no commit.
+    /// Disk usage statistics, or zeros if unknown. Never waits for a commit.
     fn disk_figures(&self) -> DiskFigures {
         DiskFigures::default()
     }
 
-    /// Gives back what deleted rows still take of the disk, on a thread of its own, where that is a good part of it and
-    /// there is room for a copy of the others. Does nothing while that is under way, or where there is no disk.
+    /// Starts a background compaction, which runs if deleted rows take a large share of the store
+    /// and the disk can hold a copy of the rest. Does nothing if one is running, or if there is no
+    /// disk.
     fn compact(self: Arc<Self>) {}
 
-    /// Sets the listener for a failure of background work, after which every commit fails. It is called
-    /// on another thread, once the disk has space for a restart. Until then reads go on.
+    /// Sets the listener for a failure of background work, after which every commit fails. It is
+    /// called on another thread, once the disk has space for a restart. Until then reads continue.
     fn on_failure(&self, _: FailureListener) {}
 }
 

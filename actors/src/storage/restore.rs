@@ -1,19 +1,18 @@
-//! Restores a set-aside store: merges its intact records into the node's current store.
+//! `dynamo restore-store`: merges the intact records of a set-aside store into the current store.
 //!
 //! This is for a range with too few replicas left to copy from. A learner stays a learner, because
-//! the damaged store may lack acknowledged writes; it is then in the same state as a node that lost the
-//! end of its log. Of two records of a key it keeps the one with the higher stamp.
+//! the damaged store may lack acknowledged writes; its state is then that of a node with a
+//! truncated log. If both stores have a key, the higher stamp wins. On a node that votes again the
+//! current record always wins, because its stamps may have restarted at 0.
 //!
-//! A node that votes again keeps every record that it has: its stamps may have restarted at 0.
+//! The merge only adds records and leaves the set-aside store unchanged, so it can be interrupted
+//! and repeated.
 //!
-//! The merge only adds records and leaves the set-aside store unchanged, so it can be interrupted and
-//! repeated.
-//!
-//! Caveat: once the node has voted again, tombstones may have been collected. Their keys come back.
+//! Once the node has voted again, tombstones may have been collected. Their keys then reappear.
 
 use super::{
-    DataDir, EngineStore, Mark, Place, Store, StoreError, identity::lost, identity_file::Content,
-    open::STORE, renew, salvage,
+    DataDir, EngineStore, Mark, Place, Store, StoreError, identity::record_loss,
+    identity_file::IdentityFile, journal_rewrite, open::STORE, salvage,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{effect::Write, record::Record};
@@ -21,7 +20,7 @@ use std::path::Path;
 
 /// Records are committed in batches of about this many bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// Bytes that a write takes beside its key and its record, about.
+/// Approximate overhead per write.
 const WRITE_BYTES: usize = 128;
 
 /// The locked directory of a stopped node, ready for a restore.
@@ -29,11 +28,10 @@ pub struct Restore {
     // Dropped before the directory's lock.
     store: EngineStore,
     dir: DataDir,
-    content: Content,
+    content: IdentityFile,
     votes: bool,
 }
 
-/// The result of a restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// Records that were copied, tombstones included.
@@ -45,11 +43,11 @@ pub struct Restored {
 }
 
 impl Restore {
-    /// Locks the node's directory at `path`.
+    /// Locks the data directory at `path`.
     ///
     /// # Errors
-    /// [`StoreError::InUse`] while the node runs, a missing or corrupt identity, a current store that
-    /// is marked as damaged, or the operating system's.
+    /// [`StoreError::InUse`] while the node runs, a missing or corrupt identity, a current store
+    /// that is marked as damaged, or an I/O error.
     pub fn open(path: &Path) -> Result<Restore, StoreError> {
         let dir = DataDir::open(path)?;
         let content = Place::Disk(dir.clone()).load()?;
@@ -60,13 +58,13 @@ impl Restore {
         }
         let rows = path.join(STORE);
         if !content.clean && rows.is_dir() {
-            renew::renew(&rows)?;
+            journal_rewrite::rewrite_journals(&rows)?;
         }
-        let broken = content.learner.is_some() && !content.begun;
-        // Every file system has this method.
-        let store = EngineStore::open_log(&rows, broken, SyncMethod::Fdatasync)?;
+        let lenient = content.learner.is_some() && !content.begun;
+        // Every file system supports `fdatasync`.
+        let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;
         // With chains a learner serves each range as soon as it has copied it.
-        let joined = !broken && store.chains()?.seats.values().any(|seat| seat.level > 0);
+        let joined = !lenient && store.chains()?.seats.values().any(|state| state.level > 0);
         let votes = joined || content.member && content.learner.is_none();
         Ok(Restore { store, dir, content, votes })
     }
@@ -77,7 +75,8 @@ impl Restore {
         self.votes
     }
 
-    /// Whether the node is a learner because it set the store `name` aside. It has then not voted since.
+    /// Whether the node is a learner because it set the store `name` aside, and so has not voted
+    /// since.
     #[must_use]
     pub fn is_learner_since(&self, name: &str) -> bool {
         !self.votes && self.content.learner.as_ref().is_some_and(|why| why.ends_with(name))
@@ -86,16 +85,16 @@ impl Restore {
     /// Merges the set-aside store `name` into the current store.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] if the set-aside store cannot be opened, or the operating system's.
+    /// [`StoreError::Corrupt`] if the set-aside store cannot be opened, or an I/O error.
     pub fn merge(mut self, name: &str) -> Result<Restored, StoreError> {
         let (path, store, votes) = (self.dir.path().to_owned(), &self.store, self.votes);
         let mark = Mark::read(&path)?;
-        // The commits of the merge would hide a lost end of the log from the next start.
-        let whole = matches!(mark, Mark::At(number) if number <= store.last_commit());
-        if !votes || !whole {
+        // The merge's commits would hide a truncated log from the next start.
+        let intact = matches!(mark, Mark::At(number) if number <= store.last_commit());
+        if !votes || !intact {
             // The next start treats the store as it does after any other loss.
             let why = self.content.learner.take();
-            lost(&mut self.content, why.as_deref().unwrap_or("the end of its log is gone"));
+            record_loss(&mut self.content, why.as_deref().unwrap_or("its commit log is truncated"));
             Place::Disk(self.dir.clone()).save(&self.content)?;
         }
         if let Mark::At(number) = mark {

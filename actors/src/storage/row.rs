@@ -1,18 +1,17 @@
-//! How records lie in the engine: keys in ring order, values with a checksum.
+//! Row format: how records are encoded as keys and values of the engine.
 //!
-//! A row's key is a table byte, the position's prefix, big-endian, and the client's key, so that the
-//! engine's order is ring order and an interval of prefixes is one scan. A row's value is a format
-//! byte, a CRC-32 and the record in postcard. The checksum covers the row's key too: a row that
-//! turns up under another key is damage, not data.
+//! A row key is a table byte, the big-endian prefix of the ring position, and the client's key. The
+//! engine's order is therefore ring order, and a range is one scan. A row value is a format byte, a
+//! CRC-32 and the postcard encoding of the record. The checksum also covers the row key, so a value
+//! under the wrong key counts as damage.
 //!
-//! The engine takes keys of at most 65,535 bytes and panics above; our nine bytes come on top of
-//! the client's key. A key too long for that ([`WHOLE_KEY_BYTES_MAX`]) is stored under its first
-//! bytes and its SHA-256, with the rest of it in front of the record. Such rows, and only such, have
-//! an engine key of the full length. Their true keys are compared on every read: two keys that
-//! agree so far would need a collision of SHA-256, and even that is reported, never mixed up.
+//! The engine panics on keys above 65,535 bytes, including our nine-byte header. A client key
+//! longer than [`WHOLE_KEY_BYTES_MAX`] is stored as its first bytes plus its SHA-256, and the rest
+//! of it precedes the record in the value. Only such row keys have the maximum length. Every read
+//! compares the full key, so even a SHA-256 collision would be reported.
 //!
-//! Caveat: the bytes are a contract with existing directories, golden in the tests below. A changed
-//! [`Record`] is a new format byte beside the old ones.
+//! Existing data directories depend on these bytes, and golden tests check them. A change to
+//! [`Record`] needs a new format byte.
 
 use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
@@ -27,23 +26,23 @@ use simpledynamo_protocol::{
     time::WallMillis,
 };
 
-/// Longest key of the engine, bytes: it stores lengths in 16 bits and panics above.
+/// The engine stores key lengths in 16 bits.
 const ENGINE_KEY_BYTES_MAX: usize = 65_535;
-/// Table byte and prefix of the position, bytes.
+/// The table byte and the position prefix.
 const HEADER_BYTES: usize = 9;
-/// What a row's value takes beside the client's value and the results, bytes, about: room taken in
-/// one go.
-const ABOUT_BYTES: usize = 64;
-/// SHA-256, bytes.
+/// Approximate overhead of an encoded record, to reserve memory only once.
+const OVERHEAD_BYTES: usize = 64;
+/// Length of a SHA-256.
 const DIGEST_BYTES: usize = 32;
-/// Longest key stored whole, bytes: one less than fits, so that the full length marks the others.
+/// The longest client key that is stored unabridged. It is one byte less than would fit, so that
+/// the maximum length identifies long keys.
 const WHOLE_KEY_BYTES_MAX: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - 1;
-/// What of a longer key is in the engine's key, bytes.
+/// The part of a long key that is in the row key.
 const LONG_KEY_HEAD_BYTES: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - DIGEST_BYTES;
 
-/// Table of the records; the node's own numbers are in table 0.
+/// The table of records. Metadata is in table 0.
 pub(super) const DATA_TABLE: u8 = 0x01;
-/// The first table that there is not.
+/// The first unused table.
 const END_TABLE: u8 = 0x02;
 
 /// Row key of [`super::Meta::ceiling`].
@@ -53,24 +52,21 @@ pub(super) const ABSENT_FLOOR: &[u8] = b"\x00absent_floor";
 /// Row key of [`super::Store::last_commit`].
 pub(super) const LAST_COMMIT: &[u8] = b"\x00last_commit";
 
-/// Value: checksum, record.
+/// Format byte; a checksum and the record follow.
 const FORMAT_RECORD: u8 = 1;
-/// Value: checksum, one byte's length of the key's rest, that rest, record.
+/// Format byte; a checksum, the length of the key's rest (u8), that rest and the record follow.
 const FORMAT_LONG_KEY: u8 = 2;
-/// Value: checksum, big-endian number.
+/// Format byte; a checksum and a big-endian u64 follow.
 const FORMAT_NUMBER: u8 = 3;
-/// Value: checksum, big-endian number of a commit and of the one before it.
+/// Format byte; a checksum, the commit number and the previous one (both big-endian) follow.
 const FORMAT_COMMIT: u8 = 5;
-/// Length of such a value, bytes.
+/// Length of a [`FORMAT_COMMIT`] value.
 pub(super) const COMMIT_BYTES: u32 = 21;
 
-/// What is wrong with a row.
+/// A description of a row's damage.
 pub(super) type Damage = &'static str;
 
-/// Whether a key can be stored.
-///
-/// # Errors
-/// [`StoreError::KeySize`] where it is empty or above [`KEY_BYTES_MAX`].
+/// Fails with [`StoreError::KeySize`] if the key is empty or longer than [`KEY_BYTES_MAX`].
 pub fn check_key(key: &[u8]) -> Result<(), StoreError> {
     if (1..=KEY_BYTES_MAX).contains(&key.len()) {
         Ok(())
@@ -79,14 +75,14 @@ pub fn check_key(key: &[u8]) -> Result<(), StoreError> {
     }
 }
 
-/// The engine's key of a client's key that [`check_key`] accepts.
+/// Returns the row key of a client key that passes [`check_key`].
 pub(super) fn row_key(key: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(HEADER_BYTES + key.len().min(WHOLE_KEY_BYTES_MAX + 1));
     append_key(&mut row, Position::of(key).prefix(), key);
     row
 }
 
-/// Writes the engine's key of a client's key behind `row`. `prefix` is that of the key's position.
+/// Appends the row key of a client key. `prefix` is the prefix of its ring position.
 pub(super) fn append_key(row: &mut Vec<u8>, prefix: u64, key: &[u8]) {
     row.push(DATA_TABLE);
     row.extend_from_slice(&prefix.to_be_bytes());
@@ -99,25 +95,25 @@ pub(super) fn append_key(row: &mut Vec<u8>, prefix: u64, key: &[u8]) {
     }
 }
 
-/// The engine's keys of an interval of prefixes, both inclusive: from the first, before the second.
+/// Returns the half-open interval of row keys for the position prefixes `from..=to`.
 pub(super) fn row_range(from: u64, to: u64) -> (Vec<u8>, Vec<u8>) {
-    let bound = |prefix: u64| {
-        let mut bound = vec![DATA_TABLE];
-        bound.extend(prefix.to_be_bytes());
-        bound
+    let row_key_at = |prefix: u64| {
+        let mut row_key_at = vec![DATA_TABLE];
+        row_key_at.extend(prefix.to_be_bytes());
+        row_key_at
     };
-    (bound(from), to.checked_add(1).map_or(vec![END_TABLE], bound))
+    (row_key_at(from), to.checked_add(1).map_or(vec![END_TABLE], row_key_at))
 }
 
-/// The value of `key`'s row under `row_key`.
+/// Encodes a row's value.
 pub(super) fn encode(row_key: &[u8], key: &[u8], record: &Record) -> Result<Vec<u8>, Damage> {
     let mut row = row_key.to_vec();
     append_value(&mut row, 0, key, record)?;
     Ok(row.split_off(row_key.len()))
 }
 
-/// Writes the value of `key`'s row behind the row's key, which lies in `row` from `key_at` to the end. After an error
-/// nobody knows what `row` holds.
+/// Appends a row's value to `row`, which must end with the row key at `key_at..`. After an error
+/// the content of `row` is unspecified.
 pub(super) fn append_value(
     row: &mut Vec<u8>,
     key_at: usize,
@@ -125,7 +121,7 @@ pub(super) fn append_value(
     record: &Record,
 ) -> Result<(), Damage> {
     let value_at = row.len();
-    row.reserve(ABOUT_BYTES + record.bytes());
+    row.reserve(OVERHEAD_BYTES + record.bytes());
     if value_at - key_at == ENGINE_KEY_BYTES_MAX {
         let rest = key.get(LONG_KEY_HEAD_BYTES..).unwrap_or_default();
         row.extend([FORMAT_LONG_KEY, 0, 0, 0, 0]);
@@ -140,55 +136,53 @@ pub(super) fn append_value(
     Ok(())
 }
 
-/// The value of a row that holds a number.
 pub(super) fn encode_number(row_key: &[u8], number: u64) -> Vec<u8> {
     let mut value = vec![FORMAT_NUMBER, 0, 0, 0, 0];
     value.extend(number.to_be_bytes());
     seal(row_key, value)
 }
 
-/// The key and the record of a row.
+/// Decodes a row into the client key and the record.
 pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Damage> {
     let (key, mut rest) = open(row_key, value)?;
     let record = Record::take(&mut rest).ok_or("the record cannot be decoded")?;
-    if rest.is_empty() { Ok((key, record)) } else { Err("bytes follow the record") }
+    if rest.is_empty() { Ok((key, record)) } else { Err("trailing bytes after the record") }
 }
 
-/// What a listing shows of a row.
+/// Decodes a row for a listing, without copying the value.
 pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, Damage> {
     let (mut key, body) = open(row_key, value)?;
     key.place();
-    let (listed, _recent): (Listed<'_>, _) =
+    let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
     let due_at = match &listed.datum {
-        ListedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity::due(_value),
-        ListedDatum::Held(held) => held.datum.due_at(),
-        ListedDatum::Live { .. } | ListedDatum::Packed { .. } | ListedDatum::Tombstone { .. } => {
-            None
-        }
+        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity::due(_value),
+        BorrowedDatum::Held(locked) => locked.datum.due_at(),
+        BorrowedDatum::Live { .. }
+        | BorrowedDatum::Packed { .. }
+        | BorrowedDatum::Tombstone { .. } => None,
     };
     let (expires_at, deleted_at) = match listed.datum {
-        ListedDatum::Live { expires_at, .. } | ListedDatum::Packed { expires_at, .. } => {
+        BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
             (expires_at, None)
         }
-        ListedDatum::Tombstone { at } => (None, Some(at)),
-        ListedDatum::Held(held) => (held.listed_expiry(), held.deleted_at()),
+        BorrowedDatum::Tombstone { at } => (None, Some(at)),
+        BorrowedDatum::Held(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
     Ok(ListedRow { row: Row { key, stamp: listed.stamp, expires_at, deleted_at }, due_at })
 }
 
-/// The number of a row.
 pub(super) fn decode_number(row_key: &[u8], value: &[u8]) -> Result<u64, Damage> {
     match checked(row_key, value)? {
         (FORMAT_NUMBER, body) => {
             body.try_into().map(u64::from_be_bytes).map_err(|_| "not a number")
         }
-        _ => Err("not a number's format"),
+        _ => Err("wrong format for a number"),
     }
 }
 
-/// The value of the row that every commit writes: its own number, and the number of the commit before
-/// it, so that a commit that is missing between two others is noticed.
+/// Encodes the [`LAST_COMMIT`] row, which every engine batch writes. The previous number makes a
+/// missing batch detectable.
 pub(super) fn encode_commit(number: u64, before: u64) -> Vec<u8> {
     let mut value = vec![FORMAT_COMMIT, 0, 0, 0, 0];
     value.extend(number.to_be_bytes());
@@ -196,49 +190,49 @@ pub(super) fn encode_commit(number: u64, before: u64) -> Vec<u8> {
     seal(LAST_COMMIT, value)
 }
 
-/// The numbers of a commit and of the one before it.
+/// Returns the commit number and the previous one.
 pub(super) fn decode_commit(value: &[u8]) -> Result<(u64, u64), Damage> {
     let (FORMAT_COMMIT, body) = checked(LAST_COMMIT, value)? else {
-        return Err("not a commit's format");
+        return Err("wrong format for a commit number");
     };
     let (number, before) = body.split_first_chunk().ok_or("not two numbers")?;
     let before = before.try_into().map_err(|_| "not two numbers")?;
     Ok((u64::from_be_bytes(*number), u64::from_be_bytes(before)))
 }
 
-/// The start of a [`Record`] with the value left where it lies.
+/// The first fields of a [`Record`], with a borrowed value.
 #[derive(Deserialize)]
-struct Listed<'a> {
+struct RecordPrefix<'a> {
     stamp: Stamp,
     #[serde(borrow)]
-    datum: ListedDatum<'a>,
+    datum: BorrowedDatum<'a>,
 }
 
-/// As `Datum`, in the same order: postcard knows fields by their places only.
+/// Must mirror the order of `Datum`, because postcard identifies variants and fields by position.
 #[derive(Deserialize)]
-enum ListedDatum<'a> {
+enum BorrowedDatum<'a> {
     Live { _value: &'a [u8], expires_at: Option<WallMillis> },
     Tombstone { at: WallMillis },
     Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
     Held(Box<LockedKey>),
 }
 
-/// The value with its checksum.
+/// Returns the value with its checksum filled in.
 pub(super) fn seal(row_key: &[u8], mut value: Vec<u8>) -> Vec<u8> {
     write_checksum(row_key, &mut value);
     value
 }
 
-/// Writes the checksum into the four bytes after the format.
+/// Writes the checksum into the four bytes after the format byte.
 fn write_checksum(row_key: &[u8], value: &mut [u8]) {
     let (format, body) = (value.first().copied().unwrap_or(0), value.get(5..).unwrap_or_default());
     let sum = checksum(row_key, format, body).to_be_bytes();
-    if let Some(place) = value.get_mut(1..5) {
-        place.copy_from_slice(&sum);
+    if let Some(field) = value.get_mut(1..5) {
+        field.copy_from_slice(&sum);
     }
 }
 
-/// The format and the bytes after the checksum, where that is right.
+/// Verifies the checksum, and returns the format byte and the body.
 pub(super) fn checked<'a>(row_key: &[u8], value: &'a [u8]) -> Result<(u8, &'a [u8]), Damage> {
     let [format, a, b, c, d, body @ ..] = value else { return Err("the row is too short") };
     if checksum(row_key, *format, body) == u32::from_be_bytes([*a, *b, *c, *d]) {
@@ -256,7 +250,7 @@ fn checksum(row_key: &[u8], format: u8, body: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// A row's client key and its encoded record.
+/// Returns a row's client key and its encoded record.
 fn open<'a>(row_key: &[u8], value: &'a [u8]) -> Result<(Key, &'a [u8]), Damage> {
     let (format, body) = checked(row_key, value)?;
     let stored = row_key.get(HEADER_BYTES..).ok_or("the row's key is too short")?;
@@ -273,19 +267,19 @@ fn open<'a>(row_key: &[u8], value: &'a [u8]) -> Result<(Key, &'a [u8]), Damage> 
     }
 }
 
-/// Reads a row of any bytes, as it is and with a right checksum: a record that comes out is listed
-/// as what it is and written back as the same. The body of a fuzz target.
+/// Fuzz target. Decodes arbitrary bytes, as given and with a valid checksum. A decoded record must
+/// match its listing and survive a round trip.
 #[doc(hidden)]
 pub fn fuzz(row_key: &[u8], value: &[u8]) {
     for value in [value.to_vec(), seal(row_key, value.to_vec())] {
         let listed = decode_listed(row_key, &value);
-        // A number or a damage: that neither panics is all there is to say.
+        // Only checks that decoding does not panic.
         let _ = decode_number(row_key, &value);
         let Ok((key, record)) = decode(row_key, &value) else { continue };
         let stamp = listed.map(|listed| (listed.row.key, listed.row.stamp));
         assert_eq!(stamp, Ok((key.clone(), record.stamp)), "the listing differs");
         if let Ok(again) = encode(row_key, &key, &record) {
-            assert_eq!(decode(row_key, &again), Ok((key, record)), "it is not written as read");
+            assert_eq!(decode(row_key, &again), Ok((key, record)), "the round trip differs");
         }
     }
 }
@@ -331,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_have_the_bytes_they_always_had() {
+    fn row_encoding_is_stable() {
         let key = row_key(b"greeting");
         assert_eq!(hex(&key), "01a0f7e779f92475666772656574696e67");
         let expected = "013d5897d603b42b07000568656c6c6f0180d095ffbc3101b22b02ab0201ac02010201";
@@ -350,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_row_is_found() {
+    fn every_flipped_bit_of_a_row_is_detected() {
         let key = row_key(b"greeting");
         let value = encode(&key, b"greeting", &live()).unwrap();
         for bit in 0..value.len() * 8 {
@@ -381,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_every_length_around_the_engines_bound_come_back_whole() {
+    fn keys_around_the_engine_limit_round_trip() {
         let mut seen = std::collections::BTreeSet::new();
         for length in (WHOLE_KEY_BYTES_MAX - 2)..=KEY_BYTES_MAX {
             for last in [b'a', b'b'] {
@@ -392,7 +386,7 @@ mod tests {
                 assert!(row.len() <= ENGINE_KEY_BYTES_MAX);
                 let value = encode(&row, &key, &live()).unwrap();
                 assert_eq!(&*decode(&row, &value).unwrap().0, &key[..]);
-                assert!(seen.insert(row), "two keys under one row");
+                assert!(seen.insert(row), "two keys share a row key");
             }
         }
         assert!(check_key(&vec![b'a'; KEY_BYTES_MAX + 1]).is_err());
@@ -400,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_lie_in_ring_order() {
+    fn rows_sort_in_ring_order() {
         let mut rows: Vec<_> = (0..500u32).map(|i| row_key(&i.to_be_bytes())).collect();
         rows.sort();
         let prefixes: Vec<_> =

@@ -1,15 +1,15 @@
 //! Salvage: reads the intact rows of a damaged store, and skips the damage.
 //!
-//! The engine writes to any directory that it opens, so it gets a scratch copy and the damaged store
-//! stays unchanged. The copy shares the engine's tables, which are immutable, through hard links.
+//! The engine writes to any directory that it opens, so it gets a scratch copy and the damaged
+//! store stays unchanged. The copy shares the immutable table files through hard links.
 //!
-//! Caveats: a key whose newest row is damaged is missing or has an older value. A damaged block hides
-//! some intact rows next to it. A store without an intact manifest cannot be read.
+//! A key whose newest row is damaged is missing or has an older value. A damaged block hides some
+//! intact rows next to it. A store without an intact manifest cannot be read.
 
 use super::{
     StoreError, chain_row, commit_log,
     engine::Engine,
-    memtable::RowTable,
+    memtable::Memtable,
     row::{self, ABSENT_FLOOR, CEILING, DATA_TABLE},
     set_aside::log_of_damaged,
 };
@@ -19,10 +19,10 @@ use std::{fs, io, path::Path};
 /// The name of the scratch copy, beside the damaged store.
 const SCRATCH: &str = "store.salvage";
 
-/// Takes each intact row, as the write that stores it.
+/// Receives each intact row, as the write that stores it.
 type Visit<'a> = &'a mut dyn FnMut(Write) -> Result<(), StoreError>;
 
-/// Visits the intact rows of the set-aside store at `path`, except its places in chains. Returns the
+/// Visits the intact rows of the set-aside store at `path`, except its member states. Returns the
 /// number of damaged parts that were skipped.
 pub(super) fn read(path: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
     let scratch = path.with_file_name(SCRATCH);
@@ -54,8 +54,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn read_rows(engine: &Engine, log: &Path, visit: Visit<'_>) -> Result<u64, StoreError> {
-    let mut logged = RowTable::default();
-    let gaps = commit_log::salvage(log, engine.held(), &mut |key, value| logged.set(key, value))?;
+    let mut logged = Memtable::default();
+    let gaps =
+        commit_log::salvage(log, engine.checkpoint(), &mut |key, value| logged.set(key, value))?;
     let mut bad_rows = 0;
     let mut take = |row_key: &[u8], value: &[u8]| match decode(row_key, value) {
         Ok(write) => write.map_or(Ok(()), &mut *visit),
@@ -74,7 +75,7 @@ fn read_rows(engine: &Engine, log: &Path, visit: Visit<'_>) -> Result<u64, Store
     Ok(gaps + bad_blocks + bad_rows)
 }
 
-/// Takes the key and the value of a row.
+/// Receives a row's key and value.
 type VisitBytes<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError>;
 
 /// Visits the engine's rows in order. After an error the scan resumes at a later ring position, and
@@ -103,7 +104,7 @@ fn scan(engine: &Engine, visit: VisitBytes<'_>) -> Result<u64, StoreError> {
     }
 }
 
-/// The write that stores a row; none for a row that is not restored.
+/// Returns the write that stores a row, or `None` if the row is not restored.
 fn decode(row_key: &[u8], value: &[u8]) -> Result<Option<Write>, row::Damage> {
     Ok(match row_key {
         [DATA_TABLE, ..] => {
@@ -113,9 +114,9 @@ fn decode(row_key: &[u8], value: &[u8]) -> Result<Option<Write>, row::Damage> {
         CEILING => Some(Write::Ceiling(row::decode_number(row_key, value)?)),
         ABSENT_FLOOR => Some(Write::AbsentFloor(row::decode_number(row_key, value)?)),
         _ if row_key.starts_with(chain_row::CONFIG) => {
-            let mut kept = Kept::default();
-            chain_row::add(&mut kept, row_key, value)?;
-            kept.configs.pop_first().map(|(range, record)| Write::Config(range, record))
+            let mut chains = Kept::default();
+            chain_row::add(&mut chains, row_key, value)?;
+            chains.configs.pop_first().map(|(range, record)| Write::Config(range, record))
         }
         _ => None,
     })

@@ -1,4 +1,4 @@
-//! Damaged stores that a start has set aside: `store.damaged-N/` and its log.
+//! Set-aside stores: damaged stores that a start has renamed to `store.damaged-N/`.
 
 use super::{StoreError, directory, durable::log_of};
 use std::{
@@ -36,8 +36,8 @@ pub(super) fn move_aside(rows: &Path, incarnation: u64) -> Result<PathBuf, Store
     if exists(rows)? {
         directory::rename(rows, &aside)?;
     } else if let Some(newest) = rows.parent().and_then(|dir| damaged_stores(dir).pop()) {
-        // A start probably ended after the first rename. That store could also be a much older one,
-        // so its name is not returned, and restoring it needs `--force`.
+        // An earlier start probably crashed after the first rename. That store could also be a much
+        // older one, so its name is not returned, and restoring it needs `--force`.
         let its_log = log_of_damaged(&rows.with_file_name(newest));
         if !exists(&its_log)? {
             log_aside = its_log;

@@ -1,16 +1,15 @@
-//! Room on the disks: this node's, as it is looked at, and what the others say of theirs.
+//! Disk space: monitors the free space of this node and its peers, and triggers compactions.
 //!
-//! [`Space`] looks at the disk of the store, at most every `LOOK_EVERY`, whenever somebody asks: the writer before
-//! each batch, sync while nothing is written. What follows from the figures is
-//! [`Headroom`]'s matter. [`Shortage`] knows in addition what the peers have said, so a write that no quorum can store
-//! is refused before anybody has seen it: certainly not applied, and at once.
+//! [`Space`] measures the local disk on demand, at most once per `MEASURE_EVERY`. The writer calls
+//! it before each batch, and anti-entropy calls it while the node is idle. [`Headroom`] classifies
+//! the result. [`Shortage`] adds the peers' reports, so that a write that no quorum can store is
+//! refused immediately, and is certainly not applied.
 //!
-//! The engine gives back what was deleted only as further rows are written, and while the disk is nearly full there are
-//! none. So [`Space`] has the store give it back where that is worth it: every `GIVE_BACK_EVERY`, and within
-//! `GIVE_BACK_SOON` where the disk is nearly full.
+//! The engine reclaims deleted data only as new rows are written, and a nearly full disk takes
+//! none. [`Space`] therefore starts a compaction when enough has been deleted.
 //!
-//! Caveat: what a peer has said is up to a second old. In that second a write may still be sent to replicas that
-//! refuse it; it ends as one that found no quorum.
+//! A peer's report may be a second old. Meanwhile a write may still reach replicas that refuse it,
+//! and then fails for lack of a quorum.
 
 use crate::{
     common::{log_limit::LogLimiter, peer_status::PeerStatuses},
@@ -32,133 +31,135 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How often the disk is looked at. That costs some microseconds, and in this time no disk writes more than a small part
-/// of the reserve.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// A measurement costs microseconds, and within this interval a disk can fill only a small part of
+/// the reserve.
+const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
-/// The least time between two merges of the whole store.
-const GIVE_BACK_EVERY: Duration = Duration::from_secs(600);
+/// The minimum time between two major compactions.
+const COMPACT_EVERY: Duration = Duration::from_secs(600);
 
-/// The same while the disk is nearly full.
-const GIVE_BACK_SOON: Duration = Duration::from_secs(10);
+/// The minimum time between two major compactions while the disk is nearly full.
+const COMPACT_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 
-/// How often a small store that is short of room looks for what it could give back, whatever was deleted.
-const LOOK_THROUGH_EVERY: Duration = Duration::from_secs(60);
+/// How often a small store on a nearly full disk tries to compact, even without known deletions.
+const COMPACT_SMALL_EVERY: Duration = Duration::from_secs(60);
 
-/// Changes in a row of which the log tells one by one.
-const CHANGES_TOLD: u32 = 8;
+/// Consecutive state changes that are logged before the rate limit applies.
+const LOG_BURST: u32 = 8;
 
-/// The disk at one moment.
+/// The result of a disk measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSight {
-    /// What was measured; zeros where nothing could be.
+    /// Zeros if the disk could not be measured.
     pub figures: DiskFigures,
-    /// What follows from it.
     pub headroom: Headroom,
 }
 
-/// When the disk was looked at, and what was seen.
-type Seen = (Option<Instant>, DiskSight);
+/// The time and result of the last measurement.
+type LastMeasurement = (Option<Instant>, DiskSight);
 
-/// Room on the disk of this node's store.
+/// Monitors the free space on this node's disk.
 pub struct Space {
     store: Arc<dyn Store>,
-    last: Mutex<Seen>,
+    last: Mutex<LastMeasurement>,
     short: AtomicBool,
-    /// Bytes of values that were deleted since the store was merged last.
+    /// Bytes of values deleted since the last compaction.
     deleted: AtomicU64,
-    merged: Mutex<Option<Instant>>,
+    compacted_at: Mutex<Option<Instant>>,
     changes: LogLimiter,
 }
 
 impl Space {
-    /// Of this store's disk.
     #[must_use]
     pub fn new(store: Arc<dyn Store>) -> Space {
-        let (last, short, deleted, merged) = Default::default();
-        Space { store, last, short, deleted, merged, changes: LogLimiter::of(CHANGES_TOLD) }
+        let (last, short, deleted, compacted_at) = Default::default();
+        Space { store, last, short, deleted, compacted_at, changes: LogLimiter::of(LOG_BURST) }
     }
 
-    /// Looks at the disk, unless that was done just now.
+    /// Measures the disk, or returns the last result if it is recent.
     pub fn look(&self) -> DiskSight {
         let last = self.last.lock();
         let (at, before) = *last;
-        if at.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
+        if at.is_some_and(|at| at.elapsed() < MEASURE_EVERY) {
             return before;
         }
-        self.see(last, self.store.disk_figures())
+        self.update(last, self.store.disk_figures())
     }
 
-    /// What follows from new figures.
-    fn see(&self, mut last: MutexGuard<'_, Seen>, figures: DiskFigures) -> DiskSight {
+    /// Stores a measurement, logs a change of state, and compacts if necessary.
+    fn update(&self, mut last: MutexGuard<'_, LastMeasurement>, figures: DiskFigures) -> DiskSight {
         let (_, before) = *last;
         let now = DiskSight { figures, headroom: before.headroom.after(&figures) };
         *last = (Some(Instant::now()), now);
         drop(last);
         self.short.store(now.headroom.is_short(), Ordering::Relaxed);
         if now.headroom != before.headroom {
-            self.tell(now, before.headroom);
+            self.log_change(now, before.headroom);
         }
         self.compact(now, now.headroom.is_short() && !before.headroom.is_short());
         now
     }
 
-    /// So many bytes of values are needed no more.
+    /// Counts deleted bytes toward the next compaction.
     pub fn note_deleted(&self, bytes: u64) {
         self.deleted.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Has the store give back what was deleted, where that may be worth it. Nobody knows what was deleted before the start,
-    /// and what the engine still keeps of its own: a small store looks for both when it becomes short of room.
+    /// Starts a compaction if it may free enough space. Deletions before the last start and the
+    /// engine's obsolete files are not counted, so a small store also tries when the disk becomes
+    /// nearly full.
     fn compact(&self, DiskSight { figures, headroom }: DiskSight, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
-        let mut merged = self.merged.lock();
-        let since = |span| merged.is_none_or(|merged| merged.elapsed() >= span);
+        let mut compacted_at = self.compacted_at.lock();
+        let since = |span| compacted_at.is_none_or(|compacted_at| compacted_at.elapsed() >= span);
         let worth = figures.is_merge_worth(headroom, deleted)
-            && since(if short { GIVE_BACK_SOON } else { GIVE_BACK_EVERY });
-        let unknown = short && figures.is_small() && (becomes_short || since(LOOK_THROUGH_EVERY));
-        let bears = figures.is_small() || figures.bears_merge(deleted);
-        if (worth || unknown) && bears && figures.bears_flush() {
-            *merged = Some(Instant::now());
+            && since(if short { COMPACT_WHEN_FULL_EVERY } else { COMPACT_EVERY });
+        let unknown = short && figures.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
+        let fits = figures.is_small() || figures.bears_merge(deleted);
+        if (worth || unknown) && fits && figures.bears_flush() {
+            *compacted_at = Some(Instant::now());
             self.deleted.fetch_sub(deleted, Ordering::Relaxed);
             self.store.clone().compact();
         }
     }
 
-    /// Whether new values wait, as seen last.
+    /// Whether the disk was too full for new values at the last measurement.
     #[must_use]
     pub fn is_short(&self) -> bool {
         self.short.load(Ordering::Relaxed)
     }
 
-    fn tell(&self, DiskSight { figures, headroom }: DiskSight, before: Headroom) {
+    fn log_change(&self, DiskSight { figures, headroom }: DiskSight, before: Headroom) {
         let mib = |bytes: u64| bytes >> 20;
         let (free, reserve) = (mib(figures.free), mib(figures.reserve()));
         match headroom {
             Headroom::Ample | Headroom::Scarce if before.is_short() => self.changes.info(|| {
-                format!("the disk has room again, {free} MiB: this node takes new values")
+                format!("the disk has free space again ({free} MiB): this node accepts new values")
             }),
             Headroom::Ample => {}
             Headroom::Scarce => self.changes.warn(|| {
                 format!(
-                    "the disk will soon be full: {free} MiB are free, and below {reserve} MiB this node takes no new \
-                     values; free room there"
+                    "the disk will soon be full: {free} MiB are free, and below {reserve} MiB \
+                     this node refuses new values; free some space"
                 )
             }),
             Headroom::Low => self.changes.warn(|| {
                 format!(
-                    "the disk is nearly full: {free} MiB are free and {reserve} MiB are kept for the store itself, so \
-                     this node takes no new values; it reads and deletes; free room there or delete keys"
+                    "the disk is nearly full: {free} MiB are free and {reserve} MiB are reserved, \
+                     so this node only serves reads and deletes; free some space or delete keys"
                 )
             }),
             Headroom::Spent => self.changes.warn(|| {
-                format!("the disk is full, {free} MiB are free: this node stores nothing more; free room there")
+                format!(
+                    "the disk is full, {free} MiB are free: this node refuses all writes; \
+                     free some space"
+                )
             }),
         }
     }
 }
 
-/// The nodes whose disks are nearly full, as far as this one knows.
+/// Tracks which nodes are known to have nearly full disks.
 #[derive(Clone)]
 pub struct Shortage {
     me: NodeId,
@@ -167,26 +168,25 @@ pub struct Shortage {
 }
 
 impl Shortage {
-    /// By what this node sees and its peers say.
     #[must_use]
     pub fn new(me: NodeId, space: Arc<Space>, peers: PeerStatuses) -> Shortage {
         Shortage { me, space, peers }
     }
 
-    /// The disk of this node.
+    /// This node's disk.
     #[must_use]
     pub fn own(&self) -> &Arc<Space> {
         &self.space
     }
 
-    /// Whether any disk is nearly full; costs next to nothing.
+    /// Whether any disk is nearly full. Cheap enough for every request.
     #[must_use]
     pub fn is_any(&self) -> bool {
         self.space.is_short() || self.peers.is_any_full()
     }
 
-    /// The nodes for want of whose room a new value of this key cannot be stored; none where it can. A chain needs all
-    /// of its members.
+    /// Returns the nodes whose full disks prevent a write of this key, or an empty list if the
+    /// write can proceed. A chain needs all its members.
     #[must_use]
     pub fn against(
         &self,
@@ -221,11 +221,11 @@ mod tests {
     use simpledynamo_protocol::{chain::Kept, effect::Write, record::Record};
     use std::ops::ControlFlow;
 
-    /// A store without rows that counts how often it was to give back what was deleted.
+    /// An empty store that counts compactions.
     #[derive(Default)]
-    struct Counted(AtomicU64);
+    struct CompactionCounter(AtomicU64);
 
-    impl Store for Counted {
+    impl Store for CompactionCounter {
         fn get(&self, _: &[u8]) -> Result<Option<Record>, StoreError> {
             Ok(None)
         }
@@ -265,28 +265,29 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// How often the store was to give back, of 200 MiB on a disk of 1 GiB, after each of these: free and deleted MiB.
-    fn given_back(steps: &[(u64, u64)]) -> Vec<u64> {
-        let store = Arc::new(Counted::default());
+    /// Returns the number of compactions after each step of (free, deleted) MiB, for a 200 MiB
+    /// store on a 1 GiB disk.
+    fn compactions(steps: &[(u64, u64)]) -> Vec<u64> {
+        let store = Arc::new(CompactionCounter::default());
         let space = Space::new(store.clone());
         let step = |&(free, deleted): &(u64, u64)| {
             space.note_deleted(deleted * MIB);
             let (size, free, files) = (1_024 * MIB, free * MIB, 200 * MIB);
             let figures = DiskFigures { size, free, files, memory: 10 * MIB };
-            let sight = space.see(space.last.lock(), figures);
-            assert_eq!(sight.headroom.is_short(), space.is_short());
+            let status = space.update(space.last.lock(), figures);
+            assert_eq!(status.headroom.is_short(), space.is_short());
             store.0.load(Ordering::Relaxed)
         };
         steps.iter().map(step).collect()
     }
 
     #[test]
-    fn store_gives_back_what_was_deleted_where_that_is_worth_it() {
-        // A quarter of the files, and not again at once.
-        assert_eq!(given_back(&[(800, 0), (800, 49), (800, 1), (800, 60)]), [0, 0, 1, 1]);
-        // Whatever was deleted before the start, as soon as the disk is short of room.
-        assert_eq!(given_back(&[(800, 0), (150, 0), (150, 60)]), [0, 1, 1]);
-        // Not where there is no room even for the rows in memory.
-        assert_eq!(given_back(&[(10, 100), (150, 0)]), [0, 1]);
+    fn the_store_is_compacted_when_enough_is_deleted() {
+        // Compacts once a quarter is deleted, but not twice in quick succession.
+        assert_eq!(compactions(&[(800, 0), (800, 49), (800, 1), (800, 60)]), [0, 0, 1, 1]);
+        // Compacts without known deletions when the disk becomes nearly full.
+        assert_eq!(compactions(&[(800, 0), (150, 0), (150, 60)]), [0, 1, 1]);
+        // Does not compact if even the memtables would not fit on the disk.
+        assert_eq!(compactions(&[(10, 100), (150, 0)]), [0, 1]);
     }
 }

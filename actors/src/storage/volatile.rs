@@ -1,9 +1,10 @@
-//! A store in memory, for tests and simulated nodes, with faults on demand.
+//! In-memory store with fault injection, for tests and simulated nodes.
 //!
-//! Clones share the "disk": a simulated node that restarts opens a clone. Records go through plain
-//! maps, not through rows, so that it errs differently from the engine; one suite checks both.
+//! Clones share the "disk", so a simulated node restarts on a clone. Records are kept in plain
+//! maps, which share no encoding bugs with the engine. One conformance suite checks both stores.
 //!
-//! Caveat: like a real disk after a failed sync, it refuses every commit until [`VolatileStore::crash`].
+//! After a failed commit it refuses all commits until [`VolatileStore::crash`], like the durable
+//! store.
 
 use super::{ListedRow, Meta, Store, StoreError, row};
 use crate::settings::Durability;
@@ -21,24 +22,24 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// How a commit fails. Its caller learns the same from both: nothing.
+/// The outcome of a failed commit. The caller cannot distinguish the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitFault {
     /// The batch never reached the disk.
     Lost,
-    /// The batch is found after the restart.
+    /// The batch appears after the restart.
     Kept,
 }
 
-/// Of so many last commits it is known how to take them back.
+/// The number of recent commits that [`VolatileStore::lose_tail`] can undo.
 const TAIL_COMMITS: usize = 32;
 
-/// Where a row stands: prefix of the position, then the key.
-type Place = (u64, Key);
+/// The position prefix and the key, which sort in ring order.
+type SortKey = (u64, Key);
 
 #[derive(Clone, Debug)]
 enum Undo {
-    Row(Place, Option<Record>),
+    Row(SortKey, Option<Record>),
     Meta(Meta),
     LastCommit(u64),
     Config(RangeId, Option<Record>),
@@ -47,48 +48,47 @@ enum Undo {
 
 #[derive(Clone, Debug, Default)]
 struct Disk {
-    rows: BTreeMap<Place, Record>,
+    rows: BTreeMap<SortKey, Record>,
     meta: Meta,
     last_commit: u64,
-    /// The next commit's number is above this one; forgotten in a crash.
+    /// The next commit's number must exceed this one. A crash resets it.
     above: u64,
     chains: chain::Kept,
-    /// What to put back, in reverse, if the last commits are lost: one entry a commit, synced or not.
+    /// Undo records of the most recent commits, synced or not, with one entry per commit.
     tail: VecDeque<Vec<Undo>>,
-    /// What to put back, in reverse, if unsynced commits are lost.
+    /// Undo records of all unsynced commits.
     unsynced: Vec<Undo>,
     fault: Option<CommitFault>,
-    /// A batch that shows up only after the crash.
+    /// A failed batch that appears after the crash.
     hidden: Vec<Write>,
     failed: bool,
 }
 
-/// Records in memory.
+/// The in-memory [`Store`].
 #[derive(Clone, Debug, Default)]
 pub struct VolatileStore {
     disk: Arc<Mutex<Disk>>,
 }
 
 impl VolatileStore {
-    /// An empty one.
     #[must_use]
     pub fn new() -> VolatileStore {
         VolatileStore::default()
     }
 
-    /// What is stored now, apart from what is stored through this one from here on.
+    /// Returns an independent copy.
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> VolatileStore {
         VolatileStore { disk: Arc::new(Mutex::new(self.disk().clone())) }
     }
 
-    /// The next commit fails, and all after it until a crash.
+    /// Makes the next commit fail, and all further ones until a crash.
     pub fn fail_next_commit(&self, fault: CommitFault) {
         self.disk().fault = Some(fault);
     }
 
-    /// The process ends; with `machine`, so does the machine, and what was never synced is lost.
-    pub fn crash(&self, machine: bool) {
+    /// Simulates a process crash. With `host`, the host crashes too, and unsynced commits are lost.
+    pub fn crash(&self, host: bool) {
         let mut disk = self.disk();
         disk.failed = false;
         disk.fault = None;
@@ -96,7 +96,7 @@ impl VolatileStore {
         let hidden = std::mem::take(&mut disk.hidden);
         disk.apply_all(&hidden);
         let undo = std::mem::take(&mut disk.unsynced);
-        if machine && !undo.is_empty() {
+        if host && !undo.is_empty() {
             disk.tail.clear();
             undo.into_iter().rev().for_each(|undo| disk.undo(undo));
         } else {
@@ -104,8 +104,8 @@ impl VolatileStore {
         }
     }
 
-    /// The journal's end is cut off while no process has it: so many of the last commits are gone, of those
-    /// that are known. Returns how many.
+    /// Simulates a truncated log in a stopped node: drops up to `commits` recent commits, and
+    /// returns how many it dropped.
     pub fn lose_tail(&self, commits: usize) -> usize {
         let mut disk = self.disk();
         let lost = commits.min(disk.tail.len());
@@ -120,7 +120,7 @@ impl VolatileStore {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Rows of the interval, copied: a visitor may use the store.
+    /// Copies the rows in `from..=to`, so that a visitor may use the store.
     fn interval(&self, from: u64, to: u64) -> Vec<(Key, Record)> {
         let disk = self.disk();
         let after = (from, Key::from(&b""[..]));
@@ -130,7 +130,7 @@ impl VolatileStore {
 }
 
 impl Disk {
-    /// One commit, with its number.
+    /// Applies a batch as one numbered commit.
     fn apply_all(&mut self, batch: &[Write]) {
         if !batch.is_empty() {
             let before = self.unsynced.len();
@@ -148,13 +148,13 @@ impl Disk {
     fn apply(&mut self, write: &Write) {
         let undo = match write {
             Write::Put(key, record) => {
-                let place = place(key);
-                Undo::Row(place.clone(), self.rows.insert(place, record.clone()))
+                let sort_key = sort_key(key);
+                Undo::Row(sort_key.clone(), self.rows.insert(sort_key, record.clone()))
             }
             Write::Remove(key) => {
-                let place = place(key);
-                let old = self.rows.remove(&place);
-                Undo::Row(place, old)
+                let sort_key = sort_key(key);
+                let old = self.rows.remove(&sort_key);
+                Undo::Row(sort_key, old)
             }
             Write::Ceiling(round) => {
                 let old = self.meta;
@@ -169,8 +169,8 @@ impl Disk {
             Write::Config(range, record) => {
                 Undo::Config(*range, self.chains.configs.insert(*range, record.clone()))
             }
-            Write::MemberState(range, seat) => {
-                Undo::MemberState(*range, self.chains.seats.insert(*range, seat.clone()))
+            Write::MemberState(range, state) => {
+                Undo::MemberState(*range, self.chains.seats.insert(*range, state.clone()))
             }
         };
         self.unsynced.push(undo);
@@ -178,11 +178,11 @@ impl Disk {
 
     fn undo(&mut self, undo: Undo) {
         match undo {
-            Undo::Row(place, Some(record)) => {
-                self.rows.insert(place, record);
+            Undo::Row(sort_key, Some(record)) => {
+                self.rows.insert(sort_key, record);
             }
-            Undo::Row(place, None) => {
-                self.rows.remove(&place);
+            Undo::Row(sort_key, None) => {
+                self.rows.remove(&sort_key);
             }
             Undo::Meta(meta) => self.meta = meta,
             Undo::LastCommit(number) => self.last_commit = number,
@@ -192,8 +192,8 @@ impl Disk {
             Undo::Config(range, None) => {
                 self.chains.configs.remove(&range);
             }
-            Undo::MemberState(range, Some(seat)) => {
-                self.chains.seats.insert(range, seat);
+            Undo::MemberState(range, Some(state)) => {
+                self.chains.seats.insert(range, state);
             }
             Undo::MemberState(range, None) => {
                 self.chains.seats.remove(&range);
@@ -202,7 +202,7 @@ impl Disk {
     }
 }
 
-fn place(key: &Key) -> Place {
+fn sort_key(key: &Key) -> SortKey {
     (key.prefix(), key.clone())
 }
 
@@ -213,7 +213,7 @@ fn failed() -> StoreError {
 impl Store for VolatileStore {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         row::check_key(key)?;
-        Ok(self.disk().rows.get(&place(&Key::from(key))).cloned())
+        Ok(self.disk().rows.get(&sort_key(&Key::from(key))).cloned())
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {

@@ -1,7 +1,7 @@
-//! The file operations by which the commit log changes the disk.
+//! File operations of the commit log.
 //!
-//! Each is one system call. Tests record them and replay them on a simulated disk that loses power
-//! (`power_cut`), so the log must not write, sync, rename or remove in any other way.
+//! Tests record them and replay them on a simulated disk that loses power (`power_cut`), so the log
+//! must not write, sync, rename or remove in any other way.
 
 #[cfg(test)]
 use super::power_cut::{FileOperation, record};
@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A file that is open for writing.
+/// A segment file that is open for writing.
 pub(super) struct SegmentFile {
     file: File,
     path: PathBuf,
@@ -23,7 +23,6 @@ pub(super) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Creates an empty file.
     pub(super) fn create(path: &Path) -> io::Result<SegmentFile> {
         let file = File::create(path)?;
         #[cfg(test)]
@@ -35,7 +34,7 @@ impl SegmentFile {
         Ok(SegmentFile::new(OpenOptions::new().write(true).open(path)?, path))
     }
 
-    /// Opens a file for direct, synced writes; none where the system has no such writes.
+    /// Opens the file with `O_DIRECT | O_DSYNC`. Returns `None` if that fails or is unsupported.
     #[cfg(target_os = "linux")]
     pub(super) fn open_direct(path: &Path) -> Option<SegmentFile> {
         use nix::fcntl::OFlag;
@@ -68,7 +67,6 @@ impl SegmentFile {
         &self.path
     }
 
-    /// The file's length, bytes.
     pub(super) fn length(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -102,7 +100,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Removes a file. It can come back until [`sync_directory`].
+/// Removes a file. A power cut can undo this until [`sync_directory`].
 pub(super) fn remove(path: &Path) -> Result<(), StoreError> {
     fs::remove_file(path).map_err(|e| StoreError::io(path, "remove", e))?;
     #[cfg(test)]
@@ -110,7 +108,7 @@ pub(super) fn remove(path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Makes the names in a directory durable.
+/// Makes the directory's entries durable.
 pub(super) fn sync_directory(dir: &Path) -> Result<(), StoreError> {
     directory::sync(dir)?;
     #[cfg(test)]

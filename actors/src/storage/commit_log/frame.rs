@@ -1,41 +1,39 @@
-//! How a commit lies in the commit log: one frame, with the commit's number and its rows.
+//! Frame format of the commit log. A frame holds one commit.
 //!
-//! Format, little-endian: a frame is the commit's number u64, the number of the commit before it u64, the
-//! length of its rows u32, their CRC-32, the XXH3 of these 24 bytes u64, and the rows. A row is the
-//! length of its key u16, the length of its value u32, the key and the value. A removed row has
-//! [`REMOVED`] in place of the length. Keys and values are those of [`super::super::row`].
+//! All integers are little-endian. A frame consists of the commit number (u64), the previous
+//! commit's number (u64), the length of the rows (u32), their CRC-32, the XXH3 of these 24 bytes
+//! (u64), and the rows. A row consists of the key length (u16), the value length (u32) or
+//! [`REMOVED`], the key and the value. [`super::super::row`] defines keys and values.
 //!
-//! Both checksums begin with the seed of the segment. A frame that an earlier use of the segment left behind
-//! is therefore no frame, and no client can write a value that looks like one. The second checksum has 64 bits,
-//! because a start looks for it at millions of places.
+//! Both checksums use the segment's random seed. Stale frames in a reused segment are therefore
+//! invalid, and no client can write a value that looks like a frame. The header checksum has 64
+//! bits because recovery tests it at millions of offsets.
 
 use crate::storage::row::{self, Damage};
 use simpledynamo_protocol::record::{Key, Record};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// What comes before the rows, bytes.
 const HEADER_BYTES: usize = 32;
-/// The header's part that its own checksum covers, bytes.
+/// Length of the header without its checksum.
 const CHECKED_BYTES: usize = 24;
-/// What comes before a row's key, bytes.
 const ROW_HEADER_BYTES: usize = 6;
-/// The length of a value that is not there.
+/// The value length that marks a removed row.
 const REMOVED: u32 = u32::MAX;
-/// Memory that is kept for the next commit, bytes.
-const KEPT_BYTES: usize = 4 << 20;
-/// Frames begin at multiples of it.
+/// A buffer up to this size is reused for the next commit.
+const BUFFER_BYTES_MAX: usize = 4 << 20;
+/// Frames start at multiples of this offset.
 pub(super) const ALIGNMENT: usize = 8;
 
-/// A commit on its way to the log.
+/// The buffer in which a commit is encoded.
 #[derive(Default)]
 pub(in crate::storage) struct Frame {
     bytes: Vec<u8>,
 }
 
 impl Frame {
-    /// Begins a commit without rows.
+    /// Starts an empty commit.
     pub(in crate::storage) fn clear(&mut self) {
-        if self.bytes.capacity() > KEPT_BYTES {
+        if self.bytes.capacity() > BUFFER_BYTES_MAX {
             self.bytes = Vec::new();
         }
         self.bytes.clear();
@@ -46,7 +44,7 @@ impl Frame {
         self.bytes.len() <= HEADER_BYTES
     }
 
-    /// Adds the row of a client's key.
+    /// Adds a client key's row.
     pub(in crate::storage) fn put(&mut self, key: &Key, record: &Record) -> Result<(), Damage> {
         self.add(|bytes| {
             let key_at = bytes.len();
@@ -57,7 +55,7 @@ impl Frame {
         })
     }
 
-    /// Removes the row of a client's key.
+    /// Adds the removal of a client key's row.
     pub(in crate::storage) fn remove(&mut self, key: &Key) -> Result<(), Damage> {
         self.add(|bytes| {
             row::append_key(bytes, key.prefix(), key);
@@ -65,7 +63,7 @@ impl Frame {
         })
     }
 
-    /// Adds a row of the node's own.
+    /// Adds a metadata row.
     pub(in crate::storage) fn set(&mut self, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
         self.add(|bytes| {
             bytes.extend_from_slice(row_key);
@@ -75,7 +73,8 @@ impl Frame {
         })
     }
 
-    /// Adds a row. `append` writes the key and the value and says where the value begins; `None`: there is none.
+    /// Adds a row. `append` writes the key and the value, and returns the value's offset, or `None`
+    /// for a removal.
     fn add(
         &mut self,
         append: impl FnOnce(&mut Vec<u8>) -> Result<Option<usize>, Damage>,
@@ -85,25 +84,25 @@ impl Frame {
         let value_at = append(&mut self.bytes)?;
         let end = self.bytes.len();
         let key = value_at.unwrap_or(end) - at - ROW_HEADER_BYTES;
-        let key = u16::try_from(key).map_err(|_| "its key is too long")?;
+        let key = u16::try_from(key).map_err(|_| "the key is too long")?;
         let value = match value_at.map(|value_at| u32::try_from(end - value_at)) {
             None => REMOVED,
             Some(Ok(length)) if length < REMOVED => length,
-            Some(_) => return Err("its value is too long"),
+            Some(_) => return Err("the value is too long"),
         };
         if let Some(header) = self.bytes.get_mut(at..at + ROW_HEADER_BYTES) {
-            let (its_key, its_value) = header.split_at_mut(2);
-            its_key.copy_from_slice(&key.to_le_bytes());
-            its_value.copy_from_slice(&value.to_le_bytes());
+            let (key_length, value_length) = header.split_at_mut(2);
+            key_length.copy_from_slice(&key.to_le_bytes());
+            value_length.copy_from_slice(&value.to_le_bytes());
         }
         Ok(())
     }
 
-    /// The frame's bytes under these numbers, for a segment with this seed.
+    /// Fills in the header and returns the encoded frame.
     pub(super) fn seal(&mut self, seed: u64, number: u64, before: u64) -> Result<&[u8], Damage> {
         let length = self.bytes.len().saturating_sub(HEADER_BYTES);
         let length = u32::try_from(length).map_err(|_| "the commit is too long")?;
-        // The next frame begins where this one ends.
+        // Pad, so that the next frame can follow directly.
         self.bytes.resize(self.bytes.len().next_multiple_of(ALIGNMENT), 0);
         let (header, rows) = self.bytes.split_at_mut(HEADER_BYTES);
         let rows = rows.get(..length as usize).unwrap_or_default();
@@ -121,7 +120,6 @@ impl Frame {
         Ok(&self.bytes)
     }
 
-    /// Each row's key and value; no value where the row is removed.
     pub(in crate::storage) fn rows(&self) -> Rows<'_> {
         Rows(self.bytes.get(HEADER_BYTES..).unwrap_or_default())
     }
@@ -133,7 +131,7 @@ fn checksum(seed: u64, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The rows of a frame, in order.
+/// Iterates over a frame's keys and values. A removed row has no value.
 pub(in crate::storage) struct Rows<'a>(&'a [u8]);
 
 impl<'a> Iterator for Rows<'a> {
@@ -142,7 +140,7 @@ impl<'a> Iterator for Rows<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let ([k0, k1, value @ ..], rest) = self.0.split_first_chunk::<ROW_HEADER_BYTES>()?;
         let key = usize::from(u16::from_le_bytes([*k0, *k1]));
-        // Zeros that fill the frame up.
+        // Padding.
         if key == 0 {
             return None;
         }
@@ -159,7 +157,7 @@ impl<'a> Iterator for Rows<'a> {
     }
 }
 
-/// The start of a frame whose own checksum is right.
+/// A frame header with a valid checksum.
 struct Header {
     number: u64,
     before: u64,
@@ -175,28 +173,33 @@ impl Header {
         let (before, after) = after.split_first_chunk()?;
         let (length, after) = after.split_first_chunk()?;
         let (number, before) = (u64::from_le_bytes(*number), u64::from_le_bytes(*before));
-        // Cheap, and true of nearly everything that is no header.
+        // A cheap test that rejects zeros and much garbage before hashing.
         if number <= before {
             return None;
         }
         let sum = u32::from_le_bytes(*after.first_chunk()?);
-        let own = u64::from_le_bytes(*rest.first_chunk()?);
+        let header_sum = u64::from_le_bytes(*rest.first_chunk()?);
         let length = u32::from_le_bytes(*length) as usize;
-        (xxh3_64_with_seed(checked, seed) == own).then_some(Header { number, before, length, sum })
+        (xxh3_64_with_seed(checked, seed) == header_sum).then_some(Header {
+            number,
+            before,
+            length,
+            sum,
+        })
     }
 }
 
-/// A commit that was read.
+/// A commit read from a segment.
 pub(super) struct StoredCommit<'a> {
     pub(super) number: u64,
-    /// The number of the commit before it.
+    /// The previous commit's number.
     pub(super) before: u64,
     pub(super) rows: Rows<'a>,
-    /// Where the frame ends.
+    /// Offset of the frame's end.
     pub(super) end: usize,
 }
 
-/// The frame at `at`, where there is a whole one.
+/// Reads the frame at `at`, if it is intact.
 pub(super) fn read(segment: &[u8], at: usize, seed: u64) -> Option<StoredCommit<'_>> {
     let frame = segment.get(at..)?;
     let Header { number, before, length, sum } = Header::read(frame, seed)?;
@@ -205,21 +208,23 @@ pub(super) fn read(segment: &[u8], at: usize, seed: u64) -> Option<StoredCommit<
     (checksum(seed, rows) == sum).then_some(StoredCommit { number, before, rows: Rows(rows), end })
 }
 
-/// The numbers of the commit whose frame begins at `at`, and of its predecessor. The frame need not be whole.
+/// Returns the commit number and the previous commit's number from the frame header at `at`. The
+/// rows may be damaged.
 pub(super) fn numbers_at(segment: &[u8], at: usize, seed: u64) -> Option<(u64, u64)> {
     Header::read(segment.get(at..)?, seed).map(|header| (header.number, header.before))
 }
 
-/// Where the next frame behind `at` begins, but for those places, and the number of the commit before it.
-pub(super) fn next_behind(
+/// Searches from `at` for a valid frame header, skipping the offsets in `except`. Returns its
+/// offset and the previous commit's number.
+pub(super) fn find_next_header(
     segment: &[u8],
     at: usize,
-    but: [usize; 2],
+    except: [usize; 2],
     seed: u64,
 ) -> Option<(usize, u64)> {
-    let mut places = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
-    places.find_map(|at| {
-        let header = Header::read(segment.get(at..)?, seed).filter(|_| !but.contains(&at))?;
+    let mut offsets = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
+    offsets.find_map(|at| {
+        let header = Header::read(segment.get(at..)?, seed).filter(|_| !except.contains(&at))?;
         Some((at, header.before))
     })
 }

@@ -1,22 +1,22 @@
-//! The commit log: what a commit must write before anybody is told of it, and nothing else.
+//! Commit log (write-ahead log): the only synced write that a commit needs before it is
+//! acknowledged.
 //!
-//! The engine behind it takes rows in large sorted batches, on another thread. Until then the log is what makes them
-//! durable. A start reads the log, hands its rows to the engine, and begins with an empty log. These bytes may be in
-//! memory only, after a sync that failed in an earlier life: the engine writes them once more, and syncs.
+//! The engine receives rows later, in large sorted batches. The last commit that it holds durably
+//! is the *checkpoint*. Recovery replays the log into the engine and starts an empty log. The
+//! engine writes and syncs these rows again, because after a failed sync they may exist only in the
+//! page cache.
 //!
-//! The log is a directory of [segments](segment). Two are enough: commits go to one, while the rows of the other are
-//! handed over.
+//! The log is a directory of [segments](segment). Two suffice: one takes commits while the rows of
+//! the other are flushed.
 //!
-//! What a start makes of it:
-//!
-//! | found | means |
+//! | Recovery finds | Meaning |
 //! |---|---|
-//! | commits that the engine has, damaged or not | nothing |
-//! | a frame in part, and none behind it | the last write was torn: nobody was told of it |
-//! | a frame that cannot be read, and others behind it | damage |
-//! | a commit whose predecessor is neither in the log nor in the engine | damage |
-//! | an engine without the commits that it had when a segment was begun | damage |
-//! | an end before the end mark | acknowledged commits are gone: see [`super::end_mark`] |
+//! | commits up to the checkpoint, damaged or not | ignored |
+//! | a partial frame at the end | a torn write, never acknowledged |
+//! | an unreadable frame before other frames | damage |
+//! | a commit whose predecessor is in neither the log nor the engine | damage |
+//! | a checkpoint below the one in a segment's header | damage |
+//! | a log that ends before the [end mark](super::end_mark) | acknowledged commits were lost |
 
 mod disk;
 mod frame;
@@ -31,7 +31,7 @@ pub(super) use frame::Frame;
 use super::{StoreError, directory};
 use crate::settings::{Durability, SyncMethod};
 use disk::remove;
-use segment::{BLOCK_BYTES, Blocks, Frames, Head, Segment, TEMPORARY};
+use segment::{AlignedBuffer, BLOCK_BYTES, Frames, Segment, SegmentHeader, TEMPORARY};
 use std::{
     ffi::OsStr,
     fs::{self, File},
@@ -40,88 +40,89 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Bytes of a segment that is filled with zeros ahead.
+/// Size of a preallocated (zero-filled) segment.
 pub(super) const SEGMENT_BYTES: u64 = 64 << 20;
-/// A segment that was not filled ahead is left after so many bytes: its writes are slower.
-const FIRST_BYTES: u64 = 4 << 20;
-/// How the files of segments end.
+/// A segment without preallocation is slower to write, so it is rotated at this size.
+const UNFILLED_BYTES: u64 = 4 << 20;
 const EXTENSION: &str = "segment";
 
-/// Takes each row of a log; no value where the row is removed.
+/// Receives each row's key and value. A removed row has no value.
 pub(super) type VisitRow<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>);
 
-/// The open log.
 pub(super) struct CommitLog {
     dir: PathBuf,
     current: Segment,
-    /// The number in the name of the next new file.
+    /// Counter for the names of new segment files.
     next: u64,
     method: SyncMethod,
-    blocks: Blocks,
+    blocks: AlignedBuffer,
 }
 
-/// A segment that gets no more commits.
-pub(super) struct Full(Segment);
+/// A segment that takes no more commits and awaits its flush.
+pub(super) struct ClosedSegment(Segment);
 
-/// An empty segment that waits for its use.
-pub(super) struct Spare(Segment);
+/// An empty segment, ready for the next rotation.
+pub(super) struct SpareSegment(Segment);
 
-/// Where a segment can be made.
-pub(super) struct NewSegment(PathBuf);
+/// The path of a segment that is yet to be created.
+pub(super) struct SegmentPath(PathBuf);
 
 impl CommitLog {
-    /// Begins an empty log in the directory. The engine has all commits up to `held`, so what is there is not needed any
-    /// more.
+    /// Starts an empty log, and discards the old one. The engine must have all commits that are
+    /// still needed.
     pub(super) fn begin(
         dir: &Path,
-        held: u64,
+        checkpoint: u64,
         method: SyncMethod,
-    ) -> Result<(CommitLog, Option<Spare>), StoreError> {
+    ) -> Result<(CommitLog, Option<SpareSegment>), StoreError> {
         directory::create(dir)?;
-        // What a process that was killed while it made a segment left behind.
+        // Leftovers of a crash while a segment was created or reused.
         for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new(TEMPORARY))) {
             remove(&path)?;
         }
-        let (mut whole, mut next) = (Vec::new(), 0);
+        let (mut reusable, mut next) = (Vec::new(), 0);
         for (number, path) in segments(dir)? {
             next = number + 1;
-            if whole.len() < 2 && is_filled(&path) {
-                whole.push(Segment::reuse(&path, Head::new(held)?)?);
+            if reusable.len() < 2 && is_preallocated(&path) {
+                reusable.push(Segment::reuse(&path, SegmentHeader::new(checkpoint)?)?);
             } else {
                 remove(&path)?;
             }
         }
-        // A file that came back after a loss of power would be read again.
+        // A removed segment must not reappear after a power cut: it would be replayed.
         disk::sync_directory(dir)?;
-        let current = match whole.pop() {
+        let current = match reusable.pop() {
             Some(segment) => segment,
-            None => Segment::create(&name(dir, next), 0, Head::new(held)?, &|| true)?,
+            None => {
+                Segment::create(&name(dir, next), 0, SegmentHeader::new(checkpoint)?, &|| true)?
+            }
         };
-        let blocks = Blocks::default();
+        let blocks = AlignedBuffer::default();
         let log = CommitLog { dir: dir.into(), current, next: next + 1, method, blocks };
-        Ok((log, whole.pop().map(Spare)))
+        Ok((log, reusable.pop().map(SpareSegment)))
     }
 
-    /// Writes a commit, and returns once it is as durable as asked. After an error nobody knows what the disk holds.
+    /// Appends a commit with the requested durability. After an error the state of the disk is
+    /// unknown.
     pub(super) fn append(
         &mut self,
         frame: &mut Frame,
         (number, before): (u64, u64),
         durability: Durability,
     ) -> Result<(), StoreError> {
-        let bytes = frame.seal(self.current.head.seed, number, before);
+        let bytes = frame.seal(self.current.header.seed, number, before);
         let bytes = bytes.map_err(|damage| StoreError::corrupt(self.current.path(), damage))?;
         self.current.append(bytes, durability, self.method, &mut self.blocks)
     }
 
-    /// Makes durable what was written to the current segment without.
+    /// Syncs the current segment.
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
         self.current.sync()
     }
 
-    /// Forgets all commits: the engine has them, up to `held`.
-    pub(super) fn clear(&mut self, held: u64) -> Result<(), StoreError> {
-        self.current = Segment::reuse(self.current.path(), Head::new(held)?)?;
+    /// Discards the current segment's commits, which the engine must have.
+    pub(super) fn clear(&mut self, checkpoint: u64) -> Result<(), StoreError> {
+        self.current = Segment::reuse(self.current.path(), SegmentHeader::new(checkpoint)?)?;
         Ok(())
     }
 
@@ -130,116 +131,114 @@ impl CommitLog {
         self.current.end - BLOCK_BYTES as u64
     }
 
-    /// Whether commits should go on in another segment.
+    /// Whether the log should rotate.
     pub(super) fn is_full(&self) -> bool {
-        self.current.end >= self.current.room.max(FIRST_BYTES)
+        self.current.end >= self.current.capacity.max(UNFILLED_BYTES)
     }
 
-    /// Whether another segment will be needed soon.
+    /// Whether it is time to prepare the next segment.
     pub(super) fn is_half_full(&self) -> bool {
-        self.current.end >= self.current.room.max(FIRST_BYTES) / 2
+        self.current.end >= self.current.capacity.max(UNFILLED_BYTES) / 2
     }
 
-    /// Where the next segment can be made, on another thread.
-    pub(super) fn next_place(&mut self) -> NewSegment {
+    /// Reserves a name for the next segment, which another thread creates.
+    pub(super) fn next_path(&mut self) -> SegmentPath {
         self.next += 1;
-        NewSegment(name(&self.dir, self.next))
+        SegmentPath(name(&self.dir, self.next))
     }
 
-    /// Goes on in another segment. The one that is returned is needed until the engine has its rows.
-    pub(super) fn turn(&mut self, Spare(next): Spare) -> Full {
-        Full(std::mem::replace(&mut self.current, next))
+    /// Switches to the spare segment. The returned one must be kept until its rows are flushed.
+    pub(super) fn rotate(&mut self, SpareSegment(next): SpareSegment) -> ClosedSegment {
+        ClosedSegment(std::mem::replace(&mut self.current, next))
     }
 }
 
-impl NewSegment {
-    /// Makes a segment with `room` bytes where the disk has them, as long as it `goes_on`. The engine has all commits up to
-    /// `held`.
-    pub(super) fn make(
+impl SegmentPath {
+    /// Creates the segment with [`Segment::create`]. On a full disk it omits the preallocation.
+    pub(super) fn create(
         self,
-        room: u64,
-        held: u64,
-        goes_on: &dyn Fn() -> bool,
-    ) -> Result<Spare, StoreError> {
-        match Segment::create(&self.0, room, Head::new(held)?, goes_on) {
-            Err(error) if room > 0 && error.room_needed().is_some() => {
-                Segment::create(&self.0, 0, Head::new(held)?, goes_on)
+        capacity: u64,
+        checkpoint: u64,
+        keep_filling: &dyn Fn() -> bool,
+    ) -> Result<SpareSegment, StoreError> {
+        match Segment::create(&self.0, capacity, SegmentHeader::new(checkpoint)?, keep_filling) {
+            Err(error) if capacity > 0 && error.room_needed().is_some() => {
+                Segment::create(&self.0, 0, SegmentHeader::new(checkpoint)?, keep_filling)
             }
-            made => made,
+            created => created,
         }
-        .map(Spare)
+        .map(SpareSegment)
     }
 }
 
-impl Full {
-    /// Whether it has commits that were not synced.
+impl ClosedSegment {
     pub(super) fn is_unsynced(&self) -> bool {
         self.0.unsynced
     }
 
-    /// The engine has all commits up to `held`, those of this segment too. The segment waits for its next use, or is
-    /// removed where its writes would be slow.
-    pub(super) fn release(self, held: u64) -> Result<Option<Spare>, StoreError> {
+    /// Recycles the segment after its flush, or removes it if it was not preallocated.
+    pub(super) fn release(self, checkpoint: u64) -> Result<Option<SpareSegment>, StoreError> {
         let path = self.0.path();
-        if is_filled(path) {
-            return Segment::reuse(path, Head::new(held)?).map(|segment| Some(Spare(segment)));
+        if is_preallocated(path) {
+            return Segment::reuse(path, SegmentHeader::new(checkpoint)?)
+                .map(|segment| Some(SpareSegment(segment)));
         }
         remove(path)?;
         Ok(None)
     }
 }
 
-/// What the start of a log requires of the engine.
+/// What the segments' first blocks show about the log.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LogStart {
-    /// The last commit that the engine must have.
-    pub(super) held: u64,
+    /// The lowest checkpoint that the engine may have.
+    pub(super) checkpoint: u64,
     /// The log has a commit without a predecessor.
     pub(super) from_zero: bool,
 }
 
-/// Reads the start of each segment; none where there is no log.
+/// Reads the start of each segment. Returns `None` if no segment has a valid header.
 pub(super) fn start(dir: &Path) -> Result<Option<LogStart>, StoreError> {
     let mut found = None;
     for (_, path) in segments(dir)? {
         let start = start_of(&path)?;
-        // A damaged first block is reported when the log is read.
-        let Some(head) = Head::read(&start) else { continue };
-        let first = frame::numbers_at(&start, BLOCK_BYTES, head.seed);
+        // [`read`] reports a damaged header.
+        let Some(header) = SegmentHeader::read(&start) else { continue };
+        let first = frame::numbers_at(&start, BLOCK_BYTES, header.seed);
         let log: &mut LogStart = found.get_or_insert_default();
-        log.held = log.held.max(head.held);
+        log.checkpoint = log.checkpoint.max(header.checkpoint);
         log.from_zero |= first.is_some_and(|(_, before)| before == 0);
     }
     Ok(found)
 }
 
-/// Bytes of the disk that the log takes.
 pub(super) fn disk_bytes(dir: &Path) -> u64 {
     let bytes = |(_, path)| fs::metadata(path).map_or(0, |it| it.blocks() * 512);
     segments(dir).map_or(0, |segments| segments.into_iter().map(bytes).sum())
 }
 
-/// Reads the commits behind `held`, the last one that the engine has; says which is the last in the log. Where `broken`
-/// is allowed, a damage only ends the log: so it is for a node that copies everything from its peers anyway.
+/// Replays the commits after `checkpoint`, and returns the last commit number. With `lenient`,
+/// damage ends the log instead of being an error; this is for a learner that copies everything from
+/// its peers anyway.
 pub(super) fn read(
     dir: &Path,
-    held: u64,
-    broken: bool,
+    checkpoint: u64,
+    lenient: bool,
     visit: VisitRow<'_>,
 ) -> Result<u64, StoreError> {
     let mut found = Vec::new();
     for (_, path) in segments(dir)? {
         let start = start_of(&path)?;
-        let first =
-            Head::read(&start).and_then(|head| frame::numbers_at(&start, BLOCK_BYTES, head.seed));
+        let first = SegmentHeader::read(&start)
+            .and_then(|header| frame::numbers_at(&start, BLOCK_BYTES, header.seed));
         found.push((first, path));
     }
     found.sort();
-    let mut last = held;
+    let mut last = checkpoint;
     for (_, path) in found {
         match read_segment(&path, &mut last, visit) {
-            Err(error) if broken && error.is_corrupt() => {
-                log::warn!("{}: the log ends there, with commit {last}", error.finding());
+            Err(error) if lenient && error.is_corrupt() => {
+                log::warn!("{}: replay stops after commit {last}", error.finding());
                 break;
             }
             read => read?,
@@ -248,8 +247,9 @@ pub(super) fn read(
     Ok(last)
 }
 
-/// Reads every intact commit after `held`, and skips damage. Returns the number of damaged parts.
-pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64, StoreError> {
+/// Reads every intact commit after `checkpoint`, and skips damage. Returns the number of damaged
+/// parts.
+pub(super) fn salvage(dir: &Path, checkpoint: u64, visit: VisitRow<'_>) -> Result<u64, StoreError> {
     let mut segments = Vec::new();
     for (_, path) in self::segments(dir)? {
         segments.push(fs::read(&path).map_err(|e| StoreError::io(&path, "read", e))?);
@@ -257,20 +257,23 @@ pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64,
     let (mut commits, mut gaps) = (Vec::new(), 0);
     for segment in &segments {
         // An intact header may show that the engine has lost commits.
-        gaps += u64::from(Head::read(segment).is_none_or(|head| head.held > held && held > 0));
-        let Some(seed) = Head::unchecked_seed(segment) else { continue };
+        gaps += u64::from(
+            SegmentHeader::read(segment)
+                .is_none_or(|header| header.checkpoint > checkpoint && checkpoint > 0),
+        );
+        let Some(seed) = SegmentHeader::unchecked_seed(segment) else { continue };
         let mut frames = Frames::of(segment, seed);
         loop {
-            commits.extend(frames.by_ref().filter(|frame| frame.number > held));
+            commits.extend(frames.by_ref().filter(|frame| frame.number > checkpoint));
             if frames.skip_damage().is_none() {
                 break;
             }
         }
     }
     commits.sort_by_key(|commit| commit.number);
-    let mut last = held;
+    let mut last = checkpoint;
     for commit in commits {
-        // An engine with the number 0 does not say where the log must start.
+        // A checkpoint of 0 does not show where the log must start.
         gaps += u64::from(commit.before != last && last > 0);
         last = commit.number;
         commit.rows.for_each(|(key, value)| visit(key, value));
@@ -281,18 +284,19 @@ pub(super) fn salvage(dir: &Path, held: u64, visit: VisitRow<'_>) -> Result<u64,
 fn read_segment(path: &Path, last: &mut u64, visit: VisitRow<'_>) -> Result<(), StoreError> {
     let segment = fs::read(path).map_err(|e| StoreError::io(path, "read", e))?;
     let corrupt = |what: String| StoreError::corrupt(path, what);
-    let head = Head::read(&segment).ok_or_else(|| corrupt("its first block".to_owned()))?;
-    if head.held > *last {
-        return Err(corrupt(format!("commits {} to {} are gone", *last + 1, head.held)));
+    let header = SegmentHeader::read(&segment)
+        .ok_or_else(|| corrupt("invalid segment header".to_owned()))?;
+    if header.checkpoint > *last {
+        return Err(corrupt(format!("commits {} to {} are missing", *last + 1, header.checkpoint)));
     }
-    let mut frames = Frames::of(&segment, head.seed);
+    let mut frames = Frames::of(&segment, header.seed);
     loop {
         for frame in &mut frames {
             if frame.number <= *last {
                 continue;
             }
             if frame.before != *last {
-                let what = format!("commit {} is missing behind commit {last}", frame.before);
+                let what = format!("commit {} is missing after commit {last}", frame.before);
                 return Err(corrupt(what));
             }
             *last = frame.number;
@@ -300,16 +304,18 @@ fn read_segment(path: &Path, last: &mut u64, visit: VisitRow<'_>) -> Result<(), 
         }
         match frames.skip_damage() {
             None => return Ok(()),
-            // What is damaged is in the engine.
+            // The engine already has the damaged commits.
             Some((_, before)) if before <= *last => {}
             Some((at, _)) => {
-                return Err(corrupt(format!("it breaks at byte {at}, and commits follow")));
+                return Err(corrupt(format!(
+                    "unreadable frame at byte {at}, before later commits"
+                )));
             }
         }
     }
 }
 
-/// The first blocks of a segment. They hold the head and the number of the first commit.
+/// Reads the first two blocks of a segment: its header and the start of its first frame.
 fn start_of(path: &Path) -> Result<Vec<u8>, StoreError> {
     let mut start = Vec::new();
     let read =
@@ -318,7 +324,7 @@ fn start_of(path: &Path) -> Result<Vec<u8>, StoreError> {
     Ok(start)
 }
 
-/// The segments in the directory with their numbers, in the order of these.
+/// Lists the segments, sorted by the number in their names.
 fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StoreError> {
     let segments = files(dir)?.filter(|path| path.extension() == Some(OsStr::new(EXTENSION)));
     let numbered = |path: PathBuf| Some((path.file_stem()?.to_str()?.parse().ok()?, path));
@@ -327,7 +333,7 @@ fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StoreError> {
     Ok(segments)
 }
 
-/// All files in the directory; none where there is no directory.
+/// Lists the directory. A missing directory counts as empty.
 fn files(dir: &Path) -> Result<impl Iterator<Item = PathBuf>, StoreError> {
     let failed = |e| StoreError::io(dir, "read", e);
     let entries: Vec<_> = match fs::read_dir(dir) {
@@ -337,8 +343,8 @@ fn files(dir: &Path) -> Result<impl Iterator<Item = PathBuf>, StoreError> {
     Ok(entries.into_iter().map(|entry: fs::DirEntry| entry.path()))
 }
 
-/// Whether all blocks of the segment have been written before, and not far too many: a long commit makes it longer.
-fn is_filled(path: &Path) -> bool {
+/// Whether the segment has its full size, and a huge commit has not grown it beyond twice that.
+fn is_preallocated(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|it| (SEGMENT_BYTES..=2 * SEGMENT_BYTES).contains(&it.len()))
 }
 

@@ -1,7 +1,7 @@
 //! A simulated disk under the commit log, for tests of power cuts.
 //!
-//! The log works on real files, and [`super::disk`] records each operation of the test's thread. The
-//! simulated disk replays a prefix of them, and then loses power:
+//! The log works on real files, and [`super::disk`] records each operation of the test's thread.
+//! The simulated disk replays a prefix of them, and then loses power:
 //!
 //! - Each block that was written and not synced is kept, lost or destroyed as a whole.
 //! - A length that was not synced is kept or lost. A direct write does not sync the length.
@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) enum FileOperation {
     Create(PathBuf),
     Write(PathBuf, u64, Vec<u8>),
-    /// The end of a write with `O_DSYNC`.
+    /// Completion of a write with `O_DSYNC`.
     SyncLastWrite(PathBuf),
     Sync(PathBuf),
     Rename(PathBuf, PathBuf),
@@ -41,7 +41,7 @@ pub(in crate::storage) fn start_recording() {
     RECORDED.set(Some(Vec::new()));
 }
 
-/// The number of operations so far.
+/// The number of recorded operations.
 pub(in crate::storage) fn recorded() -> usize {
     RECORDED.with_borrow(|all| all.as_ref().map_or(0, Vec::len))
 }
@@ -68,7 +68,7 @@ pub(in crate::storage) fn cut_power(operations: usize, seed: u64, to: &Path) {
     }
 }
 
-/// The index of each named file.
+/// Maps file names to indexes into `SimulatedDisk::files`.
 type Names = BTreeMap<PathBuf, usize>;
 
 struct SimulatedDisk {
@@ -103,11 +103,11 @@ impl SimulatedDisk {
 
 #[derive(Default)]
 struct SimulatedFile {
-    /// The content that the process sees.
+    /// The content in the page cache.
     cached: Vec<u8>,
-    /// The content on the disk.
+    /// The content on disk.
     durable: Vec<u8>,
-    /// Blocks that were written since they were last synced.
+    /// Blocks written since their last sync.
     dirty: BTreeSet<usize>,
     last_write: std::ops::Range<usize>,
 }

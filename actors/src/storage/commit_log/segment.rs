@@ -1,16 +1,18 @@
-//! A file of the commit log.
+//! Segment: one file of the commit log.
 //!
-//! A segment is filled with zeros once, and used again and again: a write into blocks that the file already has is
-//! synced without a change of the file system's own records. Its first block holds the [`Head`] of the present use.
-//! Frames of earlier uses have checksums from another seed, so nothing needs to be erased.
+//! A segment is preallocated with zeros and then reused, because a sync of already allocated blocks
+//! needs no update of file system metadata. The first block holds the [`SegmentHeader`]. Each reuse
+//! picks a new checksum seed, which invalidates the old frames without erasing them.
 //!
-//! A synced commit is one write past the page cache, or a write and an `fdatasync`: see [`SyncMethod`].
+//! A synced commit is one direct write, or a write and an `fdatasync`; see [`SyncMethod`].
 //!
-//! **A block with a synced commit is not written again** during a use. A disk that loses power may destroy the whole block
-//! that it writes, and the next start would take that for a torn last write. For the same reason the first block is
-//! only written while the file has a temporary name, which a start ignores.
+//! **A block with a synced commit is not rewritten** until the segment is reused. A power cut may
+//! destroy the whole block being written, and recovery would mistake that for a torn last write.
+//! For the same reason the header is written only while the file has a temporary name, which
+//! recovery ignores.
 //!
-//! **A direct write never extends the file.** Before Linux 6.7, ext4 does not sync the new length of such a write.
+//! **A direct write never extends the file.** Before Linux 6.7, ext4 does not sync the new length
+//! after such a write.
 
 use super::{
     disk::{self, SegmentFile},
@@ -22,151 +24,154 @@ use crate::{
 };
 use std::{io, path::Path};
 
-/// A write past the page cache begins at a multiple of it, in memory and in the file.
+/// Alignment of direct writes, in memory and in the file.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// How the first block begins; the last byte is the format.
+/// Starts the header. The last byte is the format version.
 const MAGIC: [u8; 8] = *b"dynlog\0\x01";
-/// The extension of a file whose first block is being written.
+/// The extension of a file whose header is being written.
 pub(super) const TEMPORARY: &str = "new";
-/// What is filled with zeros at once, bytes.
+/// Preallocation proceeds in chunks of this size.
 const ZEROS_BYTES: usize = 1 << 20;
-/// The longest frame that is written past the page cache, bytes: it is copied for that.
+/// Longer frames use buffered writes, because a direct write needs an aligned copy.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
 
-/// What the first block says of the present use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
-    /// Random: all checksums begin with it.
+pub(super) struct SegmentHeader {
+    /// Random seed of all frame checksums.
     pub(super) seed: u64,
-    /// A commit that the engine had when the use began. It has it durably, and all before it.
-    pub(super) held: u64,
+    /// The engine durably had all commits up to this one when the header was written.
+    pub(super) checkpoint: u64,
 }
 
-impl Head {
-    /// The head of a new use.
-    pub(super) fn new(held: u64) -> Result<Head, StoreError> {
+impl SegmentHeader {
+    /// Creates a header with a new seed.
+    pub(super) fn new(checkpoint: u64) -> Result<SegmentHeader, StoreError> {
         let failed = |e| StoreError::io(Path::new("/dev/urandom"), "read", io::Error::other(e));
-        Ok(Head { seed: getrandom::u64().map_err(failed)?, held })
+        Ok(SegmentHeader { seed: getrandom::u64().map_err(failed)?, checkpoint })
     }
 
     fn block(self) -> [u8; BLOCK_BYTES] {
         let mut block = [0; BLOCK_BYTES];
-        let (seed, held) = (self.seed.to_le_bytes(), self.held.to_le_bytes());
-        let content = [&MAGIC[..], &seed, &held].concat();
+        let (seed, checkpoint) = (self.seed.to_le_bytes(), self.checkpoint.to_le_bytes());
+        let content = [&MAGIC[..], &seed, &checkpoint].concat();
         let sum = crc32fast::hash(&content).to_le_bytes();
-        for (place, byte) in block.iter_mut().zip(content.into_iter().chain(sum)) {
-            *place = byte;
+        for (slot, byte) in block.iter_mut().zip(content.into_iter().chain(sum)) {
+            *slot = byte;
         }
         block
     }
 
-    /// The seed in a first block that may be damaged. With a wrong seed no frame passes its checksums.
+    /// Reads the seed of a possibly damaged header. With a wrong seed no frame passes its
+    /// checksums.
     pub(super) fn unchecked_seed(segment: &[u8]) -> Option<u64> {
         Some(u64::from_le_bytes(*segment.get(MAGIC.len()..)?.first_chunk()?))
     }
 
-    /// The head of a segment; none where the first block is damaged.
-    pub(super) fn read(segment: &[u8]) -> Option<Head> {
+    /// Returns `None` if the header is damaged.
+    pub(super) fn read(segment: &[u8]) -> Option<SegmentHeader> {
         let (magic, rest) = segment.split_first_chunk::<{ MAGIC.len() }>()?;
         let (seed, rest) = rest.split_first_chunk()?;
-        let (seed, held) = (u64::from_le_bytes(*seed), u64::from_le_bytes(*rest.first_chunk()?));
-        let head = Head { seed, held };
-        (*magic == MAGIC && segment.starts_with(&head.block())).then_some(head)
+        let (seed, checkpoint) =
+            (u64::from_le_bytes(*seed), u64::from_le_bytes(*rest.first_chunk()?));
+        let header = SegmentHeader { seed, checkpoint };
+        (*magic == MAGIC && segment.starts_with(&header.block())).then_some(header)
     }
 }
 
-/// A segment that is written to.
+/// A segment that is open for writing.
 pub(super) struct Segment {
     file: SegmentFile,
-    /// The same file, for writes past the page cache; none where the system has no such writes.
+    /// The same file, opened for direct writes, if the system supports them.
     direct: Option<SegmentFile>,
-    pub(super) head: Head,
-    /// Where the next frame goes.
+    pub(super) header: SegmentHeader,
+    /// Offset of the next frame.
     pub(super) end: u64,
-    /// Bytes that the file had before its present use.
-    pub(super) room: u64,
-    /// Something was written and not synced.
+    /// The file's length when it was opened.
+    pub(super) capacity: u64,
     pub(super) unsynced: bool,
 }
 
 impl Segment {
-    /// Makes a segment with `room` bytes. `goes_on` is asked before each part, and may take its time: other nodes may
-    /// wait for the same disk. Once it says no, the segment gets no more room.
+    /// Creates a segment and preallocates `capacity` bytes. `keep_filling` is called before each
+    /// chunk. It may block to throttle the writes, and returns false to end the preallocation
+    /// early.
     pub(super) fn create(
         path: &Path,
-        room: u64,
-        head: Head,
-        goes_on: &dyn Fn() -> bool,
+        capacity: u64,
+        header: SegmentHeader,
+        keep_filling: &dyn Fn() -> bool,
     ) -> Result<Segment, StoreError> {
-        let fresh = path.with_extension(TEMPORARY);
-        let made = SegmentFile::create(&fresh).and_then(|file| {
-            file.write_at(&head.block(), 0)?;
+        let temporary = path.with_extension(TEMPORARY);
+        let created = SegmentFile::create(&temporary).and_then(|file| {
+            file.write_at(&header.block(), 0)?;
             file.sync()?;
             let zeros = vec![0; ZEROS_BYTES];
             let mut end = BLOCK_BYTES as u64;
-            while end < room && goes_on() {
-                let length = usize::try_from(room - end).unwrap_or(ZEROS_BYTES).min(ZEROS_BYTES);
+            while end < capacity && keep_filling() {
+                let length =
+                    usize::try_from(capacity - end).unwrap_or(ZEROS_BYTES).min(ZEROS_BYTES);
                 file.write_at(zeros.get(..length).unwrap_or_default(), end)?;
                 file.sync()?;
                 end += length as u64;
             }
             Ok(())
         });
-        if let Err(error) = made {
-            // A segment in part is of no use and takes room that may be short.
-            let _ = disk::remove(&fresh);
-            return Err(StoreError::io(&fresh, "write", error));
+        if let Err(error) = created {
+            // A partial segment is useless, and the disk may be nearly full.
+            let _ = disk::remove(&temporary);
+            return Err(StoreError::io(&temporary, "write", error));
         }
-        rename_durably(&fresh, path)?;
-        Segment::open(path, head)
+        rename_durably(&temporary, path)?;
+        Segment::open(path, header)
     }
 
-    /// Uses a segment again. The engine must have all its commits: a crash here may remove the file.
-    pub(super) fn reuse(path: &Path, head: Head) -> Result<Segment, StoreError> {
-        let fresh = path.with_extension(TEMPORARY);
-        rename_durably(path, &fresh)?;
-        SegmentFile::open(&fresh)
-            .and_then(|file| file.write_at(&head.block(), 0).and_then(|()| file.sync()))
-            .map_err(|e| StoreError::io(&fresh, "write", e))?;
-        rename_durably(&fresh, path)?;
-        Segment::open(path, head)
+    /// Empties a segment for reuse. The engine must have all its commits, because a crash here may
+    /// remove the file.
+    pub(super) fn reuse(path: &Path, header: SegmentHeader) -> Result<Segment, StoreError> {
+        let temporary = path.with_extension(TEMPORARY);
+        rename_durably(path, &temporary)?;
+        SegmentFile::open(&temporary)
+            .and_then(|file| file.write_at(&header.block(), 0).and_then(|()| file.sync()))
+            .map_err(|e| StoreError::io(&temporary, "write", e))?;
+        rename_durably(&temporary, path)?;
+        Segment::open(path, header)
     }
 
-    fn open(path: &Path, head: Head) -> Result<Segment, StoreError> {
+    fn open(path: &Path, header: SegmentHeader) -> Result<Segment, StoreError> {
         let failed = |e| StoreError::io(path, "open", e);
         let file = SegmentFile::open(path).map_err(failed)?;
-        let room = file.length().map_err(failed)?;
+        let capacity = file.length().map_err(failed)?;
         let (direct, end) = (SegmentFile::open_direct(path), BLOCK_BYTES as u64);
-        Ok(Segment { file, direct, head, end, room, unsynced: false })
+        Ok(Segment { file, direct, header, end, capacity, unsynced: false })
     }
 
     pub(super) fn path(&self) -> &Path {
         self.file.path()
     }
 
-    /// Writes a frame, and returns once it is as durable as asked.
+    /// Appends a frame with the requested durability.
     pub(super) fn append(
         &mut self,
         frame: &[u8],
         durability: Durability,
         method: SyncMethod,
-        blocks: &mut Blocks,
+        blocks: &mut AlignedBuffer,
     ) -> Result<(), StoreError> {
         let at = self.end.next_multiple_of(BLOCK_BYTES as u64);
         if durability == Durability::Sync
             && method == SyncMethod::Direct
             && !self.unsynced
             && frame.len() <= DIRECT_BYTES_MAX
-            && at + frame.len().next_multiple_of(BLOCK_BYTES) as u64 <= self.room
+            && at + frame.len().next_multiple_of(BLOCK_BYTES) as u64 <= self.capacity
             && let Some(direct) = &self.direct
         {
-            let blocks = blocks.holding(frame);
+            let blocks = blocks.padded(frame);
             match direct.write_at(blocks, at) {
                 Ok(()) => {
                     self.end = at + blocks.len() as u64;
                     return Ok(());
                 }
-                // The file system has no such writes. The other method writes the same place.
+                // The file system rejects direct writes. Fall back to buffered ones.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => self.direct = None,
                 Err(e) => return Err(self.failed("write", e)),
             }
@@ -177,7 +182,6 @@ impl Segment {
         if durability == Durability::Sync { self.sync() } else { Ok(()) }
     }
 
-    /// Makes durable what was written without.
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
         if self.unsynced {
             self.file.sync().map_err(|e| self.failed("sync", e))?;
@@ -197,15 +201,15 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), StoreError> {
     disk::sync_directory(to.parent().unwrap_or(Path::new(".")))
 }
 
-/// Memory for a write past the page cache.
+/// A block-aligned buffer for direct writes.
 #[derive(Default)]
-pub(super) struct Blocks {
+pub(super) struct AlignedBuffer {
     bytes: Vec<u8>,
 }
 
-impl Blocks {
-    /// The frame in whole blocks, filled up with zeros.
-    fn holding(&mut self, frame: &[u8]) -> &[u8] {
+impl AlignedBuffer {
+    /// Copies the frame into the buffer, padded with zeros to whole blocks.
+    fn padded(&mut self, frame: &[u8]) -> &[u8] {
         let length = frame.len().next_multiple_of(BLOCK_BYTES);
         if self.bytes.len() < length + BLOCK_BYTES {
             self.bytes = vec![0; (length + BLOCK_BYTES).next_power_of_two()];
@@ -219,7 +223,7 @@ impl Blocks {
     }
 }
 
-/// The frames of a segment, in order.
+/// Iterates over a segment's frames, up to the first unreadable one.
 pub(super) struct Frames<'a> {
     segment: &'a [u8],
     seed: u64,
@@ -231,19 +235,19 @@ impl<'a> Frames<'a> {
         Frames { segment, seed, at: BLOCK_BYTES }
     }
 
-    /// Where the log could not be read, and the number of the commit before the next frame behind that place. `None`: the
-    /// log just ends. The last write may be torn: its frame is there in part, and nobody was told of that commit.
+    /// Skips to the next valid frame header after an unreadable frame. Returns the offset of the
+    /// damage, and the number of the commit that precedes the next frame.
     ///
-    /// The frames go on from that next one.
+    /// Returns `None` if no frame follows: the log ends there, possibly with a torn write.
     pub(super) fn skip_damage(&mut self) -> Option<(usize, u64)> {
-        let (broken, torn) = (self.at, self.next_places());
-        let (next, before) = frame::next_behind(self.segment, broken, torn, self.seed)?;
+        let (damage_at, torn) = (self.at, self.next_offsets());
+        let (next, before) = frame::find_next_header(self.segment, damage_at, torn, self.seed)?;
         self.at = next;
-        Some((broken, before))
+        Some((damage_at, before))
     }
 
-    /// The first frame after a sync begins with a block. Any other begins where the one before it ends.
-    fn next_places(&self) -> [usize; 2] {
+    /// The next frame follows directly, or starts at a block boundary after a sync.
+    fn next_offsets(&self) -> [usize; 2] {
         [self.at, self.at.next_multiple_of(BLOCK_BYTES)]
     }
 }
@@ -253,7 +257,7 @@ impl<'a> Iterator for Frames<'a> {
 
     fn next(&mut self) -> Option<frame::StoredCommit<'a>> {
         let found = self
-            .next_places()
+            .next_offsets()
             .into_iter()
             .find_map(|at| frame::read(self.segment, at, self.seed))?;
         self.at = found.end;
@@ -261,5 +265,5 @@ impl<'a> Iterator for Frames<'a> {
     }
 }
 
-/// Whoever looks for frames behind a damage looks at multiples of the alignment.
+/// The search for frames after damage must visit every block boundary.
 const _: () = assert!(BLOCK_BYTES.is_multiple_of(ALIGNMENT));

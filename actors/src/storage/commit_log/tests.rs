@@ -1,9 +1,9 @@
-//! The commit log on damaged, torn and reused segments.
+//! Tests of the commit log with damaged, torn and reused segments, and with power cuts.
 
 use super::*;
 use std::collections::BTreeMap;
 
-/// A log whose commits each set the row "same" and a row of their own to the commit's number.
+/// A log in which commit N sets the rows "same" and "row N" to N.
 struct Sample {
     dir: tempfile::TempDir,
     log: CommitLog,
@@ -29,31 +29,33 @@ impl Sample {
         }
     }
 
-    /// Goes on in another segment. It is new, or has been used before and the engine has the commits up to the number.
-    /// Returns the one that is left.
-    fn turn(&mut self, used: Option<(&Path, u64)>) -> PathBuf {
+    /// Rotates to a new segment, or to a reused one with the given checkpoint. Returns the path of
+    /// the closed segment.
+    fn rotate(&mut self, used: Option<(&Path, u64)>) -> PathBuf {
         let spare = match used {
-            Some((path, held)) => Spare(Segment::reuse(path, Head::new(held).unwrap()).unwrap()),
-            None => self.log.next_place().make(1 << 16, 0, &|| true).unwrap(),
+            Some((path, checkpoint)) => {
+                SpareSegment(Segment::reuse(path, SegmentHeader::new(checkpoint).unwrap()).unwrap())
+            }
+            None => self.log.next_path().create(1 << 16, 0, &|| true).unwrap(),
         };
-        self.log.turn(spare).0.path().into()
+        self.log.rotate(spare).0.path().into()
     }
 
-    /// The last commit that is found where the engine has all up to `held`.
-    fn read(&self, held: u64, broken: bool) -> Result<u64, StoreError> {
-        Sample::read_in(self.dir.path(), held, broken)
+    /// Replays the log, checks its rows, and returns the last commit number.
+    fn read(&self, checkpoint: u64, lenient: bool) -> Result<u64, StoreError> {
+        Sample::read_in(self.dir.path(), checkpoint, lenient)
     }
 
-    fn read_in(dir: &Path, held: u64, broken: bool) -> Result<u64, StoreError> {
+    fn read_in(dir: &Path, checkpoint: u64, lenient: bool) -> Result<u64, StoreError> {
         let mut rows = BTreeMap::new();
-        let last = read(dir, held, broken, &mut |key, value| {
+        let last = read(dir, checkpoint, lenient, &mut |key, value| {
             let number = u64::from_le_bytes(value.unwrap().try_into().unwrap());
             rows.insert(key.to_vec(), number);
         })?;
-        let mut expected: BTreeMap<_, _> = (held + 1..=last)
+        let mut expected: BTreeMap<_, _> = (checkpoint + 1..=last)
             .map(|number| (format!("row {number}").into_bytes(), number))
             .collect();
-        if last > held {
+        if last > checkpoint {
             expected.insert(b"same".to_vec(), last);
         }
         assert_eq!(rows, expected);
@@ -69,16 +71,16 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     before
 }
 
-/// Where the frames of a segment begin.
+/// Returns the offsets of a segment's frames.
 fn frames(path: &Path) -> Vec<usize> {
     let segment = fs::read(path).unwrap();
-    let seed = Head::read(&segment).unwrap().seed;
-    let places = (BLOCK_BYTES..segment.len()).step_by(8);
-    places.filter(|at| frame::numbers_at(&segment, *at, seed).is_some()).collect()
+    let seed = SegmentHeader::read(&segment).unwrap().seed;
+    let offsets = (BLOCK_BYTES..segment.len()).step_by(8);
+    offsets.filter(|at| frame::numbers_at(&segment, *at, seed).is_some()).collect()
 }
 
 #[test]
-fn segments_that_are_used_again_show_only_their_present_commits() {
+fn a_reused_segment_replays_only_its_current_commits() {
     for case @ (durability, method) in [
         (Durability::Sync, SyncMethod::Direct),
         (Durability::Sync, SyncMethod::Fdatasync),
@@ -86,43 +88,43 @@ fn segments_that_are_used_again_show_only_their_present_commits() {
     ] {
         let mut sample = Sample::new(method);
         sample.commit(10, durability);
-        let first = sample.turn(None);
+        let first = sample.rotate(None);
         sample.commit(10, durability);
         assert_eq!(sample.read(0, false).unwrap(), 20);
-        // The engine has the first ten now.
-        let second = sample.turn(Some((&first, 10)));
+        // The engine now has the first ten commits.
+        let second = sample.rotate(Some((&first, 10)));
         assert_eq!(sample.read(10, false).unwrap(), 20);
         sample.commit(3, durability);
         assert_eq!(sample.read(10, false).unwrap(), 23);
         assert_eq!(sample.read(22, false).unwrap(), 23);
 
-        // Behind the last commit lie frames of the first use. They are no commits that follow.
+        // Stale frames follow the last commit. They must not turn a torn write into damage.
         let last = *frames(&first).last().unwrap();
-        let whole = edit(&first, |bytes| bytes[last + 40] ^= 1);
+        let intact = edit(&first, |bytes| bytes[last + 40] ^= 1);
         assert_eq!(sample.read(10, false).unwrap(), 22, "{case:?}: the last write is torn");
-        fs::write(&first, &whole).unwrap();
+        fs::write(&first, &intact).unwrap();
         for damage in [frames(&first)[1], frames(&first)[1] + 40] {
             edit(&first, |bytes| bytes[damage] ^= 1);
             assert!(sample.read(10, false).unwrap_err().is_corrupt(), "{case:?}: in the middle");
             assert_eq!(sample.read(10, true).unwrap(), 21, "{case:?}: a learner keeps the rest");
-            fs::write(&first, &whole).unwrap();
+            fs::write(&first, &intact).unwrap();
         }
-        assert!(sample.read(5, false).unwrap_err().is_corrupt(), "the engine has lost some");
+        assert!(sample.read(5, false).unwrap_err().is_corrupt(), "the engine has lost commits");
         let (from, to) = (frames(&second)[4], frames(&second)[6]);
-        let whole = edit(&second, |bytes| bytes[from..to].fill(0));
+        let intact = edit(&second, |bytes| bytes[from..to].fill(0));
         assert!(sample.read(10, false).unwrap_err().is_corrupt(), "{case:?}: zeros");
         assert_eq!(sample.read(16, false).unwrap(), 23, "{case:?}: the engine has them");
-        fs::write(&second, whole).unwrap();
+        fs::write(&second, intact).unwrap();
         fs::remove_file(&second).unwrap();
         let missing = sample.read(10, false).unwrap_err().to_string();
-        assert!(missing.contains("commit 20 is missing behind commit 10"), "{missing}");
+        assert!(missing.contains("commit 20 is missing after commit 10"), "{missing}");
     }
 }
 
 #[test]
 fn synced_and_unsynced_commits_may_follow_each_other() {
     let mut sample = Sample::new(SyncMethod::Direct);
-    sample.turn(None);
+    sample.rotate(None);
     for durability in [Durability::Os, Durability::Sync, Durability::Sync, Durability::Os] {
         sample.commit(3, durability);
     }
@@ -132,14 +134,14 @@ fn synced_and_unsynced_commits_may_follow_each_other() {
     assert_eq!(sample.read(5, false).unwrap(), 13);
 }
 
-/// A disk that loses power may destroy the whole block that it writes.
+/// A power cut may destroy the whole block being written.
 #[test]
-fn a_torn_block_takes_no_synced_commit_along() {
+fn a_torn_block_loses_no_synced_commit() {
     for method in [SyncMethod::Direct, SyncMethod::Fdatasync] {
         for first in [Durability::Sync, Durability::Os] {
             for torn in [Durability::Sync, Durability::Os] {
                 let mut sample = Sample::new(method);
-                sample.turn(None);
+                sample.rotate(None);
                 sample.commit(9, first);
                 sample.commit(1, Durability::Sync);
                 sample.commit(1, torn);
@@ -152,23 +154,23 @@ fn a_torn_block_takes_no_synced_commit_along() {
     }
 }
 
-/// A log under which the power is cut after every operation.
-struct Powered {
+/// Simulates a power cut after every file operation of a log.
+struct PowerCutLog {
     sample: Sample,
     /// The last commit that the engine has.
-    held: u64,
+    checkpoint: u64,
     /// The last commit that was reported as durable.
     synced: u64,
-    /// Operations that have been checked.
+    /// The number of operations checked so far.
     checked: usize,
     image: tempfile::TempDir,
 }
 
-impl Powered {
+impl PowerCutLog {
     /// Runs a step, and checks the power cuts during it and right after it.
     fn step<T>(&mut self, what: &str, step: impl FnOnce(&mut Sample) -> T) -> T {
-        // Unsynced commits may survive in any order: a node that has some starts as a learner.
-        let broken = self.sample.last > self.synced;
+        // Unsynced commits may survive in any order, so such a node restarts as a learner.
+        let lenient = self.sample.last > self.synced;
         let result = step(&mut self.sample);
         let end = power_cut::recorded();
         for operations in self.checked..=end {
@@ -178,7 +180,7 @@ impl Powered {
             for seed in 0..6 {
                 power_cut::cut_power(operations, seed, self.image.path());
                 let context = format!("{what}, after {operations} operations, seed {seed}");
-                let last = Sample::read_in(self.image.path(), self.held, broken)
+                let last = Sample::read_in(self.image.path(), self.checkpoint, lenient)
                     .unwrap_or_else(|error| panic!("{context}: {error}"));
                 assert!(last >= self.synced, "{context}: {last} of {} commits", self.synced);
             }
@@ -193,12 +195,12 @@ impl Powered {
         }
     }
 
-    /// Continues in a new segment with so many preallocated blocks.
-    fn turn(&mut self, blocks: u64) -> Full {
-        let (room, held) = (blocks * BLOCK_BYTES as u64, self.held);
+    /// Rotates to a new segment with `blocks` preallocated blocks.
+    fn rotate(&mut self, blocks: u64) -> ClosedSegment {
+        let (capacity, checkpoint) = (blocks * BLOCK_BYTES as u64, self.checkpoint);
         self.step("new segment", |sample| {
-            let spare = sample.log.next_place().make(room, held, &|| true).unwrap();
-            sample.log.turn(spare)
+            let spare = sample.log.next_path().create(capacity, checkpoint, &|| true).unwrap();
+            sample.log.rotate(spare)
         })
     }
 }
@@ -208,32 +210,32 @@ fn a_power_cut_at_any_point_loses_no_synced_commit_and_leaves_no_damage() {
     for method in [SyncMethod::Direct, SyncMethod::Fdatasync] {
         power_cut::start_recording();
         let (sample, image) = (Sample::new(method), tempfile::tempdir().unwrap());
-        let mut log = Powered { sample, held: 0, synced: 0, checked: 0, image };
+        let mut log = PowerCutLog { sample, checkpoint: 0, synced: 0, checked: 0, image };
         log.step("start", |_| ());
         // Commits that extend a segment, and commits into preallocated blocks and beyond them.
         log.commits(2);
-        let first = log.turn(3);
+        let first = log.rotate(3);
         log.commits(3);
-        log.held = 2;
+        log.checkpoint = 2;
         log.step("removal", |_| first.release(2).unwrap());
-        let second = log.turn(0);
+        let second = log.rotate(0);
         log.commits(1);
         // A segment is reused.
-        log.held = 5;
-        let head = Head::new(5).unwrap();
-        let spare = log.step("reuse", |_| Segment::reuse(second.0.path(), head).unwrap());
-        log.sample.log.turn(Spare(spare));
+        log.checkpoint = 5;
+        let header = SegmentHeader::new(5).unwrap();
+        let spare = log.step("reuse", |_| Segment::reuse(second.0.path(), header).unwrap());
+        log.sample.log.rotate(SpareSegment(spare));
         log.commits(2);
         // Unsynced commits become durable with a sync, or with the next synced commit.
         log.step("unsynced commit", |sample| sample.commit(1, Durability::Os));
         log.step("sync", |sample| sample.log.sync().unwrap());
         log.step("unsynced commit", |sample| sample.commit(1, Durability::Os));
         log.commits(1);
-        // An orderly stop, and a start.
-        log.held = 11;
+        // A clean shutdown, then a start.
+        log.checkpoint = 11;
         log.step("stop", |sample| sample.log.clear(11).unwrap());
         log.commits(1);
-        log.held = 12;
+        log.checkpoint = 12;
         log.step("start", |sample| {
             sample.log = CommitLog::begin(sample.dir.path(), 12, method).unwrap().0;
         });
@@ -247,7 +249,7 @@ fn a_segment_removed_at_a_start_stays_removed_after_a_power_cut() {
     power_cut::start_recording();
     let mut sample = Sample::new(SyncMethod::Fdatasync);
     sample.commit(1, Durability::Sync);
-    let first = sample.turn(None);
+    let first = sample.rotate(None);
     sample.commit(2, Durability::Sync);
     // The start reuses a segment of full size, and then removes the other one.
     File::options().write(true).open(first).unwrap().set_len(SEGMENT_BYTES).unwrap();
@@ -259,12 +261,12 @@ fn a_segment_removed_at_a_start_stays_removed_after_a_power_cut() {
 }
 
 #[test]
-fn commits_of_any_length_come_back() {
+fn commits_of_any_length_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = CommitLog::begin(dir.path(), 0, SyncMethod::Direct).unwrap();
     // Preallocated, so that the writes are direct.
-    let spare = log.next_place().make(2 << 20, 0, &|| true).unwrap();
-    log.turn(spare);
+    let spare = log.next_path().create(2 << 20, 0, &|| true).unwrap();
+    log.rotate(spare);
     let lengths = [1, 7, 4_090, 4_096, 100_000, (1 << 20) + 1, 3];
     for (before, length) in lengths.into_iter().enumerate() {
         let mut frame = Frame::default();
@@ -285,7 +287,7 @@ fn commits_of_any_length_come_back() {
 }
 
 #[test]
-fn frames_have_the_bytes_they_always_had() {
+fn frame_encoding_is_stable() {
     let mut frame = Frame::default();
     frame.clear();
     frame.set(b"k", b"value").unwrap();

@@ -1,10 +1,11 @@
-//! The durable store: a commit log, the newest rows in memory, and the engine behind them.
+//! Durable store: a commit log and memtables in front of the storage engine.
 //!
-//! A commit is one write to the [log](super::commit_log), and returns once that is durable. The rows wait in
-//! [memory](super::memtable) until the [keeper](super::flusher) hands them over to the [engine](super::engine).
+//! A commit is one write to the [commit log](super::commit_log). Its rows stay in a
+//! [memtable](super::memtable) until the [flusher](super::flusher) writes them to the
+//! [engine](super::engine).
 //!
-//! Caveats: a commit waits while the keeper is far behind, so it belongs on a thread of its own. In a store without
-//! syncs, a loss of power can leave any part of the last commits: that node is a learner anyway.
+//! A commit blocks while the flusher is far behind, so commits need a dedicated thread. Without
+//! syncs, a power cut may keep any subset of the last commits; the node then restarts as a learner.
 
 use super::{
     DataDir, FailureListener, ListedRow, Meta, Store, StoreError, chain_row,
@@ -12,7 +13,7 @@ use super::{
     end_mark::EndMark,
     engine::Engine,
     flusher::Flusher,
-    memtable::{self, RowTable},
+    memtable::{self, Memtable},
     row::{self, ABSENT_FLOOR, CEILING, Damage},
 };
 use crate::settings::{Durability, SyncMethod};
@@ -36,61 +37,61 @@ use std::{
     thread,
 };
 
-/// New rows that a visit copies at once: commits wait meanwhile.
-const PIECE_ROWS: usize = 1_024;
+/// Memtable rows that a scan copies at a time. Commits wait during the copy.
+const SCAN_ROWS: usize = 1_024;
 
-/// Records on disk.
+/// The on-disk [`Store`].
 pub struct EngineStore {
-    keeper: Flusher,
+    flusher: Flusher,
     writer: Mutex<LogWriter>,
     path: PathBuf,
     last_commit: AtomicU64,
-    /// The next commit's number is above this one.
+    /// The next commit's number must exceed this one.
     above: AtomicU64,
-    /// Says after each commit how far the store goes.
+    /// Updated after each commit.
     mark: Option<EndMark>,
-    gives_back: AtomicBool,
-    /// The lock of the node's directory, given back last.
+    compacting: AtomicBool,
+    /// The data directory's lock, which must be dropped last.
     _dir: Option<DataDir>,
 }
 
-/// What a commit needs to itself.
+/// State that a commit locks exclusively.
 struct LogWriter {
     log: CommitLog,
     frame: Frame,
-    /// An earlier segment has commits that were not synced.
+    /// A closed segment has unsynced commits, which only its flush makes durable.
     unsynced: bool,
     /// A commit has failed.
     failed: bool,
 }
 
 impl EngineStore {
-    /// Opens the store in the directory `path`, or makes one where there is none. Its log is beside it.
+    /// Opens or creates the store in the directory `path`. Its commit log is in a sibling
+    /// directory.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`] where its files are damaged, [`StoreError::InUse`], or the operating
-    /// system's.
+    /// [`StoreError::Corrupt`], [`StoreError::InUse`], or an I/O error.
     pub fn open(path: &Path) -> Result<EngineStore, StoreError> {
         EngineStore::open_log(path, false, SyncMethod::default())
     }
 
-    /// As [`EngineStore::open`]. Where a `broken` log is allowed, what can be read of the log is kept: for a node that
-    /// copies everything from its peers anyway.
+    /// Like [`EngineStore::open`]. With `lenient`, a damaged log is replayed up to the damage; this
+    /// is for a learner that copies everything from its peers anyway.
     pub(super) fn open_log(
         path: &Path,
-        broken: bool,
+        lenient: bool,
         method: SyncMethod,
     ) -> Result<EngineStore, StoreError> {
         let dir = log_of(path);
         let engine = Engine::open(path, commit_log::start(&dir)?)?;
-        let mut found = RowTable::default();
+        let mut found = Memtable::default();
         let mut add = |key: &[u8], value: Option<&[u8]>| found.set(key, value);
-        let last = commit_log::read(&dir, engine.held(), broken, &mut add)?;
+        let last = commit_log::read(&dir, engine.checkpoint(), lenient, &mut add)?;
         found.last = last;
-        if last > engine.held() {
-            let no_room = || StoreError::NoRoom { path: dir.clone(), bytes: found.bytes as u64 };
-            engine.take(&found).map_err(|error| match error.room_needed() {
-                Some(_) => no_room(),
+        if last > engine.checkpoint() {
+            let no_space = || StoreError::NoRoom { path: dir.clone(), bytes: found.bytes as u64 };
+            engine.flush(&found).map_err(|error| match error.room_needed() {
+                Some(_) => no_space(),
                 None => error,
             })?;
         } else {
@@ -99,77 +100,76 @@ impl EngineStore {
         let (log, spare) = CommitLog::begin(&dir, last, method)?;
         let writer = LogWriter { log, frame: Frame::default(), unsynced: false, failed: false };
         Ok(EngineStore {
-            keeper: Flusher::start(path, engine, spare)?,
+            flusher: Flusher::start(path, engine, spare)?,
             writer: Mutex::new(writer),
             path: path.into(),
             last_commit: AtomicU64::new(last),
             above: AtomicU64::default(),
             mark: None,
-            gives_back: AtomicBool::default(),
+            compacting: AtomicBool::default(),
             _dir: None,
         })
     }
 
-    /// Keeps the node's directory locked for as long as the store lives.
+    /// Keeps the data directory locked until the store is dropped.
     #[must_use]
-    pub(super) fn holding(self, dir: DataDir) -> EngineStore {
+    pub(super) fn with_lock(self, dir: DataDir) -> EngineStore {
         EngineStore { _dir: Some(dir), ..self }
     }
 
-    /// Keeps an end mark from now on.
     #[must_use]
-    pub(super) fn marking(self, mark: EndMark) -> EngineStore {
+    pub(super) fn with_end_mark(self, mark: EndMark) -> EngineStore {
         EngineStore { mark: Some(mark), ..self }
     }
 
     fn engine(&self) -> &Engine {
-        &self.keeper.shared.engine
+        &self.flusher.shared.engine
     }
 
-    /// Carries out a commit that has rows.
+    /// Commits the non-empty frame in `writer`.
     fn write(&self, writer: &mut LogWriter, durability: Durability) -> Result<(), StoreError> {
-        self.keeper.shared.check()?;
+        self.flusher.shared.check()?;
         let LogWriter { log, frame, unsynced, .. } = writer;
         if durability == Durability::Sync && std::mem::take(unsynced) {
-            self.keeper.shared.catch_up()?;
+            self.flusher.shared.wait_for_flush()?;
         }
         let before = self.last_commit();
         let number = before.max(self.above.load(Ordering::SeqCst)) + 1;
         log.append(frame, (number, before), durability)?;
-        let mut tables = self.keeper.shared.tables.write();
-        frame.rows().for_each(|(key, value)| tables.active.set(key, value));
-        tables.active.last = number;
-        let bytes = tables.active.bytes;
-        drop(tables);
+        let mut memtables = self.flusher.shared.memtables.write();
+        frame.rows().for_each(|(key, value)| memtables.active.set(key, value));
+        memtables.active.last = number;
+        let bytes = memtables.active.bytes;
+        drop(memtables);
         self.last_commit.store(number, Ordering::SeqCst);
         if let Some(mark) = &self.mark {
             mark.set(number)?;
         }
-        *unsynced |= self.keeper.shared.make_room(log, bytes)?;
+        *unsynced |= self.flusher.shared.rotate_if_full(log, bytes)?;
         Ok(())
     }
 
-    /// Has the engine take all rows that are committed now, while commits go on.
-    fn hand_over(&self) -> Result<(), StoreError> {
+    /// Flushes all committed rows to the engine. Commits may continue meanwhile.
+    fn flush(&self) -> Result<(), StoreError> {
         let mut writer = self.writer.lock();
         let LogWriter { log, unsynced, .. } = &mut *writer;
-        *unsynced |= self.keeper.shared.make_room(log, usize::MAX)?;
+        *unsynced |= self.flusher.shared.rotate_if_full(log, usize::MAX)?;
         drop(writer);
-        self.keeper.shared.catch_up()
+        self.flusher.shared.wait_for_flush()
     }
 
-    /// Makes durable what was committed without.
+    /// Makes all earlier commits durable.
     fn sync(&self, writer: &mut LogWriter) -> Result<(), StoreError> {
         if std::mem::take(&mut writer.unsynced) {
-            self.keeper.shared.catch_up()?;
+            self.flusher.shared.wait_for_flush()?;
         }
         writer.log.sync()?;
         self.mark.as_ref().map_or(Ok(()), EndMark::sync)
     }
 
-    /// The value of a row.
+    /// Reads a row's value from the memtables or the engine.
     fn row(&self, row_key: &[u8]) -> Result<Option<fjall::UserValue>, StoreError> {
-        let newest = self.keeper.shared.tables.read().get(row_key);
+        let newest = self.flusher.shared.memtables.read().get(row_key);
         newest.map_or_else(|| self.engine().get(row_key), Ok)
     }
 
@@ -179,8 +179,8 @@ impl EngineStore {
         Ok(number.unwrap_or_default())
     }
 
-    /// Decodes rows from the first key on, before the end, one after another. They are as at one moment, or, where there
-    /// are very many new ones, as at a few.
+    /// Decodes and visits the rows in `first..end`. The scan uses one snapshot per [`SCAN_ROWS`]
+    /// memtable rows.
     fn scan<T>(
         &self,
         (mut first, end): (Vec<u8>, Vec<u8>),
@@ -188,10 +188,10 @@ impl EngineStore {
         mut visit: impl FnMut(T) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         loop {
-            let tables = self.keeper.shared.tables.read();
-            let (newer, rest) = tables.range(&first, &end, PIECE_ROWS);
+            let memtables = self.flusher.shared.memtables.read();
+            let (newer, rest) = memtables.range(&first, &end, SCAN_ROWS);
             let snapshot = self.engine().snapshot();
-            drop(tables);
+            drop(memtables);
             let until = rest.as_ref().map_or_else(|| end.clone(), |rest| rest.to_vec());
             for row in memtable::merge(newer, self.engine().range(&snapshot, (first, until))) {
                 let (row_key, value) = row?;
@@ -207,7 +207,7 @@ impl EngineStore {
     }
 }
 
-/// The directory of a store's log.
+/// The directory of a store's commit log.
 pub(super) fn log_of(store: &Path) -> PathBuf {
     store.with_extension("log")
 }
@@ -234,13 +234,12 @@ impl Target<'_> {
     }
 }
 
-/// The last write of each row, in any order: the ones before it need not be stored.
+/// The last write to each row, in any order. Earlier writes need not be stored.
 fn last_writes(batch: &[Write]) -> impl Iterator<Item = &Write> {
     let mut later = HashSet::with_capacity_and_hasher(batch.len(), RandomState::default());
     batch.iter().rev().filter(move |write| later.insert(Target::of(write)))
 }
 
-/// Adds what a write stores.
 fn add(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
     match write {
         Write::Put(key, record) => frame.put(key, record),
@@ -253,9 +252,9 @@ fn add(frame: &mut Frame, write: &Write) -> Result<(), Damage> {
             let row_key = chain_row::row_key(chain_row::CONFIG, *range);
             frame.set(&row_key, &chain_row::encode(&row_key, record)?)
         }
-        Write::MemberState(range, seat) => {
-            let row_key = chain_row::row_key(chain_row::SEAT, *range);
-            frame.set(&row_key, &chain_row::encode(&row_key, seat)?)
+        Write::MemberState(range, state) => {
+            let row_key = chain_row::row_key(chain_row::MEMBER_STATE, *range);
+            frame.set(&row_key, &chain_row::encode(&row_key, state)?)
         }
     }
 }
@@ -282,8 +281,9 @@ impl Store for EngineStore {
             if let Write::Put(key, _) | Write::Remove(key) = write {
                 row::check_key(key)?;
             }
-            add(&mut writer.frame, write)
-                .map_err(|damage| StoreError::corrupt(&self.path, format!("a write: {damage}")))?;
+            add(&mut writer.frame, write).map_err(|damage| {
+                StoreError::corrupt(&self.path, format!("invalid write: {damage}"))
+            })?;
         }
         let done = match (writer.frame.is_empty(), durability) {
             (false, _) => self.write(&mut writer, durability),
@@ -331,12 +331,12 @@ impl Store for EngineStore {
     }
 
     fn chains(&self) -> Result<chain::Kept, StoreError> {
-        let mut kept = chain::Kept::default();
-        for name in [chain_row::CONFIG, chain_row::SEAT] {
-            let add = |row_key: &[u8], value: &[u8]| chain_row::add(&mut kept, row_key, value);
+        let mut chains = chain::Kept::default();
+        for name in [chain_row::CONFIG, chain_row::MEMBER_STATE] {
+            let add = |row_key: &[u8], value: &[u8]| chain_row::add(&mut chains, row_key, value);
             self.scan(chain_row::row_range(name), add, |()| ControlFlow::Continue(()))?;
         }
-        Ok(kept)
+        Ok(chains)
     }
 
     fn settle(&self) -> Result<(), StoreError> {
@@ -344,8 +344,8 @@ impl Store for EngineStore {
         if writer.failed {
             return Err(self.engine().failed());
         }
-        let handed = self.keeper.shared.hand_over_all();
-        let settled = handed.and_then(|()| writer.log.clear(self.last_commit()));
+        let flushed = self.flusher.shared.flush_all();
+        let settled = flushed.and_then(|()| writer.log.clear(self.last_commit()));
         writer.unsynced = false;
         writer.failed = settled.is_err();
         settled.and_then(|()| self.mark.as_ref().map_or(Ok(()), EndMark::sync))
@@ -356,31 +356,31 @@ impl Store for EngineStore {
     }
 
     fn disk_figures(&self) -> DiskFigures {
-        let mut figures = self.engine().disk_figures();
-        if figures.size > 0 {
-            figures.memory += self.keeper.shared.tables.read().bytes() as u64;
+        let mut stats = self.engine().disk_figures();
+        if stats.size > 0 {
+            stats.memory += self.flusher.shared.memtables.read().bytes() as u64;
         }
-        figures
+        stats
     }
 
     fn on_failure(&self, listener: FailureListener) {
-        self.keeper.shared.on_failure(listener);
+        self.flusher.shared.on_failure(listener);
     }
 
     fn compact(self: Arc<Self>) {
-        if self.gives_back.swap(true, Ordering::SeqCst) {
+        if self.compacting.swap(true, Ordering::SeqCst) {
             return;
         }
         let store = self.clone();
         let merge = move || {
-            if let Err(error) = store.hand_over().and_then(|()| store.engine().merge()) {
-                log::warn!("what was deleted could not be given back to the disk: {error}");
+            if let Err(error) = store.flush().and_then(|()| store.engine().compact()) {
+                log::warn!("compaction failed: {error}");
             }
-            store.gives_back.store(false, Ordering::SeqCst);
+            store.compacting.store(false, Ordering::SeqCst);
         };
         if let Err(error) = thread::Builder::new().name("merge".to_owned()).spawn(merge) {
-            log::warn!("no thread to give back what was deleted: {error}");
-            self.gives_back.store(false, Ordering::SeqCst);
+            log::warn!("cannot start the compaction thread: {error}");
+            self.compacting.store(false, Ordering::SeqCst);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The durable store across compactions and restarts.
+//! Tests of the durable store across compactions, failures and restarts.
 
 use super::*;
 use simpledynamo_protocol::record::{
@@ -33,7 +33,7 @@ fn keys(store: &EngineStore) -> u64 {
 /// |---|---|
 /// | `w` | a commit |
 /// | `c` | the flushes of a compaction |
-/// | `s` | an orderly stop, without the restart |
+/// | `s` | a clean shutdown, without the restart |
 /// | `r` | a restart |
 /// | `0` | an older release flushes an empty memtable |
 /// | `j` | the engine rotates its journal and deletes the old one |
@@ -48,15 +48,15 @@ fn survives(steps: &str) {
                 add_key(&store, Durability::Sync);
                 commits += 1;
             }
-            'c' => store.hand_over().and_then(|()| store.engine().let_go()).unwrap(),
+            'c' => store.flush().and_then(|()| store.engine().delete_obsolete_files()).unwrap(),
             's' => store.settle().unwrap(),
             '0' => {
-                store.hand_over().unwrap();
+                store.flush().unwrap();
                 store.engine().zero_number();
-                store.engine().let_go().unwrap();
+                store.engine().delete_obsolete_files().unwrap();
             }
             'j' => {
-                store.engine().let_go().unwrap();
+                store.engine().delete_obsolete_files().unwrap();
                 drop(store);
                 fs::write(path.join("0.jnl"), []).unwrap();
                 store = open();
@@ -85,13 +85,13 @@ fn the_engines_commit_number_never_falls() {
     let store = EngineStore::open(&dir.path().join("store")).unwrap();
     add_key(&store, Durability::Sync);
     for _ in 0..2 {
-        store.hand_over().unwrap();
-        assert_eq!(store.engine().held(), 1);
+        store.flush().unwrap();
+        assert_eq!(store.engine().checkpoint(), 1);
     }
 }
 
 #[test]
-fn a_store_whose_commit_number_an_older_release_zeroed_opens_whole() {
+fn a_commit_number_that_an_older_release_zeroed_is_repaired() {
     for steps in ["0", "wc0", "wc0s", "wc0w", "wc00", "wc0ws", "wc0w0", "wcj0", "wcjw0ws"] {
         survives(steps);
     }
@@ -129,7 +129,7 @@ fn a_zeroed_number_does_not_hide_a_lost_batch() {
     drop(store);
     fs::write(path.join("0.jnl"), journal).unwrap();
     let error = EngineStore::open(&path).err().unwrap();
-    assert!(error.to_string().contains("commits 2 to 2 are gone"), "{error}");
+    assert!(error.to_string().contains("commits 2 to 2 are missing"), "{error}");
 }
 
 #[test]
@@ -140,13 +140,13 @@ fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
     let (report, reported) = std::sync::mpsc::channel();
     store.on_failure(Box::new(move |error| report.send(error.to_string()).unwrap()));
     add_key(&store, Durability::Sync);
-    store.hand_over().unwrap();
-    // The flush cannot create its table.
+    store.flush().unwrap();
+    // The flush cannot create its table file.
     let (tables, away) = (path.join("keyspaces/1/tables"), dir.path().join("away"));
     fs::rename(&tables, &away).unwrap();
     store.engine().start_flush();
     let reported = reported.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
-    assert_eq!(keys(&store), 1, "reads go on");
+    assert_eq!(keys(&store), 1, "reads continue");
     let refused = store.commit(&[Write::Ceiling(1)], Durability::Sync).unwrap_err();
     assert_eq!(refused.to_string(), reported);
     drop(store);
@@ -154,7 +154,7 @@ fn a_failed_background_flush_is_reported_without_a_commit_and_loses_nothing() {
     assert_eq!(keys(&EngineStore::open(&path).unwrap()), 1);
 }
 
-/// The engine's files stay as they are: it has none of these commits.
+/// Only the commit log loses power; the engine has none of these commits yet.
 #[test]
 fn a_power_cut_loses_no_commit_that_the_store_called_durable() {
     use commit_log::power_cut;
@@ -185,7 +185,7 @@ fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
         let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
         store.commit(&[Write::Put(Key::from("large"), record)], Durability::Os).unwrap();
         store.commit(batch, Durability::Sync).unwrap();
-        assert_eq!(store.engine().held(), 1, "{batch:?}");
+        assert_eq!(store.engine().checkpoint(), 1, "{batch:?}");
     }
 }
 
@@ -198,9 +198,12 @@ fn a_background_failure_after_a_long_uptime_allows_a_restart() {
 
 #[test]
 fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
-    let worth = |seconds, free| {
+    let restarts = |seconds, free| {
         let disk = DiskFigures { size: 1 << 40, free, files: 0, memory: 0 };
-        crate::storage::engine::is_worth_a_restart(std::time::Duration::from_secs(seconds), &disk)
+        crate::storage::engine::should_restart(std::time::Duration::from_secs(seconds), &disk)
     };
-    assert_eq!([worth(1, 1 << 30), worth(1, 0), worth(3_600, 1 << 30)], [false, true, true]);
+    assert_eq!(
+        [restarts(1, 1 << 30), restarts(1, 0), restarts(3_600, 1 << 30)],
+        [false, true, true]
+    );
 }
