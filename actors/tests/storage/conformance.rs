@@ -1,4 +1,4 @@
-//! One suite over both stores, so that what holds in tests with the volatile one holds on disk.
+//! Conformance tests for every `Store`, so that results with the in-memory store also hold on disk.
 
 use simpledynamo_actors::{
     settings::{Durability, KEY_BYTES_MAX},
@@ -61,7 +61,7 @@ fn an_empty_store_holds_nothing() {
 }
 
 #[test]
-fn what_is_put_is_found_until_removed() {
+fn a_record_is_readable_until_removed() {
     every_store(|store| {
         for durability in [Durability::Sync, Durability::Os] {
             store.commit(&[put(b"a", 1), put(b"b", 2)], durability).unwrap();
@@ -74,7 +74,7 @@ fn what_is_put_is_found_until_removed() {
 }
 
 #[test]
-fn of_two_writes_of_a_key_in_a_batch_the_later_holds() {
+fn the_last_write_to_a_key_in_a_batch_wins() {
     every_store(|store| {
         let (a, b) = (Key::from("a"), Key::from("b"));
         let batch = [
@@ -95,7 +95,7 @@ fn of_two_writes_of_a_key_in_a_batch_the_later_holds() {
 }
 
 #[test]
-fn the_nodes_numbers_are_kept_apart_from_records() {
+fn metadata_is_separate_from_records() {
     every_store(|store| {
         let batch = [Write::Ceiling(7), Write::AbsentFloor(u64::MAX), put(b"ceiling", 1)];
         store.commit(&batch, Durability::Sync).unwrap();
@@ -105,7 +105,7 @@ fn the_nodes_numbers_are_kept_apart_from_records() {
 }
 
 #[test]
-fn each_commit_that_writes_has_a_number_above_all_before() {
+fn commit_numbers_increase_with_each_non_empty_commit() {
     every_store(|store| {
         assert_eq!(store.last_commit(), 0);
         for number in 1..4 {
@@ -115,14 +115,14 @@ fn each_commit_that_writes_has_a_number_above_all_before() {
         }
         store.number_above(70);
         store.number_above(60);
-        assert_eq!(store.last_commit(), 3, "a number that no commit has taken yet");
+        assert_eq!(store.last_commit(), 3, "unchanged until the next commit");
         store.commit(&[Write::Ceiling(1)], Durability::Os).unwrap();
         assert_eq!(store.last_commit(), 71);
     });
 }
 
 #[test]
-fn places_in_chains_are_kept_apart_from_records_and_the_last_holds() {
+fn chain_state_is_separate_from_records_and_the_last_write_wins() {
     every_store(|store| {
         assert_eq!(store.chains().unwrap(), chain::Kept::default());
         let first = MemberState::first(&[5554, 5556, 5558].map(NodeId));
@@ -136,9 +136,9 @@ fn places_in_chains_are_kept_apart_from_records_and_the_last_holds() {
             put(b"chain_seat", 1),
         ];
         store.commit(&batch, Durability::Sync).unwrap();
-        let kept = store.chains().unwrap();
-        assert_eq!(kept.seats, BTreeMap::from([(RangeId(0), later), (RangeId(300), first)]));
-        assert_eq!(kept.configs, BTreeMap::from([(RangeId(0), record(1, "1 5554@1"))]));
+        let chains = store.chains().unwrap();
+        assert_eq!(chains.seats, BTreeMap::from([(RangeId(0), later), (RangeId(300), first)]));
+        assert_eq!(chains.configs, BTreeMap::from([(RangeId(0), record(1, "1 5554@1"))]));
         assert_eq!(keys(store, 0, u64::MAX), [Key::from("chain_seat")]);
     });
 }
@@ -194,7 +194,7 @@ fn a_listing_shows_stamps_expiry_and_deletion() {
 }
 
 #[test]
-fn keys_of_every_allowed_length_are_kept_apart() {
+fn keys_of_every_allowed_length_stay_distinct() {
     every_store(|store| {
         let lengths = [1, 255, 65_494, 65_524, 65_525, 65_526, 65_535, KEY_BYTES_MAX];
         let all: Vec<Vec<u8>> = lengths

@@ -1,5 +1,5 @@
-//! What a node's directory suffers while no process has it: the next start knows whether anything that
-//! was acknowledged is gone.
+//! Damage to a stopped node's data directory: the next start must detect any loss of acknowledged
+//! commits.
 
 use simpledynamo_actors::{
     settings::Durability,
@@ -24,7 +24,7 @@ const COMMITS: u64 = 30;
 pub(crate) const CLUSTER: u64 = 0xc1;
 pub(crate) const STRATEGY: &str = "quorum, 3 replicas, read 2, write 2";
 
-/// What happens to a file.
+/// Damages the file at a path.
 type Damage = Box<dyn Fn(&Path)>;
 
 fn try_open(path: &Path) -> Result<NodeStore, StoreError> {
@@ -57,7 +57,7 @@ fn journal(dir: &Path) -> PathBuf {
     dir.join("store/0.jnl")
 }
 
-/// Where the written part of the journal ends.
+/// The length without trailing zeros.
 fn end(journal: &[u8]) -> usize {
     journal.iter().rposition(|byte| *byte != 0).unwrap() + 1
 }
@@ -81,19 +81,19 @@ fn segment(dir: &Path) -> PathBuf {
     segments.remove(0)
 }
 
-/// A node that was killed after so many commits. Copies of its directory suffer.
-struct Killed {
+/// The directory of a node that was killed after [`COMMITS`] commits. Tests damage copies of it.
+struct KilledNode {
     dir: tempfile::TempDir,
     copies: u32,
 }
 
-impl Killed {
-    /// The engine has all commits, and the log has none any more.
-    fn new() -> Killed {
-        let killed = Killed::with(|node| node.store.settle().unwrap());
+impl KilledNode {
+    /// All commits are in the engine only.
+    fn new() -> KilledNode {
+        let killed = KilledNode::with(|node| node.store.settle().unwrap());
         let node = killed.dir.path().join("node");
         fs::remove_dir_all(node.join("store.log")).unwrap();
-        // Most of a journal is allocated ahead, and every copy would have it.
+        // Trim the preallocated zeros, to keep the copies small.
         let file = journal(&node);
         let bytes = fs::read(&file).unwrap();
         fs::write(&file, &bytes[..end(&bytes)]).unwrap();
@@ -101,11 +101,11 @@ impl Killed {
     }
 
     /// All commits are in the log only.
-    fn logged() -> Killed {
-        Killed::with(|_| ())
+    fn logged() -> KilledNode {
+        KilledNode::with(|_| ())
     }
 
-    fn with(after_each: impl Fn(&NodeStore)) -> Killed {
+    fn with(after_each: impl Fn(&NodeStore)) -> KilledNode {
         let dir = tempfile::tempdir().unwrap();
         let mut node = open(&dir.path().join("node"));
         node.identity.admit().unwrap();
@@ -113,12 +113,12 @@ impl Killed {
             commit(&node, version);
             after_each(&node);
         }
-        // Dropped, not stopped: a kill leaves the same files.
+        // Dropping the store leaves the same files as a kill.
         drop(node);
-        Killed { dir, copies: 0 }
+        KilledNode { dir, copies: 0 }
     }
 
-    /// A copy of its directory to which `damage` was done.
+    /// Copies the directory and applies `damage` to the copy.
     fn after(&mut self, damage: impl FnOnce(&Path)) -> PathBuf {
         self.copies += 1;
         let dir = self.dir.path().join(self.copies.to_string());
@@ -127,7 +127,7 @@ impl Killed {
         dir
     }
 
-    /// Why the next life is a learner.
+    /// Returns the reason why the node is a learner after `damage`, if it is one.
     fn learner(&mut self, damage: impl FnOnce(&Path)) -> Option<String> {
         let dir = self.after(damage);
         open(&dir).identity.learner().map(str::to_owned)
@@ -141,9 +141,9 @@ pub(crate) fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 #[test]
-fn a_journal_that_lost_any_part_of_its_end_makes_a_learner() {
-    let mut killed = Killed::new();
-    assert_eq!(killed.learner(|_| ()), None, "killed, and nothing more");
+fn a_truncated_journal_makes_a_learner() {
+    let mut killed = KilledNode::new();
+    assert_eq!(killed.learner(|_| ()), None, "a kill alone loses nothing");
     for lost in [1, 13, 100, 1_000, 3_000] {
         let cut = |dir: &Path| edit(&journal(dir), |bytes| bytes.truncate(bytes.len() - lost));
         let why = killed.learner(cut).unwrap();
@@ -161,9 +161,9 @@ fn a_journal_that_lost_any_part_of_its_end_makes_a_learner() {
 }
 
 #[test]
-fn a_log_that_lost_any_part_of_its_end_makes_a_learner() {
-    let mut killed = Killed::logged();
-    assert_eq!(killed.learner(|_| ()), None, "killed, and nothing more");
+fn a_truncated_commit_log_makes_a_learner() {
+    let mut killed = KilledNode::logged();
+    assert_eq!(killed.learner(|_| ()), None, "a kill alone loses nothing");
     for lost in [1, 13, 100, 5_000, 50_000] {
         let cut = |dir: &Path| edit(&segment(dir), |bytes| bytes.truncate(end(bytes) - lost));
         let why = killed.learner(cut).unwrap();
@@ -183,25 +183,25 @@ fn a_log_that_lost_any_part_of_its_end_makes_a_learner() {
 
 #[test]
 fn a_damaged_log_is_set_aside_with_its_store() {
-    let mut killed = Killed::logged();
+    let mut killed = KilledNode::logged();
     let dir = killed.after(|dir| edit(&segment(dir), |bytes| bytes[10 * 4096] ^= 1));
     let node = open(&dir);
     assert!(node.identity.learner().unwrap().contains("damaged"));
-    assert_eq!(versions(&node), Some(Vec::new()), "nothing of it is used");
+    assert_eq!(versions(&node), Some(Vec::new()), "no record of the damaged store is used");
     let aside = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
     let aside = aside.filter(|name| name.to_str().unwrap().starts_with("store.damaged-"));
     assert_eq!(aside.count(), 2, "the store and its log");
 }
 
 #[test]
-fn a_hand_over_that_a_loss_of_power_tore_anywhere_loses_nothing() {
-    let mut killed = Killed::logged();
+fn a_flush_torn_by_a_power_cut_loses_nothing() {
+    let mut killed = KilledNode::logged();
     let from = end(&fs::read(journal(&killed.dir.path().join("node"))).unwrap());
-    // The next start hands the log over, in one batch.
-    let handed = killed.after(|_| ());
-    let whole = versions(&open(&handed));
-    assert_eq!(whole.as_ref().unwrap().len() as u64, COMMITS + 1);
-    let batch = fs::read(journal(&handed)).unwrap();
+    // The next start flushes the log to the engine in one batch.
+    let flushed = killed.after(|_| ());
+    let intact = versions(&open(&flushed));
+    assert_eq!(intact.as_ref().unwrap().len() as u64, COMMITS + 1);
+    let batch = fs::read(journal(&flushed)).unwrap();
     let to = end(&batch);
     for hole in [from, from + 30, usize::midpoint(from, to), to - 20] {
         let dir = killed.after(|dir| {
@@ -211,12 +211,12 @@ fn a_hand_over_that_a_loss_of_power_tore_anywhere_loses_nothing() {
         });
         let node = open(&dir);
         assert_eq!(node.identity.learner(), None, "zeros at {hole} of {from} to {to}");
-        assert_eq!(versions(&node), whole, "zeros at {hole} of {from} to {to}");
+        assert_eq!(versions(&node), intact, "zeros at {hole} of {from} to {to}");
     }
 }
 
 #[test]
-fn an_older_release_opens_a_directory_after_a_stop_in_order_only() {
+fn an_older_release_can_open_a_directory_only_after_a_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = open(dir.path());
     commit(&node, 1);
@@ -226,7 +226,7 @@ fn an_older_release_opens_a_directory_after_a_stop_in_order_only() {
     node.identity.stop_clean().unwrap();
     drop(node);
     assert!(format().contains("format = 1"), "{}", format());
-    // What it sees: the engine without the log.
+    // An older release ignores the commit log.
     fs::remove_dir_all(dir.path().join("store.log")).unwrap();
     let node = open(dir.path());
     assert_eq!(node.store.get(b"same").unwrap().map(|record| record.stamp.version), Some(1));
@@ -234,35 +234,35 @@ fn an_older_release_opens_a_directory_after_a_stop_in_order_only() {
 }
 
 #[test]
-fn a_write_that_was_torn_before_anybody_was_told_makes_none() {
-    let mut killed = Killed::new();
-    let begun = |dir: &Path| edit(&journal(dir), |bytes| bytes.extend([1, 1, 0, 0, 0, 9, 9]));
-    assert_eq!(killed.learner(begun), None);
-    let mut killed = Killed::logged();
-    let begun = |dir: &Path| {
+fn an_unacknowledged_torn_write_makes_no_learner() {
+    let mut killed = KilledNode::new();
+    let torn_write = |dir: &Path| edit(&journal(dir), |bytes| bytes.extend([1, 1, 0, 0, 0, 9, 9]));
+    assert_eq!(killed.learner(torn_write), None);
+    let mut killed = KilledNode::logged();
+    let torn_write = |dir: &Path| {
         edit(&segment(dir), |bytes| {
-            // As much of another commit as fitted into one block.
+            // The first bytes of another frame.
             let last = (bytes.len() - 1) / 4096 * 4096;
             bytes.resize(last + 4096, 0);
             bytes.extend_from_within(last..last + 50);
         });
     };
-    assert_eq!(killed.learner(begun), None);
+    assert_eq!(killed.learner(torn_write), None);
 }
 
 #[test]
-fn a_store_whose_end_mark_is_gone_or_damaged_cannot_prove_that_it_is_whole() {
-    let mut killed = Killed::new();
+fn a_missing_or_damaged_end_mark_makes_a_learner() {
+    let mut killed = KilledNode::new();
     let mark = |dir: &Path| dir.join("store.end");
     let why = killed.learner(|dir| fs::remove_file(mark(dir)).unwrap()).unwrap();
-    assert!(why.contains("store.end") && why.contains("gone"), "{why}");
+    assert!(why.contains("store.end") && why.contains("missing"), "{why}");
     let why = killed.learner(|dir| edit(&mark(dir), |bytes| bytes[20] ^= 1)).unwrap();
     assert!(why.contains("store.end") && why.contains("damaged"), "{why}");
 }
 
 #[test]
-fn a_loss_is_remembered_until_all_is_copied_back_and_no_number_is_used_again() {
-    let mut killed = Killed::new();
+fn a_loss_is_remembered_until_catch_up_and_no_commit_number_is_reused() {
+    let mut killed = KilledNode::new();
     let dir = killed.after(|dir| edit(&journal(dir), |bytes| bytes.truncate(bytes.len() - 999)));
     for _ in 0..3 {
         let node = open(&dir);
@@ -277,8 +277,8 @@ fn a_loss_is_remembered_until_all_is_copied_back_and_no_number_is_used_again() {
 }
 
 #[test]
-fn a_loss_that_was_accepted_is_not_found_again() {
-    let mut killed = Killed::new();
+fn an_accepted_loss_is_not_detected_again() {
+    let mut killed = KilledNode::new();
     for damage in ["journal", "mark"] {
         let dir = killed.after(|dir| match damage {
             "mark" => fs::remove_file(dir.join("store.end")).unwrap(),
@@ -290,7 +290,7 @@ fn a_loss_that_was_accepted_is_not_found_again() {
     }
 }
 
-/// Where each batch ends.
+/// Returns the end offset of each batch.
 fn batches(journal: &[u8]) -> Vec<usize> {
     let ends = journal.windows(4).enumerate().filter(|(_, window)| *window == b"FJL\x03");
     ends.map(|(at, _)| at + 4).collect()
@@ -298,8 +298,8 @@ fn batches(journal: &[u8]) -> Vec<usize> {
 
 #[test]
 fn commits_that_are_missing_before_the_last_journal_are_damage() {
-    let mut killed = Killed::new();
-    // As the engine leaves them when it has begun another journal and not yet flushed the first.
+    let mut killed = KilledNode::new();
+    // Simulates a journal rotation before the first journal is flushed.
     let split = |dir: &Path, lost: usize| {
         let bytes = fs::read(journal(dir)).unwrap();
         let ends = batches(&bytes);
@@ -319,15 +319,15 @@ fn commits_that_are_missing_before_the_last_journal_are_damage() {
 }
 
 #[test]
-fn journals_are_written_anew_after_any_end_that_was_not_orderly() {
-    let mut killed = Killed::new();
+fn journals_are_rewritten_after_an_unclean_shutdown() {
+    let mut killed = KilledNode::new();
     let dir = killed.after(|_| ());
     let (before, bytes) = (fs::metadata(journal(&dir)).unwrap(), fs::read(journal(&dir)).unwrap());
-    // What a start that was killed in the middle of it leaves behind.
+    // The leftover of a start that was killed during the rewrite.
     fs::write(dir.join("store/0.new"), &bytes[..99]).unwrap();
     let mut node = open(&dir);
     let after = fs::metadata(journal(&dir)).unwrap();
-    assert_ne!(after.ino(), before.ino(), "the bytes are in another file");
+    assert_ne!(after.ino(), before.ino(), "the journal is a new file");
     assert!(fs::read(journal(&dir)).unwrap().starts_with(&bytes));
     assert!(!dir.join("store/0.new").exists());
     assert_eq!(node.identity.learner(), None);
@@ -335,7 +335,7 @@ fn journals_are_written_anew_after_any_end_that_was_not_orderly() {
     drop(node);
     drop(open(&dir));
     let again = fs::metadata(journal(&dir)).unwrap();
-    assert_eq!(again.ino(), after.ino(), "an orderly stop has synced them");
+    assert_eq!(again.ino(), after.ino(), "no rewrite after a clean shutdown");
 }
 
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
@@ -346,7 +346,7 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// What a node finds of its commits; none where the store reports damage when it is read.
+/// Returns the versions of all keys, or `None` if the scan reports damage.
 fn versions(node: &NodeStore) -> Option<Vec<u64>> {
     let mut versions = Vec::new();
     let listed = node.store.list(0, u64::MAX, &mut |row| {
@@ -362,10 +362,10 @@ fn versions(node: &NodeStore) -> Option<Vec<u64>> {
 }
 
 #[test]
-fn whatever_happens_to_a_file_is_harmless_or_noticed() {
-    let mut killed = Killed::new();
+fn damage_to_any_file_is_harmless_or_detected() {
+    let mut killed = KilledNode::new();
     let store = killed.dir.path().join("node/store");
-    // Half of the commits are in a segment then.
+    // Move the first half of the commits into a table file.
     let database = fjall::Database::builder(&store).open().unwrap();
     let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
     rows.rotate_memtable_and_wait().unwrap();
@@ -374,15 +374,15 @@ fn whatever_happens_to_a_file_is_harmless_or_noticed() {
     let mut node = open(&killed.dir.path().join("node"));
     (COMMITS + 1..=2 * COMMITS).for_each(|version| commit(&node, version));
     node.identity.admit().unwrap();
-    let whole = versions(&node);
+    let intact = versions(&node);
     drop(node);
     for file in [files(&store), files(&store.with_extension("log"))].concat() {
         let name = file.strip_prefix(killed.dir.path().join("node")).unwrap().to_owned();
         let length =
             fs::read(&file).unwrap().iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-        let places = (0..length).step_by(1 + length / 6);
+        let offsets = (0..length).step_by(1 + length / 6);
         let mut damages: Vec<(String, Damage)> = Vec::new();
-        for at in places {
+        for at in offsets {
             let bit = 1u8 << (at % 8);
             damages.push((
                 format!("bit {bit} of byte {at}"),
@@ -404,7 +404,7 @@ fn whatever_happens_to_a_file_is_harmless_or_noticed() {
             let node = try_open(&dir).unwrap_or_else(|error| panic!("{context}: {error}"));
             let found = versions(&node);
             assert!(
-                node.identity.learner().is_some() || found.is_none() || found == whole,
+                node.identity.learner().is_some() || found.is_none() || found == intact,
                 "{context}: {found:?}"
             );
             drop(node);

@@ -1,5 +1,5 @@
-//! The durable store: what was acknowledged is there after any end of the process, and damage is
-//! reported, never served and never skipped.
+//! Tests of the durable store: acknowledged commits survive any crash, and damage is reported
+//! instead of served or skipped.
 
 use simpledynamo_actors::{
     settings::Durability,
@@ -22,11 +22,11 @@ use std::{
     sync::Arc,
 };
 
-/// Set for the process that writes until it is killed: the store's directory.
+/// Passes the store's directory to the child process that writes until it is killed.
 const WRITER_DIR: &str = "STORAGE_TEST_WRITER_DIR";
-/// Set for the process that holds a directory until its input closes.
+/// Passes a directory to the child process that locks it until its input closes.
 const HOLDER_DIR: &str = "STORAGE_TEST_HOLDER_DIR";
-/// Printed before each acknowledgement, to tell it from the test runner's own lines.
+/// Distinguishes acknowledgments from the test runner's output.
 const ACK: &str = "ack ";
 
 fn put(key: &str, version: u64) -> Write {
@@ -39,8 +39,8 @@ fn version(store: &dyn Store, key: &str) -> Option<u64> {
     store.get(key.as_bytes()).unwrap().map(|record| record.stamp.version)
 }
 
-/// This test binary again, running only `test`.
-fn again(test: &str) -> Command {
+/// Returns a command that runs only `test` in this test binary.
+fn child_process(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let test = format!("durable::{test}");
     command.args([&test, "--exact", "--nocapture"]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -53,7 +53,7 @@ fn the_journal(store: &Path) -> PathBuf {
 }
 
 #[test]
-fn everything_is_there_after_a_reopen() {
+fn commits_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
     for version in 1..4u64 {
@@ -71,7 +71,7 @@ fn everything_is_there_after_a_reopen() {
 }
 
 #[test]
-fn rows_flushed_to_segments_are_found_whatever_their_keys_length() {
+fn keys_of_any_length_are_found_in_table_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
     let keys = [1, 2, 65_525, 65_526, 65_535, 65_536].map(|length| "k".repeat(length));
@@ -99,7 +99,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
     let path = dir.path().join("store");
     let value = Value::from(vec![b'v'; 1 << 20]);
     let store = EngineStore::open(&path).unwrap();
-    // More than memory and log take without it, several times.
+    // Several times the size of the memtable and of a segment.
     for key in 0..300_u32 {
         let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
         let datum = Datum::Live { value: value.clone(), expires_at: None };
@@ -112,7 +112,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
     assert_eq!(count(&EngineStore::open(&path).unwrap()), 300);
 }
 
-/// Not a test by itself: the process that the next test kills.
+/// Not a test: the child process of the next test.
 #[test]
 fn writer_that_is_killed() {
     let Ok(dir) = std::env::var(WRITER_DIR) else { return };
@@ -134,7 +134,8 @@ fn nothing_acknowledged_is_lost_when_the_process_is_killed() {
     let path = dir.path().join("store");
     let mut last = 0u64;
     for round in 1..=4u64 {
-        let mut writer = again("writer_that_is_killed").env(WRITER_DIR, &path).spawn().unwrap();
+        let mut writer =
+            child_process("writer_that_is_killed").env(WRITER_DIR, &path).spawn().unwrap();
         let mut lines = BufReader::new(writer.stdout.take().unwrap()).lines();
         let wanted = last + 100 * round;
         let mut acked = 0;
@@ -147,7 +148,7 @@ fn nothing_acknowledged_is_lost_when_the_process_is_killed() {
         while note(lines.next().unwrap().unwrap()) < wanted {}
         writer.kill().unwrap();
         writer.wait().unwrap();
-        // What it had still acknowledged counts too; its last line may be cut off.
+        // Count the remaining acknowledgments too. The last line may be truncated.
         for line in lines.map_while(Result::ok) {
             note(line);
         }
@@ -158,17 +159,17 @@ fn nothing_acknowledged_is_lost_when_the_process_is_killed() {
             let expected = last - back;
             for i in 0..8 {
                 let key = format!("key {}", (expected * 8 + i) % 512);
-                assert_eq!(version(&store, &key), Some(expected), "{key}: batches are whole");
+                assert_eq!(version(&store, &key), Some(expected), "{key}: batches are atomic");
             }
         }
     }
 }
 
 #[test]
-fn a_store_half_made_is_made_again() {
+fn a_partly_created_store_is_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
-    // What a kill in the middle of making it leaves behind.
+    // The leftover of a crash during creation.
     fs::create_dir_all(path.with_extension("new")).unwrap();
     fs::write(path.with_extension("new").join("0.jnl"), [0; 64]).unwrap();
     let store = EngineStore::open(&path).unwrap();
@@ -184,13 +185,13 @@ fn a_changed_row_is_reported_as_damage() {
     store.commit(&[put("a", 1), put("b", 1), Write::Ceiling(3)], Durability::Sync).unwrap();
     store.settle().unwrap();
     drop(store);
-    // Through the engine itself, so that none of its own checksums objects.
+    // Write through fjall, so that its own checksums stay valid.
     let database = fjall::Database::builder(&path).open().unwrap();
     let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
     for entry in rows.iter() {
         let (key, value) = entry.into_inner().unwrap();
         let mut value = value.to_vec();
-        // Without these two it would not open at all.
+        // The store cannot open without these two rows.
         let needed = key.ends_with(b"layout") || key.ends_with(b"last_commit");
         if !key.ends_with(b"b") && !needed {
             *value.last_mut().unwrap() ^= 0x10;
@@ -207,59 +208,57 @@ fn a_changed_row_is_reported_as_damage() {
     assert!(store.list(0, u64::MAX, &mut |_| ControlFlow::Continue(())).is_err());
 }
 
-/// Where the commits of a sample are.
+/// Where a sample's commits are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Held {
-    /// In the commit log.
+enum Location {
     Log,
-    /// In the engine's journal, and no longer in the log.
+    /// The engine's journal only.
     Journal,
 }
 
 /// A store of forty commits, and the bytes of the file that holds them.
 struct Sample {
     dir: tempfile::TempDir,
-    held: Held,
+    location: Location,
     bytes: Vec<u8>,
     copies: u32,
 }
 
 impl Sample {
-    fn new(held: Held) -> Sample {
+    fn new(location: Location) -> Sample {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sample");
         let store = EngineStore::open(&path).unwrap();
         for i in 1..=40 {
             let batch = [put(&format!("key {i}"), 1), put("same", i)];
             store.commit(&batch, Durability::Sync).unwrap();
-            if held == Held::Journal {
+            if location == Location::Journal {
                 store.settle().unwrap();
             }
         }
         drop(store);
-        let mut sample = Sample { dir, held, bytes: Vec::new(), copies: 0 };
+        let mut sample = Sample { dir, location, bytes: Vec::new(), copies: 0 };
         sample.bytes = fs::read(sample.file(&path)).unwrap();
-        if held == Held::Journal {
-            // The rest are zeros that are allocated ahead.
+        if location == Location::Journal {
+            // Trim the preallocated zeros.
             sample.bytes.truncate(end(&sample.bytes));
         }
         sample
     }
 
-    /// The file that holds the commits of a store.
     fn file(&self, store: &Path) -> PathBuf {
-        match self.held {
-            Held::Log => the_segment(store),
-            Held::Journal => the_journal(store),
+        match self.location {
+            Location::Log => the_segment(store),
+            Location::Journal => the_journal(store),
         }
     }
 
-    /// Opens a copy of it with `damage` done to the file.
+    /// Opens a copy of the store after applying `damage` to the file.
     fn open_after(&mut self, damage: impl FnOnce(&mut Vec<u8>)) -> Result<EngineStore, StoreError> {
         self.copies += 1;
         let (sample, copy) = ("sample", self.copies.to_string());
         copy_dir(&self.dir.path().join(sample), &self.dir.path().join(&copy));
-        if self.held == Held::Log {
+        if self.location == Location::Log {
             let log = |name: &str| self.dir.path().join(format!("{name}.log"));
             copy_dir(&log(sample), &log(&copy));
         }
@@ -271,7 +270,7 @@ impl Sample {
     }
 }
 
-/// Where the bytes end that are not zero.
+/// The length without trailing zeros.
 fn end(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1
 }
@@ -285,10 +284,10 @@ fn the_segment(store: &Path) -> PathBuf {
     segment
 }
 
-/// Whether the first so many commits of a sample are there, and no more.
+/// Asserts that the store has exactly the first `commits` commits of a sample.
 fn assert_commits(store: &EngineStore, commits: u64, context: &str) {
     assert_eq!(count(store) as u64, commits + 1, "{context}");
-    assert_eq!(version(store, "same"), Some(commits), "{context}: an old state");
+    assert_eq!(version(store, "same"), Some(commits), "{context}: stale value");
 }
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -314,16 +313,16 @@ fn count(store: &EngineStore) -> usize {
 
 #[test]
 fn a_torn_last_write_is_dropped_and_all_before_it_kept() {
-    for held in [Held::Log, Held::Journal] {
-        let mut sample = Sample::new(held);
+    for location in [Location::Log, Location::Journal] {
+        let mut sample = Sample::new(location);
         let mut check = |commits, context: &str, damage: &dyn Fn(&mut Vec<u8>)| {
             let store = sample.open_after(|bytes| damage(bytes)).unwrap();
-            assert_commits(&store, commits, &format!("{held:?}, {context}"));
+            assert_commits(&store, commits, &format!("{location:?}, {context}"));
         };
-        check(40, "whole", &|_| ());
-        check(39, "the last cut off", &|bytes| bytes.truncate(end(bytes) - 1));
-        check(40, "another begun", &|bytes| bytes.extend([1, 1, 0, 0, 0, 9, 9]));
-        check(40, "another begun before zeros", &|bytes| {
+        check(40, "intact", &|_| ());
+        check(39, "last commit truncated", &|bytes| bytes.truncate(end(bytes) - 1));
+        check(40, "partial commit", &|bytes| bytes.extend([1, 1, 0, 0, 0, 9, 9]));
+        check(40, "partial commit before zeros", &|bytes| {
             bytes.extend([1, 1, 0, 0, 0, 9, 9]);
             bytes.resize(1 << 20, 0);
         });
@@ -332,32 +331,32 @@ fn a_torn_last_write_is_dropped_and_all_before_it_kept() {
 
 #[test]
 fn no_changed_byte_loses_a_commit_silently() {
-    for held in [Held::Log, Held::Journal] {
-        let mut sample = Sample::new(held);
-        // One commit, from the middle of the file: numbers, lengths, keys, values, sums.
-        let middle = match held {
-            Held::Log => sample.bytes.len() / 2 / 4096 * 4096,
-            Held::Journal => sample.bytes.len() / 2,
+    for location in [Location::Log, Location::Journal] {
+        let mut sample = Sample::new(location);
+        // Cover every byte of one commit in the middle of the file.
+        let middle = match location {
+            Location::Log => sample.bytes.len() / 2 / 4096 * 4096,
+            Location::Journal => sample.bytes.len() / 2,
         };
-        let length = match held {
-            Held::Log => end(&sample.bytes[middle..middle + 4096]),
-            Held::Journal => sample.bytes.len() / 40 + 20,
+        let length = match location {
+            Location::Log => end(&sample.bytes[middle..middle + 4096]),
+            Location::Journal => sample.bytes.len() / 40 + 20,
         };
         let mut reported = 0;
         for at in middle..middle + length {
             match sample.open_after(|bytes| bytes[at] ^= 0x41) {
-                Ok(store) => assert_commits(&store, 40, &format!("{held:?}, byte {at}")),
+                Ok(store) => assert_commits(&store, 40, &format!("{location:?}, byte {at}")),
                 Err(error) => {
-                    assert!(error.is_corrupt(), "{held:?}, byte {at}: {error}");
+                    assert!(error.is_corrupt(), "{location:?}, byte {at}: {error}");
                     reported += 1;
                 }
             }
         }
-        assert!(reported > length - 20, "{held:?}: only {reported} of {length} were reported");
+        assert!(reported > length - 20, "{location:?}: only {reported} of {length} were reported");
     }
 }
 
-/// Not a test by itself: the process that has the directory in the next one.
+/// Not a test: the child process of the next test.
 #[test]
 fn holder_of_a_directory() {
     let Ok(dir) = std::env::var(HOLDER_DIR) else { return };
@@ -367,10 +366,10 @@ fn holder_of_a_directory() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_with_the_process_that_has_it() {
+fn a_locked_directory_is_refused_with_the_holders_pid() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
-    let mut holder = again("holder_of_a_directory").env(HOLDER_DIR, &path).spawn().unwrap();
+    let mut holder = child_process("holder_of_a_directory").env(HOLDER_DIR, &path).spawn().unwrap();
     let lines = BufReader::new(holder.stdout.take().unwrap()).lines();
     lines.map(Result::unwrap).find(|line| line.starts_with(ACK)).unwrap();
     let refused = DataDir::open(&path).unwrap_err();
@@ -383,12 +382,12 @@ fn a_directory_in_use_is_refused_with_the_process_that_has_it() {
 }
 
 #[test]
-fn deleted_rows_give_their_part_of_the_disk_back() {
+fn compaction_frees_the_space_of_deleted_rows() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
     let store = Arc::new(EngineStore::open(&path).unwrap());
     let value = |key: u32| {
-        // The engine must not find anything to compress or to share.
+        // Incompressible data.
         let mut state = u64::from(key) + 1;
         let mut next = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -404,7 +403,7 @@ fn deleted_rows_give_their_part_of_the_disk_back() {
     for key in 0..40 {
         write(key, 1, Datum::Live { value: value(key), expires_at: None }).unwrap();
     }
-    // What is deleted before the engine has it takes nothing there.
+    // Flush first: values deleted in the memtable would never reach the engine.
     store.settle().unwrap();
     for key in 1..40 {
         write(key, 2, Datum::Tombstone { at: 1 }).unwrap();
@@ -417,14 +416,14 @@ fn deleted_rows_give_their_part_of_the_disk_back() {
                 match entry.metadata() {
                     Ok(it) if it.is_dir() => open.push(entry.path()),
                     Ok(it) => bytes += it.len(),
-                    // Removed a moment ago.
+                    // Removed concurrently.
                     Err(_) => {}
                 }
             }
         }
         bytes
     };
-    // The engine flushes by itself, on threads of its own.
+    // Wait for the engine's background flush.
     while store.disk_figures().files <= 8 << 20 {
         std::thread::yield_now();
     }

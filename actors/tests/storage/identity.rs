@@ -1,5 +1,5 @@
-//! Whose directory it is, how often it was started, and when a node must say that it may have
-//! forgotten something.
+//! Tests of the node identity: ownership of a directory, incarnations, and when a node becomes a
+//! learner.
 
 use simpledynamo_actors::{
     settings::Durability,
@@ -30,12 +30,12 @@ fn with(durability: Durability, boot: &str) -> Expected {
     Expected { durability, boot: boot.to_owned(), ..expected() }
 }
 
-fn place() -> Place {
+fn location() -> Place {
     Place::Memory(MemoryPlace::new(77))
 }
 
-fn open(place: &Place, expected: &Expected) -> Identity {
-    Identity::open(place.clone(), expected).unwrap()
+fn open(location: &Place, expected: &Expected) -> Identity {
+    Identity::open(location.clone(), expected).unwrap()
 }
 
 fn open_node(path: &Path) -> NodeStore {
@@ -43,7 +43,7 @@ fn open_node(path: &Path) -> NodeStore {
 }
 
 #[test]
-fn an_empty_directory_becomes_a_new_store_with_an_id_of_its_own() {
+fn an_empty_directory_gets_a_unique_store_id() {
     let dir = tempfile::tempdir().unwrap();
     let first = open_node(&dir.path().join("deep/a"));
     let second = open_node(&dir.path().join("deep/b"));
@@ -58,23 +58,23 @@ fn an_empty_directory_becomes_a_new_store_with_an_id_of_its_own() {
 }
 
 #[test]
-fn every_start_is_counted_even_if_nothing_else_happens() {
-    let place = place();
+fn every_start_gets_a_new_incarnation() {
+    let location = location();
     for start in 1..5 {
-        assert_eq!(open(&place, &expected()).incarnation(), start);
+        assert_eq!(open(&location, &expected()).incarnation(), start);
     }
 }
 
 #[test]
-fn changes_are_found_by_the_next_life() {
-    let place = place();
-    let mut identity = open(&place, &expected());
+fn changes_survive_a_restart() {
+    let location = location();
+    let mut identity = open(&location, &expected());
     identity.admit().unwrap();
     identity.meet(NodeId(5558), u64::MAX, 1).unwrap();
     identity.meet(NodeId(5556), 3, 4).unwrap();
     identity.meet(NodeId(5558), u64::MAX, 2).unwrap();
     identity.meet(NodeId(5556), 5, 6).unwrap();
-    let next = open(&place, &expected());
+    let next = open(&location, &expected());
     assert!(next.is_member());
     assert_eq!(next.store(), 77);
     let mut emptied = PeerIncarnations::new(3, 4);
@@ -83,9 +83,9 @@ fn changes_are_found_by_the_next_life() {
     assert_eq!(next.peers().into_iter().collect::<Vec<_>>(), known);
 }
 
-/// A copy of a directory that was made before its last start, and what a peer remembers of that start.
+/// The copy predates the last start, which a peer remembers.
 #[test]
-fn an_older_copy_gets_another_name_and_learns_once_a_peer_says_so() {
+fn an_older_copy_becomes_a_learner_with_a_new_store_id() {
     let dir = tempfile::tempdir().unwrap();
     let (file, copy) = (dir.path().join("identity.toml"), dir.path().join("copy"));
     let mut node = open_node(dir.path());
@@ -98,7 +98,7 @@ fn an_older_copy_gets_another_name_and_learns_once_a_peer_says_so() {
     let later = salted(5).identity.incarnation();
     fs::copy(&copy, &file).unwrap();
     let mut old = salted(4).identity;
-    assert_ne!(old.incarnation(), later, "even with a clock that stands still");
+    assert_ne!(old.incarnation(), later, "even with a frozen clock");
     let past = |incarnation| Past { incarnation, ..Past::default() };
     assert!(!old.has_forgotten(past(old.incarnation()), 0));
     assert!(old.has_forgotten(past(later), 0));
@@ -111,87 +111,85 @@ fn an_older_copy_gets_another_name_and_learns_once_a_peer_says_so() {
 }
 
 #[test]
-fn a_copy_from_before_the_first_vote_is_found_out_too() {
-    let place = MemoryPlace::new(77);
-    let (copy, memory) = (open(&Place::Memory(place.clone()), &expected()), Place::Memory(place));
+fn a_copy_from_before_the_first_vote_is_detected() {
+    let location = MemoryPlace::new(77);
+    let (copy, memory) =
+        (open(&Place::Memory(location.clone()), &expected()), Place::Memory(location));
     let past = |incarnation| Past { incarnation, ..Past::default() };
     assert!(!copy.is_member() && !copy.has_forgotten(past(copy.incarnation()), 0));
-    assert!(copy.has_forgotten(past(9), 0), "a later life voted");
+    assert!(copy.has_forgotten(past(9), 0), "a later incarnation voted");
     let mut lost = open(&memory, &expected());
-    lost.start_learning("the machine went down").unwrap();
+    lost.start_learning("the host went down").unwrap();
     assert!(!lost.has_forgotten(past(1), 0), "it copies everything anyway");
-    assert!(
-        lost.has_forgotten(Past { replaced: true, ..past(1) }, 0),
-        "nobody listens to its store"
-    );
+    assert!(lost.has_forgotten(Past { replaced: true, ..past(1) }, 0), "peers reject its store id");
     lost.begin_learning().unwrap();
     let mut next = open(&memory, &expected());
     assert!(!next.has_forgotten(past(lost.incarnation()), 0));
     next.fall_behind(past(9), "a peer remembers more").unwrap();
-    assert!(next.has_forgotten(Past::default(), 0), "until this life has ended");
+    assert!(next.has_forgotten(Past::default(), 0), "until this incarnation ends");
 }
 
 #[test]
 fn directory_of_another_node_cluster_or_strategy_is_refused_and_not_touched() {
-    let place = place();
-    open(&place, &expected());
-    let strangers = [
+    let location = location();
+    open(&location, &expected());
+    let foreigners = [
         ("node", Expected { node: NodeId(5556), ..expected() }),
         ("strategy", Expected { strategy: "chain".to_owned(), cluster: 2, ..expected() }),
         ("cluster", Expected { cluster: 2, ..expected() }),
     ];
-    for (field, stranger) in strangers {
-        let error = Identity::open(place.clone(), &stranger).unwrap_err();
+    for (field, foreign) in foreigners {
+        let error = Identity::open(location.clone(), &foreign).unwrap_err();
         assert!(matches!(&error, StoreError::Foreign { what, .. } if *what == field), "{error}");
         assert!(error.to_string().contains("correct the configuration"), "{error}");
     }
-    assert_eq!(open(&place, &expected()).incarnation(), 2);
+    assert_eq!(open(&location, &expected()).incarnation(), 2);
 }
 
 #[test]
-fn unsynced_records_make_a_learner_only_when_the_machine_went_down() {
+fn unsynced_records_make_a_learner_only_after_a_reboot() {
     let (os, sync) = (Durability::Os, Durability::Sync);
-    let life = |runs: &[(Durability, &str)]| {
-        let place = place();
+    let learners = |runs: &[(Durability, &str)]| {
+        let location = location();
         let learner = |(durability, boot): &(_, &str)| {
-            open(&place, &with(*durability, boot)).learner().is_some()
+            open(&location, &with(*durability, boot)).learner().is_some()
         };
         runs.iter().map(learner).collect::<Vec<_>>()
     };
-    assert_eq!(life(&[(os, "1"), (os, "1")]), [false, false], "killed, same boot");
-    assert_eq!(life(&[(os, "1"), (os, "2")]), [false, true], "another boot");
-    assert_eq!(life(&[(os, "1"), (sync, "2")]), [false, true]);
-    assert_eq!(life(&[(sync, "1"), (sync, "2"), (os, "3")]), [false; 3]);
+    assert_eq!(learners(&[(os, "1"), (os, "1")]), [false, false], "killed, same boot");
+    assert_eq!(learners(&[(os, "1"), (os, "2")]), [false, true], "another boot");
+    assert_eq!(learners(&[(os, "1"), (sync, "2")]), [false, true]);
+    assert_eq!(learners(&[(sync, "1"), (sync, "2"), (os, "3")]), [false; 3]);
     assert_eq!(
-        life(&[(os, "1"), (sync, "1"), (sync, "2")]),
+        learners(&[(os, "1"), (sync, "1"), (sync, "2")]),
         [false, false, true],
         "not yet synced"
     );
-    assert_eq!(life(&[(os, ""), (os, "")]), [false, true], "a boot that cannot be told");
+    assert_eq!(learners(&[(os, ""), (os, "")]), [false, true], "unknown boot id");
     assert_eq!(
-        life(&[(os, "1"), (os, "2"), (os, "2")]),
+        learners(&[(os, "1"), (os, "2"), (os, "2")]),
         [false, true, true],
-        "until it has learnt"
+        "until it has caught up"
     );
 }
 
 #[test]
-fn an_orderly_stop_or_a_sync_proves_that_nothing_is_unsynced() {
-    let place = place();
-    open(&place, &with(Durability::Os, "1")).stop_clean().unwrap();
-    assert_eq!(open(&place, &with(Durability::Os, "2")).learner(), None);
-    open(&place, &with(Durability::Sync, "2")).synced().unwrap();
-    assert_eq!(open(&place, &with(Durability::Sync, "3")).learner(), None);
+fn a_clean_shutdown_or_a_sync_clears_the_unsynced_flag() {
+    let location = location();
+    open(&location, &with(Durability::Os, "1")).stop_clean().unwrap();
+    assert_eq!(open(&location, &with(Durability::Os, "2")).learner(), None);
+    open(&location, &with(Durability::Sync, "2")).synced().unwrap();
+    assert_eq!(open(&location, &with(Durability::Sync, "3")).learner(), None);
 }
 
 #[test]
 fn learning_lasts_over_restarts_and_ends_in_membership() {
-    let place = place();
-    open(&place, &expected()).start_learning("peers know another store").unwrap();
-    let mut identity = open(&place, &expected());
+    let location = location();
+    open(&location, &expected()).start_learning("peers know another store").unwrap();
+    let mut identity = open(&location, &expected());
     assert_eq!(identity.learner(), Some("peers know another store"));
     identity.end_learning().unwrap();
-    let next = open(&place, &expected());
+    let next = open(&location, &expected());
     assert_eq!((next.learner(), next.is_member()), (None, true));
 }
 
@@ -215,6 +213,17 @@ fn identity_file_that_was_changed_or_cut_is_refused() {
 }
 
 #[test]
+fn identity_file_keeps_its_field_names() {
+    let dir = tempfile::tempdir().unwrap();
+    open_node(dir.path()).identity.meet(NodeId(5556), 3, 4).unwrap();
+    let text = fs::read_to_string(dir.path().join("identity.toml")).unwrap();
+    let names: Vec<_> = text.lines().filter_map(|line| Some(line.split_once(" = ")?.0)).collect();
+    let node = "format store node cluster strategy incarnation lives boot unsynced clean member \
+                marked contents begun";
+    assert_eq!(names.join(" "), format!("{node} node store incarnation latest life"));
+}
+
+#[test]
 fn records_without_an_identity_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_node(dir.path()));
@@ -232,11 +241,11 @@ fn a_member_whose_store_is_gone_is_a_learner() {
     node.identity.admit().unwrap();
     drop(node.identity);
     let node = open_node(dir.path());
-    assert_eq!(node.identity.learner(), Some("its store is gone"));
+    assert_eq!(node.identity.learner(), Some("its store is missing"));
 }
 
 #[test]
-fn a_store_marked_damaged_is_set_aside_and_learnt_anew() {
+fn a_store_marked_damaged_is_set_aside_at_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = open_node(dir.path());
     node.identity.admit().unwrap();
@@ -254,7 +263,7 @@ fn a_store_marked_damaged_is_set_aside_and_learnt_anew() {
 }
 
 #[test]
-fn a_store_that_does_not_open_for_damage_is_set_aside_at_once() {
+fn a_store_too_damaged_to_open_is_set_aside_immediately() {
     let damages: [fn(&Path); 4] = [
         |store| fs::write(store.join("version"), b"nonsense").unwrap(),
         |store| fs::remove_file(store.join("version")).unwrap(),
@@ -278,7 +287,7 @@ fn a_store_that_does_not_open_for_damage_is_set_aside_at_once() {
 }
 
 #[test]
-fn directory_stays_locked_while_either_part_lives() {
+fn directory_stays_locked_until_identity_and_store_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let NodeStore { identity, store } = open_node(dir.path());
     drop(identity);
@@ -289,13 +298,13 @@ fn directory_stays_locked_while_either_part_lives() {
 }
 
 #[test]
-fn this_machine_tells_its_boot() {
+fn the_host_has_a_stable_boot_id() {
     assert!(!boot_id().is_empty());
     assert_eq!(boot_id(), boot_id());
 }
 
 #[test]
-fn only_a_person_lets_a_learner_vote_with_what_it_has() {
+fn accept_loss_lets_a_stopped_learner_vote() {
     let dir = tempfile::tempdir().unwrap();
     let mut running = open_node(dir.path());
     running.identity.start_learning("a test took its records").unwrap();

@@ -1,4 +1,4 @@
-//! Storage tests: the durable and the volatile store, damaged files, the identity of a directory.
+//! Storage tests: the durable and in-memory stores, damaged files, restore, and the node identity.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Restoring a set-aside store.
+//! Tests of setting a damaged store aside and restoring it.
 
 use crate::damage::{CLUSTER, STRATEGY, edit, files, open};
 use simpledynamo_actors::{
@@ -35,9 +35,9 @@ fn member(dir: &Path) -> NodeStore {
     node
 }
 
-/// Ends the node as after a failed read, and starts it again.
+/// Marks the store as damaged, as a failed read would, and restarts the node.
 fn set_aside(dir: &Path, mut node: NodeStore) -> NodeStore {
-    node.identity.mark_damaged("a test says so").unwrap();
+    node.identity.mark_damaged("injected damage").unwrap();
     drop(node);
     open(dir)
 }
@@ -122,7 +122,7 @@ fn flush_to_table(dir: &Path) {
     let rows = database.keyspace("rows", fjall::KeyspaceCreateOptions::default).unwrap();
     rows.rotate_memtable_and_wait().unwrap();
     drop((rows, database));
-    // As after a rotation of the journal: only the table has the rows.
+    // Simulate a journal rotation, so that only the table file has the rows.
     fs::write(store.join("0.jnl"), []).unwrap();
 }
 
@@ -182,11 +182,11 @@ fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged
 }
 
 #[test]
-fn a_start_that_ended_between_the_two_renames_keeps_the_log_with_its_store() {
+fn a_crash_between_the_two_renames_keeps_the_log_with_its_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = member(dir.path());
     node.store.commit(&[put(0, 1)], Durability::Sync).unwrap();
-    node.identity.mark_damaged("a test says so").unwrap();
+    node.identity.mark_damaged("injected damage").unwrap();
     drop(node);
     fs::rename(dir.path().join("store"), dir.path().join("store.damaged-0")).unwrap();
     drop(open(dir.path()));
@@ -206,7 +206,7 @@ fn a_damaged_header_or_journal_is_counted() {
         node.store.commit(&[put(2, 1)], Durability::Sync).unwrap();
         drop(node);
         let log = files(&dir.path().join("store.log")).remove(0);
-        // The journal is damaged after the move: a start would cut it off.
+        // Damage the journal after the move, because a start would truncate it.
         if file == "store" {
             drop(set_aside_unopened(dir.path()));
             let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());
@@ -220,7 +220,7 @@ fn a_damaged_header_or_journal_is_counted() {
     }
 }
 
-/// Sets the store aside with its log as it is.
+/// Sets the store and its log aside without opening them.
 fn set_aside_unopened(dir: &Path) -> NodeStore {
     fs::rename(dir.join("store"), dir.join("store.damaged-0")).unwrap();
     fs::rename(dir.join("store.log"), dir.join("store.damaged-0.log")).unwrap();
@@ -232,8 +232,8 @@ fn a_learner_that_has_joined_a_chain_counts_as_voting() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = set_aside(dir.path(), member(dir.path()));
     node.identity.begin_learning().unwrap();
-    let seat = Write::MemberState(RangeId(0), MemberState::first(&[NodeId(5554)]));
-    node.store.commit(&[seat], Durability::Sync).unwrap();
+    let state = Write::MemberState(RangeId(0), MemberState::first(&[NodeId(5554)]));
+    node.store.commit(&[state], Durability::Sync).unwrap();
     drop(node);
     let restore = Restore::open(dir.path()).unwrap();
     assert!(restore.votes() && !restore.is_learner_since(&damaged_stores(dir.path())[0]));
@@ -245,7 +245,7 @@ fn rounds_after_an_accepted_loss_exceed_those_after_an_earlier_one_in_a_lost_sto
     let mut ceilings = Vec::new();
     for now in [1 << 50, (1 << 50) + 60_000_000] {
         let mut node = member(dir.path());
-        node.identity.count_above(now).unwrap();
+        node.identity.raise_incarnation(now).unwrap();
         drop(set_aside(dir.path(), node));
         accept_loss(dir.path(), &[]).unwrap().unwrap();
         ceilings.push(open(dir.path()).store.meta().unwrap().ceiling);

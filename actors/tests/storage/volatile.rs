@@ -1,4 +1,4 @@
-//! The volatile store's faults, and the cache's agreement with the store behind it.
+//! Tests of the in-memory store's faults, and of the cache's consistency with its store.
 
 use simpledynamo_actors::{
     settings::Durability,
@@ -24,7 +24,7 @@ fn version(store: &dyn Store, key: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_machine_crash_loses_exactly_what_was_not_synced() {
+fn a_host_crash_loses_exactly_the_unsynced_commits() {
     let store = VolatileStore::new();
     store.commit(&[put("a", 1), Write::Ceiling(5)], Durability::Sync).unwrap();
     let unsynced = [put("a", 2), put("b", 1), put("a", 3), Write::Ceiling(9)];
@@ -62,18 +62,18 @@ fn after_a_failed_commit_nothing_is_accepted_until_the_restart() {
 }
 
 #[test]
-fn cached_store_is_as_new_as_the_store() {
+fn the_cache_stays_consistent_with_the_store() {
     let inner = VolatileStore::new();
     let store = CachedStore::new(inner.clone(), RecordCache::seeded(1 << 20, 1));
     let key = Key::from("a");
     assert_eq!(store.peek(&key), None);
     assert_eq!(store.read(&key).unwrap(), None);
-    assert_eq!(store.peek(&key), Some(None), "absence is remembered");
+    assert_eq!(store.peek(&key), Some(None), "absence is cached");
     store.commit(&[put("a", 1)], Durability::Sync).unwrap();
     assert_eq!(version(&store, "a"), Some(1));
     store.commit(&[put("a", 2), Write::Remove(key.clone())], Durability::Sync).unwrap();
     assert_eq!(store.peek(&key), Some(None));
     inner.fail_next_commit(CommitFault::Lost);
     assert!(store.commit(&[put("a", 3)], Durability::Sync).is_err());
-    assert_eq!(store.peek(&key), Some(None), "what failed is not shown");
+    assert_eq!(store.peek(&key), Some(None), "a failed commit is not cached");
 }
