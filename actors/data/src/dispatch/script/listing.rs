@@ -24,8 +24,6 @@ use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 pub(super) const EVAL_LISTED: &str = "eval|listed";
 /// The start of the error that asks for a listing. A client sees it only where no node can provide one.
 pub(super) const WANTED: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
-/// Longest pattern, bytes.
-const PATTERN_BYTES_MAX: usize = 4 * 1024;
 /// Keys of one `SCAN` at least, whatever its `COUNT` is: each execution of the script lists all keys again.
 const PAGE_KEYS_MIN: usize = 100;
 /// Steps for unpacking and sorting one byte of a listing.
@@ -137,9 +135,7 @@ fn page(
     from: u64,
     count: usize,
 ) -> Result<(u64, Vec<Bytes>), Stop> {
-    if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
-    }
+    glob::check_length(pattern.len())?;
     let database = run.database()?;
     let request = ListingRequest { database, pattern: pattern.clone() };
     let Some(listing) = run.listings.iter().find(|listing| listing.request == request).cloned()

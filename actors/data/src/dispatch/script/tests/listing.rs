@@ -89,3 +89,9 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_pattern_above_the_limit_is_refused() {
+    let (reply, requests) = with_listings("return redis.pcall('keys', ('a'):rep(4097))");
+    assert_eq!((reply, requests), (Frame::error("ERR pattern longer than 4096 bytes"), vec![]));
+}
