@@ -16,7 +16,7 @@ mod scan;
 mod sets;
 pub(crate) mod sort;
 mod sorted_sets;
-mod streams;
+pub(crate) mod streams;
 mod strings;
 mod transactions;
 

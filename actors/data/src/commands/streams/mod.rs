@@ -409,17 +409,22 @@ struct StreamRead<'a> {
 /// Where the keys of XREAD or XREADGROUP begin; none where its options are wrong. A group may be called `STREAMS`.
 #[must_use]
 pub fn keys_at(args: &[Bytes]) -> Option<usize> {
-    let mut at = 1;
-    loop {
-        let option = args.get(at)?;
-        at += match () {
-            () if args::is(option, "STREAMS") => return Some(at + 1),
-            () if args::is(option, "COUNT") || args::is(option, "BLOCK") => 2,
-            () if args::is(option, "GROUP") => 3,
-            () if args::is(option, "NOACK") => 1,
-            () => return None,
-        };
-    }
+    let at = option_positions(args).last()?;
+    args::is(args.get(at)?, "STREAMS").then_some(at + 1)
+}
+
+/// Whether `XREAD` or `XREADGROUP` has the option `BLOCK`. A group or consumer may have that name.
+pub(crate) fn has_block_option(args: &[Bytes]) -> bool {
+    option_positions(args).filter_map(|at| args.get(at)).any(|option| args::is(option, "BLOCK"))
+}
+
+/// The indexes of the option names, up to and including `STREAMS` or the first unknown one.
+fn option_positions(args: &[Bytes]) -> impl Iterator<Item = usize> {
+    std::iter::successors(Some(1), |at| {
+        let widths = [("COUNT", 2), ("BLOCK", 2), ("GROUP", 3), ("NOACK", 1)];
+        let option = args.get(*at)?;
+        widths.into_iter().find(|(name, _)| args::is(option, name)).map(|(_, width)| at + width)
+    })
 }
 
 impl StreamRead<'_> {

@@ -7,7 +7,10 @@ use super::{
 };
 use crate::{
     acl::{ScriptUser, Touched},
-    commands::execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
+    commands::{
+        execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
+        streams,
+    },
     common::args::{self, Failure},
     dispatch::table::{self, CommandSpec, How},
     frame::Frame,
@@ -122,8 +125,7 @@ impl<'a> Commands<'a> {
         if spec.has("noscript") {
             return Err("ERR This Redis command is not allowed from script".into());
         }
-        let mut options = args.iter().take_while(|arg| !args::is(arg, "STREAMS"));
-        if spec.name.starts_with("xread") && options.any(|arg| args::is(arg, "BLOCK")) {
+        if spec.name.starts_with("xread") && streams::has_block_option(args) {
             let name = spec.name;
             return Err(format!(
                 "ERR {name} command is not allowed with BLOCK option from scripts"

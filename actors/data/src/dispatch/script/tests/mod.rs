@@ -314,3 +314,16 @@ fn a_reader_does_not_write() {
         matches!(reply, Ok(Frame::Error(text)) if text.starts_with("ERR Write commands are not allowed from read-only scripts."))
     );
 }
+
+#[test]
+fn a_group_or_consumer_may_be_named_like_an_option() {
+    let read = |names: &str, options: &str| {
+        format!(
+            "redis.call('xgroup', 'create', 'k', (unpack({{{names}}})), 0, 'mkstream')
+            return redis.pcall('xreadgroup', 'group', {names}, {options} 'streams', 'k', '>')"
+        )
+    };
+    gives(&read("'block', 'block'", ""), &[], "$-1");
+    let refused = "-ERR xreadgroup command is not allowed with BLOCK option from scripts";
+    gives(&read("'streams', 'c'", "'block', 0,"), &[], refused);
+}
