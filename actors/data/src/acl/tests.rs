@@ -116,6 +116,7 @@ fn keys_need_a_pattern_that_allows_what_is_done_to_them() {
     }
     assert_eq!(rights.check(&touched("SORT r BY w_*")), Err(Denial::SortOption("BY")));
     assert_eq!(rights.check(&touched("PUBLISH c m")), Err(Denial::Channel("c".into())));
+    assert_eq!(rights.check(&touched("SPUBLISH c m")), Err(Denial::Channel("c".into())));
 }
 
 #[test]

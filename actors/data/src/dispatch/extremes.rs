@@ -235,3 +235,13 @@ fn a_transaction_that_multiplies_its_keys_is_refused() {
         assert_eq!(check(&stored, line, &transaction(line, 1_000)), None, "{line}");
     }
 }
+
+#[test]
+fn restore_accepts_a_payload_longer_than_the_largest_value() {
+    let mut run = Execution::new(Context::new(0, LARGE), 0);
+    run.found("k".into(), None, 0);
+    let mut content = crate::types::KeyContent::Text(vec![b'x'; LARGE].into());
+    let args = ["RESTORE".into(), "k".into(), "0".into(), crate::rdb::dump(&mut content).into()];
+    assert_eq!(run.execute(&args), Ok(crate::frame::Frame::Ok));
+    assert_eq!(run.changes(), Ok(vec![("k".into(), content.store(None))]));
+}

@@ -225,6 +225,19 @@ fn a_hash_whose_fields_no_longer_expire_is_read() {
 }
 
 #[test]
+fn files_that_hold_only_a_part_of_the_data_are_recognized() {
+    let first_item = |record: &[u8]| {
+        let file = [b"REDIS0012", record, b"\xff", &[0; 8]].concat();
+        File::open(file.into()).unwrap().next_item().unwrap()
+    };
+    assert!(matches!(first_item(b"\xfa\x08aof-base\xc0\x01"), Some(FileItem::AppendOnlyBase)));
+    assert!(first_item(b"\xfa\x08aof-base\xc0\x00").is_none());
+    for slot in [&b"\xf4\x07\x01\x00"[..], b"\xfa\x09slot-info\x057,1,0"] {
+        assert!(matches!(first_item(slot), Some(FileItem::ClusterNode)));
+    }
+}
+
+#[test]
 fn an_append_only_file_is_not_called_damaged() {
     let file = b"REDIS0009\xfa\x0caof-preamble\xc0\x01\xff\0\0\0\0\0\0\0\0*1\r\n$5\r\nMULTI\r\n";
     assert!(File::open(file[..].into()).unwrap_err().contains("append-only"));

@@ -385,3 +385,21 @@ fn add_random(lua: &Lua, host: &Table, state: &Rc<ScriptState>) -> mlua::Result<
     };
     host.set("randomseed", lua.create_function(seed)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operation::Context;
+    use std::time::Duration;
+
+    #[test]
+    fn a_throttled_thread_grants_fewer_steps_and_adds_no_debt() {
+        let mut machine = Machine::new().unwrap();
+        let later = Instant::now() + Duration::from_secs(3_600);
+        machine.throttle.waste(Duration::from_secs(1), later);
+        let mut run = Execution::new(Context::new(0, 0), 0);
+        let script = Bytes::from("for _ = 1, 2e5 do end");
+        assert_eq!(machine.run(&mut run, &script, (&[], &[]), true), Err(Stop::Alone));
+        assert!(machine.budget.spent() <= THROTTLED.0 && machine.throttle.is_active(later));
+    }
+}

@@ -327,3 +327,11 @@ fn a_group_or_consumer_may_be_named_like_an_option() {
     let refused = "-ERR xreadgroup command is not allowed with BLOCK option from scripts";
     gives(&read("'streams', 'c'", "'block', 0,"), &[], refused);
 }
+
+#[test]
+fn spublish_publishes_on_a_shard_channel() {
+    let mut run = run().publishing();
+    assert_eq!(eval_in(&mut run, "return redis.call('spublish', 'c', 'm')", &[]).unwrap(), ":0");
+    let published = run.published();
+    assert!(matches!(&published[..], [one] if one.is_sharded), "{published:?}");
+}
