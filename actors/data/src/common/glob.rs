@@ -1,21 +1,19 @@
-//! Patterns of KEYS, SCAN and CONFIG GET: `*`, `?`, `[a-z]`, `[^a]`, `\` for the next byte itself.
+//! Glob patterns, as in `KEYS`, `SCAN` and `CONFIG GET`: `*`, `?`, `[a-z]`, `[^a]`, and `\` to
+//! escape a byte.
 //!
-//! Matching backtracks to the last `*` only, which is fast for ordinary patterns. Its worst case is
+//! Matching backtracks only to the last `*`, which is fast for ordinary patterns. The worst case is
 //! the product of both lengths, so a [`Matcher`] counts its steps. When they exceed the cost of
-//! compiling the pattern, it changes to a bit-parallel automaton (Shift-And), which needs one step
-//! for each byte of the text and each 64 elements of the pattern.
+//! compiling the pattern, it switches to a bit-parallel automaton (Shift-And), which takes one step
+//! per text byte and 64 pattern elements.
 
 use crate::common::args::Failure;
 
 /// The longest pattern that a client may send, bytes.
 pub const PATTERN_BYTES_MAX: usize = 4_096;
-/// Steps of backtracking that each byte of a text pays for.
+/// Backtracking steps allowed per byte of text.
 const STEPS_PER_BYTE: usize = 8;
 
 /// Refuses a pattern of more than [`PATTERN_BYTES_MAX`] bytes.
-///
-/// # Errors
-/// The error for the client.
 pub fn check_length(bytes: usize) -> Result<(), Failure> {
     if bytes > PATTERN_BYTES_MAX {
         return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
@@ -29,13 +27,13 @@ pub fn matches(pattern: &[u8], text: &[u8], fold: bool) -> bool {
     Matcher::new(pattern, fold).matches(text)
 }
 
-/// A pattern for any number of texts.
+/// Matches one pattern against many texts.
 #[derive(Debug)]
 pub struct Matcher<'a> {
     pattern: &'a [u8],
     fold: bool,
     steps: usize,
-    /// The number of steps at which backtracking is given up.
+    /// The step count at which the matcher switches to the automaton.
     steps_max: usize,
     automaton: Option<Automaton>,
 }
@@ -90,7 +88,7 @@ impl<'a> Matcher<'a> {
                 }
                 _ => {}
             }
-            // A mismatch: let the last star take one byte more.
+            // On a mismatch, the last star consumes one more byte.
             let Some((after, [_, shorter @ ..])) = star else { return Some(false) };
             star = Some((after, shorter));
             (rest, left) = (after, shorter);
@@ -104,7 +102,7 @@ impl<'a> Matcher<'a> {
 struct Automaton {
     /// For each byte, the states that it can enter.
     entered_by: Vec<Vec<u64>>,
-    /// The states that a star follows: any byte keeps them.
+    /// The states that are followed by a star, and so stay active on any byte.
     stars: Vec<u64>,
     accepting: usize,
 }
@@ -162,7 +160,7 @@ fn step(pattern: &[u8], byte: u8, fold: bool) -> (bool, &[u8]) {
     }
 }
 
-/// [`step`] for a class. A class without end ends with the pattern.
+/// [`step`] for a character class. An unterminated class extends to the end of the pattern.
 fn in_class(class: &[u8], byte: u8, fold: bool) -> (bool, &[u8]) {
     let (negated, mut class) = match class {
         [b'^', class @ ..] => (true, class),

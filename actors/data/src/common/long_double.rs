@@ -1,42 +1,40 @@
-//! INCRBYFLOAT's arithmetic: the x86-64 `long double` that Redis computes with, in integers.
+//! Software `long double` (x86-64) for `INCRBYFLOAT` and `HINCRBYFLOAT`.
 //!
-//! Rust has no such type, and `f64` would print 10.5 + 0.1 as 10.59999999999999964. So the number is
-//! kept as `mantissa × 2^exponent` with 64 bits of mantissa; reading, adding and printing
-//! (`%.17Lf`, trailing zeros cut) each round the exact result once, to nearest, ties to even. The
-//! coordinator's machine makes no difference, and the digits are those of Redis on x86-64:
-//! 0.1 + 0.2 is 0.3, and 3000000.1 + 0 is 3000000.09999999999990905 there and here.
+//! Rust has no such type, and `f64` would print 10.5 + 0.1 as 10.59999999999999964. A number is
+//! `mantissa × 2^exponent` with a 64-bit mantissa. Parsing, adding and printing (`%.17Lf` without
+//! trailing zeros) each round the exact result once, to nearest with ties to even. Every host thus
+//! gets the digits of Redis on x86-64: 0.1 + 0.2 is 0.3, and 3000000.1 + 0 is
+//! 3000000.09999999999990905.
 //!
 //! Source: `string2ld` and `ld2string` in Redis's `util.c`, `strtold` and `printf` in glibc.
 //!
-//! Caveats: hexadecimal numbers, which `strtold` happens to take, are refused. Subnormal numbers keep
-//! a full mantissa; they print as 0 in either case.
+//! Unlike `strtold`, the parser refuses hexadecimal numbers. Subnormal numbers keep a full
+//! mantissa, but print as 0 either way.
 
 use std::cmp::Ordering;
 
-/// Longer texts are no number (Redis: `MAX_LONG_DOUBLE_CHARS`, with the closing zero); bounds the
-/// work of reading one.
+/// The longest input: Redis's `MAX_LONG_DOUBLE_CHARS` minus the terminator. It limits the parser's
+/// work.
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// Digits after the point that are printed.
 const FRACTION_DIGITS: u32 = 17;
 const FRACTION_SCALE: u128 = 10u128.pow(FRACTION_DIGITS);
-/// Numbers from 2^this on are infinite.
+/// Numbers of at least `2^BITS_MAX` are infinite.
 const BITS_MAX: i64 = 16_384;
-/// Numbers up to 2^this round to zero: half the smallest subnormal.
+/// Numbers up to `2^ZERO_EXPONENT`, half the smallest subnormal, round to zero.
 const ZERO_EXPONENT: i64 = -16_446;
-/// A decimal point farther than this right or left of the first digit is out of range for certain
-/// (the bounds are 4,932 and 4,950); bounds the work before anything is computed.
+/// A decimal exponent beyond this is certainly out of range (the true limits are 4,932 and -4,950),
+/// so it is refused before any work.
 const POINT_MAX: i64 = 5_000;
-/// Decimal digits that fit a limb of 32 bits: long numbers are read and printed in such groups.
+/// Decimal digits that fit into a 32-bit limb.
 const GROUP_DIGITS: usize = 9;
 
-/// A number, or infinite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LongDouble {
     negative: bool,
     size: Size,
 }
 
-/// A magnitude.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Size {
     /// `mantissa × 2^exponent`; the mantissa has its top bit set, or is 0 with exponent 0.
@@ -51,7 +49,7 @@ impl LongDouble {
     pub(crate) const ZERO: LongDouble =
         LongDouble { negative: false, size: Size::Finite { mantissa: 0, exponent: 0 } };
 
-    /// Reads `-1.5e3`, `.5`, `5.`, `+2`, `inf`; none for anything else and for what is out of range.
+    /// Parses `-1.5e3`, `.5`, `5.`, `+2` or `inf`. `None` if the text is invalid or out of range.
     pub(crate) fn parse(text: &[u8]) -> Option<LongDouble> {
         if text.len() > TEXT_BYTES_MAX {
             return None;
@@ -73,7 +71,7 @@ impl LongDouble {
         matches!(self.size, Size::Finite { .. })
     }
 
-    /// The sum; none where it is infinite or no number.
+    /// `None` if the sum is infinite or NaN.
     pub(crate) fn checked_add(self, other: LongDouble) -> Option<LongDouble> {
         let (Size::Finite { .. }, Size::Finite { .. }) = (self.size, other.size) else {
             return None;
@@ -87,8 +85,8 @@ impl LongDouble {
         else {
             return None;
         };
-        // 62 guard bits: whatever the shift below drops cannot decide more than a tie, which the
-        // sticky lowest bit keeps from being one.
+        // With 62 guard bits, the bits that the shift drops can only break a tie, and the sticky
+        // lowest bit records them.
         const GUARD: u32 = 62;
         let distance = u32::try_from(exponent - below).unwrap_or(0);
         let addend = shift_right_sticky(u128::from(addend) << GUARD, distance);
@@ -141,7 +139,7 @@ fn decimal(text: &[u8]) -> Option<(Vec<u8>, i64)> {
     Some((digits, power.saturating_sub(places)))
 }
 
-/// Reads the exponent; one too large for any number saturates.
+/// Parses the exponent, saturating on overflow.
 fn exponent(text: &[u8]) -> Option<i64> {
     let (sign, digits) = match text {
         [b'-', rest @ ..] => (-1, rest),
@@ -157,7 +155,7 @@ fn exponent(text: &[u8]) -> Option<i64> {
     Some(sign * size)
 }
 
-/// The nearest magnitude to `digits × 10^power`; none where it is out of range.
+/// The magnitude nearest to `digits × 10^power`. `None` if it is out of range.
 fn nearest(digits: &[u8], power: i64) -> Option<Size> {
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     let digits = digits.get(zeros..).unwrap_or_default();
@@ -213,7 +211,7 @@ fn divide(mut above: Natural, mut below: Natural) -> (u128, i64) {
     (quotient << 1 | sticky, exponent - STEPS)
 }
 
-/// Rounds `wide × 2^exponent` to a mantissa of 64 bits; none where that is infinite.
+/// Rounds `wide × 2^exponent` to a 64-bit mantissa. `None` on overflow.
 fn round(wide: u128, exponent: i64) -> Option<Size> {
     if wide == 0 {
         return Some(LongDouble::ZERO.size);
@@ -248,7 +246,7 @@ fn half_even(wide: u128, shift: u32) -> u128 {
     kept + u128::from(up)
 }
 
-/// `wide / 2^shift`, the lowest bit set where a bit was lost.
+/// `wide / 2^shift`, with the lowest bit set if any bit was lost.
 fn shift_right_sticky(wide: u128, shift: u32) -> u128 {
     let kept = wide.checked_shr(shift).unwrap_or(0);
     let whole = kept.checked_shl(shift).unwrap_or(0) == wide;
@@ -257,7 +255,7 @@ fn shift_right_sticky(wide: u128, shift: u32) -> u128 {
 
 /// Prints `mantissa / 2^shift`.
 fn fraction(mantissa: u64, shift: u64) -> String {
-    // Below 2^121, so it fits; half_even gives 0 for every shift beyond.
+    // The product is below 2^121, so it fits, and `half_even` returns 0 for any larger shift.
     let scaled = u128::from(mantissa) * FRACTION_SCALE;
     let scaled = half_even(scaled, u32::try_from(shift).unwrap_or(u32::MAX));
     let (whole, part) = (scaled / FRACTION_SCALE, scaled % FRACTION_SCALE);
@@ -317,7 +315,7 @@ impl Natural {
         sizes.then_with(|| self.0.iter().rev().cmp(other.0.iter().rev()))
     }
 
-    /// Takes `other`, which is not larger, away.
+    /// Subtracts `other`, which must not be larger.
     fn subtract(&mut self, other: &Natural) {
         let mut borrow = false;
         let others = other.0.iter().copied().chain(std::iter::repeat(0));

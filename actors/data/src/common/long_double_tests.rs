@@ -1,4 +1,4 @@
-//! Answers of Redis 7.0.15 on x86-64, and what must hold for all numbers.
+//! Results recorded from Redis 7.0.15 on x86-64, and property tests.
 
 use super::LongDouble;
 use proptest::prelude::*;
@@ -80,7 +80,7 @@ proptest! {
         prop_assert_eq!(sum(&left.to_string(), &right.to_string()), Some(exact));
     }
 
-    /// A decimal that 64 bits hold more exactly than 17 places show comes back as it was typed.
+    /// A 64-bit mantissa holds these decimals more precisely than the 17 printed digits.
     #[test]
     fn short_decimals_come_back_as_typed(whole in -60i64..60, part in 1u64..1_000_000_000) {
         let text = format!("{whole}.{part:09}");

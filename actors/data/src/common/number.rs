@@ -1,13 +1,11 @@
-//! Numbers as Redis reads and writes them.
+//! Parsing and formatting of numbers, as in Redis.
 //!
-//! Integers are read strictly: the one spelling that printing the number would give, so that a
-//! stored value is either exactly an integer or no integer. Source: `string2ll` in Redis's `util.c`.
-//! Numbers with a fraction are of two kinds. Scores are doubles; INCRBYFLOAT and HINCRBYFLOAT count with
-//! more digits, which is the affair of `long_double.rs`.
+//! Integers must be in canonical form (`string2ll` in Redis's `util.c`). Scores are doubles.
+//! `INCRBYFLOAT` and `HINCRBYFLOAT` use the higher precision of `long_double`.
 
 use std::fmt::Write;
 
-/// Reads a 64-bit integer in its only spelling: no plus, no space, no leading zero, no `-0`.
+/// Parses a canonical 64-bit integer: no plus sign, whitespace, leading zero or `-0`.
 #[must_use]
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
@@ -15,15 +13,15 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     if !matches!(digits, [b'1'..=b'9', ..]) {
         return (text == b"0").then_some(0);
     }
-    // Below zero there is room for one number more.
+    // Accumulate a negative number, because `i64::MIN` has no positive counterpart.
     let negated = digits.iter().try_fold(0_i64, |number, digit| {
         number.checked_mul(10)?.checked_sub(char::from(*digit).to_digit(10)?.into())
     })?;
     if is_negative { Some(negated) } else { negated.checked_neg() }
 }
 
-/// Reads a double as `strtod` does: `-1.5e3`, `.5`, `+2`, `inf`. None for anything else, for what is no
-/// number and for what does not fit.
+/// Parses a double like `strtod`: `-1.5e3`, `.5`, `+2`, `inf`. `None` for invalid text, NaN and
+/// overflow.
 #[must_use]
 pub fn read_double(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
@@ -32,10 +30,10 @@ pub fn read_double(text: &[u8]) -> Option<f64> {
     (!number.is_nan() && (number.is_finite() || says_infinite)).then_some(number)
 }
 
-/// The shortest text that reads as this double, spelled as Redis 7.2 does.
+/// The shortest text that parses to this double, in the format of Redis 7.2.
 #[must_use]
 pub fn double(number: f64) -> String {
-    /// Whole numbers up to here are printed as such.
+    /// Integral values up to this limit are printed as integers.
     const WHOLE_MAX: f64 = 4_503_599_627_370_495.0;
     if number.is_nan() {
         return "nan".to_owned();

@@ -1,7 +1,7 @@
-//! Immutable bytes of which few lie in place.
+//! Immutable bytes with a small-string optimization.
 //!
-//! Most keys are short. In place they cost no allocation where a message is decoded, no count of
-//! owners where it is handed on, and no look at far memory where two are compared.
+//! Most keys are short. Storing them inline avoids an allocation when decoding, a reference count
+//! when cloning, and a cache miss when comparing.
 
 use std::{
     cmp::Ordering,
@@ -10,16 +10,16 @@ use std::{
     sync::Arc,
 };
 
-/// So many bytes lie in place: with them the whole takes three words, one more than a shared slice.
+/// The inline capacity. It makes the type three words long, one more than `Arc<[u8]>`.
 const SHORT_MAX: usize = 22;
 
-/// Immutable bytes; up to 22 of them in place, more of them shared by all copies.
+/// Stores up to 22 bytes inline, and longer strings behind a reference count.
 #[derive(Clone)]
 pub struct ShortBytes(Repr);
 
 #[derive(Clone)]
 enum Repr {
-    /// Zeros behind the first `len`.
+    /// Padded with zeros after `len` bytes.
     Short { len: u8, bytes: [u8; SHORT_MAX] },
     /// More than [`SHORT_MAX`].
     Long(Arc<[u8]>),
@@ -58,7 +58,7 @@ impl From<Vec<u8>> for ShortBytes {
 impl PartialEq for ShortBytes {
     fn eq(&self, other: &ShortBytes) -> bool {
         match (&self.0, &other.0) {
-            // Of one size, known here: a few instructions instead of a call.
+            // A fixed-size comparison compiles to a few instructions instead of a call.
             (Repr::Short { len: l, bytes: left }, Repr::Short { len: r, bytes: right }) => {
                 l == r && left == right
             }
@@ -79,7 +79,7 @@ impl PartialOrd for ShortBytes {
 impl Ord for ShortBytes {
     fn cmp(&self, other: &ShortBytes) -> Ordering {
         match (&self.0, &other.0) {
-            // Zeros fill both up, so the length decides only between equal bytes.
+            // Both are padded with zeros, so the length only breaks ties.
             (Repr::Short { len: l, bytes: left }, Repr::Short { len: r, bytes: right }) => {
                 (numbers(left), l).cmp(&(numbers(right), r))
             }
@@ -88,13 +88,13 @@ impl Ord for ShortBytes {
     }
 }
 
-/// Two numbers that compare as the bytes do. The numbers overlap.
+/// Two overlapping big-endian integers that have the same order as the bytes.
 fn numbers(bytes: &[u8; SHORT_MAX]) -> (u128, u64) {
     let first = bytes.first_chunk().copied().map_or(0, u128::from_be_bytes);
     (first, bytes.last_chunk().copied().map_or(0, u64::from_be_bytes))
 }
 
-/// As the bytes alone are: a map's keys are looked for by slices, too.
+/// Hashes like a slice, so that maps can be queried with slices.
 impl Hash for ShortBytes {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (**self).hash(state);
@@ -107,7 +107,7 @@ mod tests {
     use proptest::prelude::*;
     use std::hash::{BuildHasher, RandomState};
 
-    /// Bytes around the size up to which they lie in place, many of them zero or alike.
+    /// Byte strings around the inline capacity, with many zeros and repeated bytes.
     fn some() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(0..3_u8, 0..2 * SHORT_MAX)
     }

@@ -1,11 +1,11 @@
-//! SplitMix64 (Steele et al., OOPSLA '14): numbers that look random, from a state that is one number.
+//! SplitMix64 (Steele et al., OOPSLA '14): a pseudorandom number generator with 64 bits of state.
 //!
-//! Caveat: whoever knows the state knows all that follows. It is for dice and hashes, not for secrets.
+//! It is predictable, so never use it for secrets.
 
-/// How far each number moves the state.
+/// The increment of the state.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The next number of a stream.
+/// Advances the state and returns the next number.
 #[must_use]
 #[inline]
 pub fn next(state: &mut u64) -> u64 {
@@ -13,7 +13,7 @@ pub fn next(state: &mut u64) -> u64 {
     finish(*state)
 }
 
-/// The `n`th number of the stream that begins at `seed`, from 1.
+/// The `n`th number of the sequence for `seed`, counting from 1.
 #[must_use]
 #[inline]
 pub fn nth(seed: u64, n: u64) -> u64 {
