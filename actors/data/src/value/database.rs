@@ -1,16 +1,16 @@
-//! Numbered databases: name spaces on one ring.
+//! Numbered databases (`SELECT`): namespaces within the cluster's single key space.
 //!
-//! The nodes of a ring know one set of keys. A key of database 0 is stored under the name that clients use. A key of
-//! another database is stored under a mark, the database's number and its name:
+//! A key in database 0 is stored under the client's name. A key in another database gets a prefix
+//! of a marker and the database number:
 //!
-//! | database | a client's key | stored |
+//! | database | client's key | storage key |
 //! |---|---|---|
 //! | 0 | `greeting` | `greeting` |
 //! | 3 | `greeting` | `\xff\0db:\x03greeting` |
 //! | 0 | `\xff\0db:\x03greeting` | `\xff\0db:\0\xff\0db:\x03greeting` |
 //!
-//! So no two keys meet, and database 0 is stored as it was before there were others. No text in UTF-8 begins with the
-//! mark; a key of random bytes does once in 2⁴⁴ times.
+//! The third row shows the escape that prevents collisions. No UTF-8 text starts with the marker,
+//! and a random key needs the escape with a probability of 2⁻⁴⁴.
 
 use crate::{
     common::args::{self, Failure},
@@ -18,40 +18,40 @@ use crate::{
 };
 use std::{borrow::Cow, fmt, str::FromStr};
 
-/// So many databases there are.
+/// The number of databases.
 pub const DATABASES: usize = 16;
 
-/// What the stored names of numbered databases begin with.
+/// The start of a database prefix.
 const MARK: [u8; 5] = *b"\xff\0db:";
-/// Bytes that a stored key has more than the client's.
+/// The length of a database prefix.
 pub const PREFIX_BYTES: usize = MARK.len() + 1;
 
-/// The error for a number that no database has.
+/// The error for an invalid database number.
 pub const OUT_OF_RANGE: Failure = Cow::Borrowed("ERR DB index is out of range");
 
-/// A database by its number, 0 to 15.
+/// A database number, from 0 to 15.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Database(u8);
 
 impl Database {
-    /// The one in which a connection begins.
+    /// The database of a new connection.
     pub const ZERO: Database = Database(0);
 
-    /// The database of this number.
+    /// `None` if the number is out of range.
     #[must_use]
     pub fn new(number: usize) -> Option<Database> {
         u8::try_from(number).ok().filter(|_| number < DATABASES).map(Database)
     }
 
-    /// All of them, in order.
+    /// All databases in order.
     pub fn all() -> impl Iterator<Item = Database> {
         (0..DATABASES).filter_map(Database::new)
     }
 
-    /// An argument as a database.
+    /// Parses a command argument.
     ///
     /// # Errors
-    /// Where it is no number, or none of a database.
+    /// If it is not an integer or is out of range.
     pub fn parse(typed: &[u8]) -> Result<Database, Failure> {
         let number = args::need_integer(typed)?;
         if i32::try_from(number).is_err() {
@@ -62,13 +62,13 @@ impl Database {
         usize::try_from(number).ok().and_then(Database::new).ok_or(OUT_OF_RANGE)
     }
 
-    /// Its number.
+    /// The database number.
     #[must_use]
     pub fn number(self) -> usize {
         usize::from(self.0)
     }
 
-    /// The name under which a client's key is stored.
+    /// The storage key for a client's key.
     #[must_use]
     pub fn stored(self, name: &[u8]) -> Cow<'_, [u8]> {
         if self == Database::ZERO && marked(name).is_none() {
@@ -77,20 +77,20 @@ impl Database {
         Cow::Owned([&MARK[..], &[self.0], name].concat())
     }
 
-    /// The same as a key.
+    /// [`Database::stored`] as a [`Key`].
     #[must_use]
     pub fn key(self, name: &[u8]) -> Key {
         Key::from(&*self.stored(name))
     }
 
-    /// The database of a stored key, and its name there.
+    /// Splits a storage key into its database and the client's key.
     #[must_use]
     pub fn of(stored: &[u8]) -> (Database, &[u8]) {
         marked(stored).unwrap_or((Database::ZERO, stored))
     }
 }
 
-/// What stands behind a mark; none where there is none.
+/// Splits off the database prefix, if there is one.
 fn marked(stored: &[u8]) -> Option<(Database, &[u8])> {
     let (number, name) = stored.strip_prefix(&MARK)?.split_first()?;
     Some((Database::new(usize::from(*number))?, name))
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Keys of which many begin as stored ones do.
+    /// Keys that often start like a database prefix.
     fn name() -> impl Strategy<Value = Vec<u8>> {
         let piece = prop_oneof![
             Just(MARK.to_vec()),
@@ -152,7 +152,7 @@ mod tests {
         }
     }
 
-    /// Data directories hold these names.
+    /// Existing data directories contain these keys.
     #[test]
     fn stored_names_never_change() {
         let three = Database::new(3).unwrap();

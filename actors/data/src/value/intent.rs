@@ -1,9 +1,9 @@
-//! What lies in a key that takes part in a transaction over several keys.
+//! Intents: the locks and commit markers that multi-key transactions store in their keys.
 //!
-//! One execution of a transaction is a *run*. Each of its keys votes on it, once: a yes leaves an *intention*, the
-//! content that the key is to have if the run is committed; a no leaves a refusal. A run is committed when all of
-//! its keys have voted yes, and nothing else decides it. So anybody who meets an intention can find out what became
-//! of the run, and finish it: docs/protocol.md has the rules, and why they are right.
+//! Each key votes once on a transaction attempt. A yes stores an *intent* with the key's new
+//! contents, and a no can be recorded as a refusal. An attempt is committed exactly when all its
+//! keys have voted yes. Any request that finds an intent can therefore determine the outcome and
+//! finish the transaction. docs/protocol.md has the rules and the correctness argument.
 
 use crate::{
     operation::{self, Applied, Command, Context, Reply},
@@ -12,34 +12,37 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc};
 
-/// The name of a run: none comes twice. The first number is the node's, the second grows with time.
+/// The unique id of a transaction attempt. The first number identifies the node, and the second
+/// increases with time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId(pub u64, pub u64);
 
-/// This bit of a name's second number says that it is the name of a reservation.
+/// Set in the second number of a reservation's id.
 const RESERVATION: u64 = 1 << 63;
 
 impl TxnId {
-    /// The name of the reservation under which this run votes, if it made one.
+    /// The id of the reservation that this attempt may hold. A reservation locks keys before the
+    /// attempt reads them.
     #[must_use]
     pub fn reservation(self) -> TxnId {
         TxnId(self.0, self.1 | RESERVATION)
     }
 
-    /// Whether it is the name of a reservation.
+    /// Whether this is the id of a reservation.
     #[must_use]
     pub fn is_reservation(self) -> bool {
         self.1 & RESERVATION != 0
     }
 
-    /// Whether this reservation gives way to the other one: the elder goes first.
+    /// Whether this reservation must yield to `other`. The older reservation has priority.
     #[must_use]
     pub fn gives_way_to(self, other: TxnId) -> bool {
         other.is_reservation() && (other.1, other.0) < (self.1, self.0)
     }
 }
 
-/// As the version that a run has seen, in a vote that writes nothing: any will do. Such a vote makes a reservation.
+/// The `seen` version of a vote that makes a reservation. It matches any version, and the vote must
+/// write nothing.
 pub const ANY_VERSION: u64 = u64::MAX;
 
 /// This bit marks the [`fingerprint`] of a tombstone. No version is that large.
@@ -75,62 +78,64 @@ impl fmt::Display for TxnId {
     }
 }
 
-/// What one key is to become if the run is committed.
+/// A transaction attempt's lock on one key, with the write that takes effect if the attempt
+/// commits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Intent {
-    /// Which run.
+    /// The attempt.
     pub run: TxnId,
-    /// The key that names all the others.
+    /// The primary key, whose intent lists all keys.
     pub first: Key,
-    /// All keys of the run; at the first key only.
+    /// All keys of the attempt. Empty except at the primary key.
     pub keys: Vec<Key>,
-    /// The content; none where the run only read the key.
+    /// The new contents. `None` if the attempt only read the key.
     pub write: Option<Datum>,
-    /// Whether the run was committed and the content is in force. What stays is a mark, for those who come from
-    /// another key.
+    /// Whether the attempt has committed and its write is applied. The intent then remains as a
+    /// commit marker for recovery that starts at another key.
     pub finished: bool,
 }
 
-/// The content of a key with what transactions have left there.
+/// A key's contents together with its transaction state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LockedKey {
-    /// The content that is in force; never another `Held`.
+    /// The committed contents. Never [`Datum::Locked`].
     pub datum: Datum,
-    /// The version of the write that made it. Votes leave it as it is.
+    /// The version that wrote `datum`. Votes do not change it.
     pub written: u64,
-    /// One that writes, or several that only read; and marks.
+    /// One write intent or several read intents, and any commit markers.
     pub intentions: Vec<Intent>,
-    /// Runs that this key has refused.
+    /// The attempts that this key has refused.
     pub refused: Vec<TxnId>,
 }
 
-/// What a transaction asks of a key.
+/// A request from a transaction to one of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// The content and the version of its write.
+    /// Reads the contents and their version.
     Look,
-    /// A vote: yes if the version is still the one seen, and no other run is in the way.
+    /// Votes yes if the version is unchanged and no other attempt holds a conflicting lock.
     Vote {
-        /// What a yes leaves here.
+        /// The intent to store.
         intention: Intent,
-        /// The version that the run has seen, or its [`fingerprint`].
+        /// The version that the attempt read, or its
+        /// [`fingerprint`](crate::value::intent::fingerprint).
         seen: u64,
     },
-    /// What was the vote on this run? If there was none it is no, from now on.
+    /// Returns the key's vote. If the key has not voted yet, records a refusal.
     Settle(TxnId),
-    /// Puts the content of the intention in force, or drops it. A second time it does nothing.
+    /// Applies or drops the intent. Idempotent.
     Finish {
-        /// Which run.
+        /// The attempt.
         run: TxnId,
         /// Whether all keys have voted yes.
         committed: bool,
     },
-    /// Every key has finished the run: removes what it has left here.
+    /// Removes the commit marker or refusal after all keys have finished the attempt.
     Forget(TxnId),
 }
 
 impl TxnStep {
-    /// Its name.
+    /// The name for logs and metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -142,7 +147,7 @@ impl TxnStep {
         }
     }
 
-    /// Bytes of values that it carries.
+    /// The size of the keys and the value in the step, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -155,61 +160,63 @@ impl TxnStep {
     }
 }
 
-/// What a key tells a transaction, or a command that meets one.
+/// The reply to a [`TxnStep`], or the reason why a command had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxnReply {
-    /// Nothing was done: this run is at the key. `first` knows about it.
+    /// No effect: another attempt has locked the key.
     Busy {
-        /// Which run.
+        /// The attempt that holds the lock.
         run: TxnId,
-        /// Its first key.
+        /// Its primary key, where recovery starts.
         first: Key,
     },
-    /// Nothing was done: the command needs this key beside its own.
+    /// No effect: the command also needs this key.
     Needs(Key),
-    /// Nothing was done: the command has to be executed by itself, not between other requests.
+    /// No effect: the client's node must execute the command as a standalone transaction.
     Alone,
-    /// The content and the version of its write.
+    /// The reply to [`TxnStep::Read`].
     Found {
-        /// None where the key was never written.
+        /// `None` if the key was never written.
         datum: Option<Datum>,
-        /// 0 where it was not.
+        /// The version that wrote `datum`, or 0.
         version: u64,
     },
     /// The vote was no.
     No,
     /// The vote was yes.
     Yes {
-        /// The keys of the run; empty but at the first.
+        /// All keys of the attempt. Empty except at the primary key.
         keys: Vec<Key>,
-        /// Whether the run is known to be committed.
+        /// Whether the attempt is known to be committed.
         finished: bool,
     },
-    /// Nothing was done: the node does not know the type of the entity, or the message for it.
+    /// No effect: the node does not know the entity type or message.
     Unsupported,
 }
 
-/// Marks, and refusals, that a key keeps: each is removed some minutes after whoever left it, or with the next
-/// helper where a node died. With so many marks the key takes part in no new run until the eldest is finished: a mark
-/// that went could be missed by an intention that nobody has met yet. Of refusals the eldest goes: a vote that is
-/// still on its way is younger.
+/// The limit of intents and commit markers per key, and that of refusals. Both are normally removed
+/// after a few minutes, or by recovery if their node died.
+///
+/// At the limit, a key blocks new attempts until the oldest commit marker is removed. Dropping a
+/// marker is unsafe, because another key may still hold an unresolved intent. The oldest refusal is
+/// dropped, because any vote that is still in flight is newer.
 const KEPT_MAX: usize = 4_096;
 
-/// The expiry that a listing shows of a key that transactions have left something in, and that holds nothing now.
-/// Whether the key is there has to be asked.
+/// The expiry that a listing reports for a key with transaction state and no value. Only a read can
+/// tell whether the key exists.
 pub const ASK_ABSENT: WallMillis = 0;
-/// The same for a key that holds a value and has an open intent. Also for one that has commit
-/// markers or refusals and no expiry, so that the sweep finds them.
+/// The expiry that a listing reports for a key with a value and an open intent. Also used for a key
+/// with commit markers or refusals and no expiry, so that the sweep finds them.
 pub const ASK_PRESENT: WallMillis = 1;
 
 impl LockedKey {
-    /// The eldest mark, where there are too many for another run.
+    /// The oldest commit marker, if the key has reached [`MARKERS_MAX`].
     fn surplus(&self) -> Option<&Intent> {
         let full = self.intentions.len() >= KEPT_MAX;
         self.intentions.iter().find(|intention| full && intention.finished)
     }
 
-    /// As it was before any transaction.
+    /// Wraps the contents of a key that has this version, unless they are wrapped already.
     fn new(current: Option<&Datum>, context: Context) -> LockedKey {
         match current {
             Some(Datum::Held(held)) => LockedKey::clone(held),
@@ -228,13 +235,14 @@ impl LockedKey {
         }
     }
 
-    /// Whether no transaction may ask for anything here.
+    /// Whether the key has no transaction state.
     fn is_free(&self) -> bool {
         self.intentions.is_empty() && self.refused.is_empty()
     }
 
-    /// As it is stored in this version: without transactions a key's content is what it always was. Where the content is
-    /// older than the record its version is kept with it until the next write: a vote is no change that WATCH may see.
+    /// The contents to store at `version`. The wrapper is dropped only if it has no transaction
+    /// state and `written` equals `version`. Otherwise it stays until the next write, so that
+    /// `WATCH` does not mistake a vote for a change.
     fn into_datum(self, version: u64) -> Datum {
         if self.written == version && self.is_free() {
             self.datum
@@ -243,32 +251,33 @@ impl LockedKey {
         }
     }
 
-    /// The run that keeps a reader or a writer waiting.
+    /// The open intent that conflicts with a read, or with a write if `writes` is set.
     fn obstacle(&self, writes: bool) -> Option<&Intent> {
         let open = self.intentions.iter().filter(|intention| !intention.finished);
         open.into_iter().find(|intention| writes || intention.write.is_some())
     }
 
-    /// The run that is in the way of another one's vote. Its own reservation is not.
+    /// The open intent that conflicts with a vote for `txn`, ignoring the attempt's own
+    /// reservation.
     fn obstacle_of(&self, run: TxnId, writes: bool) -> Option<&Intent> {
         let others = self.intentions.iter().filter(|other| other.run != run.reservation());
         let mut open = others.filter(|intention| !intention.finished);
         open.find(|intention| writes || intention.write.is_some())
     }
 
-    /// Whether an expiry counts: not while a run is at the key.
+    /// The expiry, which is suspended while the key has an open intent.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
         self.datum.expires_at().filter(|_| self.obstacle(true).is_none())
     }
 
-    /// When it was deleted; none where it is there, or a transaction may still need to know about it.
+    /// The time of deletion. `None` if the key has a value or transaction state.
     #[must_use]
     pub fn deleted_at(&self) -> Option<WallMillis> {
         self.datum.deleted_at().filter(|_| self.is_free())
     }
 
-    /// What a listing shows as the expiry.
+    /// The expiry that a listing reports.
     #[must_use]
     pub fn listed_expiry(&self) -> Option<WallMillis> {
         match (self.datum.value(), self.obstacle(true)) {
@@ -278,12 +287,12 @@ impl LockedKey {
         }
     }
 
-    /// The runs that have an intent, a commit marker or a refusal here.
+    /// The attempts that have an intent, a commit marker or a refusal in this key.
     pub fn runs(&self) -> impl Iterator<Item = TxnId> {
         self.intentions.iter().map(|intention| intention.run).chain(self.refused.iter().copied())
     }
 
-    /// Whether an open run is to put this value in force.
+    /// Whether an open intent would write this value.
     #[must_use]
     pub fn intends(&self, value: &Value) -> bool {
         let writes = self.intentions.iter().filter_map(|intention| intention.write.as_ref());
@@ -295,7 +304,7 @@ fn busy(intention: &Intent) -> TxnReply {
     TxnReply::Busy { run: intention.run, first: intention.first.clone() }
 }
 
-/// Applies an ordinary command to a key that transactions have left something in.
+/// Applies an ordinary command to a key that has transaction state.
 pub(crate) fn pass(held: &LockedKey, command: &Command, context: Context) -> Applied {
     if *command == Command::Rewrite {
         let next = Some(Datum::Held(Arc::new(held.clone())));
@@ -307,7 +316,7 @@ pub(crate) fn pass(held: &LockedKey, command: &Command, context: Context) -> App
     }
     let within = Context { version: held.written, ..context };
     let applied = operation::apply(command, Some(&held.datum), within);
-    // A read that finds the key expired deletes it, and a run that has read the key counts on what it saw.
+    // A read of an expired key writes a tombstone, which conflicts with a read intent.
     if let Some(intention) = held.obstacle(true).filter(|_| applied.next.is_some()) {
         return busy(intention);
     }
@@ -318,7 +327,6 @@ pub(crate) fn pass(held: &LockedKey, command: &Command, context: Context) -> App
     Applied { next, ..applied }
 }
 
-/// Applies a step of a transaction.
 pub(crate) fn apply(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
     let before = LockedKey::new(current, context);
     let unchanged = |word: TxnReply| Applied { next: None, reply: word.into() };
@@ -345,7 +353,8 @@ pub(crate) fn apply(step: &TxnStep, current: Option<&Datum>, context: Context) -
             if !is_same && !reserves || held.refused.contains(&run) {
                 return unchanged(TxnReply::No);
             }
-            // No as well; whoever asked can help the run that is in the way, as its own node may be dead.
+            // This counts as no. The reply lets the caller recover the blocking attempt, whose node
+            // may be dead.
             let writes = reserves || intention.write.is_some();
             let obstacle = held.obstacle_of(run, writes).or_else(|| held.surplus());
             if let Some(obstacle) = obstacle {
@@ -381,7 +390,7 @@ pub(crate) fn apply(step: &TxnStep, current: Option<&Datum>, context: Context) -
                         }
                     }
                 }
-                // Whoever drops a reservation learns of its other keys.
+                // The caller needs the other keys to release the rest of a reservation.
                 Some(at) => keys = held.intentions.remove(at).keys,
                 None => {}
             }

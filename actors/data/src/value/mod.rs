@@ -1,4 +1,4 @@
-//! Keys, values, and what a key holds.
+//! Keys, values, and the stored contents of a key.
 
 pub mod database;
 pub mod intent;
@@ -14,8 +14,8 @@ use std::{fmt, ops::Deref, sync::Arc};
 /// Milliseconds since the Unix epoch.
 pub type WallMillis = u64;
 
-/// Immutable bytes: cloning them for three replicas allocates nothing. Formats for people (JSON)
-/// have them as text, escaped as in Rust's byte strings; binary formats as they are.
+/// Defines an immutable byte string that clones without allocating. Human-readable formats (JSON)
+/// get text with Rust's byte string escapes, and binary formats get the raw bytes.
 macro_rules! immutable_bytes {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
@@ -53,7 +53,7 @@ macro_rules! immutable_bytes {
                 $name(text.as_bytes().into())
             }
         }
-        /// Printable ASCII as it is, every other byte escaped; long ones are cut.
+        /// Escapes all but printable ASCII, and truncates long strings.
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 const SHOWN: usize = 48;
@@ -105,37 +105,37 @@ macro_rules! immutable_bytes {
 }
 
 immutable_bytes! {
-    /// A key: 1 to 65,535 bytes of any kind (the front end checks). A short one lies where the key
-    /// does: each message names one, and the one that is looked for is compared without a detour.
+    /// A key of 1 to 65,535 arbitrary bytes; the front end checks the length. Short keys are stored
+    /// inline, because every message carries and compares one.
     Key(PlacedBytes)
 }
 immutable_bytes! {
-    /// A value's bytes, shared by all who have it.
+    /// A reference-counted byte string.
     Value(Arc<[u8]>)
 }
 
 impl Key {
-    /// The key's place on the ring: the leading 64 bits of its SHA-1.
+    /// The key's position on the hash ring: the first 64 bits of its SHA-1.
     #[must_use]
     #[inline]
     pub fn prefix(&self) -> u64 {
         self.0.prefix()
     }
 
-    /// Has this key and its copies remember their [`Key::prefix`].
+    /// Caches [`Key::prefix`] in this key and its future clones.
     #[inline]
     pub fn place(&mut self) {
         self.place_at(self.prefix());
     }
 
-    /// The same without hashing. `prefix` must be the [`Key::prefix`] of an equal key.
+    /// Caches a known prefix without hashing. `prefix` must be the [`Key::prefix`] of an equal key.
     #[inline]
     pub fn place_at(&mut self, prefix: u64) {
         self.0.place_at(prefix);
     }
 }
 
-/// The bytes that `escape_ascii` made `text` of; none where it is malformed.
+/// The inverse of `escape_ascii`. `None` if `text` is malformed.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.iter().copied();
@@ -158,53 +158,54 @@ fn unescape(text: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// A key's content, or the mark that it was deleted.
+/// The stored contents of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Datum {
-    /// The key has a value.
+    /// A string.
     Live {
-        /// Its bytes.
+        /// The string's bytes.
         value: Value,
-        /// When it ends, milliseconds since the Unix epoch.
+        /// The expiry, if any.
         expires_at: Option<WallMillis>,
     },
     /// The key was deleted or has expired.
     Tombstone {
-        /// When, by the deleting coordinator's clock; only the grace period of collection uses it.
+        /// The time of deletion by the coordinator's clock. It starts the grace period of tombstone
+        /// collection.
         at: WallMillis,
     },
-    /// The key has a collection: a list, a set, a hash …
+    /// A collection or an entity.
     Packed {
-        /// Which type.
+        /// The data type.
         kind: CollectionType,
-        /// All of it, as [`crate::types`] writes it.
+        /// The whole encoded collection.
         value: Value,
-        /// When it ends, milliseconds since the Unix epoch.
+        /// The expiry, if any.
         expires_at: Option<WallMillis>,
     },
-    /// Any of these, with what transactions over several keys have left there.
+    /// Any other variant, together with transaction state.
     Held(Arc<LockedKey>),
 }
 
-/// The types of collections. Stored: a new one goes to the end.
+/// The data types other than strings. The variant index is stored, so add new variants at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum CollectionType {
-    /// Elements in order.
+    /// A Redis list.
     List,
-    /// Members without order.
+    /// A Redis set.
     Set,
-    /// Members in the order of their scores.
+    /// A Redis sorted set.
     SortedSet,
-    /// Values by field.
+    /// A Redis hash.
     Hash,
-    /// Entries in the order of their ids, and groups of consumers.
+    /// A Redis stream with its consumer groups.
     Stream,
-    /// The state of an [entity](crate::entity).
+    /// An entity's state, outbox and timers.
     Entity,
 }
 
 impl CollectionType {
-    /// The name that TYPE replies.
+    /// The name that `TYPE` returns.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -219,13 +220,13 @@ impl CollectionType {
 }
 
 impl Datum {
-    /// Whether the stamp of expiry has passed at `wall`.
+    /// Whether the key has expired at the time `wall`.
     #[must_use]
     pub fn expired(&self, wall: WallMillis) -> bool {
         self.expires_at().is_some_and(|at| at <= wall)
     }
 
-    /// When it ends; none where it is deleted or stays.
+    /// The expiry. `None` for a tombstone or a persistent key.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
         match self {
@@ -235,7 +236,7 @@ impl Datum {
         }
     }
 
-    /// When it was deleted; none where it is there, or a transaction may still need to know about it.
+    /// The time of deletion. `None` if the key has a value or transaction state.
     #[must_use]
     pub fn deleted_at(&self) -> Option<WallMillis> {
         match self {
@@ -245,7 +246,7 @@ impl Datum {
         }
     }
 
-    /// When it has something to do by itself: an entity with letters to send, or timers.
+    /// When an entity next has an outgoing message or a timer to process.
     #[must_use]
     pub fn due_at(&self) -> Option<WallMillis> {
         match self {
@@ -255,7 +256,7 @@ impl Datum {
         }
     }
 
-    /// Whether it is an entity.
+    /// Whether the key holds an entity.
     #[must_use]
     pub fn is_entity(&self) -> bool {
         match self {
@@ -265,7 +266,7 @@ impl Datum {
         }
     }
 
-    /// What a listing shows of it: the expiry, and when it was deleted.
+    /// The expiry and the time of deletion, as a listing reports them.
     #[must_use]
     pub fn listed(&self) -> (Option<WallMillis>, Option<WallMillis>) {
         match self {
@@ -274,7 +275,7 @@ impl Datum {
         }
     }
 
-    /// The bytes of the value or of the collection, unless deleted.
+    /// The string or the encoded collection. `None` for a tombstone.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         match self {
@@ -284,7 +285,7 @@ impl Datum {
         }
     }
 
-    /// The name of its type, as TYPE replies it.
+    /// The type name that `TYPE` returns.
     #[must_use]
     pub fn kind_name(&self) -> &'static str {
         match self {

@@ -1,8 +1,8 @@
-//! The bytes of a key with their place on the ring.
+//! Key bytes with a cached hash ring position.
 //!
-//! Router, coordinator, digests and store all ask for the place, and SHA-1 takes as many instructions as a hundred copies of
-//! the key. So the first one that asks leaves the place in the key, and copies carry it along. The place is no part of what
-//! the key is: it is not compared, hashed or sent.
+//! The router, the coordinator, the digests and the store all need the position, and one SHA-1
+//! costs as much as a hundred clones of the key. The cache is cloned with the key, but is never
+//! compared, hashed or serialized.
 
 use crate::common::short_bytes::ShortBytes;
 use sha1::{Digest, Sha1};
@@ -16,7 +16,7 @@ use std::{
 #[derive(Clone)]
 pub(crate) struct PlacedBytes {
     bytes: ShortBytes,
-    /// `None` while it is not known. A prefix of zero is computed each time.
+    /// `None` until it is cached. A prefix of zero is recomputed each time.
     prefix: Option<NonZeroU64>,
 }
 
