@@ -1,81 +1,73 @@
-//! An entity as it is stored: its state, the letters that it has still to send, and its timers.
+//! Stored entities: the state, the outbox, the timers and the idempotency keys.
 
 use super::packed::{Packer, Unpacker};
 use crate::value::WallMillis;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// A message to another entity that has not been delivered yet.
+/// An undelivered message to another entity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutgoingMessage {
-    /// The other one's key.
+    /// The receiver's key.
     pub to: Bytes,
-    /// The message's name.
     pub message: Bytes,
-    /// Its body, in binary form.
     pub body: Bytes,
 }
 
-/// A message to the entity itself, for later.
+/// A delayed message to the entity itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timer {
-    /// Not before this time, Unix milliseconds.
+    /// The earliest time of delivery.
     pub at: WallMillis,
-    /// The message's name.
     pub message: Bytes,
-    /// Its body, in binary form.
     pub body: Bytes,
 }
 
-/// A message that somebody gave an id, so that it is handled once however often it is sent.
+/// The result of a message with an idempotency key, kept to answer repetitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settled {
-    /// Its id.
     pub id: Bytes,
-    /// When it was handled, Unix milliseconds.
+    /// When the message was handled.
     pub at: WallMillis,
-    /// The reply.
     pub reply: Bytes,
 }
 
-/// All that is stored of one entity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredEntity {
-    /// The version of its type that wrote the state.
+    /// The version of the entity type that wrote the state.
     pub version: u64,
-    /// The state, as the type writes it.
     pub state: Bytes,
-    /// The first one leaves first.
+    /// In order of delivery.
     pub letters: VecDeque<OutgoingMessage>,
-    /// In no order.
+    /// Unordered.
     pub timers: Vec<Timer>,
-    /// In the order in which they were handled.
+    /// Oldest first.
     pub settled: VecDeque<Settled>,
 }
 
-/// In place of a time: the entity has nothing to do.
+/// The due time of an entity without outgoing messages or timers.
 const NEVER: WallMillis = WallMillis::MAX;
 
-/// When the entity that is stored so has something to do by itself; none where it waits for messages only.
+/// Reads the due time from the first eight bytes of an encoded entity.
 #[must_use]
 pub fn due(stored: &[u8]) -> Option<WallMillis> {
     stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
 }
 
 impl StoredEntity {
-    /// A job that may begin.
+    /// A job that is due now.
     pub(crate) fn job(now: WallMillis, body: Bytes) -> StoredEntity {
         let turn = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
         StoredEntity { state: body, timers: vec![turn], ..StoredEntity::default() }
     }
 
-    /// When it has something to do by itself: at once where it has letters.
+    /// The time of the earliest timer, or 0 if the outbox is not empty.
     fn due(&self) -> WallMillis {
         let first = self.timers.iter().map(|timer| timer.at).min().unwrap_or(NEVER);
         if self.letters.is_empty() { first } else { 0 }
     }
 
-    /// An entity is there even if its state is empty.
+    /// Never 0, because an entity exists even if its state is empty.
     pub(super) fn len(&self) -> usize {
         1
     }
@@ -131,7 +123,7 @@ mod tests {
         to.into_value()
     }
 
-    /// Data directories hold these bytes.
+    /// Existing data directories contain these bytes.
     #[test]
     fn stored_form_never_changes() {
         let mut entity = StoredEntity { version: 2, state: "s".into(), ..StoredEntity::default() };

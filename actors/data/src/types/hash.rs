@@ -1,4 +1,4 @@
-//! A hash: values by field. Fields keep the order in which they came while they are few.
+//! The Redis hash type. A small hash keeps its fields in insertion order.
 
 use super::{
     packed::{Packer, Unpacker},
@@ -7,7 +7,6 @@ use super::{
 use bytes::Bytes;
 use indexmap::IndexMap;
 
-/// The fields of a hash with their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hash(IndexMap<Bytes, Bytes>);
 
@@ -31,41 +30,36 @@ impl Hash {
         }
     }
 
-    /// Fields.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The value of a field.
     #[must_use]
     pub fn get(&self, field: &[u8]) -> Option<&Bytes> {
         self.0.get(field)
     }
 
-    /// The field at a place, and its value.
     #[must_use]
     pub fn at(&self, at: usize) -> Option<(&Bytes, &Bytes)> {
         self.0.get_index(at)
     }
 
-    /// The fields with their values.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Bytes)> {
         self.0.iter()
     }
 
-    /// Gives a field a value. Returns the one it had.
+    /// Returns the old value.
     pub fn insert(&mut self, field: Bytes, value: Bytes) -> Option<Bytes> {
         self.0.insert(field, value)
     }
 
-    /// Removes a field. Returns whether it was there.
+    /// Returns whether the field existed.
     pub fn remove(&mut self, field: &[u8]) -> bool {
         if self.0.len() > ORDERED_MAX {
             self.0.swap_remove(field).is_some()

@@ -1,19 +1,15 @@
-//! A list: elements in order, quick at both ends.
+//! The Redis list type.
 
 use super::packed::{Packer, Unpacker};
 use bytes::Bytes;
 use std::{collections::VecDeque, ops::Range};
 
-/// The elements of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct List(VecDeque<Bytes>);
 
-/// One end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListEnd {
-    /// Where LPUSH puts.
     Left,
-    /// Where RPUSH puts.
     Right,
 }
 
@@ -34,40 +30,33 @@ impl List {
         }
     }
 
-    /// Elements.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The element at a place.
     #[must_use]
     pub fn get(&self, at: usize) -> Option<&Bytes> {
         self.0.get(at)
     }
 
-    /// The element at a place, to be changed.
     pub fn get_mut(&mut self, at: usize) -> Option<&mut Bytes> {
         self.0.get_mut(at)
     }
 
-    /// The elements in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Bytes> + ExactSizeIterator {
         self.0.iter()
     }
 
-    /// The elements of a range of places.
     pub fn range(&self, places: Range<usize>) -> impl Iterator<Item = &Bytes> {
         self.0.iter().skip(places.start).take(places.len())
     }
 
-    /// Adds an element at one end.
     pub fn push(&mut self, end: ListEnd, element: Bytes) {
         match end {
             ListEnd::Left => self.0.push_front(element),
@@ -75,7 +64,6 @@ impl List {
         }
     }
 
-    /// Takes the element at one end.
     pub fn pop(&mut self, end: ListEnd) -> Option<Bytes> {
         match end {
             ListEnd::Left => self.0.pop_front(),
@@ -83,18 +71,18 @@ impl List {
         }
     }
 
-    /// Puts an element at a place that is no greater than the length.
+    /// Inserts at index `at`, or at the end if the index is larger.
     pub fn insert(&mut self, at: usize, element: Bytes) {
         self.0.insert(at.min(self.0.len()), element);
     }
 
-    /// Keeps a range of places only.
+    /// Removes all elements outside the range.
     pub fn keep(&mut self, places: &Range<usize>) {
         self.0.truncate(places.end);
         self.0.drain(..places.start.min(self.0.len()));
     }
 
-    /// Removes so many elements that equal `element`, from one end on. Returns how many there were.
+    /// Removes up to `limit` occurrences of `element`, starting at `end`. Returns their number.
     pub fn remove(&mut self, end: ListEnd, most: usize, element: &[u8]) -> usize {
         let mut removed = 0;
         let mut stays = |other: &Bytes| {

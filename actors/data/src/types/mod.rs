@@ -1,11 +1,10 @@
-//! The types of Redis: how each is kept while a command works on it, and in bytes.
+//! Data types: the in-memory form and the stored encoding of each collection.
 //!
-//! A collection is stored as one value. Its bytes are a number of elements and the elements, each with its
-//! length in front; [`packed`] reads and writes them. A type's own file has its operations: find, put, take
-//! out, walk. Commands use only these, so elements can be stored one by one later without a change to any
-//! command.
+//! A collection is stored as one value, usually an element count followed by length-prefixed
+//! elements (see [`packed`]). Commands use only the methods of each type, so the storage can change
+//! without changing them.
 //!
-//! The bytes are a contract with what users stored: each type has golden ones in its tests.
+//! The encodings are a stored format. The tests of each type pin its bytes.
 
 pub mod entity;
 mod hash;
@@ -27,50 +26,40 @@ use crate::value::{CollectionType, Datum, Value, WallMillis};
 use packed::{Packer, Unpacker};
 use std::rc::Rc;
 
-/// One type of collection.
+/// A data type that is stored as [`Datum::Packed`].
 pub trait Collection: Clone + Default {
-    /// Its name in [`Datum::Packed`].
     const KIND: CollectionType;
 
-    /// Reads it; none where the bytes are not its own.
+    /// Decodes a collection. `None` if the bytes are malformed.
     fn read(from: Unpacker) -> Option<Self>;
 
-    /// Appends its bytes.
     fn write(&self, to: &mut Packer);
 
-    /// Whether it has no elements; only a stream may stay so.
     fn is_empty(&self) -> bool;
 
-    /// As a key's content.
     fn into_content(this: Rc<Self>) -> KeyContent;
 
-    /// This type's part of a content.
+    /// The decoded collection in `content`, if it has this type.
     fn of(content: &mut KeyContent) -> Option<&mut Rc<Self>>;
 }
 
-/// What a key holds while a command works on it.
+/// A key's value during an execution.
 #[derive(Clone, Debug)]
 pub enum KeyContent {
     /// A string.
     Text(Value),
-    /// A collection that nobody has looked into.
+    /// A collection that has not been decoded yet.
     Packed(CollectionType, Value),
-    /// A list.
     List(Rc<List>),
-    /// A set.
     Set(Rc<Set>),
-    /// A sorted set.
     SortedSet(Rc<SortedSet>),
-    /// A hash.
     Hash(Rc<Hash>),
-    /// A stream.
     Stream(Rc<Stream>),
-    /// An entity.
     Entity(Rc<Entity>),
 }
 
 impl KeyContent {
-    /// Its type; none for a string.
+    /// `None` for a string.
     #[must_use]
     pub fn kind(&self) -> Option<CollectionType> {
         match self {
@@ -85,7 +74,7 @@ impl KeyContent {
         }
     }
 
-    /// Whether it is a collection without elements, which a key does not keep.
+    /// Whether this is an empty collection that deletes its key. Streams and entities may be empty.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         match self {
@@ -100,7 +89,7 @@ impl KeyContent {
         }
     }
 
-    /// As it is stored.
+    /// Encodes the value for storage.
     #[must_use]
     pub fn store(&self, expires_at: Option<WallMillis>) -> Datum {
         fn packed<T: Collection>(of: &T, expires_at: Option<WallMillis>) -> Datum {
@@ -122,7 +111,7 @@ impl KeyContent {
         }
     }
 
-    /// The collection, if it is of this type: read from its bytes the first time.
+    /// The collection, if it has type `T`. It is decoded on first use.
     pub fn collection<T: Collection>(&mut self) -> Option<&mut Rc<T>> {
         if let KeyContent::Packed(kind, value) = self
             && *kind == T::KIND
@@ -166,7 +155,7 @@ macro_rules! collections {
 
 collections!(List, Set, SortedSet, Hash, Stream, Entity);
 
-/// Reads the bytes of any collection: what is read is written as the same. The body of a fuzz target.
+/// Fuzz target: any bytes that decode as a collection must survive a round trip.
 #[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     fn check<T: Collection>(bytes: &[u8]) {

@@ -1,26 +1,25 @@
-//! Numbers and byte strings one after the other: the bytes of collections and of a command's arguments.
+//! The binary encoding of collections and command arguments.
 //!
-//! A number takes seven bits a byte, the low ones first; a byte string has its length in front. What is read
-//! shares the memory of the whole, so an element costs no copy.
+//! Numbers are LEB128 varints, and byte strings are length-prefixed. Decoded strings share the
+//! input's memory.
 
 use crate::value::Value;
 use bytes::Bytes;
 
-/// Elements for which a count is believed before they are there.
+/// The most elements to preallocate for an untrusted count.
 const BELIEVED: u64 = 1 << 16;
 
-/// Reads what [`Packer`] wrote. Every question gives none where the bytes end too soon.
+/// Decodes the output of a [`Packer`]. Each method returns `None` if the input is truncated.
 #[derive(Clone, Debug)]
 pub struct Unpacker(Bytes);
 
 impl Unpacker {
-    /// From the first byte.
     #[must_use]
     pub fn new(value: &Value) -> Unpacker {
         Unpacker(Bytes::from_owner(value.clone()))
     }
 
-    /// The next number.
+    /// Reads a varint.
     pub fn number(&mut self) -> Option<u64> {
         let mut number = 0;
         for (at, byte) in self.0.iter().take(10).enumerate() {
@@ -31,7 +30,7 @@ impl Unpacker {
             }
             number |= bits << shift;
             if byte & 0x80 == 0 {
-                // The longest form of a number is one, too; only the shortest is written.
+                // Only the shortest encoding is valid.
                 if at > 0 && *byte == 0 {
                     return None;
                 }
@@ -42,44 +41,41 @@ impl Unpacker {
         None
     }
 
-    /// The next byte string.
+    /// Reads a length-prefixed string.
     pub fn bytes(&mut self) -> Option<Bytes> {
         let length = usize::try_from(self.number()?).ok()?;
         (length <= self.0.len()).then(|| self.0.split_to(length))
     }
 
-    /// The next eight bytes.
+    /// Reads a little-endian `u64`.
     pub fn word(&mut self) -> Option<u64> {
         let word = self.0.first_chunk().copied().map(u64::from_le_bytes)?;
         let _ = self.0.split_to(8);
         Some(word)
     }
 
-    /// A count of elements that follow, and the room to take for them.
+    /// Reads an element count. Also returns a safe capacity to preallocate.
     pub fn count(&mut self) -> Option<(u64, usize)> {
         let count = self.number()?;
         Some((count, usize::try_from(count.min(BELIEVED)).ok()?))
     }
 
-    /// `whole`, if all has been read.
+    /// Returns `value` if all input has been consumed.
     #[must_use]
     pub fn end<T>(&self, whole: T) -> Option<T> {
         self.0.is_empty().then_some(whole)
     }
 }
 
-/// Writes numbers and byte strings.
 #[derive(Debug, Default)]
 pub struct Packer(Vec<u8>);
 
 impl Packer {
-    /// With room for so many bytes.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Packer {
         Packer(Vec::with_capacity(bytes))
     }
 
-    /// Appends a number.
     pub fn number(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.0.push(number.to_le_bytes()[0] | 0x80);
@@ -88,25 +84,23 @@ impl Packer {
         self.0.push(number.to_le_bytes()[0]);
     }
 
-    /// Appends a byte string.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
     }
 
-    /// Appends eight bytes.
+    /// Appends a little-endian `u64`.
     pub fn word(&mut self, word: u64) {
         self.0.extend_from_slice(&word.to_le_bytes());
     }
 
-    /// What was written.
     #[must_use]
     pub fn into_value(self) -> Value {
         self.0.into()
     }
 }
 
-/// Byte strings as one value.
+/// Encodes a list of byte strings.
 #[must_use]
 pub fn pack<T: AsRef<[u8]>>(all: &[T]) -> Value {
     let bytes: usize = all.iter().map(|one| one.as_ref().len() + 4).sum();
@@ -118,7 +112,7 @@ pub fn pack<T: AsRef<[u8]>>(all: &[T]) -> Value {
     to.into_value()
 }
 
-/// What [`pack`] was given.
+/// The inverse of [`pack`].
 #[must_use]
 pub fn unpack(value: &Value) -> Option<Vec<Bytes>> {
     let mut from = Unpacker::new(value);
@@ -130,10 +124,10 @@ pub fn unpack(value: &Value) -> Option<Vec<Bytes>> {
     from.end(all)
 }
 
-/// One of the byte strings that were packed, counted from 0.
+/// Returns one string of a packed list without decoding the others.
 #[must_use]
 pub fn nth(value: &Value, place: usize) -> Option<&[u8]> {
-    /// A number, and what follows it.
+    /// Splits off a varint.
     fn number(bytes: &[u8]) -> Option<(usize, &[u8])> {
         let end = bytes.iter().take(9).position(|byte| byte & 0x80 == 0)?;
         let (number, rest) = bytes.split_at_checked(end + 1)?;
@@ -149,10 +143,10 @@ pub fn nth(value: &Value, place: usize) -> Option<&[u8]> {
     after.get(..length)
 }
 
-/// The first of the byte strings that were packed.
+/// A faster [`nth`] for the command name at index 0.
 #[must_use]
 pub fn first(value: &Value) -> Option<&[u8]> {
-    // Both numbers are small: a command has less than 128 bytes in its name.
+    // A command name is shorter than 128 bytes, so its length takes one byte.
     let end_of_count = value.iter().position(|byte| byte & 0x80 == 0)?;
     let (length, rest) = value.get(end_of_count + 1..)?.split_first()?;
     rest.get(..usize::from(*length))

@@ -1,13 +1,12 @@
-//! A set: members without order, found by name. They keep the order in which they came while they are few.
+//! The Redis set type. A small set keeps its members in insertion order.
 
 use super::packed::{Packer, Unpacker};
 use bytes::Bytes;
 use indexmap::IndexSet;
 
-/// Elements up to which a removal keeps the order of the others.
+/// The size up to which a removal preserves the order of the other elements.
 pub(super) const ORDERED_MAX: usize = 512;
 
-/// The members of a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Set(IndexSet<Bytes>);
 
@@ -30,41 +29,36 @@ impl Set {
         }
     }
 
-    /// Members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this is a member.
     #[must_use]
     pub fn contains(&self, member: &[u8]) -> bool {
         self.0.contains(member)
     }
 
-    /// The member at a place.
     #[must_use]
     pub fn get(&self, at: usize) -> Option<&Bytes> {
         self.0.get_index(at)
     }
 
-    /// The members.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Bytes> {
         self.0.iter()
     }
 
-    /// Adds a member. Returns whether it is new.
+    /// Returns whether the member is new.
     pub fn insert(&mut self, member: Bytes) -> bool {
         self.0.insert(member)
     }
 
-    /// Removes a member. Returns whether it was there.
+    /// Returns whether the member existed.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         if self.0.len() > ORDERED_MAX {
             self.0.swap_remove(member)
@@ -73,12 +67,11 @@ impl Set {
         }
     }
 
-    /// Removes the member at a place; the last one takes its place.
+    /// Removes the member at an index and moves the last member there.
     pub fn take(&mut self, at: usize) -> Option<Bytes> {
         self.0.swap_remove_index(at)
     }
 
-    /// Keeps the members that `stay`.
     pub fn retain(&mut self, stay: impl FnMut(&Bytes) -> bool) {
         self.0.retain(stay);
     }

@@ -1,7 +1,7 @@
-//! A sorted set: members in the order of their scores, and of their bytes where scores are equal.
+//! The Redis sorted set type, ordered by score and then by member.
 //!
-//! Members lie in one vector in this order, so ranks and ranges are quick. A member is looked for from the
-//! first on; after [`SEARCHES`] such searches an index by name is made.
+//! The members are kept in a sorted vector, so ranks and ranges are fast. A lookup by member is a
+//! linear search until [`SEARCHES`] lookups have been made, and then builds a hash index.
 
 use super::packed::{Packer, Unpacker};
 use bytes::Bytes;
@@ -12,35 +12,32 @@ use std::{
     ops::Range,
 };
 
-/// Searches in a large set after which an index pays.
+/// Linear searches in a large set before the index is built.
 const SEARCHES: u32 = 8;
-/// Members among which a search needs no index.
+/// The size up to which a set never gets an index.
 const FEW: usize = 64;
 
-/// The members of a sorted set.
 #[derive(Clone, Debug, Default)]
 pub struct SortedSet {
-    /// Scores are numbers: never NaN.
+    /// No score is NaN.
     members: Vec<(f64, Bytes)>,
     scores: OnceCell<HashMap<Bytes, f64>>,
     searches: Cell<u32>,
 }
 
-/// One end of a range, of scores or of members.
+/// One end of a score range or a lexicographic range.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Bound<T> {
-    /// Below all.
+    /// Less than all values.
     First,
-    /// Above all.
+    /// Greater than all values.
     Last,
-    /// From or to this one.
     With(T),
-    /// From after this one, or to before it.
     Without(T),
 }
 
 impl<T: PartialOrd> Bound<T> {
-    /// As the start of a range: whether `other` lies before it.
+    /// Whether `other` is before a range that starts at this bound.
     fn is_after(&self, other: &T) -> bool {
         match self {
             Bound::First => false,
@@ -50,7 +47,7 @@ impl<T: PartialOrd> Bound<T> {
         }
     }
 
-    /// As the end of a range: whether `other` lies within it.
+    /// Whether `other` is not after a range that ends at this bound.
     fn reaches(&self, other: &T) -> bool {
         match self {
             Bound::First => false,
@@ -90,25 +87,21 @@ impl SortedSet {
         }
     }
 
-    /// Members.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
-    /// Members with their scores, in order.
     #[must_use]
     pub fn all(&self) -> &[(f64, Bytes)] {
         &self.members
     }
 
-    /// The score of a member.
     #[must_use]
     pub fn score(&self, member: &[u8]) -> Option<f64> {
         if self.members.len() <= FEW || self.searches.get() < SEARCHES {
@@ -122,7 +115,6 @@ impl SortedSet {
         scores.get(member).copied()
     }
 
-    /// A member's place in the order.
     #[must_use]
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         let score = self.score(member)?;
@@ -133,7 +125,7 @@ impl SortedSet {
         self.members.binary_search_by(|(s, m)| order((*s, m), (score, member)))
     }
 
-    /// Gives a member a score, which is a number. Returns the one it had.
+    /// Sets a member's score, which must not be NaN. Returns the old score.
     pub fn insert(&mut self, member: Bytes, score: f64) -> Option<f64> {
         let before = self.score(&member);
         if let Some(before) = before {
@@ -153,7 +145,7 @@ impl SortedSet {
         before
     }
 
-    /// Removes a member. Returns its score.
+    /// Returns the removed member's score.
     pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let score = self.score(member)?;
         if let Ok(at) = self.place(score, member) {
@@ -165,14 +157,14 @@ impl SortedSet {
         Some(score)
     }
 
-    /// Removes a range of places. Returns what was there.
+    /// Removes and returns a range of ranks.
     pub fn take(&mut self, places: Range<usize>) -> Vec<(f64, Bytes)> {
         self.scores = OnceCell::new();
         let end = places.end.min(self.members.len());
         self.members.drain(places.start.min(end)..end).collect()
     }
 
-    /// The places whose scores lie between two bounds.
+    /// The ranks whose scores are between two bounds.
     #[must_use]
     pub fn by_score(&self, from: Bound<f64>, to: Bound<f64>) -> Range<usize> {
         let start = self.members.partition_point(|(score, _)| from.is_after(score));
@@ -180,7 +172,7 @@ impl SortedSet {
         start..end.max(start)
     }
 
-    /// The places whose members lie between two bounds; of use where all scores are equal.
+    /// The ranks whose members are between two bounds. Meaningful only if all scores are equal.
     #[must_use]
     pub fn by_member(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
         let start = self.members.partition_point(|(_, member)| from.is_after(&&**member));
@@ -189,7 +181,7 @@ impl SortedSet {
     }
 }
 
-/// A member given twice has its last score.
+/// A repeated member gets its last score.
 impl FromIterator<(Bytes, f64)> for SortedSet {
     fn from_iter<I: IntoIterator<Item = (Bytes, f64)>>(members: I) -> SortedSet {
         let scores: HashMap<Bytes, f64> = members.into_iter().collect();

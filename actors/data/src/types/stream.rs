@@ -1,25 +1,22 @@
-//! A stream: entries in the order of their ids, and groups of consumers that share them out.
+//! The Redis stream type, with its consumer groups.
 
 use super::packed::{Packer, Unpacker};
 use bytes::Bytes;
 use std::{collections::BTreeMap, fmt, ops::RangeBounds};
 
-/// The name of an entry: a time in milliseconds, and a number among those of that time. `Display`: `5-1`.
+/// An entry id such as `5-1`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
-    /// Milliseconds since the Unix epoch, as a rule.
+    /// Usually a Unix time in milliseconds.
     pub millis: u64,
-    /// Counts the entries of that millisecond.
+    /// The sequence number within the millisecond.
     pub number: u64,
 }
 
 impl EntryId {
-    /// The smallest id.
     pub const FIRST: EntryId = EntryId { millis: 0, number: 0 };
-    /// The largest id.
     pub const LAST: EntryId = EntryId { millis: u64::MAX, number: u64::MAX };
 
-    /// The id after this one; none after the last.
     #[must_use]
     pub fn next(self) -> Option<EntryId> {
         match self.number.checked_add(1) {
@@ -28,7 +25,6 @@ impl EntryId {
         }
     }
 
-    /// The id before this one; none before the first.
     #[must_use]
     pub fn previous(self) -> Option<EntryId> {
         match self.number.checked_sub(1) {
@@ -53,51 +49,45 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// A stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stream {
-    /// Fields and values in turn, by id.
+    /// Each entry is a list of alternating fields and values.
     pub entries: BTreeMap<EntryId, Vec<Bytes>>,
-    /// The largest id ever given.
+    /// The largest id ever assigned.
     pub last: EntryId,
-    /// The largest id ever deleted.
+    /// The largest id ever deleted by `XDEL`.
     pub deleted: EntryId,
-    /// Entries ever added.
+    /// The number of entries ever added.
     pub added: u64,
-    /// Groups by name.
     pub groups: BTreeMap<Bytes, Group>,
 }
 
-/// A group of consumers.
+/// A consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// The last id delivered.
+    /// The last delivered id.
     pub last: EntryId,
-    /// How many entries of the stream lie up to it; none where that cannot be told.
+    /// The number of entries ever added up to `last_id`. `None` if deletions make it unknown.
     pub read: Option<u64>,
-    /// What was delivered and not acknowledged.
+    /// The pending entries list: delivered but not acknowledged.
     pub pending: BTreeMap<EntryId, Delivery>,
-    /// Its consumers by name.
     pub consumers: BTreeMap<Bytes, Consumer>,
 }
 
-/// An entry that was delivered and not acknowledged.
+/// The state of a pending entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// To whom.
     pub consumer: Bytes,
-    /// When last, milliseconds since the Unix epoch.
+    /// The time of the last delivery, in Unix milliseconds.
     pub at: u64,
-    /// How often.
     pub times: u64,
 }
 
-/// A consumer of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Consumer {
-    /// When it last asked for anything, milliseconds since the Unix epoch.
+    /// The time of the last read or claim attempt, in Unix milliseconds.
     pub seen: u64,
-    /// When it last got anything; none: never.
+    /// The time of the last attempt that returned entries.
     pub active: Option<u64>,
 }
 
@@ -153,25 +143,23 @@ impl Stream {
         }
     }
 
-    /// Entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it has none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The first id in use; that of the last entry ever where there is none.
+    /// The id of the first entry.
     #[must_use]
     pub fn first(&self) -> Option<EntryId> {
         self.entries.first_key_value().map(|(id, _)| *id)
     }
 
-    /// Removes an entry. Returns whether it was there.
+    /// Deletes an entry and records the gap. Returns whether the entry existed.
     pub fn delete(&mut self, id: EntryId) -> bool {
         let was_there = self.entries.remove(&id).is_some();
         if was_there {
@@ -180,14 +168,14 @@ impl Stream {
         was_there
     }
 
-    /// Whether an entry above `from` was deleted, so that entries cannot be counted from there.
+    /// Whether an entry at or after `from` was deleted, which makes counting from there unreliable.
     #[must_use]
     pub fn has_gap_after(&self, from: EntryId) -> bool {
         let Some(first) = self.first() else { return false };
         self.deleted > EntryId::FIRST && self.deleted >= first.max(from)
     }
 
-    /// How many entries lie up to `id`, counted since the stream began; none where that cannot be told.
+    /// The number of entries ever added up to `id`. `None` if it cannot be derived.
     #[must_use]
     pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
         if self.added == 0 {
@@ -214,7 +202,6 @@ impl Stream {
         }
     }
 
-    /// Entries of a range of ids.
     pub fn range(
         &self,
         ids: impl RangeBounds<EntryId>,
@@ -226,7 +213,7 @@ impl Stream {
 impl Group {
     fn read(from: &mut Unpacker) -> Option<Group> {
         let mut group = Group { last: EntryId::read(from)?, ..Group::default() };
-        // One more than the count, so that 0 is none.
+        // Stored plus one, so that 0 means `None`.
         group.read = from.number()?.checked_sub(1);
         let (consumers, _) = from.count()?;
         for _ in 0..consumers {
@@ -238,7 +225,7 @@ impl Group {
         for _ in 0..pending {
             let id = EntryId::read(from)?;
             let name = from.bytes()?;
-            // The name of its consumer is kept once.
+            // Share the memory of the consumer's name.
             let (consumer, _) = group.consumers.get_key_value(&name)?;
             let consumer = consumer.clone();
             let one = Delivery { consumer, at: from.number()?, times: from.number()? };
@@ -265,7 +252,6 @@ impl Group {
         }
     }
 
-    /// The pending entries of one consumer.
     pub fn pending_of<'a>(
         &'a self,
         consumer: &'a [u8],
