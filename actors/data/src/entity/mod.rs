@@ -1,10 +1,9 @@
-//! Entities: actors with a key, whose states and messages are their users' own.
+//! Entity commands: the internal commands that send a message to an entity, fire its timers and
+//! deliver its outbox.
 //!
-//! A node is given a table of the types that it knows. A message for an entity is a command on the
-//! entity's key, so all that holds for commands holds for it: it takes effect once, and the state that
-//! it leaves is stored like any other content.
-//!
-//! The key is the name of the type, a slash, and the entity's own name: `counter/page/home`.
+//! An entity is a user-defined actor that is stored under the key `TYPE/NAME`, such as
+//! `counter/page/home`. A message is a command on that key, so it takes effect exactly once, and
+//! the new state is replicated like any other value.
 
 use crate::{
     commands::entities,
@@ -31,131 +30,128 @@ pub use crate::{
 pub use figures::MessageFigures;
 pub use seen::SeenState;
 
-/// Why nobody can ask an entity yet.
+/// The error during a rolling upgrade, while some nodes may not support entities.
 pub const OFF: &str = "REFUSED - not applied: entities are off until every node of the ring has been heard and reads them";
 
-/// One message that a type takes.
+/// A message type that an entity type accepts.
 #[derive(Clone, Debug)]
 pub struct MessageType {
-    /// Its name on the wire and in stored letters.
+    /// The name on the wire and in stored outboxes.
     pub name: &'static str,
-    /// What carries it out.
+    /// The handler.
     pub handle: Handler,
-    /// What the node counts of it.
+    /// This node's statistics for the message type.
     pub figures: Arc<MessageFigures>,
 }
 
 impl MessageType {
-    /// A message of which nothing was counted yet.
+    /// Creates a message type with empty statistics.
     #[must_use]
     pub fn new(name: &'static str, handle: Handler) -> MessageType {
         MessageType { name, handle, figures: Arc::default() }
     }
 }
 
-/// Who waits while a handler runs. It decides how long the handler may take.
+/// What a running handler blocks. This determines its time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Waiter {
-    /// Nobody whose time counts: a simulation, or the checker.
+    /// Nothing, as in a simulation or the checker. There is no limit.
     #[default]
     Nobody,
-    /// Every request of the thread.
+    /// All requests on a shared thread.
     Thread,
-    /// The same. Another node has not answered this very message, so its handler may have no end.
+    /// A shared thread, and another node failed to answer this message, so the handler may hang.
     ThreadInDoubt,
-    /// The asker alone.
+    /// Only the caller.
     Asker,
 }
 
-/// Carries out one message on one state. It must depend on nothing but its argument: several nodes may
-/// carry out the same message, and one result counts.
+/// Applies one message to one state. It must be deterministic, because several nodes may handle the
+/// same message and only one result is kept.
 pub type Handler = fn(&Handling<'_>) -> Result<Handled, HandlingError>;
 
-/// What a handler is given.
+/// The input of a [`Handler`].
 #[derive(Clone, Copy, Debug)]
 pub struct Handling<'a> {
-    /// The entity's own name.
+    /// The entity's name, without its type.
     pub name: &'a str,
-    /// The time of the node that handles, Unix milliseconds.
+    /// The clock of the handling node.
     pub now: WallMillis,
-    /// The stored state and its version; none where nothing is stored.
+    /// The type version and the stored state. `None` for a new entity.
     pub state: Option<(u64, &'a Bytes)>,
-    /// The message's body.
     pub body: &'a [u8],
-    /// The form of the body and of the reply.
+    /// The encoding of the body and the reply.
     pub form: BodyForm,
-    /// The message.
     pub message: &'a MessageType,
-    /// Who waits.
     pub waiter: Waiter,
 }
 
-/// How a message's body and its reply are written.
+/// The encoding of a message body and its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyForm {
-    /// As programs have it.
+    /// Used by programs.
     Binary,
-    /// As people type it: JSON.
+    /// Used by the command line and `DYNAMO CALL`.
     Json,
 }
 
-/// What a handler gives.
+/// The output of a [`Handler`].
 #[derive(Clone, Debug, Default)]
 pub struct Handled {
-    /// The next state; none where the message only looks.
+    /// The new state. `None` for a read-only message.
     pub state: Option<Vec<u8>>,
-    /// The reply.
     pub reply: Vec<u8>,
-    /// Messages to other entities. They leave only if the state is chosen.
+    /// Messages to other entities. They are sent only if the new state commits.
     pub letters: Vec<OutgoingMessage>,
-    /// Messages to this very entity, for later.
+    /// Delayed messages to this entity.
     pub timers: Vec<Timer>,
 }
 
-/// Why a message was not handled. The state stays as it was.
+/// Why a message was not handled. The state is unchanged.
 #[derive(Clone, Debug, PartialEq)]
 pub enum HandlingError {
-    /// This node is too old for the state: another one may handle the message.
+    /// The state has a newer version than this node can read. Another node may handle the message.
     Newer,
-    /// It takes too long for the thread that waits.
+    /// The handler is too slow for a shared thread.
     Slow,
-    /// The asker is told why.
+    /// The error for the caller.
     Refused(Failure),
 }
 
-/// A type of entities.
+/// An entity type, as registered with a node.
 #[derive(Clone, Debug)]
 pub struct EntityType {
-    /// Its name, without a slash.
+    /// The type's name, which contains no slash.
     pub name: &'static str,
-    /// The version of the states that it writes. It reads this one and, where its author says how, those before.
+    /// The version of the states that it writes. It also reads older versions that have a
+    /// migration.
     pub version: u64,
-    /// The messages that it takes.
+    /// The message types that it accepts.
     pub messages: Vec<MessageType>,
-    /// Writes a state of this version as JSON. None: it cannot be read.
+    /// Renders a state of the given version as JSON. `None` if it cannot be decoded.
     pub show: fn(u64, &[u8]) -> Option<String>,
 }
 
-/// An entity as people look at it.
+/// An entity as the inspection tools display it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShownEntity {
-    /// Its state, as JSON. None: this node does not know its type, or not this version of it.
+    /// The state as JSON. `None` if this node does not know the type or this version of it.
     pub state: Option<String>,
-    /// Letters that are not delivered yet.
+    /// The number of undelivered messages.
     pub letters: usize,
-    /// Timers that wait.
+    /// The number of pending timers.
     pub timers: usize,
 }
 
 impl EntityType {
-    /// The message of this name.
+    /// Looks up a message type by name.
     #[must_use]
     pub fn message(&self, name: &[u8]) -> Option<&MessageType> {
         self.messages.iter().find(|message| message.name.as_bytes() == name)
     }
 }
 
-/// The types of entities that one node knows.
+/// The registry of a node's entity types.
 #[derive(Clone, Copy, Default)]
 pub struct EntityTypes {
     table: Option<&'static BTreeMap<&'static str, EntityType>>,
@@ -163,13 +159,14 @@ pub struct EntityTypes {
 }
 
 impl EntityTypes {
-    /// None.
+    /// The empty registry.
     pub const NONE: EntityTypes = EntityTypes { table: None, waiter: Waiter::Nobody };
 
-    /// A table of these types. It stays in memory as long as the process, as the handlers do.
+    /// Builds a registry. Its memory is never freed.
     ///
     /// # Errors
-    /// Where a name is empty, has a slash, or comes twice.
+    /// If a type name is empty, reserved or contains a slash, or if a type or message name is
+    /// repeated.
     pub fn new(types: impl IntoIterator<Item = EntityType>) -> Result<EntityTypes, String> {
         let mut table = BTreeMap::new();
         for entity in types {
@@ -196,13 +193,13 @@ impl EntityTypes {
         Ok(EntityTypes { table, waiter: Waiter::Nobody })
     }
 
-    /// The same for a node whose threads must not stand still: a handler may not hold one up for long.
+    /// Limits how long handlers may block a node's shared threads.
     #[must_use]
     pub fn bounded(self) -> EntityTypes {
         EntityTypes { waiter: Waiter::Thread, ..self }
     }
 
-    /// The same for a message that another node was asked to handle before, and did not answer.
+    /// Marks the message as one that another node received earlier and did not answer.
     #[must_use]
     pub fn in_doubt(self) -> EntityTypes {
         let waiter =
@@ -210,19 +207,19 @@ impl EntityTypes {
         EntityTypes { waiter, ..self }
     }
 
-    /// Who waits while a handler runs.
+    /// What a running handler blocks.
     #[must_use]
     pub fn waiter(self) -> Waiter {
         self.waiter
     }
 
-    /// The type of this name.
+    /// Looks up a type by name.
     #[must_use]
     pub fn find(self, name: &str) -> Option<&'static EntityType> {
         self.table?.get(name)
     }
 
-    /// What is stored under this key, as people read it; none where that is no entity.
+    /// Summarizes a stored entity for display. `None` if the key holds no entity.
     #[must_use]
     pub fn show(self, key: &[u8], stored: &Datum) -> Option<ShownEntity> {
         let (kind, value) = match stored {
@@ -237,12 +234,12 @@ impl EntityTypes {
         Some(ShownEntity { state, letters: entity.letters.len(), timers: entity.timers.len() })
     }
 
-    /// All types, by name.
+    /// All types, sorted by name.
     pub fn iter(self) -> impl Iterator<Item = &'static EntityType> {
         self.table.into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Where the table lies: two with the same place are the same.
+    /// The address of the table, which is the registry's identity.
     fn place(self) -> *const () {
         self.table.map_or(ptr::null(), |table| ptr::from_ref(table).cast())
     }
@@ -268,30 +265,28 @@ impl fmt::Debug for EntityTypes {
     }
 }
 
-/// The type's name and the entity's own in a key; none where the key is no entity's.
+/// Splits a key into the type name and the entity name.
 #[must_use]
 pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     std::str::from_utf8(key).ok()?.split_once('/')
 }
 
-/// The key of an entity.
 #[must_use]
 pub fn key(type_name: &str, name: &str) -> Key {
     Key::from(format!("{type_name}/{name}").as_str())
 }
 
-/// How a message reaches an entity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageWay {
-    /// It may change the state.
+    /// May change the state.
     Ask,
-    /// It only looks.
+    /// Read-only.
     Look,
-    /// As people type it: the body and the reply are JSON.
+    /// May change the state. The body and the reply are JSON.
     Call,
 }
 
-/// A message for the entity of this key, as a command.
+/// The command that sends a message to the entity at `key`.
 #[must_use]
 pub fn command(way: MessageWay, key: &Key, message: &str, body: &[u8]) -> Command {
     let name = match way {
@@ -303,29 +298,33 @@ pub fn command(way: MessageWay, key: &Key, message: &str, body: &[u8]) -> Comman
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// A message that may change the state and has an id: the entity handles it once, however often it is sent within an hour.
+/// The command that sends a message with an idempotency key. The entity ignores repetitions of `id`
+/// for an hour.
 #[must_use]
 pub fn command_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command {
     let args = [entities::ASK.as_bytes(), key, message.as_bytes(), body, id];
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// Names of messages that some node of this process knows, for people.
+/// The message names of all registries in this process.
 static KNOWN: RwLock<BTreeSet<&'static str>> = RwLock::new(BTreeSet::new());
 
-/// The name of a message, if it is known; for metrics and pictures, which keep names for ever.
+/// The static name of a registered message. Metrics and traces keep names forever, so they must not
+/// use arbitrary client input.
 pub(crate) fn known(message: &[u8]) -> Option<&'static str> {
     let known = KNOWN.read().unwrap_or_else(PoisonError::into_inner);
     known.get(std::str::from_utf8(message).ok()?).copied()
 }
 
-/// Has the entity's due timers handled. The reply is their number, or why the last refused one was refused.
+/// The command that fires the entity's due timers. The reply is their number, or the error of the
+/// last one that failed.
 #[must_use]
 pub fn wake(key: &Key) -> Command {
     Command::Call(TypedCommand::new(&[entities::WAKE.as_bytes(), key], 0))
 }
 
-/// Reads what is stored of an entity: [`SeenState`]. Nil where it still has the version that was `seen`.
+/// The command that reads an [`EntitySnapshot`]. The reply is nil if the key still has the version
+/// `seen`.
 #[must_use]
 pub fn state(key: &Key, seen: Option<u64>) -> Command {
     let seen = seen.map(|seen| seen.to_string());
@@ -334,8 +333,9 @@ pub fn state(key: &Key, seen: Option<u64>) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// The words of the transaction that delivers the entity's first letter: it is taken from the entity and handled by its
-/// receiver, both or neither. The reply is 1, 0 where there was none, or why it was refused.
+/// The arguments of the transaction that delivers the first message in the entity's outbox. It
+/// atomically removes the message and runs the receiver's handler. The reply is 1, 0 if the outbox
+/// is empty, or the receiver's error.
 #[must_use]
 pub fn deliver(key: &Key) -> [Bytes; 2] {
     [Bytes::from_static(entities::DELIVER.as_bytes()), Bytes::copy_from_slice(key)]

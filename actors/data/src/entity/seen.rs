@@ -1,4 +1,4 @@
-//! What is stored of an entity, on its way to whoever looks at it from outside.
+//! Entity snapshots: the stored state of an entity, as sent to watchers and job workers.
 
 use crate::{
     types::{
@@ -9,14 +9,14 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The state of an entity, as its type writes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeenState {
-    /// The version of the entity's key. It grows with each write.
+    /// The version of the entity's key, which grows with each write.
     pub version: u64,
-    /// The version of the type that wrote the state; 0 where the entity is not there.
+    /// The version of the type that wrote the state, or 0 if the entity does not exist. For a job,
+    /// the number of attempts.
     pub form: u64,
-    /// The state; empty where the entity is not there.
+    /// The encoded state. Empty if the entity does not exist.
     pub state: Bytes,
 }
 
@@ -33,7 +33,7 @@ impl SeenState {
         to.into_value()
     }
 
-    /// Reads the reply to [`state`](super::state) or to [`put_off`](super::jobs::put_off).
+    /// Decodes the reply to [`state`](super::state) or [`postpone`](super::jobs::postpone).
     #[must_use]
     pub fn read(reply: &Value) -> Option<SeenState> {
         let mut from = Unpacker::new(reply);
