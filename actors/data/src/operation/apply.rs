@@ -1,14 +1,12 @@
-//! What each command does to one key.
+//! String and expiry operations: the commands that have a dedicated [`Command`] variant.
 //!
-//! The current content is first cleared of what has expired: commands see a live value or none. A
-//! command gives what it replies and, if it writes, what the key holds afterwards; only then is the
-//! expired value remembered, so that whatever finds one leaves at least its tombstone.
+//! An expired value counts as absent. If the command then writes nothing, the result is a
+//! tombstone.
 //!
-//! Semantics, replies and error texts are those of Redis 7 and 8 (`t_string.c`, `expire.c`), its
-//! oddities included: GETRANGE takes an end before the first byte for the first byte.
-//!
-//! Caveats: a write that would leave the key just as it is (APPEND of nothing, EXPIREAT with the
-//! stamp it has) is no write here. SET's value is not measured: the front end has done so.
+//! Semantics, replies and error texts follow Redis 7 and 8 (`t_string.c`, `expire.c`), including
+//! their quirks. Unlike in Redis, a command that would change nothing (an empty `APPEND`, or
+//! `EXPIREAT` with the current expiry) is not a write. The front end checks the size of a `SET`
+//! value.
 
 use super::{Applied, Command, Condition, Context, ExpireIf, Expiry, Reply, TtlUnit};
 use crate::{
@@ -21,15 +19,14 @@ const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 pub(crate) const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
-/// Redis names its own setting; clients compare the text.
+/// The text names a Redis setting, because clients compare it.
 pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
-/// Applies `command` to a key that holds `current` (none: nothing was ever written) and says what
-/// the key holds next (none: unchanged) and what the client is told. Pure: the same arguments give
-/// the same result at every coordinator.
+/// Applies `command` to a key that holds `current` (`None` if it was never written). The function
+/// is pure, so every coordinator computes the same result.
 ///
-/// An expired `current` counts as absent, and where the command writes nothing the result is its
-/// tombstone, dated `context.wall`; so no other clock can find the value alive again.
+/// An expired value counts as absent. If the command writes nothing, the value is replaced by a
+/// tombstone dated `context.wall`, so that a node with a slower clock cannot see it again.
 #[must_use]
 pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
     match (command, current) {
@@ -59,7 +56,7 @@ pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Ap
     applied
 }
 
-/// Whether a command needs no string.
+/// Whether the command also works on collections.
 fn takes_any_type(command: &Command) -> bool {
     match command {
         Command::Set { condition, get, .. } => !get && !matches!(condition, Condition::IfEquals(_)),
@@ -77,14 +74,14 @@ fn takes_any_type(command: &Command) -> bool {
 /// A value that has not expired.
 #[derive(Clone, Copy)]
 struct Live<'a> {
-    /// The type of a collection; none for a string.
+    /// `None` for a string.
     kind: Option<CollectionType>,
     value: &'a Value,
     expires_at: Option<WallMillis>,
 }
 
 impl Live<'_> {
-    /// The same content with another expiry.
+    /// The same value with another expiry.
     fn until(self, expires_at: Option<WallMillis>) -> Datum {
         let value = self.value.clone();
         match self.kind {
@@ -127,7 +124,7 @@ fn dispatch(command: &Command, live: Option<Live<'_>>, context: Context) -> Appl
                 live.map_or(Datum::Tombstone { at: wall }, |live| live.until(live.expires_at));
             Applied { next: Some(next), reply: Reply::Ok }
         }
-        // Applied before.
+        // `dispatch::apply` handles these.
         Command::Call(_) | Command::Step(_) => failed(WRONG_TYPE),
     }
 }
@@ -197,7 +194,7 @@ fn persist(live: Option<Live<'_>>) -> Applied {
     }
 }
 
-/// Gives a value another expiry; a passed one deletes it.
+/// Sets the expiry. A time in the past deletes the key.
 fn expire(
     live: Live<'_>,
     expires_at: Option<WallMillis>,
@@ -213,7 +210,7 @@ fn expire(
     }
 }
 
-/// As Redis counts: what is left never below 0, seconds rounded to the nearest.
+/// As in Redis, the remaining time is never negative, and seconds are rounded to the nearest.
 fn time_to_live(live: Option<Live<'_>>, unit: TtlUnit, wall: WallMillis) -> i64 {
     const ABSENT: i64 = -2;
     const NO_EXPIRY: i64 = -1;
@@ -249,7 +246,7 @@ fn increment_float(live: Option<Live<'_>>, by: &Value, context: Context) -> Appl
         return failed(NOT_A_FLOAT);
     };
     let Some(sum) = current.checked_add(by) else { return failed(NOT_FINITE) };
-    // Up to 4,933 digits, which may be more than a small configured bound.
+    // Up to 4,933 digits, which can exceed a small configured limit.
     let text = sum.print();
     if text.len() > context.value_bytes_max {
         return failed(TOO_LONG);
@@ -290,9 +287,9 @@ fn set_range(live: Option<Live<'_>>, offset: u64, patch: &Value, context: Contex
     rewritten(live, bytes, size)
 }
 
-/// Negative positions count from the end; then both are held to the value. An end before the first
-/// byte becomes the first byte, unless both were negative and crossed: so does Redis, and keeps it
-/// for compatibility (redis/redis pull request 12272).
+/// Negative positions count from the end, and both are then clamped to the value. An end before the
+/// first byte selects the first byte, unless both are negative and `start > end`. Redis keeps this
+/// quirk for compatibility (redis/redis pull request 12272).
 fn get_range(live: Option<Live<'_>>, start: i64, end: i64) -> Applied {
     let bytes: &[u8] = live.map_or(&[], |live| live.value);
     let crossed = start < 0 && end < 0 && start > end;
@@ -324,7 +321,7 @@ fn written(value: Value, expires_at: Option<WallMillis>, reply: Reply) -> Applie
     Applied { next: Some(Datum::Live { value, expires_at }), reply }
 }
 
-/// A new value that keeps the expiry of the old one.
+/// Writes a new value and keeps the old expiry.
 fn rewritten(live: Option<Live<'_>>, bytes: Vec<u8>, reply: Reply) -> Applied {
     written(bytes.into(), live.and_then(|live| live.expires_at), reply)
 }

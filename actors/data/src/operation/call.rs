@@ -1,4 +1,5 @@
-//! A command as the client typed it, on its way to the coordinator of its key.
+//! Generic commands: a command with the client's original arguments, as sent to the coordinator of
+//! its key.
 
 use super::{Applied, Context, Reply};
 use crate::{
@@ -15,29 +16,29 @@ use crate::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A command of [`crate::dispatch::table`] with its arguments.
+/// Any command of the command table, with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TypedCommand {
-    /// What SPOP and its kin go by, so that a second attempt chooses the same.
+    /// The RNG seed for commands such as `SPOP`, so that a retry makes the same choice.
     seed: u64,
-    /// The name first, packed.
+    /// The packed arguments, starting with the name.
     args: Value,
 }
 
 impl TypedCommand {
-    /// A command with its name first.
+    /// Packs `args`, which start with the command name.
     #[must_use]
     pub fn new<T: AsRef<[u8]>>(args: &[T], seed: u64) -> TypedCommand {
         TypedCommand { seed, args: packed::pack(args) }
     }
 
-    /// What is known of the command; none where this version does not know it.
+    /// The command's table entry. `None` if this version does not know the command.
     #[must_use]
     pub fn spec(&self) -> Option<&'static CommandSpec<How>> {
         packed::first(&self.args).and_then(table::find)
     }
 
-    /// What people know it by: its name, or that of the message for an entity.
+    /// The name for logs and metrics: that of the command, or of the entity message.
     #[must_use]
     pub fn label(&self) -> &'static str {
         let Some(spec) = self.spec() else { return "CALL" };
@@ -46,19 +47,19 @@ impl TypedCommand {
         message.unwrap_or_else(|| table::label(spec))
     }
 
-    /// Bytes of its arguments.
+    /// The size of the arguments in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.args.len()
     }
 
-    /// Its arguments, the name first; none where they are malformed.
+    /// The arguments, starting with the name. `None` if they are malformed.
     #[must_use]
     pub fn args(&self) -> Option<Vec<Bytes>> {
         packed::unpack(&self.args)
     }
 
-    /// Whether what it does depends on nothing but its key's content: no clock, and no chance.
+    /// Whether the result depends only on the key's contents, and not on the clock or the RNG.
     #[must_use]
     pub fn is_certain(&self) -> bool {
         let Some(spec) = self.spec() else { return false };
@@ -73,7 +74,7 @@ impl TypedCommand {
             }
             "stream" => match spec.name {
                 "xlen" | "xrange" | "xrevrange" | "xdel" | "xtrim" => true,
-                // An id that is left to the node is its time.
+                // An automatic id comes from the clock.
                 "xadd" => self.args().is_some_and(|args| !args.iter().any(|arg| arg == "*")),
                 _ => false,
             },
@@ -81,7 +82,7 @@ impl TypedCommand {
         }
     }
 
-    /// What it makes of its key. After an error nothing of it takes place.
+    /// Applies the command to its key. After an error, none of its writes take effect.
     pub(super) fn apply(&self, current: Option<&Datum>, context: Context) -> Applied {
         match self.run(current, context) {
             Ok(applied) => applied,
@@ -93,7 +94,8 @@ impl TypedCommand {
             Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
             Err(Stop::Alone) => Applied { next: None, reply: TxnReply::Alone.into() },
             Err(Stop::Look(keys)) => {
-                // One is enough: whoever goes on has the others looked up together.
+                // One key is enough: the caller retries as a transaction, which fetches the rest
+                // together.
                 let other = keys.into_iter().next();
                 Applied { next: None, reply: other.map_or(TxnReply::Alone, TxnReply::Needs).into() }
             }

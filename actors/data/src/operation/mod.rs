@@ -1,9 +1,8 @@
-//! Commands as data, and what each does to one key.
+//! Operations: commands on one key and their replies, as nodes send them to each other.
 //!
-//! A command is a pure function of the key's current content and a time: [`apply`] gives the new
-//! content, or none where nothing changes, and the reply. The register proposes what it gives. The
-//! client front end turns relative times into stamps before it makes a command, so that a retry at
-//! another coordinator means the same moment.
+//! A command is a pure function of the key's contents and the time. `apply` returns the reply and
+//! the new contents, which the register then proposes. The front end converts relative times to
+//! timestamps before it builds a command, so a retry at another coordinator means the same instant.
 
 mod apply;
 mod call;
@@ -23,10 +22,10 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// When a write is to take place.
+/// The condition of a `SET`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Condition {
-    /// Always.
+    /// Unconditional.
     Always,
     /// NX: the key must not exist.
     IfAbsent,
@@ -39,11 +38,11 @@ pub enum Condition {
 /// What a write does to the key's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Expiry {
-    /// Leave it (KEEPTTL; GETEX without options).
+    /// Keeps it (`KEEPTTL`, or `GETEX` without options).
     Keep,
-    /// Remove it (SET without options; PERSIST).
+    /// Removes it (`PERSIST`, or `SET` without options).
     Clear,
-    /// Set it to this stamp. A passed one deletes the key.
+    /// Sets it. A time in the past deletes the key.
     At(WallMillis),
 }
 
@@ -52,19 +51,19 @@ pub enum Expiry {
 pub enum ExpireIf {
     /// No option.
     Always,
-    /// NX: only where there is no expiry.
+    /// NX: only if the key has no expiry.
     None,
-    /// XX: only where there is one.
+    /// XX: only if the key has an expiry.
     Some,
-    /// GT: only if later; no expiry counts as infinite.
+    /// GT: only if the new expiry is later. No expiry counts as infinite.
     Later,
-    /// LT: only if earlier; no expiry counts as infinite.
+    /// LT: only if the new expiry is earlier. No expiry counts as infinite.
     Earlier,
-    /// XX and LT: only where there is one, and if earlier.
+    /// XX and LT: only if the key has an expiry and the new one is earlier.
     SomeEarlier,
 }
 
-/// How TTL-like reads count.
+/// The unit in which an expiry is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TtlUnit {
     /// TTL: seconds left, rounded to the nearest.
@@ -80,9 +79,10 @@ pub enum TtlUnit {
 /// An operation on one key. Replies are those of the Redis command of that name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
-    /// Bulk value or nil.
+    /// Returns the value, or nil.
     Get,
-    /// `OK`, or nil where the condition fails; with `get` the old value or nil in both cases.
+    /// Returns `OK`, or nil if the condition fails. With `get`, always returns the old value or
+    /// nil.
     Set {
         /// The new value.
         value: Value,
@@ -90,61 +90,61 @@ pub enum Command {
         condition: Condition,
         /// The new expiry.
         expiry: Expiry,
-        /// SET … GET, GETSET.
+        /// Whether to return the old value (`SET … GET`, `GETSET`).
         get: bool,
     },
-    /// The value and deletes it; nil where absent.
+    /// Deletes the key and returns its value, or nil.
     GetDel,
-    /// The value, and changes its expiry; nil where absent.
+    /// Changes the expiry and returns the value, or nil.
     GetEx(Expiry),
-    /// 1 where it deleted, else 0.
+    /// Returns 1 if the key was deleted, otherwise 0.
     Del,
-    /// DELIFEQ: 1 where the value equalled and was deleted, else 0.
+    /// Deletes the key if it has this value. Returns 1 if it was deleted, otherwise 0.
     DelIfEq(Value),
-    /// 1 or 0. Also TOUCH.
+    /// Returns 1 if the key exists, otherwise 0. Also used for `TOUCH`.
     Exists,
-    /// The new integer; an error where the value is none or overflows.
+    /// Returns the sum, or an error if the value is not an integer or overflows.
     IncrBy(i64),
-    /// The new number as bulk; the increment as the client typed it.
+    /// Returns the sum as a string. The increment is the client's original text.
     IncrByFloat(Value),
-    /// The new length.
+    /// Returns the new length.
     Append(Value),
-    /// The length, 0 where absent.
+    /// Returns the length, or 0 if the key does not exist.
     StrLen,
-    /// The bytes from `start` to `end` inclusive, negative from the end.
+    /// Returns a substring. Negative positions count from the end.
     GetRange {
-        /// First.
+        /// The first byte.
         start: i64,
-        /// Last.
+        /// The last byte, inclusive.
         end: i64,
     },
-    /// The new length.
+    /// Overwrites a substring and returns the new length.
     SetRange {
-        /// Where the bytes go; a gap is zero-filled.
+        /// The first byte to overwrite. A gap is filled with zeros.
         offset: u64,
-        /// The bytes.
+        /// The new bytes.
         value: Value,
     },
-    /// 1 where it changed the expiry (or deleted, for a passed stamp), else 0.
+    /// Returns 1 if the expiry was set, otherwise 0.
     ExpireAt {
-        /// Unix milliseconds; may be passed.
+        /// The new expiry. A time in the past deletes the key.
         at: WallMillis,
-        /// Option.
+        /// The condition.
         only: ExpireIf,
     },
-    /// 1 where it removed an expiry, else 0.
+    /// Returns 1 if an expiry was removed, otherwise 0.
     Persist,
-    /// -2 absent, -1 without expiry.
+    /// Returns the expiry, -1 if there is none, or -2 if the key does not exist.
     Ttl(TtlUnit),
-    /// `string` or `none`.
+    /// Returns the name of the data type, or `none`.
     Type,
-    /// Not a client's: writes the key's content again as it is, so that all replicas take it. A
-    /// replica may hold the rest of a write that failed, above what is chosen; only a write under a
-    /// later ballot mends that, a read that finds the other two agreed does not. `OK`.
+    /// Internal: writes the current contents again and returns `OK`. One replica may have accepted
+    /// a failed write with a higher ballot than the chosen value. Only a write with a newer ballot
+    /// repairs that replica; a read that finds the other two in agreement does not.
     Rewrite,
-    /// Any command of [`crate::dispatch::table`] on one key, as the client typed it.
+    /// Any other command on one key, with the client's arguments.
     Call(TypedCommand),
-    /// A step of a transaction over several keys.
+    /// A step of a multi-key transaction.
     Step(Box<TxnStep>),
 }
 
@@ -161,8 +161,8 @@ impl From<TxnReply> for Reply {
 }
 
 impl Command {
-    /// Whether it never changes a value. Even so, one that finds an expired value writes the
-    /// tombstone before it answers.
+    /// Whether the command is read-only. A read that finds an expired value still writes a
+    /// tombstone before it replies.
     #[must_use]
     pub fn is_read(&self) -> bool {
         match self {
@@ -189,7 +189,7 @@ impl Command {
         }
     }
 
-    /// Whether it may leave the key with more than it had: what a disk that is nearly full does not take.
+    /// Whether the command can make the key larger. A nearly full disk refuses such commands.
     #[must_use]
     pub fn needs_space(&self) -> bool {
         match self {
@@ -212,14 +212,14 @@ impl Command {
             | Command::Type
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
-            // What a run has begun is finished, whatever room there is.
+            // Only the vote is refused, so a transaction that has started can always finish.
             Command::Step(step) => {
                 matches!(&**step, TxnStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
             }
         }
     }
 
-    /// The command's name as a client types it.
+    /// The uppercase name for logs and metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -246,7 +246,7 @@ impl Command {
         }
     }
 
-    /// Bytes of values it carries.
+    /// The size of the values in the command, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -288,7 +288,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// What the client is told.
+/// The reply to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reply {
     /// `+OK`.
@@ -297,26 +297,27 @@ pub enum Reply {
     Nil,
     /// An integer.
     Int(i64),
-    /// Bytes.
+    /// A bulk string.
     Bulk(Value),
     /// A simple string other than `OK`.
     Status(String),
     /// An error, with its code: `ERR value is not an integer or out of range`.
     Error(String),
-    /// A reply of another kind or of several parts, as [`crate::frame`] packs it.
+    /// Any other reply, in the internal encoding of `Frame::packed`.
     Packed(Value),
-    /// Not for clients: whoever asked has to do something more.
+    /// Internal: the reply to a transaction step, or the reason why a command must be retried.
     Word(Box<TxnReply>),
 }
 
 impl Reply {
-    /// Whether the node that executed the command does not know it. Nothing was done.
+    /// Whether the executing node does not know the entity type or message. The command had no
+    /// effect.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Reply::Word(word) if **word == TxnReply::Unsupported)
     }
 
-    /// Bytes it takes, about.
+    /// The approximate size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -334,39 +335,39 @@ impl Reply {
     }
 }
 
-/// What a command did.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The new content; none where nothing changes.
+    /// The key's new contents. `None` if they are unchanged.
     pub next: Option<Datum>,
     /// The reply.
     pub reply: Reply,
 }
 
-/// What a command may know beside the key's content.
+/// The inputs of a command other than the key's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
     /// The coordinator's wall clock.
     pub wall: WallMillis,
-    /// The largest value, bytes.
+    /// The size limit of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The version of the key's content; 0 where nothing was ever written.
+    /// The key's version, or 0 if it was never written.
     pub version: u64,
-    /// The types of entities that the node knows.
+    /// The node's entity types.
     pub entities: EntityTypes,
 }
 
 impl Context {
-    /// This time and these bounds, for a key that was never written, at a node that knows no entities.
+    /// A context for a key that was never written, on a node without entity types.
     #[must_use]
     pub const fn new(wall: WallMillis, value_bytes_max: usize) -> Context {
         Context { wall, value_bytes_max, version: 0, entities: EntityTypes::NONE }
     }
 
-    /// An argument as a value.
+    /// Converts an argument to a value.
     ///
     /// # Errors
-    /// Where it is too long for one.
+    /// If it exceeds the size limit.
     pub fn value(self, bytes: &[u8]) -> Result<Value, Failure> {
         let most = self.value_bytes_max;
         if bytes.len() > most {
