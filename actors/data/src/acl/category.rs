@@ -1,6 +1,6 @@
-//! The categories of commands: what a rule such as `+@read` names.
+//! ACL command categories, as named by rules such as `+@read`.
 
-/// Their names in the order of Redis, without the leading `@`.
+/// In Redis's order, without the leading `@`.
 const NAMES: [&str; 21] = [
     "keyspace",
     "read",
@@ -29,38 +29,37 @@ const NAMES: [&str; 21] = [
 const EMPTY: [&str; 9] =
     ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
-/// Commands that are fast here, and slow to Redis: rules go by what Redis says.
+/// Commands that have the `fast` flag here but are `@slow` in Redis. ACL rules follow Redis.
 const SLOW: [&str; 11] = [
     "del", "exec", "getrange", "mset", "msetnx", "psetex", "set", "setbit", "setex", "setrange",
     "substr",
 ];
 
-/// Some of the categories, a bit for each.
+/// A bit set of categories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Categories(u32);
 
 impl Categories {
-    /// All that there are.
     pub const ALL: Categories = Categories((1 << NAMES.len()) - 1);
 
-    /// The category of this name, without the `@`, in upper or lower case.
+    /// Looks up a category by its name without the `@`, ignoring case.
     #[must_use]
     pub fn named(typed: &[u8]) -> Option<Categories> {
         let at = NAMES.iter().position(|name| typed.eq_ignore_ascii_case(name.as_bytes()))?;
         Some(Categories(1 << at))
     }
 
-    /// As [`Categories::named`]; a rule may also name a category that has no command here.
+    /// Like [`Categories::named`], but also accepts the categories that have no commands here.
     pub(super) fn in_rule(typed: &[u8]) -> Option<Categories> {
         let is_empty = EMPTY.iter().any(|name| typed.eq_ignore_ascii_case(name.as_bytes()));
         Categories::named(typed).or(is_empty.then(Categories::default))
     }
 
-    /// Those of a command, by its name in lower case, its flags and its group in the documentation.
+    /// The categories of a command, derived from its lowercase name, flags and command group.
     #[must_use]
     pub fn of(name: &str, flags: &[&str], group: &str) -> Categories {
         let has = |flag: &str| flags.contains(&flag);
-        // Groups are those of the documentation, which sometimes say otherwise.
+        // For some commands, the category differs from the command group.
         let connection = matches!(name, "wait" | "command") || name.starts_with("command|");
         let sort = matches!(name, "sort" | "sort_ro");
         let whole = matches!(name, "flushall" | "flushdb" | "swapdb");
@@ -71,7 +70,7 @@ impl Categories {
             name,
             "info" | "keys" | "restore" | "dynamo|all" | "dynamo|dump" | "dynamo|local"
         );
-        // A transaction or script knows some commands as reads that read no key.
+        // Scripts and keyless commands have read or write flags here, but not in Redis.
         let is_of_keys = !matches!(group, "scripting" | "connection" | "pubsub") && name != "time";
         let all = [
             keyspace,
@@ -99,19 +98,19 @@ impl Categories {
         Categories(all.iter().enumerate().fold(0, |bits, (at, is)| bits | u32::from(*is) << at))
     }
 
-    /// Whether any of the others is among them.
+    /// Whether the two sets intersect.
     #[must_use]
     pub fn have(self, others: Categories) -> bool {
         self.0 & others.0 != 0
     }
 
-    /// These and the others.
+    /// The union of the two sets.
     #[must_use]
     pub fn and(self, others: Categories) -> Categories {
         Categories(self.0 | others.0)
     }
 
-    /// Their names, in the order of Redis.
+    /// The category names in Redis's order.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         NAMES
             .into_iter()

@@ -1,14 +1,7 @@
-//! What a user may do: which commands, on which keys and channels. The rules are those of Redis's ACL.
+//! ACL permissions: the commands, keys and channels that a user may access, in Redis's rule syntax.
 //!
-//! Rules are checked where a client's command comes in, and again where a script calls a command: that may be at another
-//! node, so a script travels with its user's rules.
-//!
-//! | module | what it does |
-//! |---|---|
-//! | `names` | the commands that a rule may name |
-//! | `category` | the categories of commands |
-//! | `selector` | one set of rules |
-//! | `touched` | what a call touches |
+//! Permissions are checked when a client's command arrives, and again when a script calls a
+//! command. A script may run on another node, so it carries its user's rules.
 
 mod category;
 mod names;
@@ -23,7 +16,8 @@ pub use touched::{AnyKey, KeyUse, Touched};
 use crate::common::args::Failure;
 use bytes::Bytes;
 
-/// A user's rules: his own, and further sets of rules in parentheses. A call is allowed if one set allows it as a whole.
+/// A user's root selector and additional selectors. A call is allowed if a single selector allows
+/// all of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
     own: Selector,
@@ -31,21 +25,17 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Everything.
     #[must_use]
     pub fn all() -> Permissions {
         let mut rights = Permissions::default();
         for word in ["~*", "&*", "+@all"] {
-            // None of the three is wrong.
+            // These rules are valid.
             let _ = rights.set(&word.into());
         }
         rights
     }
 
-    /// Takes one rule in: a word, or several in parentheses.
-    ///
-    /// # Errors
-    /// It is none; nothing has changed then.
+    /// Applies one rule, or adds a selector in parentheses. An invalid rule changes nothing.
     pub fn set(&mut self, word: &Bytes) -> Result<(), RuleError> {
         let [b'(', words @ .., b')'] = &word[..] else {
             if crate::common::args::is(word, "clearselectors") {
@@ -57,7 +47,7 @@ impl Permissions {
         let mut selector = Selector::default();
         let words = words.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         for inner in words {
-            // It would end the set too early when the rules are read again.
+            // This would close the selector early when the rules are parsed again.
             if inner.ends_with(b")") {
                 return Err(RuleError::Syntax);
             }
@@ -67,10 +57,7 @@ impl Permissions {
         Ok(())
     }
 
-    /// Rules as [`Permissions::describe`] gives them.
-    ///
-    /// # Errors
-    /// One of them is none.
+    /// Parses the output of [`Permissions::describe`].
     pub fn parse(text: &Bytes) -> Result<Permissions, RuleError> {
         let words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         let words: Vec<Bytes> = words.map(|word| text.slice_ref(word)).collect();
@@ -81,7 +68,7 @@ impl Permissions {
         Ok(rights)
     }
 
-    /// All rules: who takes them in has the same rights.
+    /// The rules as text that parses to equal permissions.
     #[must_use]
     pub fn describe(&self) -> Vec<u8> {
         let mut text = self.own.describe();
@@ -93,7 +80,7 @@ impl Permissions {
         text
     }
 
-    /// The user's own set of rules, and those in parentheses.
+    /// The root selector and the additional selectors.
     #[must_use]
     pub fn selectors(&self) -> (&Selector, &[Selector]) {
         (&self.own, &self.others)
@@ -103,22 +90,20 @@ impl Permissions {
         std::iter::once(&self.own).chain(&self.others)
     }
 
-    /// Whether there is no call that is forbidden.
+    /// Whether every call is allowed.
     #[must_use]
     pub fn allow_all(&self) -> bool {
         self.each().any(Selector::allows_all)
     }
 
-    /// Whether a client may go on listening to a channel, or to all channels of a pattern.
+    /// Whether the user may subscribe to a channel or pattern.
     #[must_use]
     pub fn allow_channel(&self, channel: &Bytes, is_pattern: bool) -> bool {
         self.each().any(|selector| selector.allows_channel(channel, is_pattern))
     }
 
-    /// Whether a call is allowed.
-    ///
-    /// # Errors
-    /// What it lacks. Where several sets of rules lack something, the one that allows the most is named.
+    /// Checks a call. If all selectors deny it, returns the denial of the one that came closest to
+    /// allowing it.
     pub fn check(&self, call: &Touched) -> Result<(), Denial> {
         let mut most: Option<(Denial, usize)> = None;
         for selector in self.each() {
@@ -133,7 +118,7 @@ impl Permissions {
 }
 
 impl Denial {
-    /// How much of a call was allowed before this was lacking.
+    /// How far the check got before it failed.
     fn rank(&self) -> u8 {
         match self {
             Denial::Command => 0,
@@ -143,7 +128,8 @@ impl Denial {
         }
     }
 
-    /// What the client is told. Keys and channels are named in what an administrator asks for only.
+    /// The error text. It names the key or channel only if `verbose` is set, as for an
+    /// administrator.
     #[must_use]
     pub fn text(&self, user: &str, command: &str, names_all: bool) -> String {
         let named = |kind: &str, name: &[u8]| {
@@ -165,10 +151,8 @@ impl Denial {
     }
 }
 
-/// Rules with those between parentheses as one: they may come in several words.
-///
-/// # Errors
-/// The place of a parenthesis that is not closed.
+/// Joins the arguments of each selector in parentheses into one rule. The error is the index of an
+/// unclosed parenthesis.
 pub fn merged(words: &[Bytes]) -> Result<Vec<Bytes>, usize> {
     let mut merged = Vec::with_capacity(words.len());
     let mut open: Option<(usize, Vec<u8>)> = None;
@@ -191,20 +175,15 @@ pub fn merged(words: &[Bytes]) -> Result<Vec<Bytes>, usize> {
     open.map_or(Ok(merged), |(at, _)| Err(at))
 }
 
-/// Who calls commands from a script.
+/// The user on whose behalf a script calls commands.
 #[derive(Clone, Debug)]
 pub struct ScriptUser {
-    /// His name.
     pub name: String,
-    /// What he may do.
     pub rights: Permissions,
 }
 
 impl ScriptUser {
-    /// Whether he may call this from a script.
-    ///
-    /// # Errors
-    /// The error for the script, in Redis's words.
+    /// Checks a script's call. The error has Redis's text.
     pub fn check(&self, call: &Touched) -> Result<(), Failure> {
         let denied = self.rights.check(call).err();
         denied.map_or(Ok(()), |denied| {
@@ -217,7 +196,7 @@ impl ScriptUser {
     }
 }
 
-/// What begins the error for a call of a script that its user has no right to.
+/// The prefix of an ACL error in a script.
 pub const IN_SCRIPT: &str = "ERR ACL failure in script: ";
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! The names of commands: what a rule may name.
+//! The command names that ACL rules may use.
 //!
-//! They are those of Redis 8.8, of Valkey 9.1 and this store's own. Commands that this store lacks are among them, so that the rules of a
-//! Redis hold here as they are.
+//! The list covers Redis 8.8, Valkey 9.1 and SimpleDynamo. It includes commands that are not
+//! implemented here, so that existing ACL files load unchanged.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -72,13 +72,13 @@ static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     PLAIN.split_ascii_whitespace().chain(containers).collect()
 });
 
-/// The subcommands of a command, given in lower case; none where it has none, or is not known.
+/// The subcommands of a lowercase command name. `None` if it has none or is unknown.
 pub(super) fn subcommands(command: &str) -> Option<impl Iterator<Item = &'static str> + use<>> {
     let (_, names) = CONTAINERS.iter().find(|(name, _)| *name == command)?;
     Some(names.split_ascii_whitespace())
 }
 
-/// Whether there is such a command, given in lower case; `client|list` is a subcommand's name.
+/// Whether a lowercase name such as `get` or `client|list` is known.
 #[must_use]
 pub fn is_known(name: &str) -> bool {
     match name.split_once('|') {

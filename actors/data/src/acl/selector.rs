@@ -1,4 +1,4 @@
-//! One set of rules: commands, keys and channels that go together.
+//! ACL selectors: one set of command, key and channel rules that are checked together.
 
 use super::{
     category::Categories,
@@ -8,25 +8,24 @@ use super::{
 use crate::common::glob;
 use bytes::Bytes;
 
-/// Why a word is no rule, in Redis's words.
+/// Why a rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
-    /// It names no command and no category.
+    /// An unknown command or category.
     Unknown,
-    /// It has no meaning, or a pattern with a blank in it.
+    /// An unknown rule, or a pattern that contains whitespace.
     Syntax,
-    /// A pattern of keys beside "all keys".
+    /// A key pattern after `allkeys`.
     AllKeys,
-    /// A pattern of channels beside "all channels".
+    /// A channel pattern after `allchannels`.
     AllChannels,
-    /// An argument of a subcommand.
+    /// A first-argument rule for a subcommand.
     OfSubcommand,
-    /// A rule of Valkey that limits the databases. To ignore it would grant too much.
+    /// A Valkey rule that restricts databases. Ignoring it would grant too much.
     Databases,
 }
 
 impl RuleError {
-    /// What is wrong.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -46,33 +45,29 @@ impl RuleError {
     }
 }
 
-/// What a call lacks.
+/// The permission that a call lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denial {
-    /// The right to the command.
     Command,
-    /// The right to this key.
     Key(Bytes),
-    /// The right to this channel.
     Channel(Bytes),
-    /// The right to read every key, which this option of SORT needs.
+    /// This option of `SORT` needs read access to all keys.
     SortOption(&'static str),
 }
 
-/// Keys that may be used, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
     pattern: Bytes,
     allows: KeyUse,
 }
 
-/// `+get`, `-client|kill`, `+@read`. The last of them that concerns a command decides.
+/// A rule such as `+get`, `-client|kill` or `+@read`. The last matching rule wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CommandRule {
     allows: bool,
-    /// What follows the sign, in lower case.
+    /// The lowercase text after the sign.
     named: String,
-    /// None: it names a command.
+    /// `None` if the rule names a command.
     category: Option<Categories>,
 }
 
@@ -91,23 +86,20 @@ impl CommandRule {
     }
 }
 
-/// Rules that hold together. A call is allowed if they allow the command and all that it touches.
+/// Allows a call if it allows the command and all of its keys and channels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
     all_keys: bool,
     keys: Vec<KeyPattern>,
     all_channels: bool,
     channels: Vec<Bytes>,
-    /// Whether commands are allowed that no rule concerns.
+    /// The default for commands that match no rule.
     all_commands: bool,
     commands: Vec<CommandRule>,
 }
 
 impl Selector {
-    /// Takes one rule in.
-    ///
-    /// # Errors
-    /// It is none; nothing has changed then.
+    /// Applies one rule. An invalid rule changes nothing.
     pub fn set(&mut self, word: &Bytes) -> Result<(), RuleError> {
         let is = |names: &[&str]| names.iter().any(|name| crate::common::args::is(word, name));
         match &word[..] {
@@ -125,7 +117,7 @@ impl Selector {
             _ if is(&["nocommands", "-@all"]) => {
                 (self.all_commands, self.commands) = (false, Vec::new());
             }
-            // Valkey writes it for every user. Here all users have all databases.
+            // Valkey writes this for every user. Here all users may use all databases.
             _ if is(&["alldbs"]) => {}
             _ if is(&["resetdbs"]) => return Err(RuleError::Databases),
             [b'd' | b'D', b'b' | b'B', b'=', ..] => return Err(RuleError::Databases),
@@ -180,7 +172,7 @@ impl Selector {
         Ok(())
     }
 
-    /// The last rule in place of earlier ones that say the same, or less.
+    /// Appends a rule and removes the earlier rules that it overrides.
     fn add_command(&mut self, allows: bool, named: &[u8], category: Option<Categories>) {
         let named = crate::common::args::text(named).to_lowercase();
         let is_in = |other: &str| {
@@ -190,7 +182,7 @@ impl Selector {
         self.commands.push(CommandRule { allows, named, category });
     }
 
-    /// Whether there is no call that these rules forbid.
+    /// Whether every call is allowed.
     #[must_use]
     pub fn allows_all(&self) -> bool {
         self.all_keys
@@ -199,13 +191,12 @@ impl Selector {
             && self.commands.iter().all(|rule| rule.allows)
     }
 
-    /// Whether every key may be read.
     #[must_use]
     pub fn reads_all_keys(&self) -> bool {
         self.all_keys || self.keys.iter().any(|known| known.allows.reads && known.pattern == "*")
     }
 
-    /// Whether a client may listen to this channel, or to all channels of this pattern.
+    /// Whether the selector allows a channel or a subscription pattern.
     #[must_use]
     pub fn allows_channel(&self, channel: &Bytes, is_pattern: bool) -> bool {
         let fits = |known: &Bytes| {
@@ -229,10 +220,7 @@ impl Selector {
         last.map_or(self.all_commands, |rule| rule.allows)
     }
 
-    /// Whether a call is allowed.
-    ///
-    /// # Errors
-    /// What it lacks first, and the place of that among its keys or channels.
+    /// Checks a call. The error is the first denial, with the index of its key or channel.
     pub(super) fn check(&self, call: &Touched) -> Result<(), (Denial, usize)> {
         if !self.allows_command(call) {
             return Err((Denial::Command, 0));
@@ -255,7 +243,7 @@ impl Selector {
         }
     }
 
-    /// The rules for commands, as they could be typed.
+    /// The command rules in ACL syntax.
     #[must_use]
     pub fn commands(&self) -> String {
         let mut text = if self.all_commands { "+@all" } else { "-@all" }.to_owned();
@@ -266,7 +254,7 @@ impl Selector {
         text
     }
 
-    /// The patterns of keys, as they could be typed.
+    /// The key patterns in ACL syntax.
     #[must_use]
     pub fn keys(&self) -> Vec<u8> {
         if self.all_keys {
@@ -285,7 +273,7 @@ impl Selector {
         self.keys.iter().map(word).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// The patterns of channels, as they could be typed.
+    /// The channel patterns in ACL syntax.
     #[must_use]
     pub fn channels(&self) -> Vec<u8> {
         if self.all_channels {
@@ -295,7 +283,7 @@ impl Selector {
         self.channels.iter().map(word).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// All rules: who takes them in gets the same rights.
+    /// All rules as text that parses to an equal selector.
     pub(super) fn describe(&self) -> Vec<u8> {
         let reset: &[u8] = if self.all_channels { b"" } else { b"resetchannels" };
         let parts = [self.keys(), reset.to_vec(), self.channels(), self.commands().into_bytes()];
@@ -303,18 +291,19 @@ impl Selector {
     }
 }
 
-/// Blanks part rules in a file.
+/// Whitespace separates rules, so a pattern must not contain any.
 fn without_blanks(pattern: Bytes) -> Result<Bytes, RuleError> {
     if has_blanks(&pattern) { Err(RuleError::Syntax) } else { Ok(pattern) }
 }
 
-/// Whether a name or a pattern could not be read again from a line of rules.
+/// Whether a name or pattern contains a byte that would break a line of an ACL file.
 #[must_use]
 pub fn has_blanks(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
 }
 
-/// Whether a rule may name this command. One without subcommands may be allowed with a first argument only.
+/// Validates the command in a rule. An allow rule may add a first argument to a command without
+/// subcommands.
 fn check_command(typed: &[u8], allows: bool) -> Result<(), RuleError> {
     let typed = std::str::from_utf8(typed).map_err(|_| RuleError::Unknown)?.to_lowercase();
     if names::is_known(&typed) {

@@ -1,4 +1,4 @@
-//! What rules allow, and what calls touch.
+//! Tests of ACL rules and of the access that commands need.
 
 use super::*;
 use crate::{common::splitmix, dispatch::table};
@@ -126,7 +126,7 @@ fn of_several_sets_of_rules_the_one_that_allows_most_says_what_is_lacking() {
     let denied = Err(Denial::Key("third".into()));
     assert_eq!(rights.check(&touched("MGET other third")), denied);
     assert_eq!(rights.check(&touched("MGET key other third")), denied);
-    // Two sets never add up.
+    // Permissions of two selectors are never combined.
     let parted = rights_of("%R~a +@all (%W~a +@all)");
     assert_eq!(parted.check(&touched("GETDEL a")), Err(Denial::Key("a".into())));
 }
@@ -176,7 +176,7 @@ fn rights_are_shown_as_they_can_be_typed() {
     assert!(Permissions::all().allow_all() && !rights_of("~* &* +@all -get").allow_all());
 }
 
-/// Rules by chance, also broken ones: whatever is taken in can be shown and read again, and allows the same.
+/// Uses random rules, including invalid ones.
 #[test]
 fn whatever_is_taken_in_can_be_read_again() {
     const PARTS: &str = "~ ~* %R~ %W~ %RW~ % & &* + - +@ -@ +@all -@all ( ) get set client client|kill |x select|0 \

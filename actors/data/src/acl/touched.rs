@@ -1,7 +1,4 @@
-//! What a call touches: the command, its keys with what it does to each, and its channels.
-//!
-//! The uses of keys are those that Redis 7.2 gives its commands. A command that is not listed here needs every right to its
-//! keys that its flags suggest, so a new command is never open by mistake.
+//! Command access: the command, keys and channels of one call, as ACL checks see them.
 
 use super::{category::Categories, names};
 use crate::{
@@ -12,23 +9,20 @@ use crate::{
 use bytes::Bytes;
 use std::borrow::Cow;
 
-/// What a command does to a key.
+/// The permissions that a command needs on a key. They follow Redis 7.2.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyUse {
-    /// It tells something of the key's content.
+    /// The command reveals the key's contents.
     pub reads: bool,
-    /// It changes the key.
+    /// The command changes the key.
     pub writes: bool,
 }
 
 impl KeyUse {
-    /// It tells whether the key is there, of which type or how large: any right to the key is enough.
+    /// Reveals only existence, type or size. Any permission on the key is enough.
     pub const ASKS: KeyUse = KeyUse { reads: false, writes: false };
-    /// It reads.
     pub const READS: KeyUse = KeyUse { reads: true, writes: false };
-    /// It writes, and tells nothing of what was there.
     pub const WRITES: KeyUse = KeyUse { reads: false, writes: true };
-    /// It reads and writes.
     pub const CHANGES: KeyUse = KeyUse { reads: true, writes: true };
 }
 
@@ -129,24 +123,22 @@ fn uses(spec: &CommandSpec<How>, args: &[Bytes]) -> (KeyUse, KeyUse) {
     }
 }
 
-/// One call of a command, as far as rights depend on it.
+/// The parts of a call that ACL rules apply to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// The command's name in lower case; a subcommand's with its command's before it: `client|list`.
+    /// Lowercase. A subcommand includes its parent: `client|list`.
     pub name: Cow<'static, str>,
-    /// The command's categories.
     pub categories: Categories,
-    /// The first argument behind the name.
+    /// The first argument after the name.
     pub first: Option<Bytes>,
-    /// Its keys in order.
     pub keys: Vec<(Bytes, KeyUse)>,
-    /// Its channels, and whether each is a pattern.
+    /// Each channel, and whether it is a pattern.
     pub channels: Vec<(Bytes, bool)>,
-    /// What makes the call read keys that its arguments do not name.
+    /// Set if the call reads keys that its arguments do not name.
     pub reads_any: Option<AnyKey>,
 }
 
-/// What reads keys that no argument names.
+/// The reason why a call can read any key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnyKey {
     /// This option of SORT.
@@ -156,7 +148,7 @@ pub enum AnyKey {
 }
 
 impl Touched {
-    /// A call of a command of the table, its name first.
+    /// The access that a call needs. `args` start with the command name.
     #[must_use]
     pub fn of(spec: &CommandSpec<How>, args: &[Bytes]) -> Touched {
         let (first_use, other_use) = uses(spec, args);
@@ -189,7 +181,7 @@ impl Touched {
     }
 }
 
-/// The name with that of the subcommand which the first argument is.
+/// Appends the subcommand to the name, if the first argument is one.
 fn full_name(name: &'static str, args: &[Bytes]) -> Cow<'static, str> {
     let subcommand = names::subcommands(name).zip(args.get(1));
     match subcommand.and_then(|(mut known, typed)| known.find(|known| args::is(typed, known))) {
