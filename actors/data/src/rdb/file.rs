@@ -1,4 +1,4 @@
-//! An RDB file: a heading, and then keys with their values, expiries and what else Redis notes.
+//! RDB files: a header, followed by keys with their values and expiries, and by metadata records.
 
 use super::{
     CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, put_length, put_text, read,
@@ -10,46 +10,41 @@ use crate::{commands::execution::LiveKey, types::KeyContent, value::database::Da
 use bytes::Bytes;
 use crc::Digest;
 
-/// A key of the file.
 #[derive(Clone, Debug)]
 pub struct FileEntry {
-    /// The number of its database.
     pub database: u64,
-    /// The key.
     pub key: Bytes,
-    /// When it ends, milliseconds since the Unix epoch.
+    /// Unix milliseconds.
     pub expires_at: Option<u64>,
-    /// What it holds.
     pub content: KeyContent,
 }
 
-/// One record of a file.
 #[derive(Clone, Debug)]
 pub enum FileItem {
     /// A key that this store can hold.
     Key(FileEntry),
     /// A key that this store cannot hold.
     Unsupported(Bytes, UnsupportedValue),
-    /// A library of functions, by the first line of its source.
+    /// A function library, identified by the first line of its source.
     Functions(String),
     /// Data of the named module type that belongs to no key, such as a search index.
     ModuleData(String),
-    /// The number of keys in the database that follows.
+    /// The number of keys in the following database.
     KeyCount(u64),
     /// The file is the base of an append-only directory.
     AppendOnlyBase,
-    /// The file comes from one node of a Redis Cluster. It may say so many times.
+    /// The file comes from one node of a Redis Cluster. This item can repeat.
     ClusterNode,
 }
 
-/// A file that is read from its first key to its last.
+/// A sequential reader of an RDB file.
 #[derive(Debug)]
 pub struct File {
     left: Source,
     whole: usize,
     database: u64,
     dialect: Dialect,
-    /// There is no mark at the end.
+    /// A fragment has no end marker.
     is_part: bool,
 }
 
@@ -64,29 +59,28 @@ const DATABASE: u8 = 254;
 const END: u8 = 255;
 const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
-/// The auxiliary field that has an entity. Redis passes over fields that it does not know.
+/// The auxiliary field that holds an entity. Redis skips unknown fields.
 const ENTITY_FIELD: &[u8] = b"dynamo-entity";
 
-/// Appends a field that says something of the file.
+/// Appends an auxiliary (metadata) field.
 pub fn put_auxiliary(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.push(AUXILIARY);
     put_text(out, name);
     put_text(out, value);
 }
 
-/// Some keys as they stand in a file, the number of their database before them. What several of these wrote can stand in one
-/// file, in any order.
+/// Writes a fragment of an RDB file. Each fragment selects its own databases, so fragments can be
+/// concatenated in any order.
 #[derive(Debug, Default)]
 pub struct KeysInFile {
     bytes: Vec<u8>,
     keys: u64,
     database: Option<Database>,
-    /// The type and the value of the present key.
+    /// A reusable buffer for the type and value of one key.
     body: Vec<u8>,
 }
 
 impl KeysInFile {
-    /// Appends a key with what it holds.
     pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
@@ -95,7 +89,7 @@ impl KeysInFile {
         self.body = body;
     }
 
-    /// Appends a key with what DUMP returned of it. False where that is nothing that DUMP returns.
+    /// Appends a key from its `DUMP` payload. Returns false if the payload is too short.
     pub fn add_dumped(
         &mut self,
         database: Database,
@@ -133,14 +127,14 @@ impl KeysInFile {
         true
     }
 
-    /// The bytes, and the number of keys in them.
+    /// Returns the fragment and its number of keys.
     #[must_use]
     pub fn end(self) -> (Vec<u8>, u64) {
         (self.bytes, self.keys)
     }
 }
 
-/// The checksum of a file, as its bytes come.
+/// The incremental CRC-64 that ends an RDB file.
 pub struct Sum(Digest<'static, u64>);
 
 impl Default for Sum {
@@ -150,12 +144,10 @@ impl Default for Sum {
 }
 
 impl Sum {
-    /// Further bytes.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The checksum of all bytes, and with it what stands at the end of a file.
     #[must_use]
     pub fn end(self) -> u64 {
         self.0.finalize()
@@ -163,10 +155,7 @@ impl Sum {
 }
 
 impl File {
-    /// Begins to read.
-    ///
-    /// # Errors
-    /// Where the bytes are no such file, or damaged.
+    /// Checks the header and the checksum.
     pub fn open(bytes: Bytes) -> Result<File, String> {
         const HEADING: usize = 9;
         let (dialect, version) = match bytes.get(..HEADING) {
@@ -191,17 +180,14 @@ impl File {
         Ok(File { left, whole: bytes.len(), database: 0, dialect, is_part: false })
     }
 
-    /// Reads some keys from the middle of a file.
+    /// Reads a fragment, which has no header and no checksum.
     #[must_use]
     pub fn part(bytes: Bytes) -> File {
         let (whole, dialect) = (bytes.len(), Dialect::Redis);
         File { whole, left: Source::new(bytes), database: 0, dialect, is_part: true }
     }
 
-    /// The next key; none at the end. Other records are skipped.
-    ///
-    /// # Errors
-    /// As [`File::next_item`], and where this store cannot hold the key.
+    /// The next key, or `None` at the end. Skips other records, and fails on an unsupported value.
     pub fn next_entry(&mut self) -> Result<Option<FileEntry>, String> {
         loop {
             match self.next_item()? {
@@ -213,10 +199,8 @@ impl File {
         }
     }
 
-    /// The next record; none at the end.
-    ///
-    /// # Errors
-    /// The file ends too soon, or the end of a record cannot be found.
+    /// The next record, or `None` at the end. Fails if the file is truncated or a record has an
+    /// unknown type.
     pub fn next_item(&mut self) -> Result<Option<FileItem>, String> {
         let at = self.whole - self.left.len();
         match self.item() {
@@ -283,7 +267,7 @@ impl File {
     }
 }
 
-/// Some where the fields at the start of a file mark it as the snapshot in an append-only file.
+/// `Some` if the leading auxiliary fields mark the file as the preamble of an append-only file.
 fn is_append_only(mut from: Source) -> Option<()> {
     while from.byte()? == AUXILIARY {
         let (name, value) = (from.text()?, from.text()?);

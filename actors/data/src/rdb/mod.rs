@@ -1,11 +1,11 @@
-//! Redis's own format of values: what DUMP returns, RESTORE takes and an RDB file consists of.
+//! The RDB format of values, as used by `DUMP`, `RESTORE` and RDB files.
 //!
-//! The reader takes the encodings of Redis 2.6 to 8.8 and of Valkey up to 9.1. The writer uses the
-//! plain encodings, which every Redis reads. Two types are this store's own, and no Redis reads
-//! them: entities, and collections in their stored form ([`dump_within`]).
+//! The reader accepts the encodings of Redis 2.6 to 8.8 and of Valkey up to 9.1. The writer uses
+//! the plain encodings where a type has one. Two types are specific to SimpleDynamo, and Redis
+//! cannot read them: entities, and collections in their stored form ([`dump_within`]).
 //!
-//! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis 7.2,
-//! and the output of later servers.
+//! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis
+//! 7.2, and the output of later servers.
 
 mod file;
 mod packs;
@@ -26,11 +26,11 @@ use crc::{CRC_64_REDIS, Crc};
 use source::Source;
 use std::rc::Rc;
 
-/// The format that is written, that of Redis 7.2.
+/// The format version that is written: that of Redis 7.2.
 const VERSION: u16 = 11;
 /// Valkey's own format versions begin here. Redis keeps the lower numbers.
 const FIRST_VALKEY_VERSION: u16 = 80;
-/// Bytes that a dump adds to a string or to a stored collection, at most.
+/// The most bytes that a dump adds to a string or to a stored collection.
 const DUMP_OVERHEAD: usize = 32;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
@@ -59,7 +59,7 @@ const STREAM_3: u8 = 21;
 const STREAM_4: u8 = 26;
 /// Redis 8.8: with pending entries that no consumer owns.
 const STREAM_5: u8 = 27;
-/// An entity: no type of Redis, which refuses it.
+/// An entity. Redis refuses this type.
 const ENTITY: u8 = 200;
 /// A collection in its stored form: an index into [`STORED_TYPES`], then the bytes.
 const STORED: u8 = 201;
@@ -78,7 +78,7 @@ enum Dialect {
     Valkey,
 }
 
-/// A value that was read to its end, whether or not this store can hold it.
+/// A completely parsed value, which this store may not support.
 type Decoded = Result<KeyContent, UnsupportedValue>;
 
 /// Why a DUMP payload was not decoded.
@@ -105,7 +105,7 @@ impl std::fmt::Display for PayloadError {
     }
 }
 
-/// What DUMP returns of a content.
+/// The `DUMP` payload of a value.
 #[must_use]
 pub fn dump(content: &mut KeyContent) -> Vec<u8> {
     let mut out = Vec::new();
@@ -139,20 +139,15 @@ fn with_footer(mut out: Vec<u8>) -> Vec<u8> {
     out
 }
 
-/// Decodes a DUMP payload from a trusted source, without a limit on memory.
-///
-/// # Errors
-/// As [`restore_within`].
+/// Decodes a `DUMP` payload from a trusted source, without a memory limit.
 pub fn restore(dumped: &Bytes) -> Result<KeyContent, PayloadError> {
     restore_within(dumped, usize::MAX)
 }
 
-/// Decodes a DUMP payload with memory in proportion to `value_bytes`, the size limit of a value.
+/// Decodes a `DUMP` payload, with memory proportional to `value_bytes`, the size limit of a value.
 ///
-/// Any format version is accepted: a type number keeps its meaning, and unknown types are refused.
-///
-/// # Errors
-/// The payload is damaged, or this store cannot hold its value.
+/// Any format version is accepted, because type numbers keep their meaning and unknown types are
+/// refused.
 pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, PayloadError> {
     let (rest, sum) = dumped.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
     let (body, version) = rest.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
@@ -164,7 +159,7 @@ pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, 
     let mut from = Source::for_value(dumped.slice(..body.len()), value_bytes);
     let kind = from.byte().ok_or(PayloadError::Malformed)?;
     if kind == STORED {
-        // The detour through Redis's format applies the checks of any other payload.
+        // The round trip through Redis's format applies the same checks as for any other payload.
         let mut content = read_stored(&mut from, value_bytes)?;
         return restore_within(&dump(&mut content).into(), value_bytes);
     }
@@ -187,7 +182,7 @@ fn read_stored(from: &mut Source, value_bytes: usize) -> Result<KeyContent, Payl
     }
 }
 
-/// Reads one value of this type. None where the bytes are no such value.
+/// Reads one value of this type. `None` if it is malformed.
 fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
     match (kind, dialect) {
         (MODULE, _) => Some(Err(UnsupportedValue::Module(unsupported::skip_module(from)?))),
@@ -294,7 +289,7 @@ fn scored(parts: Vec<Bytes>) -> Option<KeyContent> {
     if odd.is_empty() { sorted_set(members) } else { None }
 }
 
-/// The old form of a score: a length and digits, or one of three marks.
+/// Reads a score in the old text format: a length and digits, or a marker for infinity or NaN.
 fn score_in_text(from: &mut Source) -> Option<f64> {
     match from.byte()? {
         255 => Some(f64::NEG_INFINITY),
@@ -363,8 +358,7 @@ fn write(content: &mut KeyContent, out: &mut Vec<u8>) {
     }
 }
 
-/// Restores what any bytes say, with a right checksum: what is restored is dumped and restored as the same.
-/// The body of a fuzz target.
+/// Fuzz target: any payload that decodes must survive a round trip.
 #[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     let mut dumped = bytes.to_vec();

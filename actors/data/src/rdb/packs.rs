@@ -1,11 +1,11 @@
-//! Small collections in one piece, in the ways in which Redis packed them over the years, and packed text.
+//! Compact RDB encodings: listpack, ziplist, intset, zipmap and LZF compression.
 
 use super::Source;
 use bytes::Bytes;
 
-/// What `compress` made of text (LZF); none where it does not give so many bytes.
+/// Decompresses LZF. `None` unless the output has exactly the expected length.
 pub(super) fn unpack_lzf(packed: &[u8], whole: usize) -> Option<Bytes> {
-    /// Bytes that one packed byte can stand for, at most.
+    /// An upper limit of the compression ratio.
     const RATIO: usize = 264;
     if whole > packed.len().saturating_mul(RATIO) {
         return None;
@@ -40,11 +40,11 @@ fn number(number: i64) -> Option<Bytes> {
     Some(number.to_string().into())
 }
 
-/// A whole number of `N` bytes, the low ones first.
+/// Reads a little-endian signed integer of `N` bytes.
 fn little<const N: usize>(from: &mut Source) -> Option<i64> {
     let bytes: [u8; N] = from.array()?;
     let raw = bytes.iter().rev().fold(0_i64, |raw, byte| raw << 8 | i64::from(*byte));
-    // The sign is that of the highest byte.
+    // Sign extension.
     let unused = 64 - 8 * u32::try_from(N).ok()?;
     Some(raw << unused >> unused)
 }
@@ -85,7 +85,7 @@ pub(super) fn listpack(from: &mut Source) -> Option<Vec<Bytes>> {
     }
 }
 
-/// Bytes that the length of an entry takes after it.
+/// The size of the backward length field that follows an entry of this size.
 fn back_length(entry: usize) -> usize {
     match entry {
         0..=127 => 1,
@@ -132,8 +132,8 @@ impl Listpack {
         self.close(start);
     }
 
-    /// Writes the length of the entry behind it, seven bits a byte, the high ones first; all but the first
-    /// byte have the top bit set.
+    /// Appends the entry's backward length: seven bits per byte, most significant first, with the
+    /// top bit set in all but the first byte.
     fn close(&mut self, start: usize) {
         let length = self.entries.len() - start;
         let bytes = back_length(length);
@@ -148,7 +148,7 @@ impl Listpack {
         self.entries.len()
     }
 
-    /// The whole, with some numbers in front.
+    /// Returns the finished listpack, with `numbers` inserted as its first entries.
     pub(super) fn finish_after(self, numbers: &[u64]) -> Vec<u8> {
         let mut front = Listpack::default();
         numbers.iter().for_each(|number| front.number(*number));
@@ -201,7 +201,7 @@ pub(super) fn ziplist(from: &mut Source) -> Option<Vec<Bytes>> {
     }
 }
 
-/// The members of a set of integers.
+/// The members of an intset.
 pub(super) fn intset(from: &mut Source) -> Option<Vec<Bytes>> {
     let width = u32::from_le_bytes(from.array()?);
     let count = u32::from_le_bytes(from.array()?);
@@ -219,7 +219,7 @@ pub(super) fn intset(from: &mut Source) -> Option<Vec<Bytes>> {
     Some(members)
 }
 
-/// Fields and values in turn, as Redis before 2.6 packed them.
+/// The alternating fields and values of a zipmap, the hash encoding before Redis 2.6.
 pub(super) fn zipmap(from: &mut Source) -> Option<Vec<Bytes>> {
     let _count = from.byte()?;
     let mut parts = Vec::new();
@@ -229,7 +229,7 @@ pub(super) fn zipmap(from: &mut Source) -> Option<Vec<Bytes>> {
             0xfe => usize::try_from(u32::from_le_bytes(from.array()?)).ok()?,
             short => usize::from(short),
         };
-        // A value has a count of free bytes in front, which lie behind it.
+        // A value is preceded by the count of unused bytes that follow it.
         let free = if parts.len() % 2 == 1 { usize::from(from.byte()?) } else { 0 };
         from.charge(0)?;
         parts.push(from.take(length)?);

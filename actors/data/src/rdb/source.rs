@@ -1,24 +1,24 @@
-//! A cursor over bytes in the RDB format, with a memory budget.
+//! An RDB input cursor with a memory budget.
 //!
-//! Compression and shared field names let a short payload stand for a huge value. The budget ends
-//! the decoding of such a payload before it takes the memory.
+//! Compression and shared field names let a short payload expand to a huge value. The budget stops
+//! decoding before that memory is allocated.
 
 use super::packs;
 use bytes::Bytes;
 
-/// Budget that one element of a collection costs. Expanded text costs one per byte.
+/// The cost of one collection element. Expanded text costs one per byte.
 const ELEMENT_COST: usize = 16;
-/// Budget per byte of the largest value. A stream of empty fields needs most: seven elements for
-/// five stored bytes, and their text.
+/// Budget per byte of the value size limit. The worst case is a stream of empty fields: five stored
+/// bytes become seven elements and their text.
 const BUDGET_PER_BYTE: usize = 32;
 /// Budget for the headers of a value, whatever its size.
 const BUDGET_BASE: usize = 64 * 1024;
 
-/// The bytes that are left to read. Each method returns none where they end too soon.
+/// The unread input. Each method returns `None` if the input is truncated.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     bytes: Bytes,
-    /// None once it was exceeded.
+    /// `None` once the budget is exceeded.
     budget: Option<usize>,
 }
 
@@ -91,7 +91,6 @@ impl Source {
         }
     }
 
-    /// Skips so many numbers.
     pub(super) fn skip_lengths(&mut self, count: usize) -> Option<()> {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
@@ -120,17 +119,16 @@ impl Source {
         self.text()
     }
 
-    /// So many elements.
     pub(super) fn texts(&mut self, count: u64) -> Option<Vec<Bytes>> {
         (0..count).map(|_| self.element()).collect()
     }
 
-    /// The next time, in milliseconds.
+    /// Reads a Unix time in milliseconds.
     pub(super) fn millis(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// The elements that `read` finds in the next string, on the same budget.
+    /// Decodes the next string with `read`, on the same budget.
     pub(super) fn unpack(
         &mut self,
         read: fn(&mut Source) -> Option<Vec<Bytes>>,

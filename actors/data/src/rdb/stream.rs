@@ -1,4 +1,5 @@
-//! Streams in Redis's format: entries in listpacks, each under the id of its first one, then the groups.
+//! The RDB encoding of streams: listpacks of entries, each keyed by its first id, followed by the
+//! consumer groups.
 
 use super::{
     Source,
@@ -12,14 +13,14 @@ use crate::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// An entry that was deleted and still takes its place.
+/// Entry flag: deleted, but still present in the listpack.
 const DELETED: i64 = 1;
-/// An entry with the fields of the first one.
+/// Entry flag: uses the field names of the listpack's master entry.
 const SAME_FIELDS: i64 = 2;
-/// Bytes of a listpack after which the next one is begun, as in Redis.
+/// The size after which a new listpack starts, as in Redis.
 const PACK_BYTES: usize = 4096;
 
-/// Reads a stream; `version`: 1 to 5.
+/// Reads a stream in encoding `version`, from 1 to 5.
 ///
 /// A pending entry without an owner (`XNACK`) goes to a consumer with an empty name, from which
 /// other consumers can claim it. The state of idempotent producers is dropped, because only
@@ -46,7 +47,7 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         let mut group = Group { last: id(from)?, ..Group::default() };
         group.read =
             if version >= 2 { Some(from.length()?) } else { stream.count_up_to(group.last) };
-        // All ones: it cannot be told.
+        // `u64::MAX` means unknown.
         group.read = group.read.filter(|read| *read != u64::MAX);
         for _ in 0..from.length()? {
             let (id, at, times) = (raw_id(from)?, from.millis()?, from.length()?);
@@ -96,7 +97,7 @@ fn id(from: &mut Source) -> Option<EntryId> {
     Some(EntryId { millis: from.length()?, number: from.length()? })
 }
 
-/// An id as 16 bytes, the high ones first.
+/// Reads an id as 16 big-endian bytes.
 fn raw_id(from: &mut Source) -> Option<EntryId> {
     let mut word = || from.take(8)?.first_chunk().copied().map(u64::from_be_bytes);
     Some(EntryId { millis: word()?, number: word()? })
@@ -143,9 +144,8 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
     parts.next().is_none().then_some(())
 }
 
-/// Appends a stream.
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
-    // No entry takes its fields from the first one, so the packs need not know each other.
+    // `SAME_FIELDS` is never used, so the master entry needs no field names.
     let mut packs: Vec<(EntryId, u64, Listpack)> = Vec::new();
     for (id, fields) in &stream.entries {
         if packs.last().is_none_or(|(_, _, pack)| pack.bytes() > PACK_BYTES)
@@ -160,7 +160,8 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         pack.number(id.number - first.number);
         pack.number(fields.len() as u64 / 2);
         fields.iter().for_each(|part| pack.text(part));
-        // Flags, the two parts of the id, the number of fields.
+        // The entry's element count: its fields and values, the flags, both id parts and the field
+        // count.
         pack.number(fields.len() as u64 + 4);
     }
     put_length(out, packs.len() as u64);

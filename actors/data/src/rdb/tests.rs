@@ -75,7 +75,7 @@ fn packed_forms_of_redis_are_read() {
         let list: List = elements.iter().map(|one| Bytes::from(one.to_string())).collect();
         KeyContent::List(Rc::new(list)).store(None)
     };
-    // Behind the value: version 11, and a checksum of 0, which is none.
+    // The footer: version 11 and a checksum of 0, which disables the check.
     let end = "0b000000000000000000";
     let quicklist = "1201020f0f0000000300816102 0101dffb02ff".replace(' ', "");
     assert_eq!(restored(&format!("{quicklist}{end}")), list(&["a", "1", "-5"]));

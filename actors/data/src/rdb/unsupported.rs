@@ -1,5 +1,5 @@
-//! Types of Redis and Valkey that this store lacks. They are read to their end, so that an import
-//! can name the key and continue with the next one.
+//! Unsupported types of Redis and Valkey. They are parsed to their end, so that an import can
+//! report the key and continue.
 
 use super::{Decoded, Dialect, Source, hash, packs};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ pub enum UnsupportedValue {
     Array,
     /// A value of the module type with this id.
     Module(u64),
-    /// A type number that is not known here. The end of such a value cannot be found.
+    /// An unknown type number. The end of such a value cannot be found.
     UnknownType(u8),
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for UnsupportedValue {
     }
 }
 
-/// Reads a value of a type above those of Redis 7.2. None where the bytes are no such value.
+/// Reads a value of a type newer than Redis 7.2. `None` if it is malformed.
 pub(super) fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
     let (mut fields, mut expires) = (Vec::new(), false);
     match (kind, dialect) {
