@@ -1,4 +1,4 @@
-//! Strings as rows of bits: SETBIT, BITCOUNT, BITFIELD and their kin.
+//! Bitmap commands: `SETBIT`, `BITCOUNT`, `BITOP`, `BITFIELD` and others.
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
 ];
 
-/// A bit's place that a string within the bound can have.
+/// Parses a bit offset within the value size limit.
 fn offset(run: &Execution, typed: &[u8]) -> Result<usize, Failure> {
     let offset = number::integer(typed).and_then(|offset| usize::try_from(offset).ok());
     offset.filter(|offset| offset / 8 < run.value_bytes_max()).ok_or(BAD_OFFSET)
@@ -89,7 +89,7 @@ fn getbit(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::flag(run.text(key)?.is_some_and(|value| bit(&value, at))))
 }
 
-/// Whether a range counts bits; bytes otherwise.
+/// Parses the unit of a range: true for `BIT`, false for `BYTE`.
 fn unit(typed: &Bytes) -> Result<bool, Failure> {
     if args::is(typed, "BIT") {
         Ok(true)
@@ -142,7 +142,7 @@ fn bitpos(run: &mut Execution, args: &[Bytes]) -> Done {
         }
         _ => return Err(SYNTAX.into()),
     };
-    // What is not there counts as zeros.
+    // A missing key counts as all zeros.
     let Some(value) = run.text(key)? else { return Ok(Frame::Int(if wanted { -1 } else { 0 })) };
     let units = if bits { value.len() * 8 } else { value.len() };
     let places = super::places(start, end.unwrap_or(-1), units);
@@ -152,7 +152,7 @@ fn bitpos(run: &mut Execution, args: &[Bytes]) -> Done {
     if let Some(at) = places.find(|at| bit(&value, *at) == wanted) {
         return Ok(Frame::length(at));
     }
-    // Without an end the string goes on with zeros.
+    // Without an explicit end, the string is padded with zeros.
     Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(after) })
 }
 
@@ -181,7 +181,7 @@ fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
         for (byte, other) in result.iter_mut().zip(value.iter()) {
             *byte = operation(*byte, *other);
         }
-        // A shorter value counts as padded with zeros, which only AND notices.
+        // A shorter value is padded with zeros, which affects only AND.
         if name == "AND" {
             result.truncate(value.len());
         }
@@ -193,7 +193,7 @@ fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(length))
 }
 
-/// What BITFIELD does with a sum that does not fit.
+/// The `OVERFLOW` option of `BITFIELD`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -205,7 +205,7 @@ enum Overflow {
 #[derive(Clone, Copy)]
 struct Field {
     signed: bool,
-    /// 1 to 64, 63 without sign.
+    /// 1 to 64 if signed, and 1 to 63 otherwise.
     bits: u32,
     at: usize,
 }
@@ -265,7 +265,7 @@ impl Field {
         i64::try_from(number).unwrap_or(0)
     }
 
-    /// What is stored of a number; none where it does not fit and must not be changed.
+    /// Applies the overflow rule. `None` if the operation must fail.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
         let (low, high) = self.range();
         if (low..=high).contains(&number) {

@@ -14,33 +14,33 @@ use crate::{
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes by which a reply may exceed the data that it is made of.
+/// Bytes by which a reply may exceed the data that it is built from.
 const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of an element of a reply beside its text: its type, its length and two line ends.
+/// Protocol overhead of one reply element: type, length and two CRLFs.
 const ELEMENT_OVERHEAD: usize = 16;
-/// Stored bytes that a command may read again because it repeats keys, beside one repetition of its
-/// largest key.
+/// Stored bytes that a command may reread through repeated keys, in addition to one repetition of
+/// its largest key.
 const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The bytes that a reply may still grow by.
+/// The remaining size allowance of a reply.
 pub(super) struct ReplyBudget {
     left: usize,
     most: usize,
 }
 
 impl ReplyBudget {
-    /// For a reply that may contain `once` bytes without repeating anything.
+    /// A budget for a reply that is built from `once` bytes of data.
     pub(super) fn new(once: usize) -> ReplyBudget {
         let most = REPLY_BYTES_MAX.saturating_add(once);
         ReplyBudget { left: most, most }
     }
 
-    /// For a reply that is made of these elements.
+    /// A budget for a reply that is built from these elements.
     pub(super) fn of(elements: &[Bytes]) -> ReplyBudget {
         ReplyBudget::new(elements.iter().map(|element| element.len() + ELEMENT_OVERHEAD).sum())
     }
 
-    /// Counts an element with a text of so many bytes.
+    /// Charges for one element of this length.
     pub(super) fn take(&mut self, bytes: usize) -> Result<(), Failure> {
         let (left, most) = (self.left.checked_sub(bytes + ELEMENT_OVERHEAD), self.most);
         self.left = left.ok_or_else(|| {
@@ -63,7 +63,7 @@ pub(super) fn check_reply(
     Ok(())
 }
 
-/// Bytes of a key's value as it is stored.
+/// The stored size of a key's value.
 pub(super) fn stored_bytes(run: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     let stored = run.get(key)?.map(|live| live.content.store(None));
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
@@ -92,7 +92,7 @@ pub(super) fn check_repeats<'a>(
     Ok(())
 }
 
-/// The keys in their order, each once.
+/// The keys in order, without duplicates.
 pub(super) fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     let mut seen = BTreeSet::new();
     keys.iter().filter(move |key| seen.insert(*key))

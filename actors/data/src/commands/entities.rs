@@ -1,4 +1,5 @@
-//! Messages for [entities](crate::entity), as commands on their keys. No client types these forms.
+//! Entity commands: message handling, timers, outbox delivery and job leases. Clients cannot send
+//! these commands directly.
 
 use super::wrong;
 use crate::{
@@ -16,31 +17,31 @@ use crate::{
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// The group of these commands.
+/// The command group of the entity commands.
 pub(crate) const GROUP: &str = "entity";
-/// Where the message's name is among the arguments.
+/// The index of the message name among the arguments.
 pub(crate) const MESSAGE: usize = 2;
-/// A message that may change the state: key, message, body.
+/// `KEY MESSAGE BODY [ID]`: a message that may change the state.
 pub(crate) const ASK: &str = "entity|ask";
-/// A message that only looks.
+/// `KEY MESSAGE BODY`: a read-only message.
 pub(crate) const LOOK: &str = "entity|look";
-/// A message as people type it; its body and its reply are JSON.
+/// `KEY MESSAGE BODY`: a message whose body and reply are JSON.
 pub(crate) const CALL: &str = "entity|call";
-/// The entity's timers that are due.
+/// `KEY`: see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// The entity's first letter: taken from it and handled by its receiver, both or neither.
+/// `KEY`: see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
-/// What is stored of the entity, for whoever watches it: key, and the version that he has seen.
+/// `KEY [SEEN]`: see [`state`].
 pub const STATE: &str = "entity|state";
-/// A job's next turn: key, the turn that the asker knows, and the one after it. Whoever puts it off may do the job until
-/// then.
+/// `KEY TURN NEXT`: see [`jobs::postpone`].
 pub(crate) const PUT_OFF: &str = "entity|putoff";
 
-/// Letters and timers that one entity may have waiting. Who makes more of them does so in a circle.
+/// The limit of outgoing messages plus timers per entity. It stops message loops.
 const WAITING_MAX: usize = 10_000;
-/// For so long an entity remembers a message that had an id, milliseconds.
+/// How long an entity remembers an idempotency key, in milliseconds.
 const SETTLED_FOR: WallMillis = 3_600_000;
-/// Messages with ids that an entity remembers. Further ones are refused until it has forgotten some.
+/// The limit of idempotency keys per entity. Messages with new keys are refused until old ones
+/// expire.
 const SETTLED_MAX: usize = 4_096;
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
@@ -83,7 +84,7 @@ fn ask(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::bulk(&reply))
 }
 
-/// Has an entity handle a message, and returns the reply.
+/// Runs an entity's handler and returns the reply.
 fn handle(
     run: &mut Execution,
     key: &Bytes,
@@ -100,7 +101,7 @@ fn handle(
     let waiter = match run.context().entities.waiter() {
         Waiter::Nobody => Waiter::Nobody,
         _ if run.is_alone() => Waiter::Asker,
-        // A transaction can wait elsewhere, and its thread need not.
+        // A transaction can move to a dedicated thread, so it never blocks a shared one.
         _ if run.database().is_ok() => return Err(Stop::Alone),
         waiter => waiter,
     };
@@ -124,7 +125,7 @@ fn handle(
         (entity.version, entity.state) = (kind.version, state.into());
         for mut letter in letters {
             if jobs::is_job(&letter.to) {
-                // No other letter of this entity ever gets this name.
+                // The time, key version and outbox position make the job id unique.
                 let name = format!("{type_name}/{name}-{now}-{version}-{}", entity.letters.len());
                 letter.to = [&letter.to[..], name.as_bytes()].concat().into();
             }
@@ -135,7 +136,8 @@ fn handle(
     Ok(reply)
 }
 
-/// The end of a message that nobody waits for: why it was refused, if it was. Such a message is gone.
+/// Extracts the error of a timer or outgoing message, which has no caller. A refused message is
+/// dropped.
 fn settled(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     match handled {
         Ok(_) => Ok(None),
@@ -144,7 +146,7 @@ fn settled(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     }
 }
 
-/// The reply to the node that had messages handled: why the last of them was refused, or their number.
+/// The reply after timers or deliveries: the last error, or else the number of messages.
 fn told(refused: Option<Failure>, handled: usize) -> Frame {
     refused.map_or_else(|| Frame::count(handled as u64), Frame::text)
 }
@@ -209,7 +211,7 @@ fn put_off(run: &mut Execution, args: &[Bytes]) -> Done {
         return Ok(Frame::Nil);
     }
     run.write::<StoredEntity, _>(key, |job| {
-        // A job's version is the number of its tries.
+        // A job's version counts its attempts. Renewing a lease is not an attempt.
         job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != turn));
         job.timers.iter_mut().for_each(|timer| timer.at = next);
         Frame::Bulk(SeenState::of(0, job).pack())

@@ -1,8 +1,11 @@
-//! One execution of commands: the keys as they were found, and what the commands make of them.
+//! Command execution: an in-memory working set of keys that commands read and change.
 //!
-//! A run is given the contents of the keys it may use. Commands read and change them here; nothing is stored.
-//! A command that needs a key which the run does not have stops with [`Stop::Look`]: whoever executes the run
-//! looks that key up and starts again. Afterwards [`Execution::changes`] gives what the keys are to hold.
+//! The caller loads the keys. A command that needs another key stops with [`Stop::Fetch`], and the
+//! caller fetches that key and starts over. Nothing is stored here: [`Execution::changes`] returns
+//! the writes at the end.
+//!
+//! An execution runs either *inline*, on a thread that also serves other requests, or *offloaded*
+//! to a dedicated thread, where scripts get a larger budget.
 
 use crate::{
     acl::ScriptUser,
@@ -19,20 +22,20 @@ use crate::{
 use bytes::Bytes;
 use std::{borrow::Cow, collections::BTreeMap, rc::Rc};
 
-/// What a command comes to.
 pub type Done = Result<Frame, Stop>;
 
-/// Why a command ends without a reply of its own.
+/// Why a command ended without a reply.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Stop {
-    /// The client is told so. What the command did before stands.
+    /// An error for the client. Earlier writes remain.
     Error(Failure),
-    /// These keys have to be looked up first, one at least. Where the run knows its database they are the stored ones.
+    /// The caller must load these keys and start over. They are storage keys if the execution has a
+    /// database.
     Look(Vec<Key>),
-    /// This node does not know the type of an entity, or the message for it.
+    /// This node does not know the entity type or message.
     Unsupported,
-    /// The command has to be executed by itself: a script takes more steps than the run has left, a handler more time, the
-    /// command publishes, or it needs to know databases.
+    /// The client's node must execute the command as a standalone transaction: a script or handler
+    /// exceeds its budget, or the command publishes or needs to know its database.
     Alone,
 }
 
@@ -54,59 +57,54 @@ impl From<String> for Stop {
     }
 }
 
-/// A command for one type met a key of another.
+/// The error for a command on a key of another data type.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-/// A message that is published once its run has taken effect.
+/// A pub/sub message that is sent after the execution commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// Whether the channel is a shard channel.
     pub is_sharded: bool,
-    /// The channel's name.
     pub channel: Bytes,
-    /// The message.
     pub message: Bytes,
 }
 
-/// The keys of one execution.
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
-    /// Whose keys the names in commands are; none where every name stands for itself: a coordinator has one key,
-    /// under the name that the client used.
+    /// The selected database. `None` at a coordinator, which loads its single key under the
+    /// client's name.
     database: Option<Database>,
     context: Context,
-    /// State of the generator behind SPOP and its kin.
+    /// RNG state for commands such as `SPOP`.
     dice: u64,
-    /// Steps that scripts may still take.
+    /// The remaining step budget of scripts.
     steps: u64,
-    /// Whether the run has a thread of its own.
+    /// Whether the execution has a dedicated thread.
     alone: bool,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
-    /// Estimated memory of all keys, bytes.
     key_memory: usize,
     /// The listings for `KEYS` and `SCAN` in scripts.
     pub(crate) listings: Vec<Rc<KeyListing>>,
-    /// Why none of the run may take effect.
+    /// The error that discards all effects of the execution.
     aborted: Option<Failure>,
-    /// Channels and messages; none where nobody would send them.
+    /// `None` if the caller cannot publish.
     published: Option<Vec<Publication>>,
-    /// Who calls commands from scripts; none: somebody who may do everything.
+    /// The ACL user of scripts. `None` allows everything.
     user: Option<Rc<ScriptUser>>,
 }
 
-/// Steps of a script that is executed between other requests: some ten milliseconds.
+/// The step budget of an inline execution: about 10 ms.
 pub const STEPS_BETWEEN: u64 = 2_000_000;
-/// Steps of a script on a thread of its own: about a second.
+/// The step budget of an offloaded execution: about a second.
 pub const STEPS_ALONE: u64 = 200_000_000;
-/// Keys that a run asks for at once, and the bytes of their names.
+/// The limits of one [`Stop::Fetch`]: the number of keys, and their total length.
 const LOOKS_MAX: (usize, usize) = (1_024, 256 * 1024);
-/// Bytes that the scripts of a run may write, publish and return together.
+/// Bytes that the scripts of one execution may write, publish and return in total.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Memory that the keys of a script may take, bytes.
+/// The memory limit for the keys of a script, in bytes.
 pub(crate) const KEY_MEMORY_MAX: usize = 128 * 1024 * 1024;
-/// Estimated memory of one element of an unpacked collection, without its text, bytes.
+/// Estimated memory overhead of one element of a decoded collection, in bytes.
 const ELEMENT_BYTES: usize = 48;
 
 #[derive(Debug)]
@@ -115,16 +113,17 @@ struct KeySlot {
     before: Option<Datum>,
     now: Option<LiveKey>,
     written: bool,
-    /// A command has stored a whole value. `WATCH` must see that write even if nothing differs.
+    /// Whether a command stored a whole value. `WATCH` must see that write even if the value is
+    /// equal.
     replaced: bool,
-    /// Whether a command has asked for the key.
+    /// Whether a command has accessed the key.
     used: bool,
     /// The share of `now` in [`Execution::key_memory`].
     memory: usize,
 }
 
 impl KeySlot {
-    /// Estimates the memory of the content again. Returns the change, bytes.
+    /// Updates the memory estimate. Returns the change in bytes.
     fn reweigh(&mut self) -> isize {
         let memory = self.now.as_ref().map_or(0, |live| match &live.content {
             KeyContent::Text(value) | KeyContent::Packed(_, value) => value.len(),
@@ -139,17 +138,15 @@ impl KeySlot {
     }
 }
 
-/// What a key holds that is there.
+/// The value and expiry of an existing key.
 #[derive(Clone, Debug)]
 pub struct LiveKey {
-    /// The content.
     pub content: KeyContent,
-    /// When it ends.
     pub expires_at: Option<WallMillis>,
 }
 
 impl LiveKey {
-    /// What a key with this datum holds; none where it was deleted.
+    /// `None` for a tombstone.
     #[must_use]
     pub fn of(datum: &Datum) -> Option<LiveKey> {
         let (content, expires_at) = match datum {
@@ -158,7 +155,7 @@ impl LiveKey {
                 (KeyContent::Packed(*kind, value.clone()), *expires_at)
             }
             Datum::Tombstone { .. } => return None,
-            // A `Held` holds no other one.
+            // `Locked` is never nested.
             Datum::Held(held) => return LiveKey::of(&held.datum),
         };
         Some(LiveKey { content, expires_at })
@@ -166,7 +163,7 @@ impl LiveKey {
 }
 
 impl Execution {
-    /// Without keys. Equal seeds give equal chance.
+    /// An inline execution without keys. Equal seeds give equal random choices.
     #[must_use]
     pub fn new(context: Context, seed: u64) -> Execution {
         Execution {
@@ -185,40 +182,31 @@ impl Execution {
         }
     }
 
-    /// For whoever sends what the run publishes, once the run has taken effect.
+    /// Allows `PUBLISH`. The caller must send the messages after the commit.
     #[must_use]
     pub fn publishing(self) -> Execution {
         Execution { published: Some(Vec::new()), ..self }
     }
 
-    /// With stored keys, and commands that name keys of this database.
+    /// Selects a database. Keys must then be loaded under their storage keys.
     #[must_use]
     pub fn in_database(self, database: Database) -> Execution {
         Execution { database: Some(database), ..self }
     }
 
-    /// The database whose keys commands name.
-    ///
-    /// # Errors
-    /// Where the run does not know it.
+    /// The selected database, or [`Stop::Standalone`] if the execution has none.
     pub fn database(&self) -> Result<Database, Stop> {
         self.database.ok_or(Stop::Alone)
     }
 
-    /// Lets the commands that follow name keys of another database. Returns the one before.
-    ///
-    /// # Errors
-    /// Where the run does not know its database.
+    /// Selects another database and returns the previous one.
     pub fn select(&mut self, database: Database) -> Result<Database, Stop> {
         let before = self.database()?;
         self.database = Some(database);
         Ok(before)
     }
 
-    /// Does some work on keys of another database.
-    ///
-    /// # Errors
-    /// Where the run does not know its database, and those of the work.
+    /// Runs `work` with another database selected.
     pub fn within<T>(
         &mut self,
         database: Database,
@@ -230,50 +218,44 @@ impl Execution {
         result
     }
 
-    /// Lets scripts call only what this user may do, or everything again. Returns who it was before.
+    /// Sets the ACL user of scripts and returns the previous one.
     pub(crate) fn act_for(&mut self, user: Option<Rc<ScriptUser>>) -> Option<Rc<ScriptUser>> {
         std::mem::replace(&mut self.user, user)
     }
 
-    /// Who calls commands from scripts; none: somebody who may do everything.
     pub(crate) fn user(&self) -> Option<&Rc<ScriptUser>> {
         self.user.as_ref()
     }
 
-    /// Channels and messages that were published.
+    /// Takes the messages published so far.
     pub fn published(&mut self) -> Vec<Publication> {
         self.published.replace(Vec::new()).unwrap_or_default()
     }
 
-    /// Publishes a message once the run has taken effect.
-    ///
-    /// # Errors
-    /// Where nobody would send it.
+    /// Queues a message. Fails with [`Stop::Standalone`] if the caller cannot publish.
     pub fn publish(&mut self, publication: Publication) -> Result<(), Stop> {
         let published = self.published.as_mut().ok_or(Stop::Alone)?;
         published.push(publication);
         Ok(())
     }
 
-    /// With so many steps for scripts.
+    /// Sets the step budget. A budget above [`STEPS_INLINE`] marks the execution as offloaded.
     #[must_use]
     pub fn with_steps(self, steps: u64) -> Execution {
         Execution { steps, alone: steps > STEPS_BETWEEN, ..self }
     }
 
-    /// Steps that scripts may still take.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// Whether the run has a thread of its own, so that it holds nobody up.
+    /// Whether the execution has a dedicated thread, and so blocks no other request.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.alone
     }
 
-    /// Takes steps away.
     pub fn spend(&mut self, steps: u64) {
         self.steps = self.steps.saturating_sub(steps);
     }
@@ -289,17 +271,16 @@ impl Execution {
         self.key_memory
     }
 
-    /// How many keys the run has.
     pub(crate) fn key_count(&self) -> usize {
         self.keys.len()
     }
 
-    /// How many of its keys no command has asked for.
+    /// The number of loaded keys that no command has accessed.
     pub(crate) fn unused_key_count(&self) -> usize {
         self.keys.values().filter(|slot| !slot.used).count()
     }
 
-    /// The stored keys that commands have written, and whether each exists now.
+    /// The storage keys that were written, and whether each exists now.
     pub(crate) fn written_keys(&self) -> impl Iterator<Item = (&Key, bool)> {
         let written = self.keys.iter().filter(|(_, slot)| slot.written);
         written.map(|(key, slot)| (key, slot.now.is_some()))
@@ -311,12 +292,12 @@ impl Execution {
         Stop::Error(self.aborted.get_or_insert(why).clone())
     }
 
-    /// Fails once the run is aborted.
+    /// Fails if the execution was aborted.
     pub(crate) fn check_aborted(&self) -> Result<(), Stop> {
         self.aborted.clone().map_or(Ok(()), |why| Err(why.into()))
     }
 
-    /// Adds a key as it was found, in this version.
+    /// Loads a key with its stored contents and version.
     pub fn found(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let now = live.and_then(LiveKey::of);
@@ -335,39 +316,32 @@ impl Execution {
         );
     }
 
-    /// The time of the run.
     #[must_use]
     pub fn wall(&self) -> WallMillis {
         self.context.wall
     }
 
-    /// Its time and bounds.
     #[must_use]
     pub fn context(&self) -> Context {
         self.context
     }
 
-    /// The largest value, bytes.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
         self.context.value_bytes_max
     }
 
-    /// A number by chance.
     pub fn roll(&mut self) -> u64 {
         splitmix::next(&mut self.dice)
     }
 
-    /// A place by chance among so many; 0 where there are none.
+    /// A random index below `length`, or 0 if `length` is 0.
     pub fn roll_below(&mut self, places: usize) -> usize {
         let places = places.max(1) as u128;
         usize::try_from((u128::from(self.roll()) * places) >> 64).unwrap_or(0)
     }
 
-    /// Executes one command of the table, its name first.
-    ///
-    /// # Errors
-    /// The command's, and those for a command that is none or has too few or too many arguments.
+    /// Looks up a command in the table, checks its arity and executes it.
     pub fn execute(&mut self, args: &[Bytes]) -> Done {
         let name = args.first().map_or(&b""[..], |name| name);
         let spec = table::find(name)
@@ -378,7 +352,7 @@ impl Execution {
         match spec.run {
             How::Function(run) => {
                 let reply = run(self, args)?;
-                // A transaction goes on after an error of one command, but not after an abort.
+                // A transaction continues after a command's error, but not after an abort.
                 self.check_aborted().map(|()| reply)
             }
             How::Alone(parse, shape) => {
@@ -401,10 +375,8 @@ impl Execution {
         Ok(slot)
     }
 
-    /// Has these keys looked up together. A command that came to them one by one would be started again for each.
-    ///
-    /// # Errors
-    /// Where some have to be looked up.
+    /// Stops with [`Stop::Fetch`] if any of these keys is not loaded. Requesting them together
+    /// avoids one restart per key.
     pub fn need(&self, names: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Stop> {
         let (keys_max, bytes_max) = LOOKS_MAX;
         let (mut missing, mut bytes) = (Vec::new(), 0);
@@ -422,18 +394,14 @@ impl Execution {
         if missing.is_empty() { Ok(()) } else { Err(Stop::Look(missing)) }
     }
 
-    /// What a key holds; none where it is not there.
-    ///
-    /// # Errors
-    /// Where the key has to be looked up.
+    /// The key's value, or `None` if it does not exist. Like all accessors, stops with
+    /// [`Stop::Fetch`] if the key is not loaded.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<&mut LiveKey>, Stop> {
         Ok(self.slot(key)?.now.as_mut())
     }
 
-    /// The version in which a key was found. One that had expired has a version more: whoever finds it deletes it.
-    ///
-    /// # Errors
-    /// Where the key has to be looked up.
+    /// The version at which a key was loaded, plus one if it has expired, because reading an
+    /// expired key writes a tombstone.
     pub fn version(&mut self, key: &[u8]) -> Result<u64, Stop> {
         let wall = self.context.wall;
         let slot = self.slot(key)?;
@@ -441,18 +409,11 @@ impl Execution {
         Ok(slot.version + u64::from(expired))
     }
 
-    /// Whether a key is there.
-    ///
-    /// # Errors
-    /// Where the key has to be looked up.
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Stop> {
         Ok(self.get(key)?.is_some())
     }
 
-    /// Gives a key a content, or removes it. Returns what it held.
-    ///
-    /// # Errors
-    /// Where the key has to be looked up.
+    /// Replaces or deletes a key. Returns the old value.
     pub fn put(&mut self, key: &[u8], next: Option<LiveKey>) -> Result<Option<LiveKey>, Stop> {
         let slot = self.slot(key)?;
         slot.written = true;
@@ -464,10 +425,7 @@ impl Execution {
         Ok(before)
     }
 
-    /// The string of a key; none where the key is not there.
-    ///
-    /// # Errors
-    /// Where the key holds another type.
+    /// The key's string. Fails if the key holds another type.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Value>, Stop> {
         match self.get(key)? {
             None => Ok(None),
@@ -476,10 +434,7 @@ impl Execution {
         }
     }
 
-    /// Gives a key a string; an expiry stays.
-    ///
-    /// # Errors
-    /// Where the string is too long.
+    /// Sets a string and keeps the expiry. Fails if the string is too long.
     pub fn set_text(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), Stop> {
         if value.len() > self.context.value_bytes_max {
             return Err(operation::TOO_LONG.into());
@@ -494,10 +449,7 @@ impl Execution {
         Ok(())
     }
 
-    /// The collection of a key, to be read; none where the key is not there.
-    ///
-    /// # Errors
-    /// Where the key holds another type.
+    /// The key's collection. Fails if the key holds another type.
     pub fn read<T: Collection>(&mut self, key: &[u8]) -> Result<Option<Rc<T>>, Stop> {
         let slot = self.slot(key)?;
         let Some(live) = &mut slot.now else { return Ok(None) };
@@ -507,18 +459,13 @@ impl Execution {
         Ok(Some(collection))
     }
 
-    /// As [`Execution::read`]; an empty one where the key is not there.
-    ///
-    /// # Errors
-    /// Where the key holds another type.
+    /// Like [`Execution::read`], but a missing key reads as an empty collection.
     pub fn read_any<T: Collection>(&mut self, key: &[u8]) -> Result<Rc<T>, Stop> {
         Ok(self.read(key)?.unwrap_or_default())
     }
 
-    /// Changes the collection of a key, which is made where it is not there and removed once it is empty.
-    ///
-    /// # Errors
-    /// Where the key holds another type.
+    /// Changes a collection. A missing key is created, and an emptied collection is deleted. Fails
+    /// if the key holds another type.
     pub fn write<T: Collection, R>(
         &mut self,
         key: &[u8],
@@ -542,10 +489,8 @@ impl Execution {
         Ok(result)
     }
 
-    /// Applies a command that has a form of its own. A collection's bytes are no concern of any of these.
-    ///
-    /// # Errors
-    /// Where the key has to be looked up.
+    /// Applies a string or expiry operation. These never read a collection's elements, so an empty
+    /// placeholder stands in for them.
     pub fn apply(&mut self, key: &[u8], command: &Command) -> Done {
         let context = self.context;
         let slot = self.slot(key)?;
@@ -579,11 +524,10 @@ impl Execution {
         }
     }
 
-    /// What the keys are to hold that the run changed. A key that had expired is deleted, even if the run
-    /// only read it: so no other clock can find its value alive again.
+    /// The writes of the execution. An expired key gets a tombstone even if it was only read, so
+    /// that a node with a slower clock cannot see its value again.
     ///
-    /// # Errors
-    /// Where the run was aborted or a new content is too large. Nothing of the run may take place then.
+    /// Fails if the execution was aborted or a value is too large. Nothing may be applied then.
     pub fn changes(&self) -> Result<Vec<(Key, Datum)>, Stop> {
         let most = self.context.value_bytes_max;
         self.check_aborted()?;

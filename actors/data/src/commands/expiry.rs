@@ -1,7 +1,7 @@
-//! Expiry: EXPIRE and its kin, TTL and its kin, PERSIST.
+//! Expiry commands: `EXPIRE`, `TTL`, `PERSIST` and their variants.
 //!
-//! A relative time becomes a stamp when the command arrives, so that a retry at another coordinator
-//! means the same moment.
+//! A relative time becomes a timestamp when the command arrives, so a retry at another coordinator
+//! means the same instant.
 
 use super::strings::alone;
 use crate::{
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     ),
 ];
 
-/// How a client gives a time.
+/// The unit of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Span {
     /// Seconds from now.
@@ -70,7 +70,7 @@ pub(super) enum Span {
 }
 
 impl Span {
-    /// The option of SET and GETEX of this name.
+    /// Parses an expiry option of `SET` or `GETEX`.
     pub(super) fn option(word: &Bytes) -> Option<Span> {
         let spans = [
             ("EX", Span::Seconds),
@@ -81,7 +81,7 @@ impl Span {
         spans.into_iter().find(|(name, _)| args::is(word, name)).map(|(_, span)| span)
     }
 
-    /// The Unix milliseconds meant, which may be negative; none where they do not fit.
+    /// Converts to Unix milliseconds, which may be negative. `None` on overflow.
     fn stamp(self, number: i64, now: WallMillis) -> Option<i64> {
         let millis = match self {
             Span::Seconds | Span::AtSeconds => number.checked_mul(1_000)?,
@@ -94,7 +94,7 @@ impl Span {
     }
 }
 
-/// The expiry of a SET or GETEX: the time must be above zero.
+/// Parses the expiry of `SET` or `GETEX`, which must be positive.
 pub(super) fn fresh(
     command: &str,
     span: Span,
@@ -115,12 +115,12 @@ fn expire(args: &[Bytes], context: Context, span: Span) -> Result<Command, Failu
     let number = args::need_integer(typed)?;
     let stamp = span.stamp(number, context.wall);
     let stamp = stamp.ok_or_else(|| args::invalid_expire(&args::text(name).to_lowercase()))?;
-    // Before 1970 is as passed as 1970.
+    // Any time before 1970 is simply in the past.
     let at = WallMillis::try_from(stamp).unwrap_or(0);
     Ok(Command::ExpireAt { at, only })
 }
 
-/// NX excludes all others, GT and LT each other.
+/// NX excludes all other options, and GT excludes LT.
 fn condition(options: &[Bytes]) -> Result<ExpireIf, Failure> {
     let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
     for option in options {

@@ -1,6 +1,7 @@
-//! Places on the earth: members of a sorted set whose scores are [`super::geohash`] numbers.
+//! Geospatial commands. A location is a sorted set member whose score is a
+//! [geohash](super::geohash).
 //!
-//! A search looks at every member. With the bound on values that takes some milliseconds at most.
+//! A search scans all members. The value size limit keeps that within a few milliseconds.
 
 use super::{
     SLOW_READ, SLOW_WRITE,
@@ -87,14 +88,14 @@ fn place_of(longitude: &[u8], latitude: &[u8]) -> Result<EarthPlace, Stop> {
     Err(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
 }
 
-/// Metres of a unit.
+/// Parses a unit and returns its length in meters.
 fn unit(typed: &Bytes) -> Result<f64, Stop> {
     let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
     let found = units.into_iter().find(|(name, _)| args::is(typed, name));
     Ok(found.ok_or("ERR unsupported unit provided. please use M, KM, FT, MI")?.1)
 }
 
-/// The place that a score names: scores of places are whole numbers of 52 bits.
+/// Decodes a score, which is a 52-bit geohash.
 fn at(score: f64) -> EarthPlace {
     EarthPlace::of(score as u64)
 }
@@ -173,7 +174,6 @@ enum Area {
     Box(f64, f64),
 }
 
-/// A search as it was typed.
 struct GeoSearch<'a> {
     key: &'a Bytes,
     centre: EarthPlace,
@@ -184,7 +184,7 @@ struct GeoSearch<'a> {
 
 #[derive(Default)]
 struct GeoOptions<'a> {
-    /// The farthest first.
+    /// `None` if no order was requested.
     descending: Option<bool>,
     count: Option<usize>,
     any: bool,
@@ -196,7 +196,7 @@ struct GeoOptions<'a> {
 }
 
 impl<'a> GeoOptions<'a> {
-    /// Takes one option; returns what follows it, or none where it is no option of these.
+    /// Parses one option and returns the remaining arguments. `None` if the option is unknown.
     fn take(&mut self, typed: &'a [Bytes]) -> Result<Option<&'a [Bytes]>, Stop> {
         let [option, after @ ..] = typed else { return Ok(None) };
         if args::is(option, "ASC") {
@@ -318,11 +318,10 @@ fn search(run: &mut Execution, args: &[Bytes], store: bool) -> Done {
     find(run, &search, is_there)
 }
 
-/// GEORADIUS and GEORADIUSBYMEMBER.
-/// The key that GEORADIUS or GEORADIUSBYMEMBER writes.
+/// Adds the `STORE` or `STOREDIST` key of `GEORADIUS` or `GEORADIUSBYMEMBER`.
 pub(crate) fn stored(args: &[Bytes]) -> Option<Bytes> {
     let is_store = |word: &Bytes| args::is(word, "STORE") || args::is(word, "STOREDIST");
-    // Behind the key, the centre, the radius and its unit.
+    // The options follow the key, the center, the radius and its unit.
     let places = if args.first().is_some_and(|name| args::is(name, "GEORADIUS")) { 6 } else { 5 };
     let (mut rest, mut stored) = (args.get(places..).unwrap_or_default(), None);
     while let [word, after @ ..] = rest {
@@ -371,7 +370,7 @@ fn radius(run: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool)
     )
 }
 
-/// What was found: metres from the centre, score, member.
+/// A search result: the distance from the center in meters, the score and the member.
 type Found = (f64, f64, Bytes);
 
 fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
@@ -394,7 +393,7 @@ fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
     let taken = if options.any { most } else { usize::MAX };
     let all = if is_there { set.all() } else { &[] };
     let mut found: Vec<Found> = all.iter().filter_map(within).take(taken).collect();
-    // The nearest are meant by a count that does not say otherwise.
+    // COUNT without ANY implies ascending order.
     let order = options.descending.or((options.count.is_some() && !options.any).then_some(false));
     if let Some(descending) = order {
         found.sort_by(|a, b| if descending { b.0.total_cmp(&a.0) } else { a.0.total_cmp(&b.0) });

@@ -1,10 +1,11 @@
-//! Places on the earth as numbers of 52 bits, and how far apart two are.
+//! Geohashes: 52-bit encodings of coordinates, and distances between them.
 //!
-//! Source: `geohash.c` and `geohash_helper.c` of Redis 7.2. The earth is taken for a sphere, as there.
+//! Source: `geohash.c` and `geohash_helper.c` of Redis 7.2. As in Redis, the earth is modeled as a
+//! sphere.
 
 /// Bits for each of longitude and latitude.
 const STEPS: u32 = 26;
-/// The latitudes that Mercator's projection covers.
+/// The latitude limit of the Web Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
@@ -26,25 +27,24 @@ fn even_bits(bits: u64) -> u32 {
     (0..32).fold(0, |even, at| even | u32::try_from(bits >> (2 * at) & 1).unwrap_or(0) << at)
 }
 
-/// A share of a range in [`STEPS`] bits.
+/// Quantizes a value in `-limit..=limit` to [`STEPS`] bits.
 fn bits(value: f64, most: f64) -> u32 {
     let share = (value + most) / (2.0 * most);
-    // Within 0 and 2^26, as the value is within the range.
+    // Between 0 and 2^26, because the value is in range.
     (share * f64::from(1_u32 << STEPS)) as u32
 }
 
 impl EarthPlace {
-    /// Whether it is one that can be stored.
     pub(super) fn is_valid(self) -> bool {
         self.longitude.abs() <= 180.0 && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// As a score.
+    /// The geohash that is stored as the score.
     pub(super) fn hash(self) -> u64 {
         interleave(bits(self.latitude, LATITUDE_MAX), bits(self.longitude, 180.0))
     }
 
-    /// The middle of the field that a score names.
+    /// The center of a geohash cell.
     pub(super) fn of(hash: u64) -> EarthPlace {
         let middle = |bits: u32, most: f64| {
             let edge = |step: f64| -most + step / f64::from(1_u32 << STEPS) * 2.0 * most;
@@ -56,12 +56,12 @@ impl EarthPlace {
         }
     }
 
-    /// The text that other programs know as a geohash.
+    /// The standard base-32 geohash string.
     pub(super) fn text(self) -> String {
         const LETTERS: &[u8] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let hash = interleave(bits(self.latitude, 90.0), bits(self.longitude, 180.0));
         let letter = |at: u32| {
-            // 52 bits are ten letters and a bit of the eleventh, which is always the same.
+            // 52 bits fill ten characters. As in Redis, the eleventh is always `0`.
             let index = if at == 10 { 0 } else { hash >> (52 - 5 * (at + 1)) & 0x1f };
             LETTERS
                 .get(usize::try_from(index).unwrap_or(0))
@@ -70,7 +70,7 @@ impl EarthPlace {
         (0..11).map(letter).collect()
     }
 
-    /// Metres to another place.
+    /// The haversine distance in meters.
     pub(super) fn distance(self, other: EarthPlace) -> f64 {
         let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
         let u = ((to - from) / 2.0).sin();
@@ -81,7 +81,7 @@ impl EarthPlace {
         2.0 * EARTH_RADIUS * (u * u + from.cos() * to.cos() * v * v).sqrt().asin()
     }
 
-    /// Metres to another latitude.
+    /// The distance along a meridian in meters.
     pub(super) fn north_distance(self, other: EarthPlace) -> f64 {
         EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs()
     }

@@ -1,4 +1,4 @@
-//! Hashes: HSET, HGET and all other commands on fields.
+//! Hash commands.
 
 use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{

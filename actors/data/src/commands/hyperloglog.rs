@@ -1,10 +1,10 @@
-//! HyperLogLog: how many different elements were added, in 12 KiB at most and with an error of 0.81 %.
+//! HyperLogLog: estimates the number of distinct elements in at most 12 KiB, with a standard error
+//! of 0.81 %.
 //!
-//! A counter is a string in Redis's own form, so that one can be moved from a Redis and back. A counter with
-//! few elements is stored in a shorter form.
+//! A sketch is a string in Redis's dense or sparse format, so it can be copied to and from Redis.
 //!
-//! Source: `hyperloglog.c` of Redis 7.2; Ertl, "New cardinality estimation algorithms for HyperLogLog
-//! sketches" (arXiv:1702.01284).
+//! Source: `hyperloglog.c` of Redis 7.2; Ertl, "New cardinality estimation algorithms for
+//! HyperLogLog sketches" (arXiv:1702.01284).
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
@@ -34,13 +34,13 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
 ];
 
 const REGISTERS: usize = 1 << 14;
-/// Bits of a hash behind those that choose the register.
+/// The hash bits that remain after the register index.
 const RANK_BITS: u32 = 50;
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = REGISTERS * 6 / 8;
-/// The longest short form, as Redis has it by default.
+/// The size limit of the sparse format: Redis's default.
 const SPARSE_BYTES_MAX: usize = 3000;
-/// The largest register that the short form can hold.
+/// The largest register value in the sparse format.
 const SPARSE_MAX: u8 = 32;
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
@@ -52,7 +52,7 @@ impl Sketch {
         Sketch(vec![0; REGISTERS])
     }
 
-    /// The counter of a key; none where the key is not there.
+    /// Reads a key's sketch. `None` if the key does not exist.
     fn of(run: &mut Execution, key: &[u8]) -> Result<Option<Sketch>, Stop> {
         let Some(value) = run.text(key)? else { return Ok(None) };
         let is_one = value.starts_with(b"HYLL")
@@ -114,7 +114,7 @@ impl Sketch {
         estimate as i64
     }
 
-    /// As it is stored.
+    /// Encodes the sketch, in the sparse format if possible.
     fn store(&self) -> Vec<u8> {
         let (form, body) = match self.shorten() {
             Some(short) => (SPARSE, short),
@@ -122,7 +122,7 @@ impl Sketch {
         };
         let mut value = Vec::with_capacity(HEADER_BYTES + body.len());
         value.extend(b"HYLL");
-        // Three bytes of nothing, and a count that says it has to be made anew.
+        // Three unused bytes, and a cached cardinality that is marked invalid.
         value.extend([form, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80]);
         value.extend(body);
         value
@@ -143,7 +143,7 @@ impl Sketch {
         body
     }
 
-    /// The short form: runs of zeros and of equal small registers. None where it is too long.
+    /// The run-length encoded sparse format. `None` if the sketch does not fit into it.
     fn shorten(&self) -> Option<Vec<u8>> {
         let mut body = Vec::new();
         for run in self.0.chunk_by(|a, b| a == b) {

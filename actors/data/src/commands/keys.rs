@@ -1,4 +1,4 @@
-//! Keys whatever they hold: deleted, renamed, copied, described.
+//! Generic key commands: `DEL`, `RENAME`, `COPY`, `OBJECT`, `DUMP`, `RESTORE` and others.
 
 use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
 use crate::{
@@ -17,7 +17,6 @@ use crate::{
 use bytes::Bytes;
 
 const GROUP: &str = "generic";
-/// The error for a key that would be copied or moved to its own place.
 const SAME: &str = "ERR source and destination objects are the same";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
@@ -163,15 +162,15 @@ fn move_key(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Int(1))
 }
 
-/// The name that Redis has for the way in which it would keep this.
+/// The encoding that Redis would use for this value.
 fn encoding(live: &mut LiveKey) -> Option<&'static str> {
-    /// Elements and bytes an element up to which Redis keeps a collection in one piece.
+    /// Redis's listpack limits: the number of elements, and bytes per element.
     const SMALL: (usize, usize) = (128, 64);
-    /// Members up to which a set of integers is kept as such.
+    /// Redis's size limit of an intset.
     const INTEGERS_MAX: usize = 512;
-    /// Bytes of a string that lies beside its header.
+    /// Redis's length limit of an `embstr`.
     const EMBEDDED_MAX: usize = 44;
-    /// Bytes of a list in one piece.
+    /// Redis's byte limit of a list in a single listpack.
     const PIECE_BYTES: usize = 8 * 1024;
     let fits = |count: usize, mut longest: Box<dyn Iterator<Item = usize> + '_>| {
         count <= SMALL.0 && longest.all(|length| length <= SMALL.1)
@@ -233,7 +232,7 @@ fn object(run: &mut Execution, args: &[Bytes]) -> Done {
     match what {
         "ENCODING" => encoding(live).map(Frame::text).ok_or(Stop::from(SYNTAX)),
         "REFCOUNT" => Ok(Frame::Int(1)),
-        // No last use is kept of any key.
+        // Access times are not tracked.
         "IDLETIME" => Ok(Frame::Int(0)),
         _ => Err("ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.".into()),
     }
@@ -279,7 +278,7 @@ fn restore(run: &mut Execution, args: &[Bytes]) -> Done {
         } else if (args::is(option, "IDLETIME") || args::is(option, "FREQ"))
             && let [given, after @ ..] = after
         {
-            // Read as Redis does, and without effect, as no last use is kept.
+            // Validated as in Redis and then ignored, because accesses are not tracked.
             let given = args::need_integer(given)?;
             if given < 0 || (args::is(option, "FREQ") && given > 255) {
                 let name = args::text(option).to_uppercase();

@@ -1,6 +1,7 @@
-//! Lists: pushed and popped at both ends, and everything between.
+//! List commands.
 //!
-//! A blocking pop is a pop that answers nil where there is nothing; who executes it waits and tries again.
+//! A blocking pop makes one attempt here and returns nil if all lists are empty. The front end
+//! waits and retries.
 
 use super::{SLOW_READ, SLOW_WRITE, counted, place, places, positive, wrong};
 use crate::{
@@ -148,7 +149,7 @@ fn push(run: &mut Execution, args: &[Bytes], end: ListEnd, only_existing: bool) 
     Ok(Frame::length(length))
 }
 
-/// Takes up to `count` elements of a list that exists.
+/// Pops up to `count` elements from an existing list.
 fn take(run: &mut Execution, key: &[u8], end: ListEnd, count: usize) -> Result<Vec<Frame>, Stop> {
     run.write(key, |list: &mut List| {
         let taken = std::iter::from_fn(|| list.pop(end)).take(count);
@@ -173,7 +174,7 @@ fn pop(run: &mut Execution, args: &[Bytes], end: ListEnd) -> Done {
     }
 }
 
-/// BLPOP and BRPOP without waiting.
+/// One non-blocking attempt of `BLPOP` or `BRPOP`.
 fn pop_first(run: &mut Execution, args: &[Bytes], end: ListEnd) -> Done {
     let [_, keys @ .., _timeout] = args else { return Err(wrong(args).into()) };
     for key in keys {
@@ -185,7 +186,7 @@ fn pop_first(run: &mut Execution, args: &[Bytes], end: ListEnd) -> Done {
     Ok(Frame::NilArray)
 }
 
-/// LMPOP, and BLMPOP without waiting. `at`: where the number of keys stands.
+/// `LMPOP`, or one attempt of `BLMPOP`. `at` is the index of `numkeys`.
 fn lmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
     let (keys, options) = counted(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
@@ -229,7 +230,7 @@ fn lmove(run: &mut Execution, args: &[Bytes]) -> Done {
 }
 
 fn shift(run: &mut Execution, from: (&Bytes, ListEnd), to: (&Bytes, ListEnd)) -> Done {
-    // The other key is needed only where there is something to move.
+    // The destination is needed only if there is an element to move.
     if run.read::<List>(from.0)?.is_none() {
         return Ok(Frame::Nil);
     }

@@ -1,4 +1,4 @@
-//! The commands on keys, a file a family, and what several of them read in their arguments.
+//! Redis commands on keys, one file per command group, and the argument parsers that they share.
 
 mod bits;
 mod cost;
@@ -35,7 +35,6 @@ use crate::{
 use bytes::Bytes;
 use std::ops::Range;
 
-/// All families.
 pub(crate) const ALL: &[&[CommandSpec<How>]] = &[
     strings::COMMANDS,
     bits::COMMANDS,
@@ -54,22 +53,20 @@ pub(crate) const ALL: &[&[CommandSpec<How>]] = &[
     crate::dispatch::script::COMMANDS,
 ];
 
-/// Flags of commands that take longer the more elements there are.
+/// Flags of commands whose time grows with the number of elements.
 const SLOW_READ: &[&str] = &["readonly"];
-/// The same of commands that write.
 const SLOW_WRITE: &[&str] = &["write"];
-/// Flags of commands whose keys follow their number.
+/// Flags of commands with a `numkeys` argument.
 const MOVABLE_READ: &[&str] = &["readonly", "movablekeys"];
-/// The same of commands that write.
 const MOVABLE_WRITE: &[&str] = &["write", "movablekeys"];
 
-/// The error for arguments that do not pair up.
+/// The "wrong number of arguments" error for this command.
 pub(crate) fn wrong(args: &[Bytes]) -> Failure {
     let name = args.first().map(|name| args::text(name).to_lowercase());
     args::wrong_arguments(&name.unwrap_or_default())
 }
 
-/// The places from `start` to `end`, both inclusive, negative ones counted from the end.
+/// The indexes from `start` to `end` inclusive. Negative arguments count from the end.
 fn places(start: i64, end: i64, length: usize) -> Range<usize> {
     let length_signed = i64::try_from(length).unwrap_or(i64::MAX);
     let held = |at: i64| if at < 0 { at.saturating_add(length_signed) } else { at };
@@ -78,25 +75,25 @@ fn places(start: i64, end: i64, length: usize) -> Range<usize> {
     start.min(end)..end
 }
 
-/// One place; none where it is outside.
+/// Resolves an index that may count from the end. `None` if it is out of range.
 fn place(at: i64, length: usize) -> Option<usize> {
     let length_signed = i64::try_from(length).unwrap_or(i64::MAX);
     let at = if at < 0 { at.saturating_add(length_signed) } else { at };
     usize::try_from(at).ok().filter(|at| *at < length)
 }
 
-/// A number that may not be negative, with Redis's text for one that is.
+/// Parses a non-negative count.
 fn positive(typed: &[u8]) -> Result<usize, Failure> {
     let number = args::integer(typed).and_then(|number| usize::try_from(number).ok());
     number.ok_or(Failure::Borrowed("ERR value is out of range, must be positive"))
 }
 
-/// How many elements SRANDMEMBER and its kin are asked for.
+/// The count argument of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
 #[derive(Clone, Copy)]
 enum RandomChoice {
-    /// So many different ones at most.
+    /// A positive count: up to this many distinct elements.
     Different(usize),
-    /// So many, each by itself.
+    /// A negative count: exactly this many elements, which may repeat.
     Any(usize),
 }
 
@@ -107,7 +104,7 @@ impl RandomChoice {
         if count == i64::MIN {
             return Err("ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807".into());
         }
-        // Half of the range, so that pairs can be counted, too.
+        // Half of the range, so that the count can be doubled for `WITHVALUES`.
         if !(-i64::MAX / 2..=i64::MAX / 2).contains(&count) {
             return Err(OUT_OF_RANGE);
         }
@@ -115,9 +112,9 @@ impl RandomChoice {
         Ok(if count < 0 { RandomChoice::Any(most) } else { RandomChoice::Different(most) })
     }
 
-    /// Random positions among `length` elements. The caller checks the size of its reply.
+    /// Picks random indexes below `length`. The caller checks the size of its reply.
     fn places(self, run: &mut Execution, length: usize) -> Result<Vec<usize>, Failure> {
-        /// Elements asked for with repetitions.
+        /// The largest count if elements may repeat.
         const REPEATED_MAX: usize = 1024 * 1024;
         match self {
             _ if length == 0 => Ok(Vec::new()),
@@ -140,12 +137,11 @@ impl RandomChoice {
     }
 }
 
-/// The lines of a HELP.
 fn help(lines: &[&'static str]) -> Frame {
     Frame::Array(lines.iter().map(|line| Frame::Status((*line).into())).collect())
 }
 
-/// The error for arguments that no subcommand takes: the name is none of `known`, or their number is another.
+/// The error for an unknown subcommand, or for a `known` one with the wrong arity.
 fn no_subcommand(args: &[Bytes], known: &[&str]) -> Stop {
     let [command, what, ..] = args else { return wrong(args).into() };
     let (command, typed) = (args::text(command).to_lowercase(), args::text(what));
@@ -156,7 +152,7 @@ fn no_subcommand(args: &[Bytes], known: &[&str]) -> Stop {
     format!("ERR unknown subcommand '{typed}'. Try {command} HELP.").into()
 }
 
-/// The keys that follow their number, and the arguments after them.
+/// Parses the `numkeys` argument at index `at`. Returns the keys and the remaining arguments.
 fn counted(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Failure> {
     let typed = args.get(at).ok_or(args::SYNTAX)?;
     let count = args::integer(typed).ok_or("ERR numkeys should be greater than 0")?;

@@ -1,4 +1,4 @@
-//! Commands without keys that may stand in a transaction or a script.
+//! Commands without keys that are allowed in transactions and scripts.
 
 use super::wrong;
 use crate::{
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     ),
 ];
 
-/// How many listen is not known yet when the run is executed.
+/// Returns 0, because the number of subscribers is unknown before the commit.
 fn publish(run: &mut Execution, args: &[Bytes]) -> Done {
     let [name, channel, message] = args else { return Err(wrong(args).into()) };
     let is_sharded = args::is(name, "SPUBLISH");
@@ -70,7 +70,7 @@ fn select(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Ok)
 }
 
-/// The time of the run: it has no other.
+/// The time is fixed for the whole execution.
 fn time(run: &mut Execution, _: &[Bytes]) -> Done {
     let now = run.wall();
     let part = |number: u64| Frame::text(number.to_string());

@@ -1,8 +1,9 @@
-//! HSCAN, SSCAN and ZSCAN: the elements of one collection, step by step.
+//! Collection scans: `HSCAN`, `SSCAN` and `ZSCAN`.
 //!
-//! A collection that is small at the first step comes whole. Of a large one each step gives those whose names have a
-//! hash from the cursor on, in the order of their hashes, even once it is small. So an element that is there from the
-//! first step to the last is returned, whatever happens to the others, and no node keeps anything of a scan.
+//! A small collection is returned in one page. Otherwise the elements are ordered by the hash of
+//! their names, and the cursor is the next hash, even if the collection shrinks meanwhile. An
+//! element that exists throughout the scan is therefore always returned, and nodes keep no scan
+//! state.
 
 use crate::{
     common::{
@@ -13,12 +14,11 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Elements up to which a collection comes whole.
+/// The size up to which a collection is returned in one page.
 const WHOLE_MAX: usize = 512;
-/// Elements a step looks at without COUNT.
+/// The default `COUNT`.
 const ROWS: usize = 10;
 
-/// The options of a scan.
 pub(super) struct ElementScan {
     cursor: u64,
     rows: usize,
@@ -26,7 +26,7 @@ pub(super) struct ElementScan {
 }
 
 impl ElementScan {
-    /// From the cursor on.
+    /// Parses the arguments, starting at the cursor.
     pub(super) fn parse(typed: &[Bytes]) -> Result<ElementScan, Failure> {
         let [cursor, options @ ..] = typed else { return Err(args::SYNTAX) };
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse().ok());
@@ -48,7 +48,7 @@ impl ElementScan {
         if odd.is_empty() { Ok(scan) } else { Err(args::SYNTAX) }
     }
 
-    /// The next elements: `show` appends what is told of one.
+    /// Returns the next page. `render` appends one element to the reply.
     pub(super) fn step<T>(
         &self,
         all: impl ExactSizeIterator<Item = T>,
@@ -63,7 +63,7 @@ impl ElementScan {
             let hashed = all.map(|element| (place(name(&element)), element));
             chosen = hashed.filter(|(at, _)| *at >= self.cursor).collect();
             chosen.sort_by_key(|(at, _)| *at);
-            // Elements of one hash are never parted.
+            // Elements with equal hashes stay in one page.
             let mut end = self.rows.min(chosen.len());
             while end > 0
                 && chosen.get(end).map(|last| last.0) == chosen.get(end - 1).map(|last| last.0)
@@ -84,8 +84,8 @@ impl ElementScan {
     }
 }
 
-/// A name's place in the order of a scan: never 0, which starts one, and below 2^53, as many libraries keep
-/// cursors in doubles. FNV-1a, its halves folded.
+/// A name's position in the scan order: its FNV-1a hash, folded. It is never 0, which starts a
+/// scan, and is below 2^53, because many clients keep cursors in doubles.
 fn place(name: &[u8]) -> u64 {
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -98,7 +98,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Scans from the start to the end, and changes the elements after each step. Returns what came, and the steps.
+    /// Runs a full scan and calls `change` after each page. Returns the elements and the number of
+    /// pages.
     fn scan(all: &mut Vec<Bytes>, change: impl Fn(&mut Vec<Bytes>)) -> (BTreeSet<Bytes>, usize) {
         let (mut seen, mut cursor, mut steps) = (BTreeSet::new(), String::from("0"), 0);
         loop {

@@ -1,4 +1,4 @@
-//! Sets: members, and what several sets have in common or not.
+//! Set commands.
 
 use super::{
     MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, cost, counted, positive, scan::ElementScan,
@@ -224,7 +224,6 @@ fn sscan(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(scan.step(set.iter(), |member| *member, |member, out| out.push(Frame::bulk(member))))
 }
 
-/// What is made of several sets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SetsCombined {
     Inter,
@@ -266,7 +265,7 @@ fn store(run: &mut Execution, args: &[Bytes], how: SetsCombined) -> Done {
     Ok(Frame::length(length))
 }
 
-/// Puts a collection in the place of whatever the key holds; an empty one deletes it.
+/// Replaces a key's value with a collection. An empty collection deletes the key.
 pub(super) fn put<T: Collection>(
     run: &mut Execution,
     key: &[u8],

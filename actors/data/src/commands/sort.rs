@@ -1,4 +1,5 @@
-//! SORT: the elements of a list or set, in the order of their numbers, of their bytes, or of other keys.
+//! `SORT` and `SORT_RO`: sort a list, set or sorted set numerically, lexicographically or by other
+//! keys.
 
 use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
@@ -17,7 +18,7 @@ use std::{cmp::Ordering, rc::Rc};
 /// Bytes of all patterns of a SORT. Each pattern is expanded for each element.
 const PATTERN_BYTES_MAX: usize = 4_096;
 
-/// What a SORT is asked for.
+/// A parsed `SORT` command.
 #[derive(Clone, Debug, Default)]
 pub struct Sorting {
     key: Bytes,
@@ -29,20 +30,20 @@ pub struct Sorting {
     store: Option<Bytes>,
 }
 
-/// What a pattern names for an element.
+/// The result of expanding a `BY` or `GET` pattern for one element.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Sought<'a> {
     /// The element itself.
     Element,
-    /// Nothing: the pattern has no place for an element.
+    /// The pattern has no `*`, so it refers to nothing.
     Nothing,
-    /// The string of this key.
+    /// The string at this key.
     Text(Vec<u8>),
-    /// This field of the hash of this key.
+    /// A field of the hash at this key.
     Field(Vec<u8>, &'a [u8]),
 }
 
-/// An element, and what its place depends on.
+/// An element with its sort key.
 #[derive(Debug)]
 pub struct Weighed {
     number: f64,
@@ -51,7 +52,7 @@ pub struct Weighed {
 }
 
 impl Weighed {
-    /// The bytes that it is sorted by and keeps beside the element.
+    /// The length of the `ALPHA` sort key.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.as_ref().map_or(0, |bytes| bytes.len())
@@ -59,10 +60,6 @@ impl Weighed {
 }
 
 impl Sorting {
-    /// From a command, its name first.
-    ///
-    /// # Errors
-    /// Where its options are none.
     pub fn parse(args: &[Bytes]) -> Result<Sorting, Failure> {
         let [name, key, typed @ ..] = args else { return Err(wrong(args)) };
         let may_store = args::is(name, "SORT");
@@ -109,37 +106,38 @@ impl Sorting {
         Ok(options)
     }
 
-    /// Where the result goes; none: to the client.
+    /// The destination of `STORE`.
     #[must_use]
     pub fn store(&self) -> Option<&Bytes> {
         self.store.as_ref()
     }
 
-    /// Whether it looks values up in keys that its elements name.
+    /// Whether a pattern refers to other keys.
     #[must_use]
     pub fn looks_up(&self) -> bool {
         let names_keys = |pattern: &Bytes| pattern.contains(&b'*');
         self.by.iter().chain(&self.get).any(names_keys)
     }
 
-    /// Whether the elements stay as they lie: what BY names is the same for all of them.
+    /// Whether sorting is skipped, because the `BY` pattern is constant.
     fn keeps_order(&self) -> bool {
         self.by.as_ref().is_some_and(|by| !by.contains(&b'*'))
     }
 
-    /// The pattern for what elements are [weighed](Sorting::weigh) by; none: by themselves.
+    /// The `BY` pattern, if it refers to other keys.
     #[must_use]
     pub fn weights(&self) -> Option<&Bytes> {
         self.by.as_ref().filter(|_| !self.keeps_order())
     }
 
-    /// The patterns for what the result has of each element. Without GET that is the element.
+    /// The `GET` patterns. The default is `#`, the element itself.
     pub fn wanted(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let element = self.get.is_empty().then_some(&b"#"[..]);
         element.into_iter().chain(self.get.iter().map(|pattern| &pattern[..]))
     }
 
-    /// The command that returns the elements: in their order, and no more than the result has, where no weights are looked up.
+    /// The command that fetches the elements. Without external weights, it also sorts them and
+    /// applies `LIMIT`.
     #[must_use]
     pub fn elements(&self) -> Vec<Bytes> {
         let mut args = vec![Bytes::from("SORT_RO"), self.key.clone()];
@@ -163,10 +161,8 @@ impl Sorting {
         args
     }
 
-    /// An element with what was found for it.
-    ///
-    /// # Errors
-    /// Where that had to be a number and is none.
+    /// Pairs an element with its weight. Fails if a numeric sort gets a weight that is not a
+    /// number.
     pub fn weigh(&self, element: Bytes, weight: Option<Value>) -> Result<Weighed, Failure> {
         const NO_NUMBER: Failure =
             Failure::Borrowed("ERR One or more scores can't be converted into double");
@@ -177,13 +173,13 @@ impl Sorting {
         Ok(Weighed { number, bytes: weight.filter(|_| self.by_bytes), element })
     }
 
-    /// The elements in their order, as many as are asked for.
+    /// Sorts the elements and applies `LIMIT`.
     #[must_use]
     pub fn arrange(&self, mut weighed: Vec<Weighed>) -> Vec<Bytes> {
         weighed.sort_by(|a, b| {
             let order = a.number.partial_cmp(&b.number).unwrap_or(Ordering::Equal);
             let order = order.then_with(|| a.bytes.cmp(&b.bytes));
-            // Equal weights: by the elements, so that the result is always the same.
+            // Break ties by element, so that the result is deterministic.
             let order = order.then_with(|| a.element.cmp(&b.element));
             if self.descending { order.reverse() } else { order }
         });
@@ -200,7 +196,7 @@ impl Sorting {
     }
 }
 
-/// What a pattern names for an element: `weight_*`, `user_*->name`, or `#`, the element itself.
+/// Expands a pattern such as `weight_*`, `user_*->name` or `#` for one element.
 #[must_use]
 pub fn sought<'a>(pattern: &'a [u8], element: &[u8]) -> Sought<'a> {
     if pattern == b"#" {
@@ -218,16 +214,13 @@ pub fn sought<'a>(pattern: &'a [u8], element: &[u8]) -> Sought<'a> {
     }
 }
 
-/// What a SORT touches beside its first key.
+/// Adds the `STORE` key and the wildcard reads of `BY` and `GET`. Other options may be invalid.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SortTouched {
-    /// The key that it writes.
     pub(crate) store: Option<Bytes>,
-    /// The option that makes it read keys which its elements name.
     pub(crate) reads_any: Option<&'static str>,
 }
 
-/// Reads a SORT as far as its keys need it: the other options may be wrong.
 pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
     let mut touched = SortTouched::default();
     let may_store = args.first().is_some_and(|name| args::is(name, "SORT"));
@@ -256,7 +249,7 @@ pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
     touched
 }
 
-/// The value that a pattern names for an element.
+/// Looks up the value that a pattern refers to for one element.
 fn looked_up(
     run: &mut Execution,
     pattern: &[u8],
@@ -273,7 +266,7 @@ fn looked_up(
         }
     };
     let found = match found {
-        // As Redis sees it, a key of another type has no such value.
+        // As in Redis, a key of another type counts as missing.
         Err(Stop::Error(_)) => None,
         found => found?,
     };
@@ -281,7 +274,7 @@ fn looked_up(
     Ok(found)
 }
 
-/// Has all keys looked up that the patterns name for these elements, unless the names are too many.
+/// Requests all keys that the patterns refer to, unless their names exceed the budget.
 fn need<'a>(
     run: &Execution,
     patterns: impl Iterator<Item = &'a [u8]>,
@@ -303,14 +296,14 @@ fn need<'a>(
     Ok(())
 }
 
-/// How the elements of a key lie before they are sorted.
+/// The natural order of a collection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// As somebody put them.
+    /// A list's order.
     Given,
-    /// By score: the other way round is an order, too.
+    /// By score. `DESC` reverses it even without sorting.
     Scores,
-    /// By chance.
+    /// A set's unspecified order.
     None,
 }
 
@@ -329,12 +322,11 @@ fn elements(run: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop
     Ok((set.iter().cloned().collect(), Order::None))
 }
 
-/// SORT and SORT_RO.
 pub(super) fn sort(run: &mut Execution, args: &[Bytes]) -> Done {
     let mut sorting = Sorting::parse(args)?;
     let (mut elements, order) = elements(run, &sorting.key)?;
     if sorting.keeps_order() && order == Order::None {
-        // What is shown or stored must not depend on how a set happens to lie.
+        // The result must not depend on a set's internal order.
         (sorting.by, sorting.by_bytes) = (None, true);
     }
     if sorting.keeps_order() {

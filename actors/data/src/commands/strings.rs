@@ -1,6 +1,5 @@
-//! Strings: GET, SET and every other command that reads or writes a value as a whole, MGET and
-//! MSET. The functions here read the arguments; what a [`Command`] does to the key is in
-//! `command/apply.rs`.
+//! String commands. Most functions here only parse arguments into a [`Command`], which
+//! `operation/strings.rs` applies.
 
 use super::expiry::{self, Span};
 use crate::{
@@ -15,7 +14,7 @@ use bytes::Bytes;
 
 type Parsed = Result<Command, Failure>;
 
-/// A command on one key that has a form of its own.
+/// A handler that parses into a dedicated [`Command`] variant.
 pub(super) const fn alone(parse: fn(&[Bytes], Context) -> Parsed) -> How {
     How::Alone(parse, Shape::Plain)
 }
@@ -124,7 +123,6 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     ),
 ];
 
-/// Arguments are counted before a command is parsed, so this is said of those that do not pair up.
 fn wrong(args: &[Bytes]) -> Failure {
     let name = args.first().map(|name| args::text(name).to_lowercase());
     args::wrong_arguments(&name.unwrap_or_default())
@@ -134,8 +132,8 @@ fn get(_: &[Bytes], _: Context) -> Parsed {
     Ok(Command::Get)
 }
 
-/// SET's options. The same one may come twice, as in Redis; one beside another that it excludes is a
-/// syntax error.
+/// The options of `SET`. As in Redis, an option may repeat, but conflicting options are a syntax
+/// error.
 #[derive(Default)]
 struct SetOptions<'a> {
     when: Option<SetWhen<'a>>,
@@ -257,7 +255,7 @@ fn mget(run: &mut Execution, args: &[Bytes]) -> Done {
     for key in args.iter().skip(1) {
         values.push(match run.get(key)? {
             Some(LiveKey { content: KeyContent::Text(value), .. }) => Frame::Bulk(value.clone()),
-            // A key of another type has no string, as Redis sees it.
+            // As in Redis, a key of another type reads as nil.
             Some(_) | None => Frame::Nil,
         });
     }
@@ -337,7 +335,7 @@ fn setrange(args: &[Bytes], context: Context) -> Parsed {
     Ok(Command::SetRange { offset, value: context.value(value)? })
 }
 
-/// LCS: the longest sequence of bytes that both strings have in this order, perhaps with others between.
+/// `LCS`: the longest common subsequence of two strings.
 fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, first, second, options @ ..] = args else { return Err(wrong(args).into()) };
     let (mut length_only, mut places, mut with_lengths, mut shortest) = (false, false, false, 0);
@@ -364,12 +362,12 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
     }
     let not_text = |_| "ERR The specified keys must contain string values";
     for key in [first, second] {
-        // Looked up before their types are, so that this is no error.
+        // Load both keys first, so that a missing key is not reported as a type error.
         run.get(key)?;
     }
     let a = run.text(first).map_err(not_text)?.unwrap_or_else(|| "".into());
     let b = run.text(second).map_err(not_text)?.unwrap_or_else(|| "".into());
-    /// Steps of the table; it takes four bytes each.
+    /// The size limit of the dynamic programming table, in cells of four bytes.
     const STEPS_MAX: usize = 16 * 1024 * 1024;
     let width = b.len() + 1;
     if (a.len() + 1).saturating_mul(width) > STEPS_MAX {
@@ -380,7 +378,7 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
         )
         .into());
     }
-    // lengths[i * width + j]: of the first i bytes of one and the first j of the other.
+    // lengths[i * width + j] is the LCS length of a[..i] and b[..j].
     let mut lengths = vec![0_u32; (a.len() + 1) * width];
     let at = |lengths: &[u32], i: usize, j: usize| lengths.get(i * width + j).copied().unwrap_or(0);
     for (i, x) in a.iter().enumerate() {
@@ -401,7 +399,7 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
     }
     let (mut common, mut matches) = (Vec::new(), Vec::new());
     let (mut i, mut j) = (a.len(), b.len());
-    // The match that is being followed back: its end in both strings, and its length.
+    // The current match while backtracking: its end in both strings, and its length.
     let mut open: Option<(usize, usize, usize)> = None;
     let mut close = |open: &mut Option<(usize, usize, usize)>| {
         if let Some((a_end, b_end, length)) = open.take()

@@ -1,4 +1,5 @@
-//! What is made of several sorted sets, or sets, whose members count with a score of 1.
+//! Sorted set algebra: `ZUNION`, `ZINTER`, `ZDIFF` and their variants. Members of plain sets have a
+//! score of 1.
 
 use super::replied;
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::HashMap, rc::Rc};
 
-/// Which members stay.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Combine {
     Union,
@@ -25,7 +25,7 @@ pub(super) enum Combine {
     Diff,
 }
 
-/// How the scores of one member become one.
+/// The `AGGREGATE` option.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -36,7 +36,7 @@ enum Aggregate {
 impl Aggregate {
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
-            // Infinities of both signs cancel out, as in Redis.
+            // Opposite infinities sum to 0, as in Redis.
             Aggregate::Sum if (a + b).is_nan() => 0.0,
             Aggregate::Sum => a + b,
             Aggregate::Min => a.min(b),
@@ -45,7 +45,6 @@ impl Aggregate {
     }
 }
 
-/// What follows the keys.
 struct CombineOptions {
     weights: Vec<f64>,
     aggregate: Aggregate,
@@ -94,7 +93,7 @@ impl CombineOptions {
     }
 }
 
-/// The members of a sorted set or of a set.
+/// Reads a sorted set, or a set as a sorted set.
 fn members(run: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
     match run.get(key)? {
         None => Ok(Rc::default()),
@@ -149,7 +148,7 @@ fn combine(
     Ok(kept.map(|(member, (score, _))| (member, score)).collect())
 }
 
-/// ZUNION and its kin.
+/// `ZUNION`, `ZINTER` and `ZDIFF`.
 pub(super) fn combined(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
     let (keys, typed) = keys(args, 1)?;
     let options = CombineOptions::parse(typed, keys.len(), how, false)?;
@@ -157,7 +156,7 @@ pub(super) fn combined(run: &mut Execution, args: &[Bytes], how: Combine) -> Don
     Ok(replied(set.all(), options.with_scores))
 }
 
-/// ZUNIONSTORE and its kin.
+/// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`.
 pub(super) fn stored(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
     let into = args.get(1).ok_or(SYNTAX)?;
     let (keys, typed) = keys(args, 2)?;
@@ -168,7 +167,8 @@ pub(super) fn stored(run: &mut Execution, args: &[Bytes], how: Combine) -> Done 
     Ok(Frame::length(length))
 }
 
-/// The keys with the texts of this family.
+/// Parses `numkeys` at index `at`, with the error texts of these commands. Returns the keys and the
+/// options.
 fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
     let count = args::need_integer(args.get(at).ok_or(SYNTAX)?)?;
     if count < 1 {

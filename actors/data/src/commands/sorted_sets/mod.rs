@@ -1,4 +1,4 @@
-//! Sorted sets: members with scores. Ranges and what is made of several sets have files of their own.
+//! Sorted set commands.
 
 mod combine;
 mod range;
@@ -27,11 +27,10 @@ const BLOCKING: &[&str] = &["write", "blocking", "fast"];
 
 /// The longest text of a score, bytes.
 const SCORE_BYTES: usize = 24;
-/// Members that one command inserts or removes one by one. Each such change moves a part of the
+/// The most members that a command inserts or removes individually. Each change shifts part of the
 /// set, so a larger command rebuilds the set instead.
 const ONE_BY_ONE_MAX: usize = 256;
 
-/// A score that is none.
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
@@ -224,28 +223,27 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
     .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
 ];
 
-/// When ZADD sets a score.
+/// The options of `ZADD`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Rules {
     pub(super) only_new: bool,
     pub(super) only_existing: bool,
     greater: bool,
     less: bool,
-    /// Changed members are counted, too.
+    /// `CH`: the reply also counts updated members.
     pub(super) count_changed: bool,
     increment: bool,
 }
 
-/// What ZADD did.
 #[derive(Default)]
 struct Added {
     new: usize,
     changed: usize,
-    /// The last member's score; none where the rules kept it from being set.
+    /// The last member's score. `None` if the options prevented the update.
     score: Option<f64>,
 }
 
-/// Gives members scores, under the rules.
+/// Adds or updates members.
 fn add(
     run: &mut Execution,
     key: &[u8],
@@ -409,12 +407,10 @@ fn zcount(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))
 }
 
-/// A member with its score, as a reply.
 fn shown((score, member): &(f64, Bytes)) -> (Frame, Frame) {
     (Frame::bulk(member), Frame::Double(*score))
 }
 
-/// Members with scores or without.
 fn replied(members: &[(f64, Bytes)], with_scores: bool) -> Frame {
     if with_scores {
         Frame::Pairs(members.iter().map(shown).collect())
@@ -423,7 +419,7 @@ fn replied(members: &[(f64, Bytes)], with_scores: bool) -> Frame {
     }
 }
 
-/// Takes up to `count` members of a sorted set from one end.
+/// Pops up to `count` members from one end.
 fn take(
     run: &mut Execution,
     key: &[u8],
@@ -455,7 +451,7 @@ fn pop(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     }
     let taken = take(run, key, lowest, count.unwrap_or(1))?;
     Ok(match (count, &taken[..]) {
-        // Without a count RESP3 has no array around the one pair.
+        // Without a count, the pair is not nested, even in RESP3.
         (None, [one]) => {
             let (member, score) = shown(one);
             Frame::Array(vec![member, score])
@@ -464,7 +460,7 @@ fn pop(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     })
 }
 
-/// BZPOPMIN and BZPOPMAX without waiting.
+/// One non-blocking attempt of `BZPOPMIN` or `BZPOPMAX`.
 fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     let [_, keys @ .., _timeout] = args else { return Err(wrong(args).into()) };
     for key in keys {
@@ -477,7 +473,7 @@ fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     Ok(Frame::NilArray)
 }
 
-/// ZMPOP, and BZMPOP without waiting. `at`: where the number of keys stands.
+/// `ZMPOP`, or one attempt of `BZMPOP`. `at` is the index of `numkeys`.
 fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
     let (keys, options) = counted(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
@@ -551,7 +547,8 @@ mod tests {
     use crate::operation::Context;
     use proptest::prelude::*;
 
-    /// The sum of the replies and the resulting set, with so many members in each command.
+    /// Sends the pairs in commands of `size` members. Returns the sum of the replies and the final
+    /// set.
     fn in_commands_of(size: usize, option: &'static str, pairs: &[(i8, u8)]) -> (i64, Frame) {
         let mut run = Execution::new(Context::new(0, 1 << 20), 0);
         run.found("z".into(), None, 0);

@@ -1,4 +1,4 @@
-//! Ranges of a sorted set: by place, by score and by name.
+//! Sorted set ranges: by rank, by score and lexicographic.
 
 use super::replied;
 use crate::{
@@ -18,7 +18,6 @@ use crate::{
 use bytes::Bytes;
 use std::ops::Range;
 
-/// What a range counts by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -26,7 +25,7 @@ pub(super) enum By {
     Lex,
 }
 
-/// A range as it was typed.
+/// A parsed range.
 pub(super) enum Typed {
     Rank(i64, i64),
     Score(Bound<f64>, Bound<f64>),
@@ -34,7 +33,7 @@ pub(super) enum Typed {
 }
 
 impl Typed {
-    /// The places it covers.
+    /// The ranks that the range covers.
     pub(super) fn places(&self, set: &SortedSet) -> Range<usize> {
         match self {
             Typed::Rank(start, end) => places(*start, *end, set.len()),
@@ -53,7 +52,7 @@ fn borrowed(bound: &Bound<Bytes>) -> Bound<&[u8]> {
     }
 }
 
-/// Reads the two ends of a range, the lower one first.
+/// Parses the lower and the upper bound.
 pub(super) fn typed_range(by: By, from: &Bytes, to: &Bytes) -> Result<Typed, Failure> {
     match by {
         By::Rank => Ok(Typed::Rank(args::need_integer(from)?, args::need_integer(to)?)),
@@ -80,17 +79,16 @@ fn name(typed: &Bytes) -> Result<Bound<Bytes>, Failure> {
     }
 }
 
-/// The options of ZRANGE and its kin.
 struct RangeOptions {
     by: By,
     reverse: bool,
     with_scores: bool,
-    /// How many to skip and to return; a negative count is all.
+    /// Offset and count. A negative count means no limit.
     limit: Option<(i64, i64)>,
 }
 
 impl RangeOptions {
-    /// `by` and `reverse` are given where the command's name says them.
+    /// `by` and `reverse` are preset if the command name implies them.
     fn parse(
         typed: &[Bytes],
         by: Option<By>,
@@ -131,7 +129,7 @@ impl RangeOptions {
         Ok(options)
     }
 
-    /// The members of a range, in the order asked for.
+    /// The members of a range, in the requested order.
     fn members(
         &self,
         set: &SortedSet,
@@ -157,11 +155,11 @@ impl RangeOptions {
     }
 }
 
-/// ZRANGE and its kin.
+/// `ZRANGE` and its variants.
 pub(super) fn pick(run: &mut Execution, args: &[Bytes], by: Option<By>, reverse: bool) -> Done {
     let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
     let options = RangeOptions::parse(options, by, reverse, false)?;
-    // Wrong ends are an error even where there is no key.
+    // Invalid bounds are an error even if the key does not exist.
     options.members(&SortedSet::default(), from, to)?;
     let set = run.read_any::<SortedSet>(key)?;
     Ok(replied(&options.members(&set, from, to)?, options.with_scores))
@@ -180,7 +178,7 @@ pub(super) fn store_range(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(length))
 }
 
-/// ZREMRANGEBYRANK and its kin.
+/// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
 pub(super) fn removed(run: &mut Execution, args: &[Bytes], by: By) -> Done {
     let [_, key, from, to] = args else { return Err(wrong(args).into()) };
     let range = typed_range(by, from, to)?;

@@ -1,4 +1,4 @@
-//! XGROUP and XREADGROUP: groups are made, and their consumers get entries.
+//! Consumer groups: `XGROUP` and `XREADGROUP`.
 
 use super::{BAD_ID, StreamRead, bound, check_pending, id, no_group, shown, wrong};
 use crate::{
@@ -76,7 +76,7 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     }
 }
 
-/// The stream, if it has this group.
+/// Reads the stream. Fails unless it has this group.
 fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
     let stream = run.read::<Stream>(key)?.ok_or(NO_KEY)?;
     if stream.groups.contains_key(group) {
@@ -86,7 +86,7 @@ fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::
     Err(format!("NOGROUP No such consumer group '{group}' for key name '{key}'").into())
 }
 
-/// Where a group begins to read.
+/// Parses a group's start id. `$` means the stream's last id.
 fn start(typed: &Bytes, last: EntryId) -> Result<EntryId, Stop> {
     Ok(if typed == "$" { last } else { bound(typed, false)? })
 }
@@ -127,7 +127,7 @@ fn create(run: &mut Execution, key: &Bytes, name: &Bytes, from: &Bytes, options:
     Ok(Frame::Ok)
 }
 
-/// XREADGROUP without waiting: nil where there is nothing new for the group.
+/// One non-blocking attempt of `XREADGROUP`. Returns nil if the group has no new entries.
 pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
     let (group, consumer) = reading.group.ok_or(SYNTAX)?;
@@ -165,20 +165,20 @@ pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-/// How many entries a group has not been given, up to `most`. None: there is no such group.
+/// Counts up to `limit` undelivered entries. `None` if the group does not exist.
 fn undelivered(stream: &Stream, group: &Bytes, most: usize) -> Option<usize> {
     let next = stream.groups.get(group)?.last.next();
     Some(next.map_or(0, |next| stream.range(next..).take(most).count()))
 }
 
-/// How many new entries XREADGROUP would find; 1 if it would fail.
+/// The probe for blocked clients: the number of new entries, or 1 if `XREADGROUP` would fail.
 pub(super) fn is_ready(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, group] = args else { return Err(wrong(args).into()) };
     let new = run.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
     Ok(Frame::length(new.unwrap_or(1)))
 }
 
-/// Who asks, and when.
+/// The consumer that reads, and the time of the read.
 struct Who<'a> {
     group: &'a Bytes,
     consumer: &'a Bytes,
@@ -186,13 +186,12 @@ struct Who<'a> {
 }
 
 impl Who<'_> {
-    /// Notes that the consumer asked; the first time makes it.
     fn seen(&self, group: &mut Group) {
         group.consumers.entry(self.consumer.clone()).or_default().seen = self.now;
     }
 }
 
-/// What the consumer was given and has not acknowledged, after an id.
+/// Redelivers the consumer's pending entries after an id.
 fn history(stream: &mut Stream, who: &Who<'_>, after: EntryId, most: usize) -> Vec<Frame> {
     let Stream { entries, groups, .. } = stream;
     let Some(group) = groups.get_mut(who.group) else { return Vec::new() };
@@ -211,12 +210,12 @@ fn history(stream: &mut Stream, who: &Who<'_>, after: EntryId, most: usize) -> V
         .collect()
 }
 
-/// What the group has not been given yet; none where there is nothing.
+/// Delivers new entries. `None` if there are none.
 fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Option<Vec<Frame>> {
     let last = stream.groups.get(who.group)?.last;
     let from = last.next()?;
     let ids: Vec<EntryId> = stream.range(from..).take(most).map(|(id, _)| *id).collect();
-    // Counted before the group is changed: the stream says how far each entry is.
+    // After a gap, the read counter must be derived from the stream again.
     let mut read = stream.groups.get(who.group)?.read;
     for id in &ids {
         read = match read {
@@ -231,7 +230,6 @@ fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Optio
     (group.last, group.read) = (newest, read);
     group.consumers.entry(who.consumer.clone()).or_default().active = Some(who.now);
     if !no_ack {
-        // The name of the consumer is kept once.
         let (consumer, _) = group.consumers.get_key_value(who.consumer)?;
         let pending = Delivery { consumer: consumer.clone(), at: who.now, times: 1 };
         group.pending.extend(ids.iter().map(|id| (*id, pending.clone())));
@@ -239,7 +237,7 @@ fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Optio
     Some(ids.iter().filter_map(|id| entries.get_key_value(id)).map(shown).collect())
 }
 
-/// Ids of a list, all of them right or none.
+/// Parses a list of ids.
 pub(super) fn ids(typed: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
     typed.iter().map(|typed| id(typed, 0).map_err(|_| Stop::from(BAD_ID))).collect()
 }

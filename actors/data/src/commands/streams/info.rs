@@ -1,4 +1,4 @@
-//! XINFO: a stream, its groups and their consumers described.
+//! `XINFO`: describes a stream, its groups and their consumers.
 
 use super::shown;
 use crate::{
@@ -83,7 +83,7 @@ fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
     pending
 }
 
-/// How many entries a group has still to be given.
+/// The number of entries not yet delivered to a group, or nil if it is unknown.
 fn lag(stream: &Stream, group: &Group) -> Frame {
     let read = match group.read {
         _ if stream.added == 0 => Some(0),
@@ -93,7 +93,8 @@ fn lag(stream: &Stream, group: &Group) -> Frame {
     read.map_or(Frame::Nil, |read| Frame::count(stream.added.saturating_sub(read)))
 }
 
-/// What both forms say of the stream itself. Nodes of a tree and their keys are of Redis's own storage.
+/// The fields common to the short and the full reply. The radix tree counts are estimates of what
+/// Redis would report.
 fn head(stream: &Stream) -> Vec<(Frame, Frame)> {
     let nodes = stream.len().div_ceil(100);
     let first = stream.first().unwrap_or(EntryId::FIRST);

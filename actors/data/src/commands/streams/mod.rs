@@ -1,4 +1,4 @@
-//! Streams: entries added, read and trimmed. Groups of consumers have a file of their own.
+//! Stream commands: adding, reading and trimming entries.
 
 mod groups;
 mod info;
@@ -98,7 +98,7 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
 const BAD_ID: Failure =
     Failure::Borrowed("ERR Invalid stream ID specified as stream command argument");
 
-/// An id as it is typed: `5-1`, or `5` with this number.
+/// Parses an id such as `5-1`. `number` is the default sequence number.
 fn id(typed: &[u8], number: u64) -> Result<EntryId, Failure> {
     let text = std::str::from_utf8(typed).map_err(|_| BAD_ID)?;
     let (millis, number) = match text.split_once('-') {
@@ -113,7 +113,7 @@ fn whole(typed: &str) -> Result<u64, Failure> {
     typed.parse().ok().filter(|_| digits).ok_or(BAD_ID)
 }
 
-/// One end of a range: `-`, `+`, an id, or one after `(`, which is left out. None: the range is empty.
+/// Parses a range bound: `-`, `+`, an id, or an exclusive id after `(`.
 fn bound(typed: &[u8], is_end: bool) -> Result<EntryId, Failure> {
     match typed {
         b"-" => Ok(EntryId::FIRST),
@@ -127,17 +127,16 @@ fn bound(typed: &[u8], is_end: bool) -> Result<EntryId, Failure> {
     }
 }
 
-/// An entry as a reply.
 fn shown((id, fields): (&EntryId, &Vec<Bytes>)) -> Frame {
     let fields = fields.iter().map(|part| Frame::bulk(part)).collect();
     Frame::Array(vec![Frame::text(id.to_string()), Frame::Array(fields)])
 }
 
-/// How a stream is made shorter.
+/// The `MAXLEN` or `MINID` option.
 #[derive(Clone, Copy)]
 struct Trim {
     to: Threshold,
-    /// Entries to be deleted, at most.
+    /// The most entries to delete.
     most: usize,
 }
 
@@ -148,7 +147,8 @@ enum Threshold {
 }
 
 impl Trim {
-    /// Reads `MAXLEN ~ 1000 LIMIT 100` and the like; none where no such option comes.
+    /// Parses an option such as `MAXLEN ~ 1000 LIMIT 100`. `None` if the next argument is something
+    /// else.
     fn parse(typed: &[Bytes]) -> Result<Option<(Trim, &[Bytes])>, Failure> {
         let [how, rest @ ..] = typed else { return Ok(None) };
         let by_length = args::is(how, "MAXLEN");
@@ -184,7 +184,7 @@ impl Trim {
         Ok(Some((Trim { to, most }, rest)))
     }
 
-    /// Deletes what is too much. Returns how many entries that were.
+    /// Trims the stream. Returns the number of deleted entries.
     fn apply(self, stream: &mut Stream) -> usize {
         let mut deleted = 0;
         while deleted < self.most
@@ -197,7 +197,7 @@ impl Trim {
             if !too_much {
                 break;
             }
-            // As in Redis, what is trimmed leaves no gap between entries.
+            // As in Redis, trimming does not count as a gap.
             stream.entries.remove(&first);
             deleted += 1;
         }
@@ -205,13 +205,12 @@ impl Trim {
     }
 }
 
-/// The id that an entry is to get.
+/// The id argument of `XADD`.
 enum WantedId {
-    /// `*`: the time.
+    /// `*`: generated from the clock.
     Time,
-    /// `5-*`: the next of this time.
+    /// `5-*`: the next sequence number of this millisecond.
     Next(u64),
-    /// All of it.
     Exactly(EntryId),
 }
 
@@ -293,7 +292,7 @@ fn xlen(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(run.read_any::<Stream>(key)?.len()))
 }
 
-/// A count that bounds a reply; negative ones bound it to nothing.
+/// Parses `COUNT`. A negative count is treated as 0.
 fn count_option(typed: &[u8]) -> Result<usize, Failure> {
     Ok(usize::try_from(args::need_integer(typed)?).unwrap_or(0))
 }
@@ -394,19 +393,20 @@ fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Ok)
 }
 
-/// What XREAD and XREADGROUP have in common.
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Default)]
 struct StreamRead<'a> {
-    /// 0: all.
+    /// 0 means no limit.
     count: usize,
     no_ack: bool,
     /// Group and consumer.
     group: Option<(&'a Bytes, &'a Bytes)>,
-    /// Keys with the ids typed for them.
+    /// Each key with its id argument.
     streams: Vec<(&'a Bytes, &'a Bytes)>,
 }
 
-/// Where the keys of XREAD or XREADGROUP begin; none where its options are wrong. A group may be called `STREAMS`.
+/// The index of the first key of `XREAD` or `XREADGROUP`. `None` if the options are invalid. A
+/// group may be named `STREAMS`.
 #[must_use]
 pub fn keys_at(args: &[Bytes]) -> Option<usize> {
     let at = option_positions(args).last()?;
@@ -487,7 +487,7 @@ impl StreamRead<'_> {
     }
 }
 
-/// XREAD without waiting: nil where there is nothing after the ids.
+/// One non-blocking attempt of `XREAD`. Returns nil if there are no newer entries.
 fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
     let reading = StreamRead::parse(args)?;
     super::cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
@@ -513,8 +513,8 @@ fn last_id(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::text(run.read_any::<Stream>(key)?.last.to_string()))
 }
 
-/// Refuses to make so many entries pending for a consumer if they cannot fit into a value. Each
-/// pending entry is stored with its consumer's name.
+/// Fails if this many pending entries cannot fit into a value. Each is stored with its consumer's
+/// name.
 fn check_pending(run: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
     let most = run.value_bytes_max();
     if consumer.len().saturating_mul(entries) > most {
@@ -526,7 +526,6 @@ fn check_pending(run: &Execution, consumer: &[u8], entries: usize) -> Result<(),
     Ok(())
 }
 
-/// The error for a group that is not there.
 fn no_group(key: &[u8], group: &[u8], where_asked: &str) -> Stop {
     let (key, group) = (args::text(key), args::text(group));
     format!("NOGROUP No such key '{key}' or consumer group '{group}'{where_asked}").into()

@@ -1,4 +1,4 @@
-//! What was given out and not acknowledged: XACK, XPENDING, XCLAIM and XAUTOCLAIM.
+//! Pending entries: `XACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
 use super::{bound, check_pending, groups::ids, id, no_group, shown, wrong};
 use crate::{
@@ -99,13 +99,13 @@ fn summary(group: &Group) -> Frame {
     ])
 }
 
-/// How an entry changes hands.
+/// The options for transferring pending entries to a consumer.
 struct Claim<'a> {
     consumer: &'a Bytes,
-    /// Milliseconds since it was last given out, at least.
+    /// The minimum idle time in milliseconds.
     idle: u64,
     now: u64,
-    /// When it counts as given out.
+    /// The new delivery time.
     at: u64,
     times: Option<u64>,
     force: bool,
@@ -113,7 +113,8 @@ struct Claim<'a> {
 }
 
 impl Claim<'_> {
-    /// Gives one entry to the consumer. What is no longer in the stream is forgotten. None: nothing to tell.
+    /// Claims one entry and returns its reply, or `None` if it is not claimed. A deleted entry is
+    /// removed from the pending list.
     fn take(&self, stream: &mut Stream, group: &Bytes, id: EntryId) -> Option<Frame> {
         let Stream { entries, groups, .. } = stream;
         let group = groups.get_mut(group)?;
@@ -168,7 +169,7 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
     if !stream.is_some_and(|stream| stream.groups.contains_key(name)) {
         return Err(no_group(key, name, ""));
     }
-    // Ids come first; what is none is an option.
+    // The options start at the first argument that is not an id.
     let count = rest.iter().take_while(|typed| id(typed, 0).is_ok()).count();
     let (typed, mut options) = rest.split_at(count);
     let ids = ids(typed)?;
@@ -232,7 +233,7 @@ pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, name, consumer, idle, start, options @ ..] = args else {
         return Err(wrong(args).into());
     };
-    /// Entries looked at for each that is claimed, at most, as in Redis.
+    /// Entries to scan per requested entry, as in Redis.
     const LOOKS: usize = 10;
     let now = run.wall();
     let idle = idle_time(idle, "XAUTOCLAIM")?;
@@ -242,7 +243,7 @@ pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
         rest = match after {
             [given, after @ ..] if args::is(option, "COUNT") => {
                 let given = args::integer(given).and_then(|given| usize::try_from(given).ok());
-                // More could not be counted in bytes, as in Redis.
+                // Redis refuses larger counts, because their size in bytes would overflow.
                 let fits = |given: &usize| (1..=usize::MAX / 32).contains(given);
                 count = given.filter(fits).ok_or("ERR COUNT must be > 0")?;
                 after

@@ -18,7 +18,7 @@ use bytes::Bytes;
 const STEPS_PER_VALUE_BYTE: usize = 1_024;
 /// Bytes by which a transaction may extend strings, for each byte of the largest value.
 const GROWTH_PER_VALUE_BYTE: usize = 64;
-/// The limits do not shrink below those for values of this size, bytes.
+/// A smaller value size limit does not lower the budget further.
 const VALUE_BYTES_MIN: usize = 1024 * 1024;
 
 /// What a transaction may still spend.
@@ -38,8 +38,8 @@ impl TransactionBudget {
         }
     }
 
-    /// Executes a command of the transaction. The command's own error is its reply, as in Redis.
-    /// An error of the budget ends the whole transaction.
+    /// Executes one command. As in Redis, a command's error becomes its reply. Exceeding the budget
+    /// fails the whole transaction.
     pub(super) fn execute(&mut self, run: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
         const TOO_COSTLY: &str = "ERR the transaction would process too much data, and nothing of it has taken effect: split it";
         let spec = args.first().and_then(|name| table::find(name));

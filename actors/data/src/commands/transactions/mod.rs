@@ -1,4 +1,4 @@
-//! What a client's `WATCH` and `EXEC` become: no client types these forms.
+//! `EXEC`: a client's `MULTI` block and watched keys, packed into one internal command.
 
 mod budget;
 
@@ -17,10 +17,10 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 const GROUP: &str = "transactions";
-/// A transaction as one command.
+/// The internal command that runs a whole transaction.
 pub(crate) const EXEC: &str = "exec|all";
 
-/// A command of a transaction that its user has lost the right to.
+/// The internal command that replaces a queued command after its user lost the permission.
 const REFUSED: &str = "exec|refused";
 
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
@@ -45,19 +45,18 @@ pub(super) const COMMANDS: &[CommandSpec<How>] = &[
         ),
 ];
 
-/// A key that a client watches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchedKey {
-    /// Where it is; none: in the database in which the transaction begins.
+    /// `None` means the database in which the transaction starts.
     pub database: Option<Database>,
-    /// The client's name of it.
+    /// The key without its database prefix.
     pub key: Bytes,
-    /// The [fingerprint](crate::value::intent::fingerprint) of the state that was seen.
+    /// The key's [fingerprint](crate::value::intent::fingerprint) at the time of `WATCH`.
     pub version: u64,
 }
 
 impl WatchedKey {
-    /// `VERSION`, or `VERSION@DATABASE`.
+    /// Encodes the version as `VERSION` or `VERSION@DATABASE`.
     fn seen(&self) -> Bytes {
         let at = self.database.map_or_else(String::new, |database| format!("@{database}"));
         format!("{}{at}", self.version).into()
@@ -73,7 +72,7 @@ impl WatchedKey {
     }
 }
 
-/// The arguments of a transaction: watched keys, and its commands.
+/// Packs watched keys and queued commands into one command.
 #[must_use]
 pub fn arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> {
     let mut args = vec![Bytes::from(EXEC), watched.len().to_string().into()];
@@ -82,7 +81,7 @@ pub fn arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> 
     args
 }
 
-/// Watched keys, and the commands.
+/// The watched keys and the queued commands.
 type Parts = (Vec<WatchedKey>, Vec<Vec<Bytes>>);
 
 fn parts(args: &[Bytes]) -> Option<Parts> {
@@ -94,7 +93,6 @@ fn parts(args: &[Bytes]) -> Option<Parts> {
     Some((watched, commands.collect::<Option<Vec<_>>>()?))
 }
 
-/// The keys of a transaction.
 pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     let Some((watched, commands)) = parts(args) else { return Vec::new() };
     let mut keys: Vec<Bytes> = watched.into_iter().map(|watched| watched.key).collect();
@@ -105,7 +103,7 @@ pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     keys
 }
 
-/// The stored keys of a transaction that begins in this database. `SELECT` counts for the commands behind it.
+/// The storage keys of a transaction that starts in the database `begin`, following any `SELECT`.
 pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     let Some((watched, commands)) = parts(args) else { return BTreeSet::new() };
     let key = |watched: &WatchedKey| watched.database.unwrap_or(begin).key(&watched.key);
@@ -123,7 +121,7 @@ pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     keys
 }
 
-/// In place of a command of a transaction: its reply is this error.
+/// A placeholder for a queued command, which replies with the error `text`.
 #[must_use]
 pub fn refused(text: String) -> Vec<Bytes> {
     vec![REFUSED.into(), text.into()]
