@@ -46,8 +46,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
-/// Words between spaces. `a,b*` repeats the words `a b`; `{n}` is the number of repetitions, `{i}`
-/// counts them down, `LARGE` is a long word, and `GLOB` is a pattern that backtracks.
+/// Expands a command template. `a,b*` repeats the arguments `a b`, `{n}` is the number of
+/// repetitions, `{i}` counts them down, `LARGE` is a long argument, and `GLOB` is a pattern that
+/// backtracks.
 fn expand(line: &str, repeats: usize) -> Vec<Bytes> {
     let word = |word: &str, i: usize| match word {
         "LARGE" => Bytes::from(vec![b'1'; LARGE]),
@@ -71,7 +72,7 @@ fn expand(line: &str, repeats: usize) -> Vec<Bytes> {
     args
 }
 
-/// Of each type a key with one large element and, in the plural, a key with many small ones.
+/// For each type, the singular key has one large element and the plural key has many small ones.
 const KEYS: [&str; 14] = [
     "text", "hll", "hash", "hashes", "list", "lists", "set", "sets", "zset", "zsets", "stream",
     "streams", "same", "none",
@@ -171,7 +172,7 @@ fn each_command_is_bounded_with_extreme_arguments() {
     let mut pick = |words: &[&'static str]| {
         words[usize::try_from(splitmix::next(&mut state) % words.len() as u64).unwrap()]
     };
-    // Scripts have limits of their own.
+    // Scripts have separate limits.
     for spec in TABLE.iter().filter(|spec| spec.group != "scripting") {
         let keys: &[&str] = match spec.group {
             "string" | "bitmap" => &["text"],

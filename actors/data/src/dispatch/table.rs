@@ -1,6 +1,4 @@
-//! All commands on keys: name, arity, flags and where the keys are.
-//!
-//! Each family lists its own commands. What stands there once serves the checks, `COMMAND` and its help alike.
+//! The command table: lookup by name, and extraction of a command's keys.
 
 use crate::{
     commands::{
@@ -16,51 +14,47 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::LazyLock};
 
-/// One command. Arity, flags and key positions mean what they mean in `COMMAND INFO`. `R`: what executes it.
+/// A command's properties. Arity, flags and key positions are those of `COMMAND INFO`. `R` is the
+/// type of the handler.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec<R: 'static> {
-    /// In lower case; a subcommand's with its command's before it: `client|list`.
+    /// Lowercase. A subcommand includes its parent: `client|list`.
     pub name: &'static str,
-    /// Arguments, the name included; negative: at least so many.
+    /// The number of arguments, including the name. A negative arity is a minimum.
     pub arity: i64,
-    /// Its flags.
     pub flags: &'static [&'static str],
-    /// First key, last key (negative: from the end), step; zeros for none.
+    /// First key, last key (negative counts from the end) and step. All zero without keys.
     pub keys: (i64, i64, i64),
-    /// The argument that says how many keys follow it; 0 where none does.
+    /// The index of the `numkeys` argument, or 0.
     pub counted: usize,
-    /// Its group in the documentation.
+    /// The command group in the Redis documentation.
     pub group: &'static str,
-    /// The version of Redis it came with.
+    /// The Redis version that introduced the command.
     pub since: &'static str,
-    /// What it does.
     pub summary: &'static str,
-    /// What executes it.
     pub run: R,
-    /// What its first argument chooses from; empty for most.
+    /// Selected by the first argument.
     pub subcommands: &'static [CommandSpec<R>],
 }
 
-/// How a command on keys is executed.
+/// The implementation of a command on keys.
 #[derive(Clone, Copy, Debug)]
 pub enum How {
-    /// On one key, the first argument, in a form of its own on the wire.
+    /// Parses the arguments into a dedicated [`Command`] variant on the key in the first argument.
     Alone(fn(&[Bytes], Context) -> Result<Command, Failure>, Shape),
-    /// On any keys.
+    /// Runs against the keys of an [`Execution`].
     Function(fn(&mut Execution, &[Bytes]) -> Done),
 }
 
-/// How a client's reply differs from the register's own.
+/// The conversion from the reply of a [`Command`] to the client's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// Not at all.
     Plain,
-    /// SETNX: 1 for `OK`, 0 for nil.
+    /// `SETNX`: 1 for `OK`, 0 for nil.
     Written,
 }
 
 impl Shape {
-    /// The client's reply.
     #[must_use]
     pub fn of(self, reply: Frame) -> Frame {
         match (self, reply) {
@@ -72,7 +66,7 @@ impl Shape {
 }
 
 impl<R: Copy> CommandSpec<R> {
-    /// A command that reads its first argument's key.
+    /// A command that reads the key in its first argument.
     #[must_use]
     pub const fn read(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
         let flags = &["readonly", "fast"];
@@ -90,31 +84,27 @@ impl<R: Copy> CommandSpec<R> {
         }
     }
 
-    /// A command that writes its first argument's key.
+    /// A command that writes the key in its first argument.
     #[must_use]
     pub const fn write(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
         CommandSpec { flags: &["write", "fast"], ..CommandSpec::read(name, arity, run) }
     }
 
-    /// Where its keys are.
     #[must_use]
     pub const fn keys(self, first: i64, last: i64, step: i64) -> CommandSpec<R> {
         CommandSpec { keys: (first, last, step), ..self }
     }
 
-    /// Which argument says how many keys follow it.
     #[must_use]
     pub const fn counted(self, at: usize) -> CommandSpec<R> {
         CommandSpec { counted: at, ..self }
     }
 
-    /// Its flags.
     #[must_use]
     pub const fn flags(self, flags: &'static [&'static str]) -> CommandSpec<R> {
         CommandSpec { flags, ..self }
     }
 
-    /// Its group, the version it came with and what it does.
     #[must_use]
     pub const fn about(
         self,
@@ -125,13 +115,12 @@ impl<R: Copy> CommandSpec<R> {
         CommandSpec { group, since, summary, ..self }
     }
 
-    /// Whether it has this flag.
     #[must_use]
     pub fn has(&self, flag: &str) -> bool {
         self.flags.contains(&flag)
     }
 
-    /// Whether it may leave its keys with more than they had: what a disk that is nearly full does not take.
+    /// Whether the command can make a key larger. A nearly full disk refuses such commands.
     #[must_use]
     pub fn needs_space(&self) -> bool {
         let frees = [
@@ -166,14 +155,14 @@ impl<R: Copy> CommandSpec<R> {
         self.has("write") && !frees.contains(&self.name)
     }
 
-    /// Whether it takes so many arguments, the name included.
+    /// Whether the arity allows this number of arguments, including the name.
     #[must_use]
     pub fn takes(&self, arguments: usize) -> bool {
         let arguments = i64::try_from(arguments).unwrap_or(i64::MAX);
         if self.arity < 0 { arguments >= -self.arity } else { arguments == self.arity }
     }
 
-    /// The keys among its arguments, the name first; a count of keys that is none gives none.
+    /// The keys among `args`, which start with the command name. An invalid `numkeys` adds no keys.
     #[must_use]
     pub fn keys_of(&self, args: &[Bytes]) -> Vec<Bytes> {
         let (first, last, step) = self.keys;
@@ -199,14 +188,14 @@ impl<R: Copy> CommandSpec<R> {
             keys.extend_from_slice(from.get(..count).unwrap_or_default());
         }
         if self.has("movablekeys") && self.keys.0 == 0 && self.counted == 0 {
-            // XREAD and XREADGROUP: half of what follows STREAMS.
+            // XREAD and XREADGROUP: the first half of the arguments after STREAMS.
             let after = keys_of_streams_at(args).and_then(|at| args.get(at..)).unwrap_or_default();
             keys.extend_from_slice(after.get(..after.len() / 2).unwrap_or_default());
         }
         keys
     }
 
-    /// The stored keys of a call from this database, each once.
+    /// The distinct storage keys of a call in `database`.
     #[must_use]
     pub fn stored_keys(&self, args: &[Bytes], database: Database) -> BTreeSet<Key> {
         if self.name == commands::EXEC {
@@ -224,14 +213,15 @@ pub static TABLE: LazyLock<Vec<CommandSpec<How>>> = LazyLock::new(|| {
     table
 });
 
-/// A command, and its name in upper case.
+/// A command and its uppercase name.
 struct Labelled {
     spec: &'static CommandSpec<How>,
     label: String,
 }
 
-/// Places of commands by length, first and last letter. Each step of an operation on a key asks what its command is: a
-/// search in the table took a twentieth of an entity's message.
+/// Buckets of the name index, which hashes a name's length, first letter and last letter. Every
+/// stage of a request looks up its command, so a binary search would cost about 5 % of an entity
+/// message.
 const PLACES: usize = 512;
 
 static BY_PLACE: LazyLock<Vec<Vec<Labelled>>> = LazyLock::new(|| {
@@ -251,7 +241,7 @@ fn place_of(name: &[u8]) -> usize {
 
 fn look_up(name: &[u8]) -> Option<&'static Labelled> {
     let place = BY_PLACE.get(place_of(name))?;
-    // Letter by letter takes longer, and most names are asked for as they stand here.
+    // The exact comparison is faster, and most lookups use the lowercase name.
     let is_it = |it: &&Labelled| {
         let own = it.spec.name.as_bytes();
         own == name || own.eq_ignore_ascii_case(name)
@@ -259,13 +249,12 @@ fn look_up(name: &[u8]) -> Option<&'static Labelled> {
     place.iter().find(is_it)
 }
 
-/// The command of this name, in upper or lower case.
+/// Looks up a command, ignoring case.
 #[must_use]
 pub fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
     look_up(name).map(|found| found.spec)
 }
 
-/// Its name in upper case.
 #[must_use]
 pub fn label(spec: &'static CommandSpec<How>) -> &'static str {
     look_up(spec.name.as_bytes()).map_or(spec.name, |found| &found.label)

@@ -1,4 +1,4 @@
-//! The library `bit`: operations on integers of 32 bits.
+//! The Lua library `bit`: 32-bit bitwise operations.
 
 use super::budget::{Budget, VALUE_STEPS};
 use mlua::{Lua, MultiValue, Table};
@@ -6,9 +6,10 @@ use std::rc::Rc;
 
 type OfBits = fn(u32, u32) -> u32;
 
-/// The low 32 bits of a number, whatever its size.
+/// Converts a number to an integer modulo 2^32.
 fn low(number: f64) -> u32 {
-    // Adding 2^52 + 2^51 leaves the whole part in the low bits of a double; above that it wraps as an i64.
+    // Small numbers are rounded, as LuaBitOp does. Large ones are reduced first, because the cast
+    // would saturate.
     if number.abs() < 9e15 {
         number.round_ties_even() as i64 as u32
     } else {
@@ -16,7 +17,7 @@ fn low(number: f64) -> u32 {
     }
 }
 
-/// As a signed number, which is what the library returns.
+/// The library returns signed results.
 fn signed(bits: u32) -> f64 {
     f64::from(bits.cast_signed())
 }

@@ -42,7 +42,7 @@ pub(super) enum Halt {
     KeyMemory,
     /// It writes, publishes and returns too many bytes.
     Output,
-    /// A command cannot be executed in this run.
+    /// A command needs a key or a capability that this execution lacks.
     Command,
 }
 
@@ -74,7 +74,7 @@ fn processor_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
-/// The processor time that so many steps may take.
+/// The processor time allowed for this many steps.
 pub(super) fn time_for(steps: u64) -> Duration {
     Duration::from_nanos(steps.saturating_mul(STEP_NANOS))
 }
@@ -152,7 +152,8 @@ impl Budget {
         if bytes > self.memory.get() { Err(self.halt(Halt::Memory)) } else { Ok(()) }
     }
 
-    /// Whether the memory limit can have kept a stack from doubling, if the interpreter has this many bytes.
+    /// Whether the memory limit may have prevented a stack from doubling, given that the
+    /// interpreter uses `used` bytes.
     pub(super) fn is_tight(&self, used: usize) -> bool {
         self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
     }

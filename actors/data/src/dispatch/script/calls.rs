@@ -11,7 +11,7 @@ use crate::{
         execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
         streams,
     },
-    common::args::{self, Failure},
+    common::args::Failure,
     dispatch::table::{self, CommandSpec, How},
     frame::Frame,
 };
@@ -20,7 +20,7 @@ use mlua::{Error, MultiValue, Value};
 
 /// Steps for a command, without its arguments and its reply.
 const COMMAND_STEPS: u64 = 100;
-/// Bytes counted for each argument of a write, beside its text.
+/// Bytes counted for each argument of a write, in addition to its text.
 const ARGUMENT_BYTES: usize = 16;
 /// A speculative execution may take this multiple of the steps before the first missing key.
 const SPECULATION_FACTOR: u64 = 4;
@@ -40,7 +40,8 @@ impl<'a> Commands<'a> {
         Commands { run, budget, read_only, stop: None, discovery: None }
     }
 
-    /// The reply to a command, which may be an error. Fails if the script must end.
+    /// Executes a command and returns its reply, which may be an error. Fails if the script must
+    /// end.
     pub(super) fn call(&mut self, typed: MultiValue) -> mlua::Result<Frame> {
         self.budget.spend(COMMAND_STEPS)?;
         let checked =
@@ -56,7 +57,7 @@ impl<'a> Commands<'a> {
         }
         loop {
             let done = self.execute(spec, &args);
-            // The work of a command shows only in the clock.
+            // Commands count no steps, so only processor time limits their work.
             let in_time = self.budget.poll();
             match done {
                 Ok(reply) => return self.within_limits(in_time, reply),
@@ -89,7 +90,8 @@ impl<'a> Commands<'a> {
         in_time.map(|()| reply)
     }
 
-    /// Handles a command that the run cannot execute. Succeeds if the script continues speculatively.
+    /// Handles a command that this execution cannot complete. Succeeds if the script continues
+    /// speculatively.
     fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
         match (stop, &mut self.discovery) {
             (Stop::Look(keys), Some(discovery)) => {
@@ -111,12 +113,12 @@ impl<'a> Commands<'a> {
         Err(self.budget.halt(Halt::Command))
     }
 
-    /// Why the result of the script does not count, if a command is the reason.
+    /// The command's stop reason, if one invalidates the script's result.
     pub(super) fn finish(self) -> Option<Stop> {
         self.discovery.map(|discovery| Stop::Look(discovery.finish(self.run))).or(self.stop)
     }
 
-    /// The command, if the script may execute it.
+    /// Looks up the command and checks that the script may call it.
     fn check(&self, args: &[Bytes]) -> Result<&'static CommandSpec<How>, Failure> {
         let name = args.first();
         let name =
@@ -150,15 +152,15 @@ fn writes(spec: &CommandSpec<How>) -> bool {
     spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish")
 }
 
-/// The command of this name. Internal commands have a bar in their names. Scripts may not call them, because they skip
-/// the ACL checks.
+/// Looks up a command. Scripts may not call internal commands, whose names contain `|`, because
+/// those skip the ACL checks.
 fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
     let listing =
         || listing::COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()));
     table::find(name).filter(|spec| !spec.name.contains('|')).or_else(listing)
 }
 
-/// Lua values as the arguments of a command.
+/// Converts Lua values to command arguments.
 fn arguments(typed: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
     const INVALID: &str = "ERR Lua redis lib command arguments must be strings or integers";
     let (mut args, mut bytes) = (Vec::with_capacity(typed.len()), 0);

@@ -1,14 +1,16 @@
-//! The only path to Lua's parser, for scripts and for `loadstring`.
+//! Script compilation: the only path to Lua's parser, also for `loadstring`.
 //!
 //! - Only text is accepted, because the interpreter trusts bytecode.
-//! - The parser of Lua 5.1.5 does not protect the chunk's name from the garbage collector (CVE-2025-49844). Here the
-//!   name stays on the stack, and the collector is stopped while the parser runs.
-//! - The parser takes quadratic time for some input. It gets the text in pieces, and each piece is charged.
+//! - The parser of Lua 5.1.5 does not protect the chunk's name from the garbage collector
+//!   (CVE-2025-49844). Here the name stays on the stack, and the collector is stopped while the
+//!   parser runs.
+//! - The parser takes quadratic time for some input, so it gets the text in pieces, and each piece
+//!   is charged.
 
 use super::{budget::Budget, errors};
 use mlua::{Function, Lua, LuaString, Table, Value};
 
-/// Bytes that the parser gets at once.
+/// Bytes that the parser gets per call.
 const PIECE_BYTES: usize = 256;
 /// Bytes of a chunk's name that are kept. Error messages show fewer.
 const NAME_BYTES_MAX: usize = 128;
@@ -23,7 +25,7 @@ pub(super) struct Compiler {
 }
 
 impl Compiler {
-    /// The function for a text, or the syntax error.
+    /// Returns the compiled function, or the syntax error.
     pub(super) fn compile(
         &self,
         lua: &Lua,
@@ -34,7 +36,8 @@ impl Compiler {
         if text.first() == Some(&BYTECODE) {
             return lua.create_string("attempt to load chunk with wrong mode").map(Err);
         }
-        // The parser reads the name as a C string. Without a zero byte that is the string on the stack.
+        // The parser interns the name as a C string. Without zero bytes, that is the same string as
+        // the one on the stack, which the collector keeps.
         let name: Vec<u8> =
             name.iter().copied().take_while(|byte| *byte != 0).take(NAME_BYTES_MAX).collect();
         let name = lua.create_string(name)?;

@@ -1,20 +1,21 @@
-//! Prefetching for scripts that use keys they did not declare.
+//! Key prefetching for scripts that use undeclared keys.
 //!
-//! A script restarts after each look-up, so finding n keys one at a time costs n² commands. Once a script has many keys,
-//! it continues speculatively at a missing key, as if the key did not exist, and the keys that it asks for next are
-//! looked up together. The result of a speculative execution is always discarded.
+//! A script restarts after each fetch, so finding n keys one at a time costs n² commands. Once a
+//! script has many keys, it continues speculatively at a missing key, as if the key did not exist,
+//! and the keys that it requests next are fetched together. The result of a speculative execution
+//! is always discarded.
 //!
-//! A wrong guess adds a key to the transaction that the script does not need. Guessing stops when such keys accumulate.
-//!
-//! Caveat: a chain of keys, each named by the value of the one before, still takes one restart for each key.
+//! A wrong guess adds an unnecessary key to the transaction, so guessing stops when such keys
+//! accumulate. A chain of keys, each named by the value of the previous one, still takes one
+//! restart per key.
 
 use crate::{commands::execution::Execution, value::Key};
 
-/// Keys that a run has before guessing starts. Small scripts never lock a key that they do not need.
+/// Loaded keys before speculation starts. Small scripts never lock a key that they do not need.
 const KEYS_MIN: usize = 24;
 /// Keys that a transaction may have.
 const KEYS_MAX: usize = 1_024;
-/// Guesses that are looked up together. Wrong ones count toward the keys of the transaction.
+/// Guesses per fetch. Wrong ones count toward the transaction's key limit.
 const GUESSES_MAX: usize = 96;
 /// Unused keys above which guesses are dropped.
 const UNUSED_MAX: usize = 32;
@@ -25,14 +26,15 @@ const KEY_BYTES_MAX: usize = 1_024;
 pub(super) struct Discovery {
     /// The script needs these.
     missing: Vec<Key>,
-    /// The script asked for these while it was speculating.
+    /// The script requested these while it was speculating.
     guessed: Vec<Key>,
-    /// The number of guesses that are looked up.
+    /// The number of guesses to fetch.
     batch: usize,
 }
 
 impl Discovery {
-    /// Starts speculating at the first missing keys. Returns them if the script should end at once.
+    /// Starts speculating at the first missing keys. Returns them as the error if the script should
+    /// end immediately.
     pub(super) fn start(run: &mut Execution, missing: Vec<Key>) -> Result<Discovery, Vec<Key>> {
         let known = run.key_count();
         if known < KEYS_MIN || run.database().is_err() {
@@ -55,7 +57,7 @@ impl Discovery {
         true
     }
 
-    /// The keys to look up.
+    /// The keys to fetch.
     pub(super) fn finish(mut self, run: &Execution) -> Vec<Key> {
         if run.unused_key_count() <= UNUSED_MAX {
             self.missing.extend(self.guessed.into_iter().take(self.batch));

@@ -1,4 +1,4 @@
-//! Errors of scripts: as a script catches them, and as its client receives them.
+//! Script errors: their conversion for `pcall` and for the client.
 
 use super::{
     budget::{Budget, Halt},
@@ -12,7 +12,8 @@ use std::{cell::Cell, rc::Rc};
 pub(super) const SCRIPT_CHUNK: &str = "@user_script";
 /// Lua's error for a refused allocation.
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
-/// Parts of Lua's errors for a stack that cannot grow. They do not say whether it reached its own limit or that of memory.
+/// Substrings of Lua's errors for a stack that cannot grow. They do not distinguish the stack limit
+/// from the memory limit.
 const STACK_FULL: [&str; 3] = ["too many results", "too many arguments", "stack overflow ("];
 /// Steps for raising and catching an error.
 const CATCH_STEPS: u64 = 200;
@@ -20,7 +21,7 @@ const CATCH_STEPS: u64 = 200;
 /// does not count them.
 const CAUGHT_BYTES_MAX: usize = 1024 * 1024;
 
-/// A command that `redis.call` was given failed.
+/// The error of a command in `redis.call`.
 #[derive(Debug)]
 pub(super) struct CommandFailed(pub(super) Failure);
 
@@ -32,7 +33,7 @@ impl std::fmt::Display for CommandFailed {
 
 impl std::error::Error for CommandFailed {}
 
-/// An error of a library function, with the script's line in front as in Lua's own library.
+/// A library error, prefixed with the script's line as in Lua's own library.
 pub(super) fn located(lua: &Lua, text: &str) -> Error {
     match line(lua) {
         Some(line) => Error::runtime(format!("user_script:{line}: {text}")),
@@ -42,7 +43,7 @@ pub(super) fn located(lua: &Lua, text: &str) -> Error {
 
 /// The current line of the script.
 pub(super) fn line(lua: &Lua) -> Option<usize> {
-    /// Calls between a script and this function, at most.
+    /// The most stack frames between the script and this function.
     const LEVELS: usize = 16;
     (0..LEVELS).find_map(|level| {
         lua.inspect_stack(level, |frame| {
@@ -78,7 +79,7 @@ pub(super) fn is_out_of_memory(lua: &Lua, budget: &Budget, error: &Error) -> boo
     }
 }
 
-/// The same for an error of Lua itself.
+/// Like [`is_out_of_memory`], for an error message from the interpreter.
 fn says_out_of_memory(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
     let is_of_stack = |words: &&str| memchr::memmem::find(text, words.as_bytes()).is_some();
     text == OUT_OF_MEMORY
@@ -92,8 +93,9 @@ fn without_prelude(text: &[u8]) -> Option<&[u8]> {
     rest.get(digits..)?.strip_prefix(b": ")
 }
 
-/// An error as a script sees it: a table for a failed command, as in Redis, and text for other errors of this program.
-/// Fails if the script may not catch the error. `line`: where the script was, if that is known.
+/// Converts an error to the value that a script catches: a table for a failed command, as in Redis,
+/// and a string for other Rust errors. Fails if the script may not catch the error. `line` is the
+/// script's current line, if known.
 pub(super) fn caught(
     lua: &Lua,
     budget: &Budget,

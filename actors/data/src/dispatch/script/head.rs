@@ -1,24 +1,22 @@
-//! The first line of a script, where it begins with `#!`: its language and what it may do.
+//! The shebang line of a script: `#!lua flags=…`.
 
 use crate::common::args::{self, Failure};
 
-/// What a script may say of itself. Only the first has a meaning here: no node is short of memory, stale, or without
-/// some of the keys.
+/// The only flag that has an effect here. The others concern `maxmemory`, stale replicas and hash
+/// slots.
 const NO_WRITES: &[u8] = b"no-writes";
 const FLAGS: [&[u8]; 5] =
     [NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
-/// What a script says of itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ScriptHead {
-    /// Bytes of the first line without its end, which keeps the numbers of the lines after it.
+    /// The length of the line. It excludes the newline, so that later line numbers stay correct.
     pub(super) length: usize,
-    /// None: the script does not say.
+    /// `None` if the script has no shebang.
     pub(super) may_write: Option<bool>,
 }
 
 impl ScriptHead {
-    /// Reads it; most scripts have none.
     pub(super) fn of(script: &[u8]) -> Result<ScriptHead, Failure> {
         if !script.starts_with(b"#!") {
             return Ok(ScriptHead::default());

@@ -1,6 +1,7 @@
-//! The library `cjson`, with the spellings of Redis's: `1e+20`, `\/`, `{}` for an empty table.
+//! The Lua library `cjson`, with the output format of Redis's version: `1e+20`, `\/`, and `{}` for
+//! an empty table.
 //!
-//! Strings are bytes in Lua, and JSON's need not be valid UTF-8 here. So it reads and writes them itself.
+//! The parser and the writer are custom, because Lua strings need not be valid UTF-8.
 
 use super::{
     budget::{Budget, VALUE_STEPS},
@@ -9,9 +10,9 @@ use super::{
 use mlua::{Error, Lua, Table, Value};
 use std::rc::Rc;
 
-/// Tables within tables.
+/// The nesting limit.
 const DEPTH_MAX: usize = 1_000;
-/// An array may have holes up to here, and beyond that while half of it is filled.
+/// An array up to this length may be sparse. A longer one must be at least half full.
 const SPARSE_SAFE: i64 = 10;
 
 pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
@@ -36,7 +37,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     cjson.set("null", Value::NULL)?;
     cjson.set("_NAME", "cjson")?;
     cjson.set("_VERSION", "2.1.0")?;
-    // Settings are taken and have no effect: what one script sets must not change the next one.
+    // Settings are accepted and ignored, because one script must not affect the next.
     for name in [
         "encode_sparse_array",
         "encode_max_depth",
@@ -104,7 +105,7 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The length of an array; none where the table is no array.
+/// `None` if the table is not an array.
 fn array_length(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
     let (mut largest, mut count, mut is_array) = (0, 0, true);
     table.for_each(|key: Value, _: Value| {
@@ -187,7 +188,7 @@ impl JsonReader<'_> {
         }
     }
 
-    /// Takes this byte, if it comes next.
+    /// Skips whitespace, and consumes `byte` if it is next.
     fn takes(&mut self, byte: u8) -> bool {
         self.space();
         let comes = self.peek() == Some(byte);

@@ -1,9 +1,11 @@
 //! `KEYS` and `SCAN` in scripts.
 //!
-//! A run has only the keys that it names. A script that needs a listing ends without effect, and its error says which
-//! listing. The client's node lists the keys and executes the script again, with the listing as an argument.
+//! An execution sees only the keys that it has loaded. A script that needs a key listing therefore
+//! ends without effect, with an error that describes the listing. The client's node lists the keys
+//! and executes the script again, with the listing as an argument.
 //!
-//! Caveat: a listing is no snapshot, and it is not checked when the script commits. It does reflect the script's own writes.
+//! A listing is not a snapshot, and it is not validated when the script commits. It does reflect
+//! the script's own writes.
 
 use crate::{
     commands::execution::{Done, Execution, Stop},
@@ -22,16 +24,18 @@ use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 
 /// The internal command that executes a script with listings.
 pub(super) const EVAL_LISTED: &str = "eval|listed";
-/// The start of the error that asks for a listing. A client sees it only where no node can provide one.
+/// The prefix of the error that requests a listing. A client sees it only if no node can provide
+/// one.
 pub(super) const WANTED: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
-/// Keys of one `SCAN` at least, whatever its `COUNT` is: each execution of the script lists all keys again.
+/// The minimum page size of `SCAN`, regardless of `COUNT`, because each execution of the script
+/// lists all keys again.
 const PAGE_KEYS_MIN: usize = 100;
 /// Steps for unpacking and sorting one byte of a listing.
 const STEPS_PER_BYTE: u64 = 4;
-/// Bits of a position on the ring that a cursor leaves out, as in `SCAN` outside scripts.
+/// Low bits of the ring position that a cursor omits, as in `SCAN` outside scripts.
 const CURSOR_SHIFT: u32 = 11;
 
-/// They are not in the command table, because they exist in this form only for scripts.
+/// These are not in the command table, because only scripts use this implementation.
 pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
     CommandSpec::read("keys", 2, How::Function(keys))
         .keys(0, 0, 0)
@@ -43,17 +47,15 @@ pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
         .about("generic", "2.8.0", ""),
 ];
 
-/// The keys that a script wants listed.
+/// A script's request for the keys that match a glob pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListingRequest {
-    /// Their database.
     pub database: Database,
-    /// The glob pattern of their names.
     pub pattern: Bytes,
 }
 
 impl ListingRequest {
-    /// The request in the reply of a script that has had no effect. None for any other reply.
+    /// Extracts the request from a script's error reply. `None` for any other reply.
     #[must_use]
     pub fn of(reply: &Frame) -> Option<ListingRequest> {
         let Frame::Error(text) = reply else { return None };
@@ -68,7 +70,8 @@ impl ListingRequest {
         format!("{WANTED}{} {hex}", self.database.number()).into()
     }
 
-    /// Adds a listing to a script's command, which may have listings already. `names` are the client's names.
+    /// Adds a listing to a script's command, which may already have others. `names` have no
+    /// database prefix.
     #[must_use]
     pub fn answer(&self, names: &[Bytes], command: &[Bytes]) -> Vec<Bytes> {
         let names = Bytes::from_owner(packed::pack(names));
@@ -82,7 +85,7 @@ impl ListingRequest {
     }
 }
 
-/// Whether a script names `KEYS` or `SCAN` in a string, so that it may ask for a listing.
+/// Whether a script contains `KEYS` or `SCAN` as a string literal, and so may request a listing.
 #[must_use]
 pub fn may_list(script: &[u8]) -> bool {
     script.windows(6).any(|window| match window {
@@ -93,12 +96,12 @@ pub fn may_list(script: &[u8]) -> bool {
     })
 }
 
-/// A listing that a run was given.
+/// The result of a key listing, for `KEYS` and `SCAN` in scripts.
 #[derive(Debug)]
 pub(crate) struct KeyListing {
     request: ListingRequest,
     packed: Bytes,
-    /// Cursors and names, in the order of the ring.
+    /// Cursors and names in ring order.
     sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
 }
 
@@ -128,7 +131,7 @@ fn cursor_of(stored: &[u8]) -> u64 {
     Sha1::digest(stored).first_chunk().copied().map_or(0, u64::from_be_bytes) >> CURSOR_SHIFT
 }
 
-/// The matching names from a cursor on, about `count` of them, and the next cursor.
+/// Returns the next cursor and about `count` matching names, starting at the cursor `from`.
 fn page(
     run: &mut Execution,
     pattern: &Bytes,

@@ -30,22 +30,23 @@ use std::{
     time::Instant,
 };
 
-/// The version of Redis that scripts are told.
+/// The Redis version that scripts see.
 const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
-/// Memory of a script on a thread of its own, bytes.
+/// The memory limit of an offloaded script.
 const MEMORY_BYTES: usize = 64 * 1024 * 1024;
-/// Memory of a script between other requests, bytes. It limits the length of strings, and with it the time of one
-/// instruction.
+/// The memory limit of an inline script. It limits the length of strings, and thereby the time of
+/// one instruction.
 const MEMORY_BETWEEN_BYTES: usize = 4 * 1024 * 1024;
-/// Scripts that are kept compiled, and the memory of their texts and code in bytes.
+/// The limits of the compiled script cache: the number of scripts, and the bytes of their source
+/// and code.
 const COMPILED: (usize, usize) = (1_000, 16 * 1024 * 1024);
 
 thread_local! {
     static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
 }
 
-/// Calls `work` with this thread's interpreter. A run that is `alone` gets a new interpreter: its memory limit is then
-/// independent of earlier scripts, and idle threads keep no memory.
+/// Calls `work` with this thread's interpreter. An offloaded execution gets a new interpreter, so
+/// that its memory limit is independent of earlier scripts and idle threads keep no memory.
 pub(super) fn with<T>(
     alone: bool,
     work: impl FnOnce(&mut Machine) -> Result<T, Stop>,
@@ -97,7 +98,7 @@ impl Machine {
         let (budget, state) = (Rc::new(Budget::new()), Rc::default());
         let compiler = Compiler { load: lua.globals().get("load")?, globals: lua.create_table()? };
         let host = lua.create_table()?;
-        host.set("world", &compiler.globals)?;
+        host.set("environment", &compiler.globals)?;
         host.set("bit", bits::library(&lua, &budget)?)?;
         host.set("cjson", json::library(&lua, &budget)?)?;
         host.set("cmsgpack", msgpack::library(&lua, &budget)?)?;
@@ -128,14 +129,14 @@ impl Machine {
         })
     }
 
-    /// Frees all that the last script allocated.
+    /// Frees the memory of the last script.
     fn collect(&self) -> mlua::Result<()> {
         self.globals.raw_set("KEYS", false)?;
         self.globals.raw_set("ARGV", false)?;
         self.lua.gc_collect()
     }
 
-    /// Only compiles a script.
+    /// Compiles a script without running it.
     pub(super) fn check(&mut self, run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
         self.limited(run, |machine, _| Ok(machine.compile(script)?.map(drop)))
     }
@@ -167,7 +168,7 @@ impl Machine {
         stop.map_or(done, Err)
     }
 
-    /// Does some work within the budget of a run, and charges the run for it.
+    /// Runs `work` within the execution's budget, and charges the execution for it.
     fn limited<T>(
         &mut self,
         run: &mut Execution,
@@ -242,7 +243,7 @@ impl Machine {
             lua.expire_registry_values();
         }
         self.compiled_bytes += bytes;
-        // A copy: the argument is a part of all that the client sent.
+        // Copy the script, because the argument shares the client's whole input buffer.
         self.compiled.insert(Bytes::copy_from_slice(script), lua.create_registry_value(&function)?);
         Ok(Ok(function))
     }
@@ -286,7 +287,8 @@ impl Machine {
             let why = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&why, line, script, &mut builder)?
         };
-        // The script has had its effect, so its own error must not pass for a request to execute it again.
+        // The script has taken effect, so its error must not look like a request to execute it
+        // again.
         let reply = match reply {
             Frame::Error(text) if text.starts_with(listing::WANTED) => {
                 Frame::error(format!("ERR {text}"))
@@ -351,7 +353,7 @@ fn add_redis(
         lua.create_string(name_of(&text))
     };
     host.set("sha1hex", lua.create_function(sha1hex)?)?;
-    // Levels are checked, and nothing is written: a script may run more than once.
+    // The level is validated, but nothing is logged, because a script may run more than once.
     let log = |_: &Lua, level: i64| {
         if (0..=3).contains(&level) { Ok(()) } else { Err(Error::runtime("Invalid log level.")) }
     };
@@ -367,7 +369,7 @@ fn add_redis(
     host.set("setresp", lua.create_function(setresp)?)?;
     let (own, budget) = (Rc::clone(state), Rc::clone(budget));
     let may = move |_: &Lua, typed| calls::may_call(own.user.borrow().as_deref(), typed, &budget);
-    host.set("may", lua.create_function(may)?)
+    host.set("may_call", lua.create_function(may)?)
 }
 
 fn add_random(lua: &Lua, host: &Table, state: &Rc<ScriptState>) -> mlua::Result<()> {

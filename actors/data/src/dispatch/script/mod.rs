@@ -1,14 +1,16 @@
-//! Scripts: Lua 5.1, with the functions and libraries that Redis gives scripts.
+//! Lua scripting (`EVAL`): Lua 5.1 with the libraries that Redis provides.
 //!
-//! A script is a command like any other: it finds its keys in a [`Execution`] and leaves them there. Its time and its random
-//! numbers come from the run, so it has the same result on every node. Writes before an error stay, as in Redis.
+//! Like any command, a script works on the keys of an [`Execution`]. Its time and random numbers
+//! come from the execution, so it has the same result on every node. As in Redis, writes before an
+//! error remain.
 //!
-//! Work and memory are limited (`budget`). A script first runs between other requests, with a small budget. If it
-//! exceeds that budget it ends with [`Stop::Alone`], and the caller runs it again on a thread of its own, with the full
-//! budget. A script that exceeds the full budget has no effect. `pcall` catches neither case.
+//! Work and memory are limited (`budget`). A script first runs inline with a small budget. If it
+//! exceeds that budget, it ends with [`Stop::Standalone`], and the caller runs it again on a
+//! dedicated thread with the full budget. A script that exceeds the full budget has no effect.
+//! `pcall` catches neither case.
 //!
-//! Each thread keeps one interpreter with the scripts that it compiled. A script leaves no state in it: the globals and
-//! the libraries are read-only.
+//! Each thread keeps one interpreter with a cache of compiled scripts. A script cannot leave state
+//! in it, because the globals and libraries are read-only.
 
 mod bits;
 mod budget;
@@ -55,7 +57,7 @@ pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
         .counted(2)
         .flags(&["readonly", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads."),
-    // No client types these two: a script of a user who may not do everything, behind his name and his rights.
+    // Internal variants for a restricted user. The user's name and ACL rules precede the script.
     CommandSpec::write(EVAL_AS, -5, How::Function(|run, args| eval_as(run, args, false)))
         .keys(0, 0, 0)
         .counted(4)
@@ -75,7 +77,7 @@ pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
 const EVAL_AS: &str = "eval|as";
 const EVAL_RO_AS: &str = "eval_ro|as";
 
-/// EVAL or EVAL_RO with its arguments, as a command that can do no more than this user.
+/// Rewrites `EVAL` or `EVAL_RO` so that the script runs with this user's permissions.
 #[must_use]
 pub fn for_user(args: &[Bytes], name: &[u8], rights: &Permissions) -> Vec<Bytes> {
     let [command, rest @ ..] = args else { return Vec::new() };
@@ -85,17 +87,15 @@ pub fn for_user(args: &[Bytes], name: &[u8], rights: &Permissions) -> Vec<Bytes>
     user.into_iter().chain(rest.iter().cloned()).collect()
 }
 
-/// The SHA-1 of a script, as EVALSHA names it.
+/// The SHA-1 of a script in hex, as `EVALSHA` takes it.
 #[must_use]
 pub fn name_of(script: &[u8]) -> String {
     let digits = Sha1::digest(script).into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// Compiles a script within the budget of a run.
-///
-/// # Errors
-/// The compiler's error in Redis's words, or [`Stop::Alone`] if the budget is too small.
+/// Compiles a script within the execution's budget. Fails with Redis's text for a syntax error, or
+/// with [`Stop::Standalone`] if the budget is too small.
 pub fn check(run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
     machine::with(run.is_alone(), |machine| machine.check(run, script))
 }
@@ -119,7 +119,7 @@ fn eval(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
     let done = machine::with(run.is_alone(), |machine| {
         machine.run(run, script, (keys, values), read_only)
     });
-    // What a script selects is for itself.
+    // A script's `SELECT` does not outlast the script.
     if let Some(before) = before {
         run.select(before)?;
     }

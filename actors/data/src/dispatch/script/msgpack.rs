@@ -1,14 +1,15 @@
-//! The library `cmsgpack`: values in MessagePack's bytes. Queues give their scripts whole tables in this form.
+//! The Lua library `cmsgpack`, which job queues use to pass tables to their scripts.
 //!
-//! Source: the MessagePack specification; which of several forms is chosen is as in `lua_cmsgpack.c`.
+//! Source: the MessagePack specification. The choice between equivalent encodings follows
+//! `lua_cmsgpack.c`.
 
 use super::budget::{Budget, RESULTS_MAX, VALUE_STEPS};
 use mlua::{Error, Lua, MultiValue, Table, Value, Variadic};
 use std::rc::Rc;
 
-/// Tables within tables that are written; deeper ones become nil.
+/// The nesting limit for encoding. Deeper tables become nil.
 const DEPTH_MAX: usize = 16;
-/// Tables within tables that are read.
+/// The nesting limit for decoding.
 const READ_DEPTH_MAX: usize = 200;
 
 pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
@@ -33,7 +34,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
         read_all(lua, &text, 0, usize::MAX, &own).map(|(values, _)| MultiValue::from_iter(values))
     };
     cmsgpack.set("unpack", lua.create_function(unpack)?)?;
-    // Both return where they stopped, -1 at the end, and then the values.
+    // `unpack_one` and `unpack_limit` return the next offset (-1 at the end), and then the values.
     let own = Rc::clone(budget);
     let some = move |lua: &Lua, text: &mlua::LuaString, count: usize, from: usize| {
         let text = text.as_bytes();
@@ -56,8 +57,8 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     Ok(cmsgpack)
 }
 
-/// A head with the shortest of some forms that holds the length. `small`: the tag that holds lengths below its
-/// bound itself.
+/// Writes the shortest header for `length`. `small` is the tag and the exclusive length limit of
+/// the one-byte form. `eight` and `sixteen` are the tags for lengths of that many bits.
 fn head(out: &mut Vec<u8>, length: usize, small: (u8, usize), eight: Option<u8>, sixteen: u8) {
     let thirty_two = u32::try_from(length).unwrap_or(u32::MAX);
     match (u8::try_from(length), u16::try_from(length)) {
@@ -75,7 +76,7 @@ fn head(out: &mut Vec<u8>, length: usize, small: (u8, usize), eight: Option<u8>,
 }
 
 fn whole(number: i64, out: &mut Vec<u8>) {
-    // The smallest form: the value itself, or its type and one to eight bytes.
+    // The shortest encoding: a fixint, or a tag and one to eight bytes.
     if number >= 0 {
         let number = number.cast_unsigned();
         match (u8::try_from(number), u16::try_from(number), u32::try_from(number)) {

@@ -1,7 +1,8 @@
-//! The library `struct`: numbers and strings in the layouts of C.
+//! The Lua library `struct`: packs numbers and strings in C layouts.
 //!
-//! Source: the library's manual (Ierusalimschy, 2012). Formats: `> < = !n` set order and alignment; `b B h H l
-//! L T i I` are integers, `f d` doubles, `s` ends with a zero byte, `cn` has a length, `x` is a byte of nothing.
+//! Source: the library's manual (Ierusalimschy, 2012). `> < = !n` set byte order and alignment,
+//! `b B h H l L T i I` are integers, `f d` are floats, `s` is a zero-terminated string, `cn` is a
+//! string of length `n`, and `x` is a padding byte.
 
 use super::budget::{Budget, RESULTS_MAX, VALUE_STEPS};
 use mlua::{Error, Lua, LuaString, MultiValue, Table, Value, Variadic};
@@ -46,9 +47,10 @@ enum Item {
         signed: bool,
     },
     Float(usize),
-    /// Up to a zero byte.
+    /// A zero-terminated string.
     Text,
-    /// So many; 0: as many as the number before says, or all of the string.
+    /// A string of this length. 0 means the whole string when packing, and the preceding number
+    /// when unpacking.
     Bytes(usize),
     Nothing,
 }
@@ -72,7 +74,7 @@ impl<'a> Items<'a> {
         std::str::from_utf8(number).ok()?.parse().ok()
     }
 
-    /// The next item, and the bytes of nothing before it that its alignment needs at this place.
+    /// Returns the next item, and the padding that aligns it at `offset`.
     fn next(&mut self, place: usize) -> mlua::Result<Option<(Item, usize)>> {
         /// The largest integer, bytes.
         const INTEGER_MAX: usize = 32;

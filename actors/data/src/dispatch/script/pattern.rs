@@ -16,7 +16,7 @@ const BATCH_STEPS: usize = 1_024;
 /// Why a match has no result.
 #[derive(Debug)]
 pub(super) enum MatchError {
-    /// Lua's message for a wrong pattern.
+    /// Lua's message for an invalid pattern.
     Malformed(&'static str),
     Halted(mlua::Error),
 }
@@ -120,7 +120,7 @@ impl ByteSet {
 
 enum PatternItem {
     One(ByteSet),
-    /// Between `least` and `most` bytes, as many as possible.
+    /// Between `min` and `limit` bytes, as many as possible.
     Greedy {
         set: ByteSet,
         least: usize,
@@ -173,7 +173,7 @@ pub(super) struct Matcher<'a> {
     steps: usize,
 }
 
-/// The part of a pattern that counts.
+/// Truncates a pattern at its first zero byte.
 pub(super) fn until_zero(pattern: &[u8]) -> &[u8] {
     memchr::memchr(0, pattern).and_then(|end| pattern.get(..end)).unwrap_or(pattern)
 }
@@ -345,7 +345,8 @@ impl<'a> Matcher<'a> {
         })
     }
 
-    /// Gives the latest repetition that has one its next length. Returns the item and the position after it.
+    /// Advances the most recent repetition that has another length to try. Returns the next item
+    /// and position.
     fn backtrack(&mut self) -> Option<(usize, usize)> {
         loop {
             let choice = self.choices.last_mut()?;

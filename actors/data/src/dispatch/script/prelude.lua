@@ -1,10 +1,13 @@
--- The sandbox of scripts: Lua 5.1 as Redis has it. A script leaves no state for the next one.
+-- The script sandbox: Lua 5.1 with the environment that Redis provides. A script leaves no state
+-- for the next one.
 --
--- A C function cannot be interrupted. Each one whose work can exceed a pass over the script's memory is replaced or
--- guarded here. Each function that catches errors passes them through `caught`, which rethrows when the script must end.
+-- A C function cannot be interrupted. Each one whose work can exceed a pass over the script's
+-- memory is replaced or guarded here. Each function that catches errors passes them through
+-- `caught`, which rethrows when the script must end.
 --
--- `host` holds the program's functions and libraries. The chunk returns the function that executes a script, the table
--- in which KEYS and ARGV are set, and the table of `redis.call` and `redis.pcall`.
+-- `host` holds the functions and libraries written in Rust. The chunk returns the function that
+-- executes a script, the table in which KEYS and ARGV are set, and the table of `redis.call` and
+-- `redis.pcall`.
 local host = ...
 local collectgarbage, error, getmetatable, next, pairs, pcall, rawget, rawset, select, setmetatable =
   collectgarbage, error, getmetatable, next, pairs, pcall, rawget, rawset, select, setmetatable
@@ -17,7 +20,7 @@ local INT_MAX = 2 ^ 31 - 1
 -- Values that a C function can return.
 local RESULTS_MAX = 8000
 -- Elements or arguments that a C function handles without a charge.
-local FREE = 8
+local UNCHARGED_MAX = 8
 
 local function bad_argument(number, name, expected, value)
   error("bad argument #" .. number .. " to '" .. name .. "' (" .. expected .. " expected, got " .. type(value) .. ")")
@@ -33,17 +36,17 @@ local function check_string(value, number, name)
   return value
 end
 
--- Cuts the fraction, as a cast in C does.
+-- Truncates the fraction, as a cast in C does.
 local function check_integer(value, number, name)
   local integer = tonumber(value or false)
   if not integer then bad_argument(number, name, "number", value) end
   return integer - math.fmod(integer, 1)
 end
 
--- Read-only tables. Scripts get an empty proxy, and never the table behind it.
+-- Read-only tables. Scripts get an empty proxy, and never its backing table.
 
 local READONLY = "Attempt to modify a readonly table"
-local behind = {}
+local backing = {}
 
 local function readonly(contents, proxy, index)
   proxy = setmetatable(proxy or {}, {
@@ -51,7 +54,7 @@ local function readonly(contents, proxy, index)
     __newindex = function() error(READONLY, 2) end,
     __metatable = false,
   })
-  behind[proxy] = contents
+  backing[proxy] = contents
   return proxy
 end
 
@@ -62,26 +65,26 @@ local globals = {
 }
 
 function globals.getmetatable(value)
-  if type(value) ~= "table" or behind[value] then return nil end
+  if type(value) ~= "table" or backing[value] then return nil end
   return getmetatable(value)
 end
 
 function globals.setmetatable(list, metatable)
-  if behind[list] then error(READONLY) end
+  if backing[list] then error(READONLY) end
   return setmetatable(list, metatable)
 end
 
 function globals.rawset(list, key, value)
-  if behind[list] then error(READONLY) end
+  if backing[list] then error(READONLY) end
   return rawset(list, key, value)
 end
 
-function globals.rawget(list, key) return rawget(behind[list] or list, key) end
+function globals.rawget(list, key) return rawget(backing[list] or list, key) end
 
-function globals.next(list, key) return next(behind[list] or list, key) end
+function globals.next(list, key) return next(backing[list] or list, key) end
 
 function globals.pairs(list)
-  if behind[list] then return globals.next, list, nil end
+  if backing[list] then return globals.next, list, nil end
   return pairs(list)
 end
 
@@ -100,7 +103,7 @@ local function finish(ok, ...)
   return false, caught((...))
 end
 
-function globals.pcall(called, ...) return finish(pcall(called, ...)) end
+function globals.pcall(callee, ...) return finish(pcall(callee, ...)) end
 
 local function handle(handler, ok, ...)
   if ok then return true, ... end
@@ -109,9 +112,9 @@ local function handle(handler, ok, ...)
   return false, "error in error handling"
 end
 
--- The handler runs after the stack is unwound. As a real handler it could run inside the hook, where steps are not
--- counted. Without the library `debug` a script cannot tell the difference.
-function globals.xpcall(called, handler) return handle(handler, pcall(called)) end
+-- The handler runs after the stack is unwound. As a real handler it could run inside the hook,
+-- where steps are not counted. Without the `debug` library, a script cannot tell the difference.
+function globals.xpcall(callee, handler) return handle(handler, pcall(callee)) end
 
 local create, resume = coroutine.create, coroutine.resume
 
@@ -131,17 +134,17 @@ function coroutine.wrap(body)
   return function(...) return rethrow(coroutine.resume(thread, ...)) end
 end
 
--- `resume` creates these strings outside any protected call, where a refused allocation ends the process. They need no
--- allocation while they are referenced here.
+-- `resume` creates these strings outside any protected call, where a refused allocation ends the
+-- process. They need no allocation while they are referenced here.
 host.resume_errors = { "C stack overflow", "cannot resume non-suspended coroutine", "error in error handling" }
 
 -- Compiling.
 
 function globals.loadstring(text, name)
   if type(text) ~= "string" then return nil, "text expected" end
-  local chunk, why = host.compile(text, name or text)
+  local chunk, message = host.compile(text, name or text)
   if chunk then return chunk end
-  return nil, why
+  return nil, message
 end
 
 function globals.load(reader, name)
@@ -157,8 +160,8 @@ end
 
 -- Tables.
 
--- The C function computes the number of results in an `int`, which can overflow (CVE-2025-46817). It only gets indexes
--- for which that is impossible.
+-- The C function computes the number of results in an `int`, which can overflow (CVE-2025-46817).
+-- It only gets indexes for which that is impossible.
 function globals.unpack(list, first, last)
   if first == nil and last == nil then return unpack(list) end
   check_type(list, "table", 1, "unpack")
@@ -172,19 +175,20 @@ function globals.unpack(list, first, last)
   return unpack(copy, 1, last - first + 1)
 end
 
--- Charges for the elements that move when one is inserted or removed at a position. Returns the position.
+-- Charges for the elements that move when one is inserted or removed at a position. Returns the
+-- position.
 local function shift(list, position, name)
   check_type(list, "table", 1, name)
   position = check_integer(position, 2, name)
   if not (-INT_MAX < position and position < INT_MAX) then
     error("bad argument #2 to '" .. name .. "' (position out of bounds)")
   end
-  if #list - position > FREE and (position > 0 or name == "insert") then spend(#list - position) end
+  if #list - position > UNCHARGED_MAX and (position > 0 or name == "insert") then spend(#list - position) end
   return position
 end
 
 function table.insert(list, ...)
-  if behind[list] then error(READONLY) end
+  if backing[list] then error(READONLY) end
   if select("#", ...) ~= 2 then return insert(list, ...) end
   local position, value = ...
   return insert(list, shift(list, position, "insert"), value)
@@ -197,7 +201,8 @@ end
 
 local function ascending(a, b) return a < b end
 
--- A comparison in Lua is counted. The script's own comparison could be a C function.
+-- The comparison is wrapped in a Lua function so that its steps are counted, even if it is a C
+-- function.
 function table.sort(list, less)
   if less == nil then return sort(list, ascending) end
   check_type(less, "function", 2, "sort")
@@ -236,13 +241,13 @@ function string.gmatch(subject, pattern)
 end
 string.gfind = string.gmatch
 
-function string.gsub(subject, pattern, replacement, most)
+function string.gsub(subject, pattern, replacement, limit)
   local kind = type(replacement)
-  if kind == "string" or kind == "number" then return substitute(subject, pattern, replacement, most) end
+  if kind == "string" or kind == "number" then return substitute(subject, pattern, replacement, limit) end
   subject, pattern = check_string(subject, 1, "gsub"), check_string(pattern, 2, "gsub")
   if kind ~= "function" and kind ~= "table" then error("bad argument #3 to 'gsub' (string/function/table expected)") end
-  most = most == nil and INT_MAX or check_integer(most, 4, "gsub")
-  if sub(pattern, 1, 1) == "^" and most > 1 then most = 1 end
+  limit = limit == nil and INT_MAX or check_integer(limit, 4, "gsub")
+  if sub(pattern, 1, 1) == "^" and limit > 1 then limit = 1 end
   local pieces, copied, from, count = {}, 0, 1, 0
   local function replace(first, last, ...)
     if not first then return false end
@@ -258,7 +263,7 @@ function string.gsub(subject, pattern, replacement, most)
     from = last < first and first + 1 or last + 1
     return true
   end
-  while count < most and replace(next_match(subject, pattern, from, replacement)) do count = count + 1 end
+  while count < limit and replace(next_match(subject, pattern, from, replacement)) do count = count + 1 end
   pieces[#pieces + 1] = sub(subject, copied + 1)
   return concat(pieces), count
 end
@@ -275,24 +280,25 @@ end
 
 local char, format, max, min = string.char, string.format, math.max, math.min
 
--- These four are written out because a C function takes its name in errors from the variable that holds it.
+-- These four are written out because a C function takes its name in errors from the variable that
+-- holds it.
 function string.char(...)
-  if select("#", ...) > FREE then charge_arguments(...) end
+  if select("#", ...) > UNCHARGED_MAX then charge_arguments(...) end
   return char(...)
 end
 
 function string.format(...)
-  if select("#", ...) > FREE then charge_arguments(...) end
+  if select("#", ...) > UNCHARGED_MAX then charge_arguments(...) end
   return format(...)
 end
 
 function math.max(...)
-  if select("#", ...) > FREE then charge_arguments(...) end
+  if select("#", ...) > UNCHARGED_MAX then charge_arguments(...) end
   return max(...)
 end
 
 function math.min(...)
-  if select("#", ...) > FREE then charge_arguments(...) end
+  if select("#", ...) > UNCHARGED_MAX then charge_arguments(...) end
   return min(...)
 end
 
@@ -315,7 +321,7 @@ local redis = {
   set_repl = function() end,
   breakpoint = function() return false end,
   debug = function() end,
-  acl_check_cmd = host.may,
+  acl_check_cmd = host.may_call,
   LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
   REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
@@ -328,7 +334,7 @@ for name, library in pairs({
   globals[name] = readonly(library)
 end
 
-globals._G = readonly(globals, host.world, setmetatable(globals, {
+globals._G = readonly(globals, host.environment, setmetatable(globals, {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
@@ -337,14 +343,14 @@ globals._G = readonly(globals, host.world, setmetatable(globals, {
 local line
 
 -- This handler can run inside the hook, so it must not call any code of the script.
-local function note_line(why)
+local function record_line(message)
   line = host.line()
-  return why
+  return message
 end
 
 local function execute(script)
   line = nil
-  local ok, result = xpcall(script, note_line)
+  local ok, result = xpcall(script, record_line)
   return ok, result, line
 end
 

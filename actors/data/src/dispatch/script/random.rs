@@ -1,4 +1,4 @@
-//! `math.random` of scripts: the generator of `drand48`, with the same numbers after the same seed.
+//! `math.random` for scripts: the `drand48` generator, as in Redis.
 
 use mlua::Error;
 
@@ -22,7 +22,8 @@ impl Random {
         (self.0 >> 17) as f64 / f64::from(i32::MAX)
     }
 
-    /// As Lua's own: between 0 and 1, between 1 and a bound, or between two.
+    /// As in Lua, returns a fraction in `[0, 1)` without bounds, and otherwise an integer in
+    /// `1..=high` or `low..=high`.
     pub(super) fn roll(&mut self, bounds: &[f64]) -> mlua::Result<f64> {
         let share = self.next() % 1.0;
         let (low, high) = match bounds {

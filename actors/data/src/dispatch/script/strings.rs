@@ -1,7 +1,8 @@
-//! The functions of the library `string` whose work can far exceed the size of their arguments, within the script's budget.
+//! Budgeted replacements for the functions of Lua's `string` library whose work can far exceed the
+//! size of their arguments.
 //!
-//! The prelude builds `gmatch`, and `gsub` with a function or a table, from `next_match`. So no Rust frame lies below a
-//! callback of a script.
+//! The prelude builds `gmatch`, and `gsub` with a function or table, on `next_match`, so no Rust
+//! frame is on the stack during a script's callback.
 
 use super::{
     budget::{Budget, VALUE_STEPS},
@@ -163,8 +164,9 @@ fn first_match(call: &StringCall<'_>, (subject, pattern, start, _): Arguments) -
     call.captures(MultiValue::new(), &matcher, Some(span))
 }
 
-/// For the prelude: the positions of the next match, and its captures or its text. A start after the end finds nothing.
-/// The last argument is the replacement of `gsub`. It is nil for `gmatch`, where `^` is no anchor.
+/// For the prelude: returns the positions of the next match, and its captures or its text. A start
+/// after the end finds nothing. The last argument is the replacement of `gsub`. It is nil for
+/// `gmatch`, in which `^` is not an anchor.
 fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arguments) -> Outcome {
     let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
     let start = call.start(start, subject.len() + 1)?;

@@ -1,7 +1,9 @@
-//! Limits the share of a thread's time that goes to scripts which exceed the small budget.
+//! Script throttling: limits the share of a thread's time that goes to scripts which exceed the
+//! inline budget.
 //!
-//! That work is wasted, because such a script starts again on a thread of its own. A pipeline of them would still occupy
-//! the thread for seconds. After a few, the thread grants a much smaller budget, which is enough for ordinary scripts.
+//! That work is wasted, because such a script restarts on a dedicated thread. A pipeline of them
+//! would still occupy the thread for seconds. After a few, the thread grants a much smaller budget,
+//! which is enough for ordinary scripts.
 
 use std::time::{Duration, Instant};
 

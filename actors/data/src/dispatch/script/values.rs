@@ -1,15 +1,15 @@
-//! Replies as Lua sees them, and what a script returns as a reply.
+//! Conversions between replies and Lua values.
 
 use super::budget::{Budget, VALUE_STEPS};
 use crate::{common::number, frame::Frame, value};
 use mlua::{Error, Lua, LuaString, Table, Value};
 
-/// Arrays within arrays that a script may return.
+/// The nesting limit of a script's result.
 const DEPTH_MAX: usize = 100;
 
-/// A number as Redis gives it to a command.
+/// Formats a number as Redis does for a command argument.
 pub(super) fn printed(number: f64) -> String {
-    /// Whole numbers up to here have all their digits, 2^62.
+    /// Integral values up to 2^62 are printed with all their digits.
     const WHOLE_MAX: f64 = 4_611_686_018_427_387_904.0;
     if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
         return (number as i64).to_string();
@@ -17,7 +17,7 @@ pub(super) fn printed(number: f64) -> String {
     number::double(number)
 }
 
-/// `%.{digits}g` of C.
+/// C's `%.{digits}g`.
 pub(super) fn general(number: f64, digits: usize) -> String {
     if !number.is_finite() {
         let text = if number.is_nan() { "nan" } else { "inf" };
@@ -42,7 +42,7 @@ pub(super) fn general(number: f64, digits: usize) -> String {
     format!("{}e{sign}{:02}", trimmed(mantissa), power.abs())
 }
 
-/// A reply of a command, as a script gets it. `three`: after `redis.setresp(3)`.
+/// Converts a command's reply to a Lua value. `resp3` is set after `redis.setresp(3)`.
 pub(super) fn to_lua(
     lua: &Lua,
     reply: &Frame,
@@ -110,7 +110,7 @@ pub(super) fn to_lua(
             }
             Value::Table(all)
         }
-        // Commands of a run give their replies whole.
+        // Only replies from other nodes are packed.
         Frame::Packed(_) => return Err(Error::runtime("a packed reply")),
     })
 }
@@ -134,7 +134,7 @@ impl<'a> ReplyBuilder<'a> {
         self.budget.spend_bytes(bytes)
     }
 
-    /// A string as text of one line.
+    /// Converts a string and replaces its line breaks.
     pub(super) fn line(&mut self, text: &LuaString) -> mlua::Result<String> {
         Ok(self.text(text)?.replace(['\r', '\n'], " "))
     }
@@ -161,7 +161,7 @@ impl<'a> ReplyBuilder<'a> {
                 Frame::Bulk(value::Value::from(&*text))
             }
             Value::Integer(number) => Frame::Int(*number),
-            // A fraction is cut, as in Redis.
+            // The fraction is truncated, as in Redis.
             Value::Number(number) => Frame::Int(*number as i64),
             Value::Boolean(true) => Frame::Int(1),
             Value::Table(table) => return self.table(table, depth),
@@ -170,7 +170,7 @@ impl<'a> ReplyBuilder<'a> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Frame> {
-        // One look-up for each kind of reply.
+        // One table lookup for each kind of reply.
         self.budget.spend(7 * VALUE_STEPS)?;
         let field = |name: &str| table.raw_get::<Value>(name);
         if let Value::String(text) = field("err")? {

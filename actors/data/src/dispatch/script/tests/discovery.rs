@@ -1,4 +1,4 @@
-//! A script that finds its keys while it runs is restarted a few times, not once for each key.
+//! Key prefetching: a script with undeclared keys restarts a few times, not once per key.
 
 use super::eval_in;
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Executes a script as a transaction does. A key that starts with `job:` holds the rest of its name. Returns the reply,
-/// the number of executions and the number of keys that were looked up.
+/// Executes a script as a transaction would. A key that starts with `job:` holds the rest of its
+/// name. Returns the reply, the number of executions and the number of fetched keys.
 fn discover(script: &str) -> (String, usize, usize) {
     let mut wanted = BTreeSet::<Key>::new();
     for executions in 1.. {

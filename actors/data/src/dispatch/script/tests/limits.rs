@@ -1,4 +1,4 @@
-//! Scripts that would stall or abort a node end at a limit, and have no effect.
+//! Script limits: a script that would stall or crash a node is stopped and has no effect.
 
 use super::{eval_as_a_node, eval_in, gives, run};
 use crate::{
@@ -113,7 +113,7 @@ fn the_keys_of_a_script_count_as_its_memory() {
     }
 }
 
-/// The small budget must never show in a result.
+/// Exceeding the inline budget must never change a script's result.
 #[test]
 fn a_stack_that_cannot_grow_is_a_lack_of_memory() {
     let script = "local t, fill = {}, {} for i = 1, 7000 do t[i] = i end

@@ -1,4 +1,4 @@
-//! What scripts see and may do, as Redis has it.
+//! Tests of the scripting environment and its compatibility with Redis.
 
 mod discovery;
 mod limits;
@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A run between other requests. All such runs of a test share one interpreter.
+/// An inline execution. All inline executions of a test share one interpreter.
 fn run() -> Execution {
     let mut run = Execution::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {
@@ -32,7 +32,7 @@ fn eval_in(run: &mut Execution, script: &str, rest: &[&str]) -> Result<String, S
     Ok(String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned())
 }
 
-/// Executes a script again with the full budget if it exceeds the small one.
+/// Executes a script inline, and again with the full budget if necessary.
 fn eval_as_a_node(script: &str, rest: &[&str]) -> Result<String, Stop> {
     match eval_in(&mut run(), script, rest) {
         Err(Stop::Alone) => eval_in(&mut run().with_steps(STEPS_ALONE), script, rest),
