@@ -1,26 +1,24 @@
-//! What a client is told, and its bytes in RESP2 and RESP3.
+//! RESP replies and their encoding in RESP2 and RESP3.
 //!
-//! Source: the Redis serialization protocol specification. A command returns a [`Frame`] and does not care
-//! for the protocol: a map is a flat array in RESP2, a set an array, nil has three spellings.
+//! A command returns a protocol-independent [`Frame`]. In RESP2, a map becomes a flat array, a set
+//! becomes an array, and nil has two encodings.
 //!
-//! A reply of several parts travels between nodes as the bytes of a third, internal form, `Form::Packed`:
-//! RESP3 that still tells a nil array from nil, and pairs from arrays. `unpack` makes either protocol of it
-//! in one pass, without recursion, whatever the bytes are.
+//! Nodes exchange composite replies in a third, internal encoding, `Encoding::Packed`. It is RESP3,
+//! extended to distinguish a nil array from nil and pairs from arrays. `unpack` converts it to
+//! either protocol in one pass, without recursion, and is safe on arbitrary bytes.
 
 use crate::{common::number, operation::Reply, value::Value};
 use std::{borrow::Cow, io::Write};
 
-/// The protocol a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Until `HELLO` says otherwise.
+    /// The default.
     Resp2,
     /// After `HELLO 3`.
     Resp3,
 }
 
 impl Protocol {
-    /// As `HELLO` counts.
     #[must_use]
     pub fn number(self) -> i64 {
         match self {
@@ -30,52 +28,43 @@ impl Protocol {
     }
 }
 
-/// One reply.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Frame {
-    /// `+OK`.
     Ok,
-    /// No value.
     Nil,
-    /// No array, where RESP2 tells the two apart.
+    /// Differs from `Nil` only in RESP2.
     NilArray,
-    /// A number.
     Int(i64),
-    /// A number with a fraction: a bulk string in RESP2.
+    /// A bulk string in RESP2.
     Double(f64),
-    /// Yes or no: 1 or 0 in RESP2.
+    /// 1 or 0 in RESP2.
     Bool(bool),
     /// An integer of any length: a bulk string in RESP2.
     BigNumber(String),
-    /// A value's bytes.
     Bulk(Value),
     /// Text as a bulk string.
     Text(Cow<'static, str>),
-    /// Text for people: verbatim in RESP3.
+    /// A verbatim string in RESP3, and a bulk string in RESP2.
     Verbatim(String),
     /// A simple string.
     Status(Cow<'static, str>),
-    /// An error, with its code first.
+    /// An error text that starts with its code.
     Error(Cow<'static, str>),
-    /// Frames in order.
     Array(Vec<Frame>),
-    /// Frames without order.
     Set(Vec<Frame>),
-    /// Keys with their values.
     Map(Vec<(Frame, Frame)>),
-    /// Pairs in order: arrays of two in RESP3, all in one array in RESP2.
+    /// An array of two-element arrays in RESP3, and a flat array in RESP2.
     Pairs(Vec<(Frame, Frame)>),
-    /// Results by key: a map in RESP3, arrays of two in RESP2.
+    /// A map in RESP3, and an array of two-element arrays in RESP2, as `XREAD` returns.
     Keyed(Vec<(Frame, Frame)>),
-    /// A reply of several parts, packed by another node.
+    /// A reply in the internal encoding.
     Packed(Value),
-    /// What a subscriber is told without having asked: an array in RESP2.
+    /// A push message. An array in RESP2.
     Push(Vec<Frame>),
-    /// Replies one after the other, as SUBSCRIBE of several channels gives.
+    /// Consecutive replies to one command, as for `SUBSCRIBE` with several channels.
     Several(Vec<Frame>),
 }
 
-/// The bytes asked for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     Two,
@@ -83,67 +72,58 @@ enum Form {
     Packed,
 }
 
-/// No array, packed.
 const NIL_ARRAY: &[u8] = b"*-1\r\n";
-/// A pair begins that is an array of its own in RESP3 only; packed form.
+/// Packed encoding: starts a pair that is a nested array only in RESP3.
 const PAIR: &[u8] = b";\r\n";
-/// A pair begins that is an array of its own in RESP2 only; packed form.
+/// Packed encoding: starts a pair that is a nested array only in RESP2.
 const KEYED: &[u8] = b"^\r\n";
 
 impl Frame {
-    /// An error's frame.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Frame {
         Frame::Error(text.into())
     }
 
-    /// A text's frame.
     pub fn text(text: impl Into<Cow<'static, str>>) -> Frame {
         Frame::Text(text.into())
     }
 
-    /// A bulk string's frame.
     #[must_use]
     pub fn bulk(bytes: &[u8]) -> Frame {
         Frame::Bulk(bytes.into())
     }
 
-    /// A bulk string's frame, or nil.
     #[must_use]
     pub fn bulk_or_nil(bytes: Option<&bytes::Bytes>) -> Frame {
         bytes.map_or(Frame::Nil, |bytes| Frame::bulk(bytes))
     }
 
-    /// A count's frame.
     #[must_use]
     pub fn count(count: u64) -> Frame {
         Frame::Int(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// A length's frame.
     #[must_use]
     pub fn length(length: usize) -> Frame {
         Frame::Int(i64::try_from(length).unwrap_or(i64::MAX))
     }
 
-    /// 1 for yes, 0 for no.
     #[must_use]
     pub fn flag(yes: bool) -> Frame {
         Frame::Int(i64::from(yes))
     }
 
-    /// A map with texts for keys.
     #[must_use]
     pub fn map<const N: usize>(pairs: [(&'static str, Frame); N]) -> Frame {
         Frame::Map(pairs.map(|(name, frame)| (Frame::text(name), frame)).into())
     }
 
-    /// Appends the bytes of this reply.
+    /// Appends the encoded reply.
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let form = if protocol == Protocol::Resp3 { Form::Three } else { Form::Two };
         self.write(form, out);
     }
 
-    /// This reply as the content of a [`Frame::Packed`].
+    /// Encodes the reply for a [`Frame::Packed`].
     #[must_use]
     pub fn packed(&self) -> Value {
         let mut packed = Vec::new();
@@ -151,10 +131,10 @@ impl Frame {
         packed.into()
     }
 
-    /// About the bytes of this reply in either protocol.
+    /// The approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        /// A type, a number and two line ends.
+        /// A type byte, a length and two CRLFs.
         const HEAD_BYTES: usize = 8;
         let body = match self {
             Frame::Ok | Frame::Nil | Frame::NilArray | Frame::Bool(_) => 0,
@@ -172,7 +152,7 @@ impl Frame {
         HEAD_BYTES + body
     }
 
-    /// The parts of an array; none where it is something else, or cannot be read.
+    /// The elements of an array. `None` if the frame is not an array or is malformed.
     #[must_use]
     pub fn into_parts(self) -> Option<Vec<Frame>> {
         let packed = match self {
@@ -256,14 +236,14 @@ impl Frame {
     }
 }
 
-/// The number in a line, and what follows the line.
+/// Parses a line that holds a number. Also returns the remaining bytes.
 fn number_line(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let end = bytes.iter().position(|byte| *byte == b'\r')?;
     let (text, after) = bytes.split_at(end);
     Some((std::str::from_utf8(text).ok()?.parse().ok()?, after.strip_prefix(b"\r\n")?))
 }
 
-/// One whole packed frame: what has several parts stays packed.
+/// Decodes one packed frame. A composite frame stays packed.
 fn part_of_packed(packed: &[u8]) -> Option<Frame> {
     let (kind, after) = packed.split_first()?;
     let text = || String::from_utf8(after.strip_suffix(b"\r\n")?.to_vec()).ok();
@@ -282,10 +262,11 @@ fn part_of_packed(packed: &[u8]) -> Option<Frame> {
     })
 }
 
-/// Appends the first packed reply of these bytes as RESP2 or RESP3, and returns what follows it; none where it is malformed.
+/// Converts the first packed reply to RESP2 or RESP3 and appends it. Returns the remaining bytes,
+/// or `None` if it is malformed.
 fn unpack<'a>(packed: &'a [u8], two: bool, out: &mut Vec<u8>) -> Option<&'a [u8]> {
     let mut rest = packed;
-    // Frames that must still follow.
+    // The number of frames still expected.
     let mut due: usize = 1;
     while due > 0 {
         let (kind, after) = rest.split_first()?;
@@ -293,7 +274,7 @@ fn unpack<'a>(packed: &'a [u8], two: bool, out: &mut Vec<u8>) -> Option<&'a [u8]
         let (text, after) = after.split_at(end);
         rest = after.strip_prefix(b"\r\n")?;
         if let b';' | b'^' = kind {
-            // The head of a pair stands for nothing that is due.
+            // A pair marker does not count as a frame.
             if two == (*kind == b'^') {
                 out.extend_from_slice(b"*2\r\n");
             }
@@ -374,7 +355,7 @@ impl From<Frame> for Reply {
     }
 }
 
-/// Joins replies that are [`Frame::Keyed`], packed or not. No reply at all gives a nil array.
+/// Concatenates [`Frame::Keyed`] replies, which may be packed. An empty list gives a nil array.
 #[must_use]
 pub fn merged(mut parts: Vec<Frame>) -> Frame {
     if parts.len() < 2 {
@@ -397,7 +378,7 @@ pub fn merged(mut parts: Vec<Frame>) -> Frame {
 
 fn head(out: &mut Vec<u8>, kind: u8, number: impl std::fmt::Display) {
     out.push(kind);
-    // Writing to memory does not fail.
+    // Writing to a vector cannot fail.
     let _ = write!(out, "{number}\r\n");
 }
 
@@ -407,14 +388,14 @@ fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A line must stay one line: an error may quote what the client typed.
+/// Replaces line breaks, because an error may quote client input.
 fn line(out: &mut Vec<u8>, kind: u8, text: &str) {
     out.push(kind);
     out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
     out.extend_from_slice(b"\r\n");
 }
 
-/// Pairs, each after the bytes `each`, behind a head of this kind and count.
+/// Writes a header with this type and count, and then each pair with the prefix `each`.
 fn pairs_after(
     each: &[u8],
     pairs: &[(Frame, Frame)],
@@ -437,7 +418,7 @@ fn many(frames: &[Frame], kind: u8, form: Form, out: &mut Vec<u8>) {
     }
 }
 
-/// Makes both protocols of a packed reply of any bytes. The body of a fuzz target.
+/// Fuzz target: arbitrary packed bytes must encode to a complete reply in both protocols.
 #[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {

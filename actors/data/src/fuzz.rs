@@ -1,4 +1,5 @@
-//! What must hold for any commands at all: the body of a fuzz target, and a property test.
+//! Command fuzzing: invariants of arbitrary command sequences, for a fuzz target and a property
+//! test.
 
 use crate::{
     commands::execution::{Execution, Stop},
@@ -12,16 +13,15 @@ use crate::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The keys that there are.
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Largest value, bytes: small, so that the bound is met.
+/// Small, so that commands reach the limit.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
-/// Steps of a script.
 const STEPS: u64 = 20_000;
-/// Commands that execute others, whose effects stand whatever comes after.
+/// Commands that run other commands, and so may fail after some writes.
 const EXECUTE_OTHERS: [&str; 5] = ["eval", "eval_ro", "evalsha", "evalsha_ro", "exec"];
 
-/// Executes commands, one a line, their words between spaces. An unknown name stands for any command.
+/// Executes one command per line, with space-separated arguments. An unknown name is hashed to a
+/// known command.
 pub fn commands(bytes: &[u8]) {
     let mut store = BTreeMap::new();
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -86,7 +86,7 @@ mod tests {
         9223372036854775807 -9223372036854775808 1e400 IDX LEN MINMATCHLEN WITHMATCHLEN \
         return{redis.call('GET',KEYS[1])} ENCODING";
 
-    /// Commands as they are meant; each K is any key.
+    /// Valid commands, in which each `K` stands for a key.
     const SHAPES: &str = "set K 1|append K x|getrange K 0 -1|substr K 0 2|setrange K 2 x|setbit K 7 1|bitop AND K K K|\
         lcs K K LEN|rpush K 1 2 3|lrange K 0 -1|lset K 0 x|ltrim K 0 1|linsert K BEFORE 1 x|lmove K K LEFT RIGHT|\
         blmove K K LEFT RIGHT 0|lmpop 2 K K LEFT COUNT 2|blmpop 0 2 K K RIGHT|sort K ALPHA DESC|hset K f 1|\
@@ -106,7 +106,7 @@ mod tests {
         select(KEYS.to_vec())
     }
 
-    /// A command as it is meant, half of the time with one word changed.
+    /// A valid command, with one argument replaced half of the time.
     fn shaped() -> impl Strategy<Value = String> {
         let words: Vec<&str> = WORDS.split_whitespace().collect();
         let change = (any::<prop::sample::Index>(), select(words), any::<bool>());
@@ -125,7 +125,7 @@ mod tests {
         })
     }
 
-    /// Any command with any words.
+    /// A random command with random arguments.
     fn wild() -> impl Strategy<Value = String> {
         let names: Vec<&str> = TABLE.iter().map(|spec| spec.name).collect();
         let words: Vec<&str> = WORDS.split_whitespace().collect();

@@ -1,25 +1,23 @@
-//! What is stored under a key, and what Redis commands do to it.
+//! The data model: stored values, and the Redis commands that read and change them.
 //!
-//! Everything here is a function of its arguments: contents, a command and a time go in, new contents and
-//! a reply come out. Chance and the clock are arguments, too. So a command has the same result at every
-//! node that carries it out. One clock is read here: processor time ends a script that takes too long.
+//! Commands are pure functions. The key's contents, the time and an RNG seed go in, and new
+//! contents and a reply come out, so a command has the same result on every node. The only clocks
+//! that this package reads limit the processor time of scripts.
 //!
-//! | module | what it holds |
+//! A module imports only modules that are listed below it.
+//!
+//! | module | contents |
 //! |---|---|
-//! | [`datum`] | a key, a value, and what a key holds |
-//! | [`database`] | the names of numbered databases |
-//! | [`content`] | the types of Redis: how each is kept in memory and in bytes |
-//! | [`command`] | operations on one key that have a form of their own on the wire |
-//! | [`held`] | what transactions over several keys leave in each of them |
-//! | [`run`] | any command on any keys: a command finds its keys in a [`commands::execution::Execution`] and leaves them there |
-//! | [`entity`] | actors with a key: what a node knows of their types |
-//! | [`script`] | Lua, as Redis has it: a command that gives commands |
-//! | [`table`] | all commands with their arity, flags and keys |
-//! | [`rights`] | what a user may do |
-//! | [`rdb`] | the same contents in Redis's own format |
-//! | [`short_bytes`] | bytes that need no allocation where they are few |
-//! | [`splitmix`] | dice |
-//! | [`frame`] | what a client is told, and its bytes in RESP2 and RESP3 |
+//! | `dispatch` | the command table, `apply`, `EXEC`, Lua scripts, transaction steps |
+//! | `commands` | the Redis commands, one file per command group |
+//! | `acl` | ACL rules |
+//! | `rdb` | the RDB format of `DUMP`, `RESTORE` and snapshot files |
+//! | `frame` | RESP2 and RESP3 replies |
+//! | `entity` | the internal commands that address entities and jobs |
+//! | [`operation`] | commands and replies as nodes send them; string operations |
+//! | `types` | list, set, sorted set, hash, stream and entity |
+//! | [`value`] | keys, stored values, transaction intents, numbered databases |
+//! | `common` | argument parsing, numbers, glob patterns, an RNG |
 
 #[doc(hidden)]
 pub mod acl;
