@@ -40,7 +40,5 @@ pub mod rdb;
 pub mod types;
 pub mod value;
 
-pub use commands::{
-    Sorting, Sought, WatchedKey, Weighed, exec_arguments, keys_of_streams_at, may_amplify,
-    refused_in_exec, sought,
-};
+pub use commands::{Sorting, Sought, Weighed, keys_of_streams_at, may_amplify, sought};
+pub use dispatch::exec::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};

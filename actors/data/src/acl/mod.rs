@@ -3,15 +3,16 @@
 //! Permissions are checked when a client's command arrives, and again when a script calls a
 //! command. A script may run on another node, so it carries its user's rules.
 
+mod access;
 mod category;
 mod names;
 mod selector;
-mod touched;
 
+pub(crate) use access::full_name;
+pub use access::{AnyKey, KeyUse, Touched};
 pub use category::Categories;
 pub use names::is_known;
 pub use selector::{Denial, RuleError, Selector, has_blanks};
-pub use touched::{AnyKey, KeyUse, Touched};
 
 use crate::common::args::Failure;
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 //! ACL selectors: one set of command, key and channel rules that are checked together.
 
 use super::{
+    access::{AnyKey, KeyUse, Touched},
     category::Categories,
     names,
-    touched::{AnyKey, KeyUse, Touched},
 };
 use crate::common::glob;
 use bytes::Bytes;

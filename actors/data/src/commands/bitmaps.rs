@@ -2,21 +2,23 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, Execution, LiveKey},
+    commands::{
+        execution::{Done, Execution},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, Failure, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    types::KeyContent,
+    types::{KeyContent, LiveKey},
 };
 use bytes::Bytes;
 
 const GROUP: &str = "bitmap";
 const BAD_OFFSET: Failure = Failure::Borrowed("ERR bit offset is not an integer or out of range");
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("setbit", 4, How::Function(setbit)).about(
         GROUP,
         "2.2.0",

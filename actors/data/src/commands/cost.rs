@@ -23,14 +23,14 @@ const ELEMENT_OVERHEAD: usize = 16;
 const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The remaining size allowance of a reply.
-pub(super) struct ReplyBudget {
+pub(crate) struct ReplyBudget {
     left: usize,
     most: usize,
 }
 
 impl ReplyBudget {
     /// A budget for a reply that is built from `once` bytes of data.
-    pub(super) fn new(once: usize) -> ReplyBudget {
+    pub(crate) fn new(once: usize) -> ReplyBudget {
         let most = REPLY_BYTES_MAX.saturating_add(once);
         ReplyBudget { left: most, most }
     }
@@ -41,7 +41,7 @@ impl ReplyBudget {
     }
 
     /// Charges for one element of this length.
-    pub(super) fn take(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn take(&mut self, bytes: usize) -> Result<(), Failure> {
         let (left, most) = (self.left.checked_sub(bytes + ELEMENT_OVERHEAD), self.most);
         self.left = left.ok_or_else(|| {
             format!("ERR the reply would be larger than {most} bytes: ask for fewer elements")
@@ -64,7 +64,7 @@ pub(super) fn check_reply(
 }
 
 /// The stored size of a key's value.
-pub(super) fn stored_bytes(run: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
+pub(crate) fn stored_bytes(run: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     let stored = run.get(key)?.map(|live| live.content.store(None));
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
 }

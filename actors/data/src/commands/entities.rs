@@ -3,13 +3,19 @@
 
 use super::wrong;
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{Failure, SYNTAX},
         number::integer,
     },
-    dispatch::table::{CommandSpec, How},
-    entity::{self, BodyForm, Handled, Handling, HandlingError, SeenState, Waiter, jobs},
+    entity,
+    entity::{
+        ASK, BodyForm, CALL, DELIVER, Handled, Handling, HandlingError, LOOK, PUT_OFF, STATE,
+        SeenState, WAKE, Waiter, jobs,
+    },
     frame::Frame,
     types::entity::{OutgoingMessage, Settled, StoredEntity, Timer},
     value::WallMillis,
@@ -21,20 +27,6 @@ use std::rc::Rc;
 pub(crate) const GROUP: &str = "entity";
 /// The index of the message name among the arguments.
 pub(crate) const MESSAGE: usize = 2;
-/// `KEY MESSAGE BODY [ID]`: a message that may change the state.
-pub(crate) const ASK: &str = "entity|ask";
-/// `KEY MESSAGE BODY`: a read-only message.
-pub(crate) const LOOK: &str = "entity|look";
-/// `KEY MESSAGE BODY`: a message whose body and reply are JSON.
-pub(crate) const CALL: &str = "entity|call";
-/// `KEY`: see [`wake`].
-pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY`: see [`deliver`].
-pub(crate) const DELIVER: &str = "entity|deliver";
-/// `KEY [SEEN]`: see [`state`].
-pub const STATE: &str = "entity|state";
-/// `KEY TURN NEXT`: see [`jobs::postpone`].
-pub(crate) const PUT_OFF: &str = "entity|putoff";
 
 /// The limit of outgoing messages plus timers per entity. It stops message loops.
 const WAITING_MAX: usize = 10_000;
@@ -44,7 +36,7 @@ const SETTLED_FOR: WallMillis = 3_600_000;
 /// expire.
 const SETTLED_MAX: usize = 4_096;
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write(ASK, -4, How::Function(ask)).about(GROUP, "-", "Asks an entity."),
     CommandSpec::read(LOOK, 4, How::Function(ask)).about(GROUP, "-", "Looks at an entity."),
     CommandSpec::write(CALL, 4, How::Function(ask)).about(GROUP, "-", "Asks an entity, in JSON."),

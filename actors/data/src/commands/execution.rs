@@ -10,17 +10,18 @@
 use crate::{
     acl::ScriptUser,
     common::{args::Failure, splitmix},
-    dispatch::{
-        script::KeyListing,
-        table::{self, How},
-    },
     frame::Frame,
-    operation::{self, Command, Context},
-    types::{Collection, KeyContent},
+    operation::{self, Command, Context, WRONG_TYPE},
+    types::{Collection, KeyContent, LiveKey},
     value::{Datum, Key, Value, WallMillis, database::Database},
 };
 use bytes::Bytes;
-use std::{borrow::Cow, collections::BTreeMap, rc::Rc};
+use std::{
+    borrow::Cow,
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 pub type Done = Result<Frame, Stop>;
 
@@ -57,15 +58,22 @@ impl From<String> for Stop {
     }
 }
 
-/// The error for a command on a key of another data type.
-pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-
 /// A pub/sub message that is sent after the execution commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publication {
     pub is_sharded: bool,
     pub channel: Bytes,
     pub message: Bytes,
+}
+
+/// The result of a key listing, for `KEYS` and `SCAN` in scripts.
+#[derive(Debug)]
+pub(crate) struct KeyListing {
+    pub(crate) database: Database,
+    pub(crate) pattern: Bytes,
+    pub(crate) packed: Bytes,
+    /// Cursors and names in ring order.
+    pub(crate) sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
 }
 
 #[derive(Debug)]
@@ -135,30 +143,6 @@ impl KeySlot {
             KeyContent::Entity(_) => 0,
         });
         memory.cast_signed() - std::mem::replace(&mut self.memory, memory).cast_signed()
-    }
-}
-
-/// The value and expiry of an existing key.
-#[derive(Clone, Debug)]
-pub struct LiveKey {
-    pub content: KeyContent,
-    pub expires_at: Option<WallMillis>,
-}
-
-impl LiveKey {
-    /// `None` for a tombstone.
-    #[must_use]
-    pub fn of(datum: &Datum) -> Option<LiveKey> {
-        let (content, expires_at) = match datum {
-            Datum::Live { value, expires_at } => (KeyContent::Text(value.clone()), *expires_at),
-            Datum::Packed { kind, value, expires_at } => {
-                (KeyContent::Packed(*kind, value.clone()), *expires_at)
-            }
-            Datum::Tombstone { .. } => return None,
-            // `Locked` is never nested.
-            Datum::Held(held) => return LiveKey::of(&held.datum),
-        };
-        Some(LiveKey { content, expires_at })
     }
 }
 
@@ -341,29 +325,6 @@ impl Execution {
         usize::try_from((u128::from(self.roll()) * places) >> 64).unwrap_or(0)
     }
 
-    /// Looks up a command in the table, checks its arity and executes it.
-    pub fn execute(&mut self, args: &[Bytes]) -> Done {
-        let name = args.first().map_or(&b""[..], |name| name);
-        let spec = table::find(name)
-            .ok_or_else(|| format!("ERR unknown command '{}'", String::from_utf8_lossy(name)))?;
-        if !spec.takes(args.len()) {
-            return Err(crate::common::args::wrong_arguments(spec.name).into());
-        }
-        match spec.run {
-            How::Function(run) => {
-                let reply = run(self, args)?;
-                // A transaction continues after a command's error, but not after an abort.
-                self.check_aborted().map(|()| reply)
-            }
-            How::Alone(parse, shape) => {
-                let key = args.get(1).ok_or(crate::common::args::SYNTAX)?;
-                let command = parse(args, self.context)?;
-                let reply = self.apply(key, &command)?;
-                Ok(shape.of(reply))
-            }
-        }
-    }
-
     fn stored<'a>(&self, name: &'a [u8]) -> Cow<'a, [u8]> {
         self.database.map_or(Cow::Borrowed(name), |database| database.stored(name))
     }
@@ -501,7 +462,7 @@ impl Execution {
                 (other, None) => other.store(expires_at),
             }
         });
-        let applied = operation::apply(command, current.as_ref(), context);
+        let applied = operation::strings::apply(command, current.as_ref(), context);
         match applied.next {
             None => {}
             Some(Datum::Tombstone { .. }) => {

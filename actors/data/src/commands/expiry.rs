@@ -5,14 +5,14 @@
 
 use super::strings::alone;
 use crate::{
+    commands::spec::{CommandSpec, How},
     common::args::{self, Failure},
-    dispatch::table::{CommandSpec, How},
     operation::{Command, Context, ExpireIf, Expiry, TtlUnit},
     value::WallMillis,
 };
 use bytes::Bytes;
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("expire", -3, alone(|args, context| expire(args, context, Span::Seconds)))
         .about("generic", "1.0.0", "Sets the expiry of a key in seconds."),
     CommandSpec::write("pexpire", -3, alone(|args, context| expire(args, context, Span::Millis)))

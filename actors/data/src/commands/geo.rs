@@ -11,12 +11,14 @@ use super::{
     wrong,
 };
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::SortedSet,
 };
@@ -24,7 +26,7 @@ use bytes::Bytes;
 
 const GROUP: &str = "geo";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("geoadd", -5, How::Function(geoadd)).flags(SLOW_WRITE).about(
         GROUP,
         "3.2.0",

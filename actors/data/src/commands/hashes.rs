@@ -2,13 +2,15 @@
 
 use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{
-    commands::execution::{Done, Execution},
+    commands::{
+        execution::{Done, Execution},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, NOT_AN_INTEGER, SYNTAX},
         long_double::LongDouble,
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     operation::{NOT_FINITE, OVERFLOW},
     types::Hash,
@@ -17,7 +19,7 @@ use bytes::Bytes;
 
 const GROUP: &str = "hash";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("hset", -4, How::Function(hset)).about(
         GROUP,
         "2.0.0",

@@ -8,15 +8,17 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, Execution, Stop},
-    dispatch::table::{CommandSpec, How},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     frame::Frame,
 };
 use bytes::Bytes;
 
 const GROUP: &str = "hyperloglog";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("pfadd", -2, How::Function(pfadd)).about(
         GROUP,
         "2.8.9",

@@ -2,9 +2,11 @@
 
 use super::wrong;
 use crate::{
-    commands::execution::{Done, Execution, Publication},
+    commands::{
+        execution::{Done, Execution, Publication},
+        spec::{CommandSpec, How},
+    },
     common::args,
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     value::database::Database,
 };
@@ -12,7 +14,7 @@ use bytes::Bytes;
 
 const FLAGS: &[&str] = &["readonly", "fast"];
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::read("ping", -1, How::Function(ping)).keys(0, 0, 0).flags(FLAGS).about(
         "connection",
         "1.0.0",

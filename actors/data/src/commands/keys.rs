@@ -2,16 +2,18 @@
 
 use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
 use crate::{
-    commands::execution::{Done, Execution, LiveKey, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     operation::Command,
     rdb,
-    types::{Hash, KeyContent, List, Set, SortedSet},
+    types::{Hash, KeyContent, List, LiveKey, Set, SortedSet},
     value::{CollectionType, database::Database},
 };
 use bytes::Bytes;
@@ -19,7 +21,7 @@ use bytes::Bytes;
 const GROUP: &str = "generic";
 const SAME: &str = "ERR source and destination objects are the same";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("del", -2, How::Function(|run, args| each(run, args, &Command::Del)))
         .keys(1, -1, 1)
         .about(GROUP, "1.0.0", "Deletes keys."),

@@ -5,12 +5,14 @@
 
 use super::{SLOW_READ, SLOW_WRITE, counted, place, places, positive, wrong};
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::{List, ListEnd},
 };
@@ -19,7 +21,7 @@ use bytes::Bytes;
 const GROUP: &str = "list";
 const BLOCKING: &[&str] = &["write", "blocking"];
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write(
         "lpush",
         -3,

@@ -1,57 +1,36 @@
 //! Redis commands on keys, one file per command group, and the argument parsers that they share.
 
-mod bits;
-mod cost;
+pub(crate) mod bitmaps;
+pub(crate) mod cost;
 pub(crate) mod entities;
 pub mod execution;
-mod expiry;
+pub(crate) mod expiry;
 pub(crate) mod geo;
 mod geohash;
-mod hashes;
-mod hyperloglog;
-mod keys;
-mod lists;
-mod plain;
+pub(crate) mod hashes;
+pub(crate) mod hyperloglog;
+pub(crate) mod keyless;
+pub(crate) mod keys;
+pub(crate) mod lists;
 mod scan;
-mod sets;
+pub(crate) mod sets;
 pub(crate) mod sort;
-mod sorted_sets;
+pub(crate) mod sorted_sets;
+pub mod spec;
 pub(crate) mod streams;
-mod strings;
-mod transactions;
+pub(crate) mod strings;
 
 pub use cost::may_amplify;
 pub use sort::{Sorting, Sought, Weighed, sought};
 pub use streams::keys_at as keys_of_streams_at;
-pub(crate) use transactions::{EXEC, keys as keys_of_exec, stored_keys as stored_keys_of_exec};
-pub use transactions::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};
 
 use crate::{
     commands::execution::{Execution, Stop},
     common::args::{self, Failure},
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
 };
 use bytes::Bytes;
 use std::ops::Range;
-
-pub(crate) const ALL: &[&[CommandSpec<How>]] = &[
-    strings::COMMANDS,
-    bits::COMMANDS,
-    expiry::COMMANDS,
-    keys::COMMANDS,
-    hashes::COMMANDS,
-    lists::COMMANDS,
-    sets::COMMANDS,
-    sorted_sets::COMMANDS,
-    geo::COMMANDS,
-    hyperloglog::COMMANDS,
-    streams::COMMANDS,
-    plain::COMMANDS,
-    transactions::COMMANDS,
-    entities::COMMANDS,
-    crate::dispatch::script::COMMANDS,
-];
 
 /// Flags of commands whose time grows with the number of elements.
 const SLOW_READ: &[&str] = &["readonly"];

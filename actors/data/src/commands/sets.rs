@@ -5,21 +5,23 @@ use super::{
     wrong,
 };
 use crate::{
-    commands::execution::{Done, Execution, LiveKey, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
-    types::{Collection, KeyContent, Set},
+    types::{Collection, KeyContent, LiveKey, Set},
 };
 use bytes::Bytes;
 use std::{collections::HashSet, rc::Rc};
 
 const GROUP: &str = "set";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("sadd", -3, How::Function(sadd)).about(
         GROUP,
         "1.0.0",

@@ -3,13 +3,14 @@
 
 use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
-    commands::execution::{Done, Execution, LiveKey, Stop, WRONG_TYPE},
+    commands::execution::{Done, Execution, Stop},
     common::{
         args::{self, Failure, SYNTAX},
         number,
     },
     frame::Frame,
-    types::{Hash, List, Set, SortedSet},
+    operation::WRONG_TYPE,
+    types::{Hash, List, LiveKey, Set, SortedSet},
     value::Value,
 };
 use bytes::Bytes;

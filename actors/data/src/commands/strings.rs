@@ -3,12 +3,14 @@
 
 use super::expiry::{self, Span};
 use crate::{
-    commands::execution::{Done, Execution, LiveKey},
+    commands::{
+        execution::{Done, Execution},
+        spec::{CommandSpec, How, Shape},
+    },
     common::args::{self, Failure},
-    dispatch::table::{CommandSpec, How, Shape},
     frame::Frame,
     operation::{Command, Condition, Context, Expiry},
-    types::KeyContent,
+    types::{KeyContent, LiveKey},
 };
 use bytes::Bytes;
 
@@ -19,7 +21,7 @@ pub(super) const fn alone(parse: fn(&[Bytes], Context) -> Parsed) -> How {
     How::Alone(parse, Shape::Plain)
 }
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::read("get", 2, alone(get)).about("string", "1.0.0", "Returns the value of a key."),
     CommandSpec::write("set", -3, alone(set)).about("string", "1.0.0", "Sets the value of a key."),
     CommandSpec::write("setnx", 3, How::Alone(setnx, Shape::Written)).about(

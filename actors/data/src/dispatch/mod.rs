@@ -1,6 +1,49 @@
-//! Command dispatch: the command table, and all commands that run other commands.
+//! Command dispatch: the command table and all code that consults it.
+//!
+//! `EXEC` and `EVAL` are entries of the table and also execute other entries. That recursion stays
+//! inside this module.
 
-#[cfg(test)]
-pub(crate) mod extremes;
+mod access;
+pub(crate) mod exec;
+mod operation;
 pub mod script;
 pub mod table;
+#[cfg(test)]
+mod tests;
+mod transaction;
+
+pub use operation::apply;
+
+use crate::{
+    commands::{
+        execution::{Done, Execution},
+        spec::How,
+    },
+    common::args,
+};
+use bytes::Bytes;
+
+impl Execution {
+    /// Looks up a command in the table, checks its arity and executes it.
+    pub fn execute(&mut self, args: &[Bytes]) -> Done {
+        let name = args.first().map_or(&b""[..], |name| name);
+        let spec = table::find(name)
+            .ok_or_else(|| format!("ERR unknown command '{}'", String::from_utf8_lossy(name)))?;
+        if !spec.takes(args.len()) {
+            return Err(args::wrong_arguments(spec.name).into());
+        }
+        match spec.run {
+            How::Function(run) => {
+                let reply = run(self, args)?;
+                // A transaction continues after a command's error, but not after an abort.
+                self.check_aborted().map(|()| reply)
+            }
+            How::Alone(parse, shape) => {
+                let key = args.get(1).ok_or(args::SYNTAX)?;
+                let command = parse(args, self.context())?;
+                let reply = self.apply(key, &command)?;
+                Ok(shape.of(reply))
+            }
+        }
+    }
+}

@@ -1,175 +1,45 @@
 //! The command table: lookup by name, and extraction of a command's keys.
 
+use super::{exec, script};
 use crate::{
     commands::{
-        self,
-        execution::{Done, Execution},
-        keys_of_streams_at,
+        bitmaps, entities, expiry, geo, hashes, hyperloglog, keyless, keys, keys_of_streams_at,
+        lists, sets, sorted_sets,
+        spec::{CommandSpec, How},
+        streams, strings,
     },
-    common::args::Failure,
-    frame::Frame,
-    operation::{Command, Context},
     value::{Key, database::Database},
 };
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::LazyLock};
 
-/// A command's properties. Arity, flags and key positions are those of `COMMAND INFO`. `R` is the
-/// type of the handler.
-#[derive(Clone, Copy, Debug)]
-pub struct CommandSpec<R: 'static> {
-    /// Lowercase. A subcommand includes its parent: `client|list`.
-    pub name: &'static str,
-    /// The number of arguments, including the name. A negative arity is a minimum.
-    pub arity: i64,
-    pub flags: &'static [&'static str],
-    /// First key, last key (negative counts from the end) and step. All zero without keys.
-    pub keys: (i64, i64, i64),
-    /// The index of the `numkeys` argument, or 0.
-    pub counted: usize,
-    /// The command group in the Redis documentation.
-    pub group: &'static str,
-    /// The Redis version that introduced the command.
-    pub since: &'static str,
-    pub summary: &'static str,
-    pub run: R,
-    /// Selected by the first argument.
-    pub subcommands: &'static [CommandSpec<R>],
-}
-
-/// The implementation of a command on keys.
-#[derive(Clone, Copy, Debug)]
-pub enum How {
-    /// Parses the arguments into a dedicated [`Command`] variant on the key in the first argument.
-    Alone(fn(&[Bytes], Context) -> Result<Command, Failure>, Shape),
-    /// Runs against the keys of an [`Execution`].
-    Function(fn(&mut Execution, &[Bytes]) -> Done),
-}
-
-/// The conversion from the reply of a [`Command`] to the client's reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
-    Plain,
-    /// `SETNX`: 1 for `OK`, 0 for nil.
-    Written,
-}
-
-impl Shape {
-    #[must_use]
-    pub fn of(self, reply: Frame) -> Frame {
-        match (self, reply) {
-            (Shape::Written, Frame::Ok) => Frame::Int(1),
-            (Shape::Written, Frame::Nil) => Frame::Int(0),
-            (Shape::Plain | Shape::Written, reply) => reply,
-        }
-    }
-}
+const ALL: &[&[CommandSpec<How>]] = &[
+    strings::COMMANDS,
+    bitmaps::COMMANDS,
+    expiry::COMMANDS,
+    keys::COMMANDS,
+    hashes::COMMANDS,
+    lists::COMMANDS,
+    sets::COMMANDS,
+    sorted_sets::COMMANDS,
+    geo::COMMANDS,
+    hyperloglog::COMMANDS,
+    streams::COMMANDS,
+    keyless::COMMANDS,
+    exec::COMMANDS,
+    entities::COMMANDS,
+    script::COMMANDS,
+];
 
 impl<R: Copy> CommandSpec<R> {
-    /// A command that reads the key in its first argument.
-    #[must_use]
-    pub const fn read(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
-        let flags = &["readonly", "fast"];
-        CommandSpec {
-            name,
-            arity,
-            flags,
-            keys: (1, 1, 1),
-            counted: 0,
-            group: "string",
-            since: "",
-            summary: "",
-            run,
-            subcommands: &[],
-        }
-    }
-
-    /// A command that writes the key in its first argument.
-    #[must_use]
-    pub const fn write(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
-        CommandSpec { flags: &["write", "fast"], ..CommandSpec::read(name, arity, run) }
-    }
-
-    #[must_use]
-    pub const fn keys(self, first: i64, last: i64, step: i64) -> CommandSpec<R> {
-        CommandSpec { keys: (first, last, step), ..self }
-    }
-
-    #[must_use]
-    pub const fn counted(self, at: usize) -> CommandSpec<R> {
-        CommandSpec { counted: at, ..self }
-    }
-
-    #[must_use]
-    pub const fn flags(self, flags: &'static [&'static str]) -> CommandSpec<R> {
-        CommandSpec { flags, ..self }
-    }
-
-    #[must_use]
-    pub const fn about(
-        self,
-        group: &'static str,
-        since: &'static str,
-        summary: &'static str,
-    ) -> CommandSpec<R> {
-        CommandSpec { group, since, summary, ..self }
-    }
-
-    #[must_use]
-    pub fn has(&self, flag: &str) -> bool {
-        self.flags.contains(&flag)
-    }
-
-    /// Whether the command can make a key larger. A nearly full disk refuses such commands.
-    #[must_use]
-    pub fn needs_space(&self) -> bool {
-        let frees = [
-            "del",
-            "getdel",
-            "hdel",
-            "lpop",
-            "lrem",
-            "ltrim",
-            "rpop",
-            "spop",
-            "srem",
-            "unlink",
-            "xack",
-            "xdel",
-            "xtrim",
-            "zpopmax",
-            "zpopmin",
-            "zrem",
-            "zremrangebylex",
-            "zremrangebyrank",
-            "zremrangebyscore",
-            "blpop",
-            "brpop",
-            "bzpopmax",
-            "bzpopmin",
-            "lmpop",
-            "zmpop",
-            "blmpop",
-            "bzmpop",
-        ];
-        self.has("write") && !frees.contains(&self.name)
-    }
-
-    /// Whether the arity allows this number of arguments, including the name.
-    #[must_use]
-    pub fn takes(&self, arguments: usize) -> bool {
-        let arguments = i64::try_from(arguments).unwrap_or(i64::MAX);
-        if self.arity < 0 { arguments >= -self.arity } else { arguments == self.arity }
-    }
-
     /// The keys among `args`, which start with the command name. An invalid `numkeys` adds no keys.
     #[must_use]
     pub fn keys_of(&self, args: &[Bytes]) -> Vec<Bytes> {
         let (first, last, step) = self.keys;
         let place = |at: i64| usize::try_from(at).unwrap_or(0);
         let mut keys: Vec<Bytes> = Vec::new();
-        if self.name == commands::EXEC {
-            return commands::keys_of_exec(args);
+        if self.name == exec::EXEC {
+            return exec::keys(args);
         }
         if first > 0 {
             let end = if last < 0 {
@@ -198,8 +68,8 @@ impl<R: Copy> CommandSpec<R> {
     /// The distinct storage keys of a call in `database`.
     #[must_use]
     pub fn stored_keys(&self, args: &[Bytes], database: Database) -> BTreeSet<Key> {
-        if self.name == commands::EXEC {
-            return commands::stored_keys_of_exec(args, database);
+        if self.name == exec::EXEC {
+            return exec::stored_keys(args, database);
         }
         self.keys_of(args).iter().map(|name| database.key(name)).collect()
     }
@@ -207,8 +77,7 @@ impl<R: Copy> CommandSpec<R> {
 
 /// All commands on keys, sorted by name.
 pub static TABLE: LazyLock<Vec<CommandSpec<How>>> = LazyLock::new(|| {
-    let mut table: Vec<_> =
-        commands::ALL.iter().flat_map(|family| family.iter().copied()).collect();
+    let mut table: Vec<_> = ALL.iter().flat_map(|family| family.iter().copied()).collect();
     table.sort_by_key(|spec| spec.name);
     table
 });

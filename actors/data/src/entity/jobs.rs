@@ -6,29 +6,27 @@
 //! as a lease, and deletes the key when it has finished.
 
 use crate::{
-    commands::entities,
     operation::{Command, TypedCommand},
+    types::registry::JOB_TYPE,
     value::{Key, WallMillis},
 };
-
-pub const TYPE: &str = "@job";
 
 /// The key prefix of jobs for the worker `name`. The job id is appended when the outgoing message
 /// is stored.
 #[must_use]
 pub fn address(name: &str) -> String {
-    format!("{TYPE}/{name}/")
+    format!("{JOB_TYPE}/{name}/")
 }
 
 #[must_use]
 pub fn is_job(key: &[u8]) -> bool {
-    key.strip_prefix(TYPE.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
+    key.strip_prefix(JOB_TYPE.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
 /// Splits a job's key into the worker name and the job id.
 #[must_use]
 pub fn names(key: &[u8]) -> Option<(&str, &str)> {
-    super::names(key).filter(|(name, _)| *name == TYPE)?.1.split_once('/')
+    super::names(key).filter(|(name, _)| *name == JOB_TYPE)?.1.split_once('/')
 }
 
 /// Takes or renews a job's lease until `next`. Succeeds if the timer is due or still equals `turn`,
@@ -37,6 +35,6 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
 #[must_use]
 pub fn put_off(key: &Key, turn: WallMillis, next: WallMillis) -> Command {
     let (turn, next) = (turn.to_string(), next.to_string());
-    let args = [entities::PUT_OFF.as_bytes(), key, turn.as_bytes(), next.as_bytes()];
+    let args = [super::PUT_OFF.as_bytes(), key, turn.as_bytes(), next.as_bytes()];
     Command::Call(TypedCommand::new(&args, 0))
 }

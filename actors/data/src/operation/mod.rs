@@ -4,23 +4,20 @@
 //! the new contents, which the register then proposes. The front end converts relative times to
 //! timestamps before it builds a command, so a retry at another coordinator means the same instant.
 
-mod apply;
 mod call;
+pub(crate) mod strings;
+mod transaction;
 
-pub use apply::apply;
-pub(crate) use apply::{NOT_FINITE, OVERFLOW, TOO_LONG};
 pub use call::TypedCommand;
+pub(crate) use strings::{NOT_FINITE, OVERFLOW, TOO_LONG, WRONG_TYPE};
+pub use transaction::{TxnReply, TxnStep};
 
 use crate::{
     common::args::Failure,
-    entity::EntityTypes,
-    value::{
-        Datum, Value, WallMillis,
-        intent::{TxnReply, TxnStep},
-    },
+    types::registry::EntityTypes,
+    value::{Datum, Value, WallMillis},
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// The condition of a `SET`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -148,104 +145,7 @@ pub enum Command {
     Step(Box<TxnStep>),
 }
 
-impl From<TxnStep> for Command {
-    fn from(step: TxnStep) -> Command {
-        Command::Step(Box::new(step))
-    }
-}
-
-impl From<TxnReply> for Reply {
-    fn from(word: TxnReply) -> Reply {
-        Reply::Word(Box::new(word))
-    }
-}
-
 impl Command {
-    /// Whether the command is read-only. A read that finds an expired value still writes a
-    /// tombstone before it replies.
-    #[must_use]
-    pub fn is_read(&self) -> bool {
-        match self {
-            Command::Get
-            | Command::Exists
-            | Command::StrLen
-            | Command::GetRange { .. }
-            | Command::Ttl(_)
-            | Command::Type => true,
-            Command::Set { .. }
-            | Command::GetDel
-            | Command::GetEx(_)
-            | Command::Del
-            | Command::DelIfEq(_)
-            | Command::IncrBy(_)
-            | Command::IncrByFloat(_)
-            | Command::Append(_)
-            | Command::SetRange { .. }
-            | Command::ExpireAt { .. }
-            | Command::Persist
-            | Command::Rewrite => false,
-            Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
-            Command::Step(step) => **step == TxnStep::Look,
-        }
-    }
-
-    /// Whether the command can make the key larger. A nearly full disk refuses such commands.
-    #[must_use]
-    pub fn needs_space(&self) -> bool {
-        match self {
-            Command::Set { .. }
-            | Command::IncrBy(_)
-            | Command::IncrByFloat(_)
-            | Command::Append(_)
-            | Command::SetRange { .. } => true,
-            Command::Get
-            | Command::GetDel
-            | Command::GetEx(_)
-            | Command::Del
-            | Command::DelIfEq(_)
-            | Command::Exists
-            | Command::StrLen
-            | Command::GetRange { .. }
-            | Command::ExpireAt { .. }
-            | Command::Persist
-            | Command::Ttl(_)
-            | Command::Type
-            | Command::Rewrite => false,
-            Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
-            // Only the vote is refused, so a transaction that has started can always finish.
-            Command::Step(step) => {
-                matches!(&**step, TxnStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
-            }
-        }
-    }
-
-    /// The uppercase name for logs and metrics.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Command::Get => "GET",
-            Command::Set { .. } => "SET",
-            Command::GetDel => "GETDEL",
-            Command::GetEx(_) => "GETEX",
-            Command::Del => "DEL",
-            Command::DelIfEq(_) => "DELIFEQ",
-            Command::Exists => "EXISTS",
-            Command::IncrBy(_) => "INCRBY",
-            Command::IncrByFloat(_) => "INCRBYFLOAT",
-            Command::Append(_) => "APPEND",
-            Command::StrLen => "STRLEN",
-            Command::GetRange { .. } => "GETRANGE",
-            Command::SetRange { .. } => "SETRANGE",
-            Command::ExpireAt { .. } => "PEXPIREAT",
-            Command::Persist => "PERSIST",
-            Command::Ttl(_) => "PTTL",
-            Command::Type => "TYPE",
-            Command::Rewrite => "REWRITE",
-            Command::Call(call) => call.label(),
-            Command::Step(step) => step.name(),
-        }
-    }
-
     /// The size of the values in the command, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -273,17 +173,6 @@ impl Command {
             | Command::Rewrite => 0,
             Command::Call(call) => call.size(),
             Command::Step(step) => step.size(),
-        }
-    }
-}
-
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())?;
-        match self {
-            Command::Set { value, .. } | Command::Append(value) => write!(f, " \"{value}\""),
-            Command::IncrBy(by) => write!(f, " {by}"),
-            _ => Ok(()),
         }
     }
 }

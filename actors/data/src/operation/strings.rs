@@ -10,11 +10,13 @@
 
 use super::{Applied, Command, Condition, Context, ExpireIf, Expiry, Reply, TtlUnit};
 use crate::{
-    commands::execution::WRONG_TYPE,
     common::{long_double::LongDouble, number},
-    value::{CollectionType, Datum, Value, WallMillis, intent},
+    value::{CollectionType, Datum, Value, WallMillis},
 };
 
+/// The error for a command on a key of another data type.
+pub(crate) const WRONG_TYPE: &str =
+    "WRONGTYPE Operation against a key holding the wrong kind of value";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
@@ -22,18 +24,8 @@ pub(crate) const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity
 /// The text names a Redis setting, because clients compare it.
 pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
-/// Applies `command` to a key that holds `current` (`None` if it was never written). The function
-/// is pure, so every coordinator computes the same result.
-///
-/// An expired value counts as absent. If the command writes nothing, the value is replaced by a
-/// tombstone dated `context.wall`, so that a node with a slower clock cannot see it again.
-#[must_use]
-pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
-    match (command, current) {
-        (Command::Step(step), _) => return intent::apply(step, current, context),
-        (_, Some(Datum::Held(held))) => return intent::pass(held, command, context),
-        _ => {}
-    }
+/// Applies a string or expiry operation to a key without transaction state.
+pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
     let expired = current.is_some_and(|datum| datum.expired(context.wall));
     let live = match current.filter(|_| !expired) {
         Some(Datum::Live { value, expires_at }) => {
@@ -45,10 +37,10 @@ pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Ap
         Some(Datum::Tombstone { .. } | Datum::Held(_)) | None => None,
     };
     let is_text = live.is_none_or(|live| live.kind.is_none());
-    let mut applied = match command {
-        Command::Call(call) => return call.apply(current, context),
-        _ if is_text || takes_any_type(command) => dispatch(command, live, context),
-        _ => failed(WRONG_TYPE),
+    let mut applied = if is_text || takes_any_type(command) {
+        dispatch(command, live, context)
+    } else {
+        failed(WRONG_TYPE)
     };
     if expired && applied.next.is_none() {
         applied.next = Some(Datum::Tombstone { at: context.wall });

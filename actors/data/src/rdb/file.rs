@@ -6,7 +6,10 @@ use super::{
     unsupported::{module_name, skip_module},
     write,
 };
-use crate::{commands::execution::LiveKey, types::KeyContent, value::database::Database};
+use crate::{
+    types::{KeyContent, LiveKey},
+    value::database::Database,
+};
 use bytes::Bytes;
 use crc::Digest;
 

@@ -7,8 +7,8 @@
 //! Source: `rdb.c`, `listpack.c`, `ziplist.c`, `intset.c`, `zipmap.c` and `t_stream.c` of Redis
 //! 7.2, and the output of later servers.
 
+mod encodings;
 mod file;
-mod packs;
 mod source;
 mod stream;
 mod unsupported;
@@ -220,26 +220,26 @@ fn read_supported(kind: u8, from: &mut Source) -> Option<KeyContent> {
             }
             sorted_set(members)?
         }
-        LIST_ZIPLIST => list(from.unpack(packs::ziplist)?),
+        LIST_ZIPLIST => list(from.unpack(encodings::ziplist)?),
         LIST_QUICKLIST | LIST_QUICKLIST_2 => {
             let mut all = Vec::new();
             for _ in 0..from.length()? {
                 let plain = kind == LIST_QUICKLIST_2 && from.length()? == 1;
                 match kind {
                     _ if plain => all.push(from.element()?),
-                    LIST_QUICKLIST => all.extend(from.unpack(packs::ziplist)?),
-                    _ => all.extend(from.unpack(packs::listpack)?),
+                    LIST_QUICKLIST => all.extend(from.unpack(encodings::ziplist)?),
+                    _ => all.extend(from.unpack(encodings::listpack)?),
                 }
             }
             list(all)
         }
-        SET_INTSET => set(from.unpack(packs::intset)?),
-        SET_LISTPACK => set(from.unpack(packs::listpack)?),
-        HASH_ZIPMAP => hash(from.unpack(packs::zipmap)?)?,
-        HASH_ZIPLIST => hash(from.unpack(packs::ziplist)?)?,
-        HASH_LISTPACK => hash(from.unpack(packs::listpack)?)?,
-        SORTED_SET_ZIPLIST => scored(from.unpack(packs::ziplist)?)?,
-        SORTED_SET_LISTPACK => scored(from.unpack(packs::listpack)?)?,
+        SET_INTSET => set(from.unpack(encodings::intset)?),
+        SET_LISTPACK => set(from.unpack(encodings::listpack)?),
+        HASH_ZIPMAP => hash(from.unpack(encodings::zipmap)?)?,
+        HASH_ZIPLIST => hash(from.unpack(encodings::ziplist)?)?,
+        HASH_LISTPACK => hash(from.unpack(encodings::listpack)?)?,
+        SORTED_SET_ZIPLIST => scored(from.unpack(encodings::ziplist)?)?,
+        SORTED_SET_LISTPACK => scored(from.unpack(encodings::listpack)?)?,
         STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5 => {
             let version = match kind {
                 STREAM => 1,

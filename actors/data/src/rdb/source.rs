@@ -3,7 +3,7 @@
 //! Compression and shared field names let a short payload expand to a huge value. The budget stops
 //! decoding before that memory is allocated.
 
-use super::packs;
+use super::encodings;
 use bytes::Bytes;
 
 /// The cost of one collection element. Expanded text costs one per byte.
@@ -107,7 +107,7 @@ impl Source {
                 let (packed, whole) = (self.length()?, usize::try_from(self.length()?).ok()?);
                 let packed = self.take(usize::try_from(packed).ok()?)?;
                 self.charge(whole)?;
-                packs::unpack_lzf(&packed, whole)
+                encodings::unpack_lzf(&packed, whole)
             }
             Length::Encoded(_) => None,
         }

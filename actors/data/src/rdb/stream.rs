@@ -3,7 +3,7 @@
 
 use super::{
     Source,
-    packs::{Listpack, listpack},
+    encodings::{Listpack, listpack},
     put_length, put_text,
 };
 use crate::{

@@ -1,7 +1,7 @@
 //! Unsupported types of Redis and Valkey. They are parsed to their end, so that an import can
 //! report the key and continue.
 
-use super::{Decoded, Dialect, Source, hash, packs};
+use super::{Decoded, Dialect, Source, encodings, hash};
 use bytes::Bytes;
 use std::fmt;
 
@@ -54,7 +54,7 @@ pub(super) fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Deco
         }
         (REDIS_HASH_LISTPACK_EXPIRING, Dialect::Redis) => {
             let _earliest_expiry = from.millis()?;
-            for triple in from.unpack(packs::listpack)?.chunks(3) {
+            for triple in from.unpack(encodings::listpack)?.chunks(3) {
                 let [field, value, expiry] = triple else { return None };
                 expires |= expiry != "0";
                 fields.extend([field, value].map(Bytes::clone));

@@ -1,7 +1,7 @@
 //! Stored entities: the state, the outbox, the timers and the idempotency keys.
 
 use super::packed::{Packer, Unpacker};
-use crate::value::WallMillis;
+use crate::value::{NEVER, WallMillis};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -43,15 +43,6 @@ pub struct StoredEntity {
     pub timers: Vec<Timer>,
     /// Oldest first.
     pub settled: VecDeque<Settled>,
-}
-
-/// The due time of an entity without outgoing messages or timers.
-const NEVER: WallMillis = WallMillis::MAX;
-
-/// Reads the due time from the first eight bytes of an encoded entity.
-#[must_use]
-pub fn due(stored: &[u8]) -> Option<WallMillis> {
-    stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
 }
 
 impl StoredEntity {
@@ -115,7 +106,7 @@ impl StoredEntity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::Value;
+    use crate::value::{Value, entity_due};
 
     fn bytes(entity: &StoredEntity) -> Value {
         let mut to = Packer::default();
@@ -127,14 +118,14 @@ mod tests {
     #[test]
     fn stored_form_never_changes() {
         let mut entity = StoredEntity { version: 2, state: "s".into(), ..StoredEntity::default() };
-        assert_eq!(due(&bytes(&entity)), None);
+        assert_eq!(entity_due(&bytes(&entity)), None);
         entity.timers.push(Timer { at: 258, message: "T".into(), body: "b".into() });
         let stored = bytes(&entity);
         assert_eq!(
             &stored[..],
             b"\x02\x01\0\0\0\0\0\0\x02\x01s\0\x01\x02\x01\0\0\0\0\0\0\x01T\x01b\0"
         );
-        assert_eq!(due(&stored), Some(258));
+        assert_eq!(entity_due(&stored), Some(258));
         assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), Some(entity.clone()));
         let (id, reply) = ("i".into(), "r".into());
         entity.settled.push_back(Settled { id, at: 1, reply });
@@ -144,7 +135,7 @@ mod tests {
         let stored = bytes(&entity);
         assert_eq!(&stored[8..16], b"\x02\x01s\x01\x03k/n");
         assert_eq!(
-            (due(&stored), StoredEntity::read_from(Unpacker::new(&stored))),
+            (entity_due(&stored), StoredEntity::read_from(Unpacker::new(&stored))),
             (Some(0), Some(entity))
         );
     }

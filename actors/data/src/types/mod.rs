@@ -9,7 +9,9 @@
 pub mod entity;
 mod hash;
 mod list;
+mod message_stats;
 pub mod packed;
+pub(crate) mod registry;
 mod set;
 mod sorted_set;
 pub mod stream;
@@ -18,6 +20,7 @@ pub use entity::StoredEntity;
 use entity::StoredEntity as Entity;
 pub use hash::Hash;
 pub use list::{List, ListEnd};
+pub use message_stats::MessageFigures;
 pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
@@ -119,6 +122,30 @@ impl KeyContent {
             *self = T::into_content(Rc::new(T::read(Unpacker::new(value))?));
         }
         T::of(self)
+    }
+}
+
+/// The value and expiry of an existing key.
+#[derive(Clone, Debug)]
+pub struct LiveKey {
+    pub content: KeyContent,
+    pub expires_at: Option<WallMillis>,
+}
+
+impl LiveKey {
+    /// `None` for a tombstone.
+    #[must_use]
+    pub fn of(datum: &Datum) -> Option<LiveKey> {
+        let (content, expires_at) = match datum {
+            Datum::Live { value, expires_at } => (KeyContent::Text(value.clone()), *expires_at),
+            Datum::Packed { kind, value, expires_at } => {
+                (KeyContent::Packed(*kind, value.clone()), *expires_at)
+            }
+            Datum::Tombstone { .. } => return None,
+            // `Locked` is never nested.
+            Datum::Held(held) => return LiveKey::of(&held.datum),
+        };
+        Some(LiveKey { content, expires_at })
     }
 }
 

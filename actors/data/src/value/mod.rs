@@ -2,12 +2,9 @@
 
 pub mod database;
 pub mod intent;
-pub(crate) mod placed_bytes;
+pub(crate) mod key_bytes;
 
-use crate::{
-    types::entity,
-    value::{intent::LockedKey, placed_bytes::PlacedBytes},
-};
+use crate::value::{intent::LockedKey, key_bytes::PlacedBytes};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -135,6 +132,15 @@ impl Key {
     }
 }
 
+/// The due time of an entity without outgoing messages or timers.
+pub(crate) const NEVER: WallMillis = WallMillis::MAX;
+
+/// Reads the due time from the first eight bytes of an encoded entity.
+#[must_use]
+pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
+    stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
+}
+
 /// The inverse of `escape_ascii`. `None` if `text` is malformed.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
@@ -250,7 +256,7 @@ impl Datum {
     #[must_use]
     pub fn due_at(&self) -> Option<WallMillis> {
         match self {
-            Datum::Packed { kind: CollectionType::Entity, value, .. } => entity::due(value),
+            Datum::Packed { kind: CollectionType::Entity, value, .. } => entity_due(value),
             Datum::Held(held) => held.datum.due_at(),
             Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
         }

@@ -5,7 +5,7 @@ use super::replied;
 use crate::{
     commands::{
         cost,
-        execution::{Done, Execution, LiveKey, Stop, WRONG_TYPE},
+        execution::{Done, Execution, Stop},
         sets::put,
     },
     common::{
@@ -13,7 +13,8 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::{Set, SortedSet},
+    operation::WRONG_TYPE,
+    types::{LiveKey, Set, SortedSet},
 };
 use bytes::Bytes;
 use std::{collections::HashMap, rc::Rc};

@@ -8,12 +8,14 @@ use super::{
     scan::ElementScan, wrong,
 };
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::SortedSet,
 };
@@ -33,7 +35,7 @@ const ONE_BY_ONE_MAX: usize = 256;
 
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("zadd", -4, How::Function(zadd)).about(
         GROUP,
         "1.2.0",

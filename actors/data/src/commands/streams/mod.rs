@@ -6,12 +6,14 @@ mod pending;
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, Failure, SYNTAX},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::stream::{EntryId, Stream},
 };
@@ -19,7 +21,7 @@ use bytes::Bytes;
 
 const GROUP: &str = "stream";
 
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("xadd", -5, How::Function(xadd)).about(
         GROUP,
         "5.0.0",

@@ -3,12 +3,14 @@
 mod budget;
 
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, Failure},
         number,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::packed,
     value::{Key, database::Database},
@@ -97,7 +99,7 @@ pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     let Some((watched, commands)) = parts(args) else { return Vec::new() };
     let mut keys: Vec<Bytes> = watched.into_iter().map(|watched| watched.key).collect();
     for command in &commands {
-        let spec = command.first().and_then(|name| crate::dispatch::table::find(name));
+        let spec = command.first().and_then(|name| super::table::find(name));
         keys.extend(spec.map_or_else(Vec::new, |spec| spec.keys_of(command)));
     }
     keys
@@ -110,7 +112,7 @@ pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     let mut keys: BTreeSet<Key> = watched.iter().map(key).collect();
     let mut database = begin;
     for command in &commands {
-        let Some(spec) = command.first().and_then(|name| crate::dispatch::table::find(name)) else {
+        let Some(spec) = command.first().and_then(|name| super::table::find(name)) else {
             continue;
         };
         keys.extend(spec.stored_keys(command, database));

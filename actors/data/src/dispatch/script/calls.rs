@@ -2,17 +2,19 @@
 
 use super::{
     budget::{Budget, Halt, VALUE_STEPS},
-    discovery::Discovery,
-    listing, values,
+    listing,
+    prefetch::Discovery,
+    values,
 };
 use crate::{
     acl::{ScriptUser, Touched},
     commands::{
         execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
+        spec::{CommandSpec, How},
         streams,
     },
     common::args::Failure,
-    dispatch::table::{self, CommandSpec, How},
+    dispatch::table,
     frame::Frame,
 };
 use bytes::Bytes;

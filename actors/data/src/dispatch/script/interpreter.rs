@@ -6,10 +6,10 @@ use super::{
     calls::{self, Commands},
     compile::Compiler,
     errors::{self, CommandFailed},
-    head::ScriptHead,
-    json, listing, msgpack, name_of, pack,
+    json, listing, msgpack, name_of,
     random::Random,
-    strings,
+    shebang::ScriptHead,
+    strings, structs,
     throttle::{ScriptThrottle, THROTTLED},
     values::{self, ReplyBuilder},
 };
@@ -102,7 +102,7 @@ impl Machine {
         host.set("bit", bits::library(&lua, &budget)?)?;
         host.set("cjson", json::library(&lua, &budget)?)?;
         host.set("cmsgpack", msgpack::library(&lua, &budget)?)?;
-        host.set("struct", pack::library(&lua, &budget)?)?;
+        host.set("struct", structs::library(&lua, &budget)?)?;
         host.set("string", strings::library(&lua, &budget)?)?;
         add_guards(&lua, &host, &budget, &compiler)?;
         add_redis(&lua, &host, &budget, &state)?;

@@ -8,12 +8,14 @@
 //! the script's own writes.
 
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, KeyListing, Stop},
+        spec::{CommandSpec, How},
+    },
     common::{
         args::{self, Failure},
         glob,
     },
-    dispatch::table::{CommandSpec, How},
     frame::Frame,
     types::packed,
     value::database::Database,
@@ -96,15 +98,6 @@ pub fn may_list(script: &[u8]) -> bool {
     })
 }
 
-/// The result of a key listing, for `KEYS` and `SCAN` in scripts.
-#[derive(Debug)]
-pub(crate) struct KeyListing {
-    request: ListingRequest,
-    packed: Bytes,
-    /// Cursors and names in ring order.
-    sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
-}
-
 /// `eval|listed DATABASE PATTERN NAMES`, any number of times, and then the script's command.
 pub(super) fn eval_listed(run: &mut Execution, mut args: &[Bytes]) -> Done {
     while let [name, database, pattern, names, rest @ ..] = args
@@ -112,10 +105,10 @@ pub(super) fn eval_listed(run: &mut Execution, mut args: &[Bytes]) -> Done {
     {
         // A large listing moves the script to its own thread.
         run.spend(names.len() as u64 * STEPS_PER_BYTE);
-        let request =
-            ListingRequest { database: Database::parse(database)?, pattern: pattern.clone() };
+
         run.listings.push(Rc::new(KeyListing {
-            request,
+            database: Database::parse(database)?,
+            pattern: pattern.clone(),
             packed: names.clone(),
             sorted: OnceCell::new(),
         }));
@@ -140,10 +133,9 @@ fn page(
 ) -> Result<(u64, Vec<Bytes>), Stop> {
     glob::check_length(pattern.len())?;
     let database = run.database()?;
-    let request = ListingRequest { database, pattern: pattern.clone() };
-    let Some(listing) = run.listings.iter().find(|listing| listing.request == request).cloned()
-    else {
-        return Err(run.abort(request.error()));
+    let is_wanted = |it: &&Rc<KeyListing>| it.database == database && it.pattern == pattern;
+    let Some(listing) = run.listings.iter().find(is_wanted).cloned() else {
+        return Err(run.abort(ListingRequest { database, pattern: pattern.clone() }.error()));
     };
     let listed = listing.sorted.get_or_init(|| {
         let names = packed::unpack(&(&listing.packed[..]).into()).unwrap_or_default();

@@ -16,32 +16,33 @@ mod bits;
 mod budget;
 mod calls;
 mod compile;
-mod discovery;
 mod errors;
-mod head;
+mod interpreter;
 mod json;
 mod listing;
-mod machine;
 mod msgpack;
-mod pack;
 mod pattern;
+mod prefetch;
 mod random;
+mod shebang;
 mod strings;
+mod structs;
 mod throttle;
 mod values;
 
-pub(crate) use listing::KeyListing;
 pub use listing::{ListingRequest, may_list};
 
 use crate::{
     acl::{Permissions, ScriptUser},
-    commands::execution::{Done, Execution, Stop},
+    commands::{
+        execution::{Done, Execution, Stop},
+        spec::{CommandSpec, How},
+    },
     common::args,
-    dispatch::table::{CommandSpec, How},
 };
 use bytes::Bytes;
-use head::ScriptHead;
 use sha1::{Digest, Sha1};
+use shebang::ScriptHead;
 use std::rc::Rc;
 
 const GROUP: &str = "scripting";
@@ -97,7 +98,7 @@ pub fn name_of(script: &[u8]) -> String {
 /// Compiles a script within the execution's budget. Fails with Redis's text for a syntax error, or
 /// with [`Stop::Standalone`] if the budget is too small.
 pub fn check(run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
-    machine::with(run.is_alone(), |machine| machine.check(run, script))
+    interpreter::with(run.is_alone(), |machine| machine.check(run, script))
 }
 
 fn eval(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
@@ -116,7 +117,7 @@ fn eval(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
     }
     let read_only = read_only || head.may_write == Some(false);
     let before = run.database().ok();
-    let done = machine::with(run.is_alone(), |machine| {
+    let done = interpreter::with(run.is_alone(), |machine| {
         machine.run(run, script, (keys, values), read_only)
     });
     // A script's `SELECT` does not outlast the script.

@@ -116,7 +116,7 @@ fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
     assert!(allocated <= ALLOCATED_MAX, "{what}: {allocated} bytes allocated");
     assert!(reply.len() <= REPLY_MAX, "{what}: a reply of {} bytes", reply.len());
     let Err(Stop::Error(text)) = done else { return None };
-    let is_transaction = args[0] == crate::commands::EXEC;
+    let is_transaction = args[0] == crate::dispatch::exec::EXEC;
     assert!(is_transaction || changes.is_ok_and(|changes| changes.is_empty()), "{what}: {text}");
     Some(text.into_owned())
 }

@@ -1,9 +1,9 @@
 //! Tests of the scripting environment and its compatibility with Redis.
 
-mod discovery;
 mod limits;
 mod listing;
 mod patterns;
+mod prefetch;
 
 use crate::{
     commands::execution::{Execution, STEPS_ALONE, Stop},

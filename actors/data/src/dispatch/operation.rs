@@ -1,0 +1,201 @@
+//! Operation dispatch: applies a [`Command`] to a key, and answers the questions about a command
+//! that need the command table.
+
+use super::{table, transaction};
+use crate::{
+    commands::{
+        entities,
+        execution::{Execution, Stop},
+        spec::{CommandSpec, How},
+    },
+    entity,
+    frame::Frame,
+    operation::{Applied, Command, Context, Reply, TxnReply, TxnStep, TypedCommand, strings},
+    types::{packed, registry},
+    value::{Datum, Key},
+};
+use std::fmt;
+
+/// Applies `command` to a key that holds `current` (`None` if it was never written). The function
+/// is pure, so every coordinator computes the same result.
+///
+/// An expired value counts as absent. If the command writes nothing, the value is replaced by a
+/// tombstone dated `context.wall`, so that a node with a slower clock cannot see it again.
+#[must_use]
+#[inline]
+pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
+    match (command, current) {
+        (Command::Step(step), _) => transaction::apply_step(step, current, context),
+        (_, Some(Datum::Held(held))) => transaction::apply_locked(held, command, context),
+        (Command::Call(call), _) => call.apply(current, context),
+        _ => strings::apply(command, current, context),
+    }
+}
+
+impl Command {
+    /// Whether the command is read-only. A read that finds an expired value still writes a
+    /// tombstone before it replies.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        match self {
+            Command::Get
+            | Command::Exists
+            | Command::StrLen
+            | Command::GetRange { .. }
+            | Command::Ttl(_)
+            | Command::Type => true,
+            Command::Set { .. }
+            | Command::GetDel
+            | Command::GetEx(_)
+            | Command::Del
+            | Command::DelIfEq(_)
+            | Command::IncrBy(_)
+            | Command::IncrByFloat(_)
+            | Command::Append(_)
+            | Command::SetRange { .. }
+            | Command::ExpireAt { .. }
+            | Command::Persist
+            | Command::Rewrite => false,
+            Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
+            Command::Step(step) => **step == TxnStep::Look,
+        }
+    }
+
+    /// Whether the command can make the key larger. A nearly full disk refuses such commands.
+    #[must_use]
+    pub fn needs_space(&self) -> bool {
+        match self {
+            Command::Set { .. }
+            | Command::IncrBy(_)
+            | Command::IncrByFloat(_)
+            | Command::Append(_)
+            | Command::SetRange { .. } => true,
+            Command::Get
+            | Command::GetDel
+            | Command::GetEx(_)
+            | Command::Del
+            | Command::DelIfEq(_)
+            | Command::Exists
+            | Command::StrLen
+            | Command::GetRange { .. }
+            | Command::ExpireAt { .. }
+            | Command::Persist
+            | Command::Ttl(_)
+            | Command::Type
+            | Command::Rewrite => false,
+            Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
+            // Only the vote is refused, so a transaction that has started can always finish.
+            Command::Step(step) => {
+                matches!(&**step, TxnStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
+            }
+        }
+    }
+
+    /// The uppercase name for logs and metrics.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Command::Get => "GET",
+            Command::Set { .. } => "SET",
+            Command::GetDel => "GETDEL",
+            Command::GetEx(_) => "GETEX",
+            Command::Del => "DEL",
+            Command::DelIfEq(_) => "DELIFEQ",
+            Command::Exists => "EXISTS",
+            Command::IncrBy(_) => "INCRBY",
+            Command::IncrByFloat(_) => "INCRBYFLOAT",
+            Command::Append(_) => "APPEND",
+            Command::StrLen => "STRLEN",
+            Command::GetRange { .. } => "GETRANGE",
+            Command::SetRange { .. } => "SETRANGE",
+            Command::ExpireAt { .. } => "PEXPIREAT",
+            Command::Persist => "PERSIST",
+            Command::Ttl(_) => "PTTL",
+            Command::Type => "TYPE",
+            Command::Rewrite => "REWRITE",
+            Command::Call(call) => call.label(),
+            Command::Step(step) => step.name(),
+        }
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())?;
+        match self {
+            Command::Set { value, .. } | Command::Append(value) => write!(f, " \"{value}\""),
+            Command::IncrBy(by) => write!(f, " {by}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl TypedCommand {
+    /// The command's table entry. `None` if this version does not know the command.
+    #[must_use]
+    pub fn spec(&self) -> Option<&'static CommandSpec<How>> {
+        packed::first(&self.args).and_then(table::find)
+    }
+
+    /// The name for logs and metrics: that of the command, or of the entity message.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        let Some(spec) = self.spec() else { return "CALL" };
+        let message = || registry::known(packed::nth(&self.args, entities::MESSAGE)?);
+        let message = if spec.group == entities::GROUP { message() } else { None };
+        message.unwrap_or_else(|| table::label(spec))
+    }
+
+    /// Whether the result depends only on the key's contents, and not on the clock or the RNG.
+    #[must_use]
+    pub fn is_certain(&self) -> bool {
+        let Some(spec) = self.spec() else { return false };
+        match spec.group {
+            "generic" => spec.name == "sort_ro",
+            "entity" => !matches!(spec.name, entity::WAKE | entity::DELIVER | entity::PUT_OFF),
+            "list" | "set" | "hash" | "sorted-set" => {
+                !spec.has("blocking")
+                    && !["spop", "srandmember", "hrandfield", "zrandmember"].contains(&spec.name)
+            }
+            "stream" => match spec.name {
+                "xlen" | "xrange" | "xrevrange" | "xdel" | "xtrim" => true,
+                // An automatic id comes from the clock.
+                "xadd" => self.args().is_some_and(|args| !args.iter().any(|arg| arg == "*")),
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// Applies the command to its key. After an error, none of its writes take effect.
+    fn apply(&self, current: Option<&Datum>, context: Context) -> Applied {
+        match self.run(current, context) {
+            Ok(applied) => applied,
+            Err(Stop::Error(text)) => {
+                let expired = current.is_some_and(|datum| datum.expired(context.wall));
+                let next = expired.then_some(Datum::Tombstone { at: context.wall });
+                Applied { next, reply: Reply::Error(text.into_owned()) }
+            }
+            Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
+            Err(Stop::Alone) => Applied { next: None, reply: TxnReply::Alone.into() },
+            Err(Stop::Look(keys)) => {
+                // One key is enough: the caller retries as a transaction, which fetches the rest
+                // together.
+                let other = keys.into_iter().next();
+                Applied { next: None, reply: other.map_or(TxnReply::Alone, TxnReply::Needs).into() }
+            }
+        }
+    }
+
+    fn run(&self, current: Option<&Datum>, context: Context) -> Result<Applied, Stop> {
+        let args = self.args().ok_or("ERR the arguments cannot be read")?;
+        let spec = self.spec().ok_or("ERR this node does not know the command")?;
+        let mut run = Execution::new(context, self.seed);
+        if let Some(key) = spec.keys_of(&args).first() {
+            run.found(Key::from(&key[..]), current.cloned(), context.version);
+        }
+        let reply: Frame = run.execute(&args)?;
+        let next = run.changes()?.pop().map(|(_, next)| next);
+        Ok(Applied { next, reply: reply.into() })
+    }
+}

@@ -1,0 +1,3 @@
+//! Tests that span the command table.
+
+mod extreme_arguments;

@@ -1,0 +1,106 @@
+//! Transaction steps: the requests of the commit protocol to one key, and their replies.
+
+use super::{Command, Reply};
+use crate::value::{
+    Datum, Key,
+    intent::{Intent, TxnId},
+};
+use serde::{Deserialize, Serialize};
+
+/// A request from a transaction to one of its keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum TxnStep {
+    /// Reads the contents and their version.
+    Look,
+    /// Votes yes if the version is unchanged and no other attempt holds a conflicting lock.
+    Vote {
+        /// The intent to store.
+        intention: Intent,
+        /// The version that the attempt read, or its
+        /// [`fingerprint`](crate::value::intent::fingerprint).
+        seen: u64,
+    },
+    /// Returns the key's vote. If the key has not voted yet, records a refusal.
+    Settle(TxnId),
+    /// Applies or drops the intent. Idempotent.
+    Finish {
+        /// The attempt.
+        run: TxnId,
+        /// Whether all keys have voted yes.
+        committed: bool,
+    },
+    /// Removes the commit marker or refusal after all keys have finished the attempt.
+    Forget(TxnId),
+}
+
+impl TxnStep {
+    /// The name for logs and metrics.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            TxnStep::Look => "LOOK",
+            TxnStep::Vote { .. } => "VOTE",
+            TxnStep::Settle(_) => "SETTLE",
+            TxnStep::Finish { .. } => "FINISH",
+            TxnStep::Forget(_) => "FORGET",
+        }
+    }
+
+    /// The size of the keys and the value in the step, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            TxnStep::Vote { intention: Intent { write, keys, .. }, .. } => {
+                let value = write.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
+                value + keys.iter().map(|key| key.len()).sum::<usize>()
+            }
+            TxnStep::Look | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,
+        }
+    }
+}
+
+/// The reply to a [`TxnStep`], or the reason why a command had no effect.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum TxnReply {
+    /// No effect: another attempt has locked the key.
+    Busy {
+        /// The attempt that holds the lock.
+        run: TxnId,
+        /// Its primary key, where recovery starts.
+        first: Key,
+    },
+    /// No effect: the command also needs this key.
+    Needs(Key),
+    /// No effect: the client's node must execute the command as a standalone transaction.
+    Alone,
+    /// The reply to [`TxnStep::Read`].
+    Found {
+        /// `None` if the key was never written.
+        datum: Option<Datum>,
+        /// The version that wrote `datum`, or 0.
+        version: u64,
+    },
+    /// The vote was no.
+    No,
+    /// The vote was yes.
+    Yes {
+        /// All keys of the attempt. Empty except at the primary key.
+        keys: Vec<Key>,
+        /// Whether the attempt is known to be committed.
+        finished: bool,
+    },
+    /// No effect: the node does not know the entity type or message.
+    Unsupported,
+}
+
+impl From<TxnStep> for Command {
+    fn from(step: TxnStep) -> Command {
+        Command::Step(Box::new(step))
+    }
+}
+
+impl From<TxnReply> for Reply {
+    fn from(word: TxnReply) -> Reply {
+        Reply::Word(Box::new(word))
+    }
+}

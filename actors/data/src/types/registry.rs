@@ -1,0 +1,290 @@
+//! The entity registry: the entity types of a node, their messages, and the handler interface.
+
+use super::{
+    KeyContent, MessageFigures, StoredEntity,
+    entity::{OutgoingMessage, Timer},
+};
+use crate::{
+    common::args::Failure,
+    value::{Datum, WallMillis},
+};
+use bytes::Bytes;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, hash, ptr,
+    sync::{Arc, PoisonError, RwLock},
+};
+
+/// The reserved type name in the keys of jobs.
+pub(crate) const JOB_TYPE: &str = "@job";
+
+/// A message type that an entity type accepts.
+#[derive(Clone, Debug)]
+pub struct MessageType {
+    /// The name on the wire and in stored outboxes.
+    pub name: &'static str,
+    /// The handler.
+    pub handle: Handler,
+    /// This node's statistics for the message type.
+    pub figures: Arc<MessageFigures>,
+}
+
+impl MessageType {
+    /// Creates a message type with empty statistics.
+    #[must_use]
+    pub fn new(name: &'static str, handle: Handler) -> MessageType {
+        MessageType { name, handle, figures: Arc::default() }
+    }
+}
+
+/// What a running handler blocks. This determines its time limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Waiter {
+    /// Nothing, as in a simulation or the checker. There is no limit.
+    #[default]
+    Nobody,
+    /// All requests on a shared thread.
+    Thread,
+    /// A shared thread, and another node failed to answer this message, so the handler may hang.
+    ThreadInDoubt,
+    /// Only the caller.
+    Asker,
+}
+
+/// Applies one message to one state. It must be deterministic, because several nodes may handle the
+/// same message and only one result is kept.
+pub type Handler = fn(&Handling<'_>) -> Result<Handled, HandlingError>;
+
+/// The input of a [`Handler`].
+#[derive(Clone, Copy, Debug)]
+pub struct Handling<'a> {
+    /// The entity's name, without its type.
+    pub name: &'a str,
+    /// The clock of the handling node.
+    pub now: WallMillis,
+    /// The type version and the stored state. `None` for a new entity.
+    pub state: Option<(u64, &'a Bytes)>,
+    pub body: &'a [u8],
+    /// The encoding of the body and the reply.
+    pub form: BodyForm,
+    pub message: &'a MessageType,
+    pub waiter: Waiter,
+}
+
+/// The encoding of a message body and its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BodyForm {
+    /// Used by programs.
+    Binary,
+    /// Used by the command line and `DYNAMO CALL`.
+    Json,
+}
+
+/// The output of a [`Handler`].
+#[derive(Clone, Debug, Default)]
+pub struct Handled {
+    /// The new state. `None` for a read-only message.
+    pub state: Option<Vec<u8>>,
+    pub reply: Vec<u8>,
+    /// Messages to other entities. They are sent only if the new state commits.
+    pub letters: Vec<OutgoingMessage>,
+    /// Delayed messages to this entity.
+    pub timers: Vec<Timer>,
+}
+
+/// Why a message was not handled. The state is unchanged.
+#[derive(Clone, Debug, PartialEq)]
+pub enum HandlingError {
+    /// The state has a newer version than this node can read. Another node may handle the message.
+    Newer,
+    /// The handler is too slow for a shared thread.
+    Slow,
+    /// The error for the caller.
+    Refused(Failure),
+}
+
+/// An entity type, as registered with a node.
+#[derive(Clone, Debug)]
+pub struct EntityType {
+    /// The type's name, which contains no slash.
+    pub name: &'static str,
+    /// The version of the states that it writes. It also reads older versions that have a
+    /// migration.
+    pub version: u64,
+    /// The message types that it accepts.
+    pub messages: Vec<MessageType>,
+    /// Renders a state of the given version as JSON. `None` if it cannot be decoded.
+    pub show: fn(u64, &[u8]) -> Option<String>,
+}
+
+/// An entity as the inspection tools display it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShownEntity {
+    /// The state as JSON. `None` if this node does not know the type or this version of it.
+    pub state: Option<String>,
+    /// The number of undelivered messages.
+    pub letters: usize,
+    /// The number of pending timers.
+    pub timers: usize,
+}
+
+impl EntityType {
+    /// Looks up a message type by name.
+    #[must_use]
+    pub fn message(&self, name: &[u8]) -> Option<&MessageType> {
+        self.messages.iter().find(|message| message.name.as_bytes() == name)
+    }
+}
+
+/// The registry of a node's entity types.
+#[derive(Clone, Copy, Default)]
+pub struct EntityTypes {
+    table: Option<&'static BTreeMap<&'static str, EntityType>>,
+    waiter: Waiter,
+}
+
+impl EntityTypes {
+    /// The empty registry.
+    pub const NONE: EntityTypes = EntityTypes { table: None, waiter: Waiter::Nobody };
+
+    /// Builds a registry. Its memory is never freed.
+    ///
+    /// # Errors
+    /// If a type name is empty, reserved or contains a slash, or if a type or message name is
+    /// repeated.
+    pub fn new(types: impl IntoIterator<Item = EntityType>) -> Result<EntityTypes, String> {
+        let mut table = BTreeMap::new();
+        for entity in types {
+            let name = entity.name;
+            if name.is_empty() || name.contains('/') || name == JOB_TYPE {
+                return Err(format!(
+                    "\"{name}\" cannot name a type of entities: use a word without a slash"
+                ));
+            }
+            let mut messages: Vec<_> = entity.messages.iter().map(|message| message.name).collect();
+            messages.sort_unstable();
+            let mut pairs = messages.iter().zip(messages.iter().skip(1));
+            if let Some((twice, _)) = pairs.find(|(one, next)| one == next) {
+                return Err(format!(
+                    "entities of type \"{name}\" have two messages named \"{twice}\""
+                ));
+            }
+            KNOWN.write().unwrap_or_else(PoisonError::into_inner).extend(messages);
+            if table.insert(name, entity).is_some() {
+                return Err(format!("two types of entities are named \"{name}\""));
+            }
+        }
+        let table = (!table.is_empty()).then(|| &*Box::leak(Box::new(table)));
+        Ok(EntityTypes { table, waiter: Waiter::Nobody })
+    }
+
+    /// Limits how long handlers may block a node's shared threads.
+    #[must_use]
+    pub fn bounded(self) -> EntityTypes {
+        EntityTypes { waiter: Waiter::Thread, ..self }
+    }
+
+    /// Marks the message as one that another node received earlier and did not answer.
+    #[must_use]
+    pub fn in_doubt(self) -> EntityTypes {
+        let waiter =
+            if self.waiter == Waiter::Thread { Waiter::ThreadInDoubt } else { self.waiter };
+        EntityTypes { waiter, ..self }
+    }
+
+    /// What a running handler blocks.
+    #[must_use]
+    pub fn waiter(self) -> Waiter {
+        self.waiter
+    }
+
+    /// Looks up a type by name.
+    #[must_use]
+    pub fn find(self, name: &str) -> Option<&'static EntityType> {
+        self.table?.get(name)
+    }
+
+    /// Summarizes a stored entity for display. `None` if the key holds no entity.
+    #[must_use]
+    pub fn show(self, key: &[u8], stored: &Datum) -> Option<ShownEntity> {
+        let (kind, value) = match stored {
+            Datum::Held(held) => return self.show(key, &held.datum),
+            Datum::Packed { kind, value, .. } => (*kind, value.clone()),
+            Datum::Live { .. } | Datum::Tombstone { .. } => return None,
+        };
+        let mut content = KeyContent::Packed(kind, value);
+        let entity = content.collection::<StoredEntity>()?;
+        let known = names(key).and_then(|(name, _)| self.find(name));
+        let state = known.and_then(|known| (known.show)(entity.version, &entity.state));
+        Some(ShownEntity { state, letters: entity.letters.len(), timers: entity.timers.len() })
+    }
+
+    /// All types, sorted by name.
+    pub fn iter(self) -> impl Iterator<Item = &'static EntityType> {
+        self.table.into_iter().flat_map(BTreeMap::values)
+    }
+
+    /// The address of the table, which is the registry's identity.
+    fn place(self) -> *const () {
+        self.table.map_or(ptr::null(), |table| ptr::from_ref(table).cast())
+    }
+}
+
+impl PartialEq for EntityTypes {
+    fn eq(&self, other: &EntityTypes) -> bool {
+        self.place() == other.place()
+    }
+}
+
+impl Eq for EntityTypes {}
+
+impl hash::Hash for EntityTypes {
+    fn hash<H: hash::Hasher>(&self, state: &mut H) {
+        self.place().hash(state);
+    }
+}
+
+impl fmt::Debug for EntityTypes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter().map(|entity| entity.name)).finish()
+    }
+}
+
+/// Splits a key into the type name and the entity name.
+#[must_use]
+pub fn names(key: &[u8]) -> Option<(&str, &str)> {
+    std::str::from_utf8(key).ok()?.split_once('/')
+}
+
+/// The message names of all registries in this process.
+static KNOWN: RwLock<BTreeSet<&'static str>> = RwLock::new(BTreeSet::new());
+
+/// The static name of a registered message. Metrics and traces keep names forever, so they must not
+/// use arbitrary client input.
+pub(crate) fn known(message: &[u8]) -> Option<&'static str> {
+    let known = KNOWN.read().unwrap_or_else(PoisonError::into_inner);
+    known.get(std::str::from_utf8(message).ok()?).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(name: &'static str, messages: &[&'static str]) -> EntityType {
+        let handle: Handler = |_| Ok(Handled::default());
+        let messages = messages.iter().map(|name| MessageType::new(name, handle)).collect();
+        EntityType { name, version: 1, messages, show: |_, _| None }
+    }
+
+    #[test]
+    fn names_are_told_apart() {
+        let wrong = |types| EntityTypes::new(types).unwrap_err();
+        assert!(wrong(vec![kind("a/b", &[])]).contains("without a slash"));
+        assert!(wrong(vec![kind("a", &[]), kind("a", &[])]).contains("two types"));
+        assert!(wrong(vec![kind("a", &["M", "N", "M"])]).contains("\"M\""));
+        let types = EntityTypes::new([kind("a", &["M"]), kind("b", &[])]).unwrap();
+        assert!(types.find("a").unwrap().message(b"M").is_some() && types.find("c").is_none());
+        assert_eq!(names(b"a/b/c"), Some(("a", "b/c")));
+        assert_eq!(names(b"a"), None);
+    }
+}
