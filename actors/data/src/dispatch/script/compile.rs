@@ -61,3 +61,21 @@ impl Compiler {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A use after free rarely shows in a result, so a stub for `load` checks the two guards.
+    #[test]
+    fn the_parser_gets_a_name_without_zeros_while_the_collector_is_stopped() {
+        let (lua, budget) = (Lua::new(), Budget::new());
+        let stub = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end
+            return nil, select(2, ...) .. ':' .. tostring(gcinfo() - before > 1000)";
+        let load = lua.load(stub).into_function().unwrap();
+        budget.reset(u32::MAX.into(), 0, 0);
+        let compiler = Compiler { load, globals: lua.globals() };
+        let report = compiler.compile(&lua, &budget, b"", b"=name\0tail").unwrap().unwrap_err();
+        assert_eq!(report, "=name:true");
+    }
+}

@@ -102,15 +102,20 @@ fn a_script_that_needs_too_much_memory_has_no_effect() {
 }
 
 #[test]
-fn the_keys_of_a_script_count_as_its_memory() {
-    for script in [
-        "for i = 1, 200 do redis.call('setrange', i, 1e6, 'x') end",
-        "redis.call('rpush', 1, s) for i = 2, 200 do redis.call('copy', 1, i) end",
-    ] {
-        let mut run = run().with_steps(STEPS_ALONE);
-        (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
-        needs_too_much_memory(run, script);
-    }
+fn a_script_stops_as_soon_as_its_keys_are_too_large() {
+    let mut run = run().with_steps(STEPS_ALONE);
+    (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
+    let script = "for i = 1, 200 do redis.call('setrange', i, 1e6, 'x') end";
+    let reply = eval_in(&mut run, script, &[]);
+    assert!(matches!(&reply, Err(Stop::Error(text)) if text.contains("its keys")), "{reply:?}");
+}
+
+#[test]
+fn copies_of_a_key_count_toward_the_memory_limit() {
+    let mut run = run().with_steps(STEPS_ALONE);
+    (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
+    let script = "redis.call('rpush', 1, s) for i = 2, 200 do redis.call('copy', 1, i) end";
+    needs_too_much_memory(run, script);
 }
 
 /// Exceeding the inline budget must never change a script's result.

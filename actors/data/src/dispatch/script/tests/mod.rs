@@ -146,12 +146,15 @@ fn a_script_leaves_nothing_for_the_next() {
 
 #[test]
 fn the_collector_keeps_its_settings() {
+    let script = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end return gcinfo() - before < 1000";
+    // Compiling restarts the collector, so the script must be cached beforehand.
+    gives(script, &[], ":1");
     gives(
         "collectgarbage('stop') collectgarbage('setpause', 1e6) collectgarbage('setstepmul', 1)",
         &[],
         "$-1",
     );
-    let script = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end return gcinfo() - before < 1000";
+
     gives(script, &[], ":1");
 }
 
