@@ -378,8 +378,8 @@ type Found = (f64, f64, Bytes);
 fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
     let options = &search.options;
     let set = run.read_any::<SortedSet>(search.key)?;
-    let within = |(score, member): &(f64, Bytes)| -> Option<Found> {
-        let place = at(*score);
+    let within = |(score, member): (f64, &Bytes)| -> Option<Found> {
+        let place = at(score);
         let distance = search.centre.distance(place);
         let fits = match search.area {
             Area::Radius(radius) => distance <= radius,
@@ -389,12 +389,12 @@ fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
                     && place.distance(beside) <= width / 2.0
             }
         };
-        fits.then(|| (distance, *score, member.clone()))
+        fits.then(|| (distance, score, member.clone()))
     };
     let most = options.count.unwrap_or(usize::MAX);
     let taken = if options.any { most } else { usize::MAX };
-    let all = if is_there { set.all() } else { &[] };
-    let mut found: Vec<Found> = all.iter().filter_map(within).take(taken).collect();
+    let all = set.range(0..if is_there { set.len() } else { 0 });
+    let mut found: Vec<Found> = all.filter_map(within).take(taken).collect();
     // COUNT without ANY implies ascending order.
     let order = options.descending.or((options.count.is_some() && !options.any).then_some(false));
     if let Some(descending) = order {

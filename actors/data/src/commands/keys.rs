@@ -202,7 +202,7 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
         });
     }
     if let Some(set) = content.collection::<SortedSet>() {
-        let small = fits(set.len(), Box::new(set.all().iter().map(|(_, member)| member.len())));
+        let small = fits(set.len(), Box::new(set.iter().map(|(_, member)| member.len())));
         return Some(if small { "listpack" } else { "skiplist" });
     }
     if let Some(hash) = content.collection::<Hash>() {

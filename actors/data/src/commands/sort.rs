@@ -316,7 +316,7 @@ fn elements(run: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop
         return Ok((list.iter().cloned().collect(), Order::Given));
     }
     if let Some(set) = content.collection::<SortedSet>() {
-        let members = set.all().iter().map(|(_, member)| member.clone());
+        let members = set.iter().map(|(_, member)| member.clone());
         return Ok((members.collect(), Order::Scores));
     }
     let set = content.collection::<Set>().ok_or(WRONG_TYPE)?;

@@ -345,7 +345,7 @@ fn write(content: &mut KeyContent, out: &mut Vec<u8>) {
     } else if let Some(set) = content.collection::<SortedSet>() {
         out.push(SORTED_SET);
         put_length(out, set.len() as u64);
-        for (score, member) in set.all() {
+        for (score, member) in set.iter() {
             put_text(out, member);
             out.extend(score.to_le_bytes());
         }

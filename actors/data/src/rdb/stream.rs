@@ -32,27 +32,25 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
         entries(&from.unpack(listpack)?, first, &mut stream, from)?;
     }
     let length = from.length()?;
-    stream.last = id(from)?;
-    stream.added = length;
+    let (last, mut deleted, mut added) = (id(from)?, EntryId::FIRST, length);
     if version >= 2 {
         let _first = id(from)?;
-        stream.deleted = id(from)?;
-        stream.added = from.length()?;
+        (deleted, added) = (id(from)?, from.length()?);
     }
-    if stream.entries.len() as u64 != length {
+    stream.set_counters(last, deleted, added);
+    if stream.len() as u64 != length {
         return None;
     }
     for _ in 0..from.length()? {
         let name = from.element()?;
-        let mut group = Group { last: id(from)?, ..Group::default() };
-        group.read =
-            if version >= 2 { Some(from.length()?) } else { stream.count_up_to(group.last) };
+        let last = id(from)?;
+        let read = if version >= 2 { Some(from.length()?) } else { stream.count_up_to(last) };
         // `u64::MAX` means unknown.
-        group.read = group.read.filter(|read| *read != u64::MAX);
+        let mut group = Group::new(last, read.filter(|read| *read != u64::MAX));
         for _ in 0..from.length()? {
             let (id, at, times) = (raw_id(from)?, from.millis()?, from.length()?);
             from.charge(0)?;
-            group.pending.insert(id, Delivery { consumer: Bytes::new(), at, times });
+            group.set_delivery(id, Delivery { consumer: Bytes::new(), at, times });
         }
         for _ in 0..from.length()? {
             let (name, seen) = (from.element()?, from.millis()?);
@@ -60,20 +58,21 @@ pub(super) fn read(from: &mut Source, version: u8) -> Option<Stream> {
             let active = (active != u64::MAX).then_some(active);
             for _ in 0..from.length()? {
                 from.charge(name.len())?;
-                group.pending.get_mut(&raw_id(from)?)?.consumer = name.clone();
+                let id = raw_id(from)?;
+                group.set_delivery(id, Delivery { consumer: name.clone(), ..*group.delivery(id)? });
             }
-            group.consumers.insert(name, Consumer { seen, active });
+            *group.consumer_mut(&name) = Consumer { seen, active };
         }
         if version >= 5 {
             for _ in 0..from.length()? {
-                group.pending.get(&raw_id(from)?)?;
-                group.consumers.entry(Bytes::new()).or_default();
+                group.delivery(raw_id(from)?)?;
+                group.consumer_mut(&Bytes::new());
             }
         }
-        if group.pending.values().any(|one| !group.consumers.contains_key(&one.consumer)) {
+        if group.pending(..).any(|(_, one)| !group.has_consumer(&one.consumer)) {
             return None;
         }
-        stream.groups.insert(name, group);
+        stream.insert_group(name, group);
     }
     if version >= 4 {
         skip_producers(from)?;
@@ -138,7 +137,7 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
         }
         let _parts_of_entry = parts.next()?;
         if flags & DELETED == 0 {
-            stream.entries.insert(id, entry);
+            stream.restore(id, entry);
         }
     }
     parts.next().is_none().then_some(())
@@ -147,11 +146,11 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
 pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
     // `SAME_FIELDS` is never used, so the master entry needs no field names.
     let mut packs: Vec<(EntryId, u64, Listpack)> = Vec::new();
-    for (id, fields) in &stream.entries {
+    for (id, fields) in stream.range(..) {
         if packs.last().is_none_or(|(_, _, pack)| pack.bytes() > PACK_BYTES)
             || packs.last().is_some_and(|(first, ..)| first.number > id.number)
         {
-            packs.push((*id, 0, Listpack::default()));
+            packs.push((id, 0, Listpack::default()));
         }
         let Some((first, count, pack)) = packs.last_mut() else { continue };
         *count += 1;
@@ -171,30 +170,30 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         put_text(out, &key);
         put_text(out, &pack.finish_after(&[count, 0, 0, 0]));
     }
-    put_length(out, stream.entries.len() as u64);
-    for id in [stream.last, stream.first().unwrap_or_default(), stream.deleted] {
+    put_length(out, stream.len() as u64);
+    for id in [stream.last_id(), stream.first().unwrap_or_default(), stream.max_deleted_id()] {
         put_length(out, id.millis);
         put_length(out, id.number);
     }
-    put_length(out, stream.added);
-    put_length(out, stream.groups.len() as u64);
-    for (name, group) in &stream.groups {
+    put_length(out, stream.entries_added());
+    put_length(out, stream.groups().len() as u64);
+    for (name, group) in stream.groups() {
         put_text(out, name);
-        put_length(out, group.last.millis);
-        put_length(out, group.last.number);
-        put_length(out, group.read.unwrap_or(u64::MAX));
-        put_length(out, group.pending.len() as u64);
-        for (id, pending) in &group.pending {
-            put_raw_id(out, *id);
+        put_length(out, group.last_id().millis);
+        put_length(out, group.last_id().number);
+        put_length(out, group.entries_read().unwrap_or(u64::MAX));
+        put_length(out, group.pending_count() as u64);
+        for (id, pending) in group.pending(..) {
+            put_raw_id(out, id);
             out.extend(pending.at.to_le_bytes());
             put_length(out, pending.times);
         }
-        put_length(out, group.consumers.len() as u64);
+        put_length(out, group.consumers().len() as u64);
         let mut owned: BTreeMap<&Bytes, Vec<EntryId>> = BTreeMap::new();
-        for (id, pending) in &group.pending {
-            owned.entry(&pending.consumer).or_default().push(*id);
+        for (id, pending) in group.pending(..) {
+            owned.entry(&pending.consumer).or_default().push(id);
         }
-        for (name, consumer) in &group.consumers {
+        for (name, consumer) in group.consumers() {
             put_text(out, name);
             out.extend(consumer.seen.to_le_bytes());
             out.extend(consumer.active.unwrap_or(u64::MAX).to_le_bytes());

@@ -29,14 +29,13 @@ fn every_type_comes_back() {
     let mut stream = Stream::default();
     for number in 0..300 {
         let id = EntryId { millis: 5, number };
-        stream.entries.insert(id, vec!["field".into(), number.to_string().into()]);
-        (stream.last, stream.added) = (id, number + 1);
+        stream.append(id, vec!["field".into(), number.to_string().into()]);
     }
-    let mut group = Group { last: stream.last, read: Some(300), ..Group::default() };
-    group.consumers.insert("c".into(), Consumer { seen: 7, active: Some(8) });
+    let mut group = Group::new(stream.last_id(), Some(300));
+    *group.consumer_mut(&"c".into()) = Consumer { seen: 7, active: Some(8) };
     let pending = Delivery { consumer: "c".into(), at: 9, times: 2 };
-    group.pending.insert(stream.last, pending);
-    stream.groups.insert("g".into(), group);
+    group.set_delivery(stream.last_id(), pending);
+    stream.insert_group("g".into(), group);
     let list = (0..200).map(|at| Bytes::from(vec![b'x'; at])).collect::<List>();
     let set = ["a", "b"].into_iter().map(Bytes::from).collect::<Set>();
     let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
@@ -94,15 +93,14 @@ fn stored_bytes(content: &KeyContent) -> usize {
 fn densest() -> Vec<KeyContent> {
     let mut stream = Stream::default();
     for millis in 1..5_000 {
-        stream.last = EntryId { millis, number: 0 };
-        stream.entries.insert(stream.last, vec![Bytes::new(); 2]);
+        stream.append(EntryId { millis, number: 0 }, vec![Bytes::new(); 2]);
     }
     let mut group = Group::default();
-    group.consumers.insert(Bytes::new(), Consumer::default());
+    group.consumer_mut(&Bytes::new());
     let delivery = Delivery { consumer: Bytes::new(), at: 0, times: 1 };
-    group.pending.extend(stream.entries.keys().map(|id| (*id, delivery.clone())));
+    stream.range(..).for_each(|(id, _)| group.set_delivery(id, delivery.clone()));
     let mut pending = stream.clone();
-    pending.groups.insert("g".into(), group);
+    pending.insert_group("g".into(), group);
     vec![
         list(vec![Bytes::new(); 30_000]),
         list(vec![Bytes::from(vec![b'x'; 100]); 300]),
@@ -127,9 +125,9 @@ fn a_value_at_the_size_limit_is_restored() {
 
 #[test]
 fn a_stream_with_distant_ids_is_restored() {
-    let mut stream = Stream { last: EntryId::LAST, added: 2, ..Stream::default() };
+    let mut stream = Stream::default();
     for id in [EntryId { millis: 1, number: 1 }, EntryId::LAST] {
-        stream.entries.insert(id, vec!["f".into(), "v".into()]);
+        stream.append(id, vec!["f".into(), "v".into()]);
     }
     let mut content = KeyContent::Stream(Rc::new(stream));
     assert_eq!(restore(&dump(&mut content).into()).unwrap().store(None), content.store(None));
@@ -194,8 +192,8 @@ fn streams_of_redis_8_are_read() {
     };
     assert_eq!(stream(IDEMPOTENT_STREAM, 13).len(), 2);
     let nacked = stream(NACKED_STREAM, 14);
-    let pending = nacked.groups[&b"g"[..]].pending.values();
-    assert_eq!(pending.map(|it| it.consumer.clone()).collect::<Vec<_>>(), ["", "c"]);
+    let pending = nacked.group(b"g").unwrap().pending(..);
+    assert_eq!(pending.map(|(_, it)| it.consumer.clone()).collect::<Vec<_>>(), ["", "c"]);
 }
 
 #[test]

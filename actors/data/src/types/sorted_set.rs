@@ -97,9 +97,19 @@ impl SortedSet {
         self.members.is_empty()
     }
 
+    /// The scores and members in order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
+        self.range(0..self.len())
+    }
+
+    /// The scores and members of a range of ranks. Empty if the range is out of bounds.
+    pub fn range(&self, ranks: Range<usize>) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
+        self.members.get(ranks).unwrap_or_default().iter().map(|(score, member)| (*score, member))
+    }
+
     #[must_use]
-    pub fn all(&self) -> &[(f64, Bytes)] {
-        &self.members
+    pub fn at(&self, rank: usize) -> Option<(f64, &Bytes)> {
+        self.members.get(rank).map(|(score, member)| (*score, member))
     }
 
     #[must_use]
@@ -211,7 +221,7 @@ mod tests {
         let golden = b"\x02\0\0\0\0\0\0\xf8\x3f\x01b\0\0\0\0\0\0\0\x40\x01a";
         assert_eq!(&*value, golden);
         let read = SortedSet::read_from(Unpacker::new(&value)).unwrap();
-        assert_eq!(read.all(), set.all());
+        assert!(read.iter().eq(set.iter()));
         let unordered = b"\x02\0\0\0\0\0\0\0\x40\x01a\0\0\0\0\0\0\xf8\x3f\x01b";
         assert!(SortedSet::read_from(Unpacker::new(&unordered[..].into())).is_none());
     }
@@ -233,7 +243,7 @@ mod tests {
             }
             let mut sorted: Vec<_> = model.iter().map(|(member, score)| (*score, *member)).collect();
             sorted.sort_by(|a, b| a.partial_cmp(b).unwrap());
-            let found: Vec<_> = set.all().iter().map(|(score, member)| (*score, member[0])).collect();
+            let found: Vec<_> = set.iter().map(|(score, member)| (score, member[0])).collect();
             prop_assert_eq!(&found, &sorted);
             for (rank, (score, member)) in sorted.iter().enumerate() {
                 prop_assert_eq!(set.rank(&[*member]), Some(rank));

@@ -49,29 +49,32 @@ impl fmt::Display for EntryId {
     }
 }
 
+/// An entry's id, and its alternating fields and values.
+pub type StreamEntry<'a> = (EntryId, &'a [Bytes]);
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stream {
     /// Each entry is a list of alternating fields and values.
-    pub entries: BTreeMap<EntryId, Vec<Bytes>>,
+    entries: BTreeMap<EntryId, Vec<Bytes>>,
     /// The largest id ever assigned.
-    pub last: EntryId,
+    last_id: EntryId,
     /// The largest id ever deleted by `XDEL`.
-    pub deleted: EntryId,
+    max_deleted_id: EntryId,
     /// The number of entries ever added.
-    pub added: u64,
-    pub groups: BTreeMap<Bytes, Group>,
+    entries_added: u64,
+    groups: BTreeMap<Bytes, Group>,
 }
 
 /// A consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// The last delivered id.
-    pub last: EntryId,
+    last_id: EntryId,
     /// The number of entries ever added up to `last_id`. `None` if deletions make it unknown.
-    pub read: Option<u64>,
+    entries_read: Option<u64>,
     /// The pending entries list: delivered but not acknowledged.
-    pub pending: BTreeMap<EntryId, Delivery>,
-    pub consumers: BTreeMap<Bytes, Consumer>,
+    pending: BTreeMap<EntryId, Delivery>,
+    consumers: BTreeMap<Bytes, Consumer>,
 }
 
 /// The state of a pending entry.
@@ -94,9 +97,9 @@ pub struct Consumer {
 impl Stream {
     pub(super) fn read_from(mut from: Unpacker) -> Option<Stream> {
         let mut stream = Stream {
-            last: EntryId::read(&mut from)?,
-            deleted: EntryId::read(&mut from)?,
-            added: from.number()?,
+            last_id: EntryId::read(&mut from)?,
+            max_deleted_id: EntryId::read(&mut from)?,
+            entries_added: from.number()?,
             ..Stream::default()
         };
         let (entries, _) = from.count()?;
@@ -125,9 +128,9 @@ impl Stream {
     }
 
     pub(super) fn write_to(&self, to: &mut Packer) {
-        self.last.write(to);
-        self.deleted.write(to);
-        to.number(self.added);
+        self.last_id.write(to);
+        self.max_deleted_id.write(to);
+        to.number(self.entries_added);
         to.number(self.entries.len() as u64);
         for (id, fields) in &self.entries {
             id.write(to);
@@ -163,7 +166,7 @@ impl Stream {
     pub fn delete(&mut self, id: EntryId) -> bool {
         let was_there = self.entries.remove(&id).is_some();
         if was_there {
-            self.deleted = self.deleted.max(id);
+            self.max_deleted_id = self.max_deleted_id.max(id);
         }
         was_there
     }
@@ -172,31 +175,31 @@ impl Stream {
     #[must_use]
     pub fn has_gap_after(&self, from: EntryId) -> bool {
         let Some(first) = self.first() else { return false };
-        self.deleted > EntryId::FIRST && self.deleted >= first.max(from)
+        self.max_deleted_id > EntryId::FIRST && self.max_deleted_id >= first.max(from)
     }
 
     /// The number of entries ever added up to `id`. `None` if it cannot be derived.
     #[must_use]
     pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
-        if self.added == 0 {
+        if self.entries_added == 0 {
             return Some(0);
         }
         let length = self.entries.len() as u64;
-        if length == 0 && id < self.last {
-            return Some(self.added);
+        if length == 0 && id < self.last_id {
+            return Some(self.entries_added);
         }
-        if id == self.last {
-            return Some(self.added);
+        if id == self.last_id {
+            return Some(self.entries_added);
         }
-        if id > self.last {
+        if id > self.last_id {
             return None;
         }
         let first = self.first()?;
-        let whole = self.deleted == EntryId::FIRST || self.deleted < first;
+        let whole = self.max_deleted_id == EntryId::FIRST || self.max_deleted_id < first;
         if whole && id < first {
-            Some(self.added - length.min(self.added))
+            Some(self.entries_added - length.min(self.entries_added))
         } else if whole && id == first {
-            Some(self.added - length.min(self.added) + 1)
+            Some(self.entries_added - length.min(self.entries_added) + 1)
         } else {
             None
         }
@@ -205,16 +208,80 @@ impl Stream {
     pub fn range(
         &self,
         ids: impl RangeBounds<EntryId>,
-    ) -> impl DoubleEndedIterator<Item = (&EntryId, &Vec<Bytes>)> {
-        self.entries.range(ids)
+    ) -> impl DoubleEndedIterator<Item = StreamEntry<'_>> {
+        self.entries.range(ids).map(|(id, fields)| (*id, &fields[..]))
+    }
+
+    #[must_use]
+    pub fn get(&self, id: EntryId) -> Option<&[Bytes]> {
+        self.entries.get(&id).map(Vec::as_slice)
+    }
+
+    /// Adds a new entry, whose id must be above [`Stream::last_id`].
+    pub fn append(&mut self, id: EntryId, fields: Vec<Bytes>) {
+        self.restore(id, fields);
+        self.last_id = id;
+        self.entries_added += 1;
+    }
+
+    /// Inserts an entry without updating the counters.
+    pub fn restore(&mut self, id: EntryId, fields: Vec<Bytes>) {
+        self.entries.insert(id, fields);
+    }
+
+    /// Removes the oldest entry. As in Redis, trimming does not count as a gap.
+    pub fn trim_first(&mut self) {
+        self.entries.pop_first();
+    }
+
+    #[must_use]
+    pub fn last_id(&self) -> EntryId {
+        self.last_id
+    }
+
+    #[must_use]
+    pub fn max_deleted_id(&self) -> EntryId {
+        self.max_deleted_id
+    }
+
+    #[must_use]
+    pub fn entries_added(&self) -> u64 {
+        self.entries_added
+    }
+
+    pub fn set_counters(&mut self, last_id: EntryId, max_deleted_id: EntryId, entries_added: u64) {
+        (self.last_id, self.max_deleted_id, self.entries_added) =
+            (last_id, max_deleted_id, entries_added);
+    }
+
+    pub fn groups(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Group)> {
+        self.groups.iter()
+    }
+
+    #[must_use]
+    pub fn group(&self, name: &[u8]) -> Option<&Group> {
+        self.groups.get(name)
+    }
+
+    pub fn group_mut(&mut self, name: &[u8]) -> Option<&mut Group> {
+        self.groups.get_mut(name)
+    }
+
+    pub fn insert_group(&mut self, name: Bytes, group: Group) {
+        self.groups.insert(name, group);
+    }
+
+    /// Returns whether the group existed.
+    pub fn remove_group(&mut self, name: &[u8]) -> bool {
+        self.groups.remove(name).is_some()
     }
 }
 
 impl Group {
     fn read(from: &mut Unpacker) -> Option<Group> {
-        let mut group = Group { last: EntryId::read(from)?, ..Group::default() };
+        let mut group = Group { last_id: EntryId::read(from)?, ..Group::default() };
         // Stored plus one, so that 0 means `None`.
-        group.read = from.number()?.checked_sub(1);
+        group.entries_read = from.number()?.checked_sub(1);
         let (consumers, _) = from.count()?;
         for _ in 0..consumers {
             let name = from.bytes()?;
@@ -235,8 +302,8 @@ impl Group {
     }
 
     fn write(&self, to: &mut Packer) {
-        self.last.write(to);
-        to.number(self.read.map_or(0, |read| read.saturating_add(1)));
+        self.last_id.write(to);
+        to.number(self.entries_read.map_or(0, |read| read.saturating_add(1)));
         to.number(self.consumers.len() as u64);
         for (name, consumer) in &self.consumers {
             to.bytes(name);
@@ -252,11 +319,72 @@ impl Group {
         }
     }
 
-    pub fn pending_of<'a>(
-        &'a self,
-        consumer: &'a [u8],
-    ) -> impl DoubleEndedIterator<Item = (&'a EntryId, &'a Delivery)> {
-        self.pending.iter().filter(move |(_, pending)| pending.consumer == *consumer)
+    #[must_use]
+    pub fn new(last_id: EntryId, entries_read: Option<u64>) -> Group {
+        Group { last_id, entries_read, ..Group::default() }
+    }
+
+    #[must_use]
+    pub fn last_id(&self) -> EntryId {
+        self.last_id
+    }
+
+    #[must_use]
+    pub fn entries_read(&self) -> Option<u64> {
+        self.entries_read
+    }
+
+    pub fn set_position(&mut self, last_id: EntryId, entries_read: Option<u64>) {
+        (self.last_id, self.entries_read) = (last_id, entries_read);
+    }
+
+    pub fn consumers(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Consumer)> {
+        self.consumers.iter()
+    }
+
+    #[must_use]
+    pub fn has_consumer(&self, name: &[u8]) -> bool {
+        self.consumers.contains_key(name)
+    }
+
+    /// Creates the consumer if it does not exist.
+    pub fn consumer_mut(&mut self, name: &Bytes) -> &mut Consumer {
+        self.consumers.entry(name.clone()).or_default()
+    }
+
+    /// Removes a consumer and its pending entries. Returns their number.
+    pub fn remove_consumer(&mut self, name: &[u8]) -> usize {
+        self.consumers.remove(name);
+        let before = self.pending.len();
+        self.pending.retain(|_, delivery| delivery.consumer != name);
+        before - self.pending.len()
+    }
+
+    #[must_use]
+    pub fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub fn pending(
+        &self,
+        ids: impl RangeBounds<EntryId>,
+    ) -> impl DoubleEndedIterator<Item = (EntryId, &Delivery)> {
+        self.pending.range(ids).map(|(id, delivery)| (*id, delivery))
+    }
+
+    #[must_use]
+    pub fn delivery(&self, id: EntryId) -> Option<&Delivery> {
+        self.pending.get(&id)
+    }
+
+    /// Makes an entry pending, or replaces its delivery. The consumer must exist before the group is stored.
+    pub fn set_delivery(&mut self, id: EntryId, delivery: Delivery) {
+        self.pending.insert(id, delivery);
+    }
+
+    /// Removes a pending entry. Returns whether it was pending.
+    pub fn acknowledge(&mut self, id: EntryId) -> bool {
+        self.pending.remove(&id).is_some()
     }
 }
 
@@ -270,9 +398,9 @@ mod tests {
 
     #[test]
     fn a_stream_has_the_bytes_it_always_had() {
-        let mut stream = Stream { last: id(5, 1), added: 2, ..Stream::default() };
+        let mut stream = Stream { last_id: id(5, 1), entries_added: 2, ..Stream::default() };
         stream.entries.insert(id(5, 1), vec!["f".into(), "v".into()]);
-        let mut group = Group { last: id(5, 1), read: Some(2), ..Group::default() };
+        let mut group = Group { last_id: id(5, 1), entries_read: Some(2), ..Group::default() };
         group.consumers.insert("c".into(), Consumer { seen: 7, active: Some(7) });
         let pending = Delivery { consumer: "c".into(), at: 7, times: 1 };
         group.pending.insert(id(5, 1), pending);

@@ -125,8 +125,8 @@ fn combine(
     };
     let mut scores: HashMap<Bytes, (f64, usize)> = HashMap::new();
     for (at, (set, weight)) in sets.iter().zip(&options.weights).enumerate() {
-        for (score, member) in set.all() {
-            let score = weighted(*score, *weight);
+        for (score, member) in set.iter() {
+            let score = weighted(score, *weight);
             match scores.get_mut(member) {
                 Some((sum, times)) if how != Combine::Diff => {
                     *sum = options.aggregate.of(*sum, score);
@@ -154,7 +154,7 @@ pub(super) fn combined(run: &mut Execution, args: &[Bytes], how: Combine) -> Don
     let (keys, typed) = keys(args, 1)?;
     let options = CombineOptions::parse(typed, keys.len(), how, false)?;
     let set = combine(run, keys, how, &options)?;
-    Ok(replied(set.all(), options.with_scores))
+    Ok(replied(set.iter(), options.with_scores))
 }
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`.

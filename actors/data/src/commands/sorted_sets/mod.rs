@@ -286,7 +286,7 @@ fn add(
             }
         }
         if !batch.is_empty() {
-            let old = set.all().iter().map(|(score, member)| (member, *score));
+            let old = set.iter().map(|(score, member)| (member, score));
             *set = old.chain(batch).map(|(member, score)| (member.clone(), score)).collect();
         }
         done
@@ -363,8 +363,8 @@ fn zrem(run: &mut Execution, args: &[Bytes]) -> Done {
             return members.iter().filter(|member| set.remove(member).is_some()).count();
         }
         let (gone, before): (HashSet<_>, _) = (members.iter().collect(), set.len());
-        let kept = set.all().iter().filter(|(_, member)| !gone.contains(member));
-        *set = kept.map(|(score, member)| (member.clone(), *score)).collect();
+        let kept = set.iter().filter(|(_, member)| !gone.contains(member));
+        *set = kept.map(|(score, member)| (member.clone(), score)).collect();
         before - set.len()
     })?;
     Ok(Frame::length(removed))
@@ -409,15 +409,16 @@ fn zcount(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))
 }
 
-fn shown((score, member): &(f64, Bytes)) -> (Frame, Frame) {
-    (Frame::bulk(member), Frame::Double(*score))
+fn shown((score, member): (f64, impl AsRef<[u8]>)) -> (Frame, Frame) {
+    (Frame::bulk(member.as_ref()), Frame::Double(score))
 }
 
-fn replied(members: &[(f64, Bytes)], with_scores: bool) -> Frame {
+fn replied(members: impl IntoIterator<Item = (f64, impl AsRef<[u8]>)>, with_scores: bool) -> Frame {
+    let pairs = members.into_iter().map(shown);
     if with_scores {
-        Frame::Pairs(members.iter().map(shown).collect())
+        Frame::Pairs(pairs.collect())
     } else {
-        Frame::Array(members.iter().map(|(_, member)| Frame::bulk(member)).collect())
+        Frame::Array(pairs.map(|(member, _)| member).collect())
     }
 }
 
@@ -454,11 +455,8 @@ fn pop(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     let taken = take(run, key, lowest, count.unwrap_or(1))?;
     Ok(match (count, &taken[..]) {
         // Without a count, the pair is not nested, even in RESP3.
-        (None, [one]) => {
-            let (member, score) = shown(one);
-            Frame::Array(vec![member, score])
-        }
-        _ => replied(&taken, true),
+        (None, [(score, member)]) => Frame::Array(vec![Frame::bulk(member), Frame::Double(*score)]),
+        _ => replied(taken, true),
     })
 }
 
@@ -468,7 +466,7 @@ fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
     for key in keys {
         if run.read::<SortedSet>(key)?.is_some() {
             let taken = take(run, key, lowest, 1)?;
-            let parts = taken.iter().map(shown).flat_map(|(member, score)| [member, score]);
+            let parts = taken.into_iter().map(shown).flat_map(|(member, score)| [member, score]);
             return Ok(Frame::Array(std::iter::once(Frame::bulk(key)).chain(parts).collect()));
         }
     }
@@ -498,7 +496,7 @@ fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
                 let (member, score) = shown(one);
                 Frame::Array(vec![member, score])
             };
-            let taken = Frame::Array(taken.iter().map(pair).collect());
+            let taken = Frame::Array(taken.into_iter().map(pair).collect());
             return Ok(Frame::Array(vec![Frame::bulk(key), taken]));
         }
     }
@@ -511,7 +509,7 @@ fn zrandmember(run: &mut Execution, args: &[Bytes]) -> Done {
         [] => {
             let set = run.read_any::<SortedSet>(key)?;
             let at = run.roll_below(set.len());
-            return Ok(Frame::bulk_or_nil(set.all().get(at).map(|(_, member)| member)));
+            return Ok(Frame::bulk_or_nil(set.at(at).map(|(_, member)| member)));
         }
         [count] => (RandomChoice::parse(count)?, false),
         [count, with] if args::is(with, "WITHSCORES") => (RandomChoice::parse(count)?, true),
@@ -522,12 +520,12 @@ fn zrandmember(run: &mut Execution, args: &[Bytes]) -> Done {
     };
     let set = run.read_any::<SortedSet>(key)?;
     let places = count.places(run, set.len())?;
-    let chosen = places.iter().filter_map(|at| set.all().get(*at));
-    let lengths = |(_, member): &(f64, Bytes)| {
+    let chosen = places.iter().filter_map(|at| set.at(*at));
+    let lengths = |(_, member): (f64, &Bytes)| {
         std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
     };
     cost::check_reply(run, key, chosen.clone().flat_map(lengths))?;
-    Ok(replied(&chosen.cloned().collect::<Vec<_>>(), with_scores))
+    Ok(replied(chosen, with_scores))
 }
 
 fn zscan(run: &mut Execution, args: &[Bytes]) -> Done {
@@ -535,7 +533,7 @@ fn zscan(run: &mut Execution, args: &[Bytes]) -> Done {
     let scan = ElementScan::parse(options)?;
     let set = run.read_any::<SortedSet>(key)?;
     Ok(scan.step(
-        set.all().iter(),
+        set.iter(),
         |(_, member)| member,
         |(score, member), out| {
             out.extend([Frame::bulk(member), Frame::text(number::double(*score))]);

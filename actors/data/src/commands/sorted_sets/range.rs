@@ -130,19 +130,19 @@ impl RangeOptions {
     }
 
     /// The members of a range, in the requested order.
-    fn members(
+    fn members<'a>(
         &self,
-        set: &SortedSet,
+        set: &'a SortedSet,
         from: &Bytes,
         to: &Bytes,
-    ) -> Result<Vec<(f64, Bytes)>, Failure> {
+    ) -> Result<Vec<(f64, &'a Bytes)>, Failure> {
         let turned = self.reverse && self.by != By::Rank;
         let (from, to) = if turned { (to, from) } else { (from, to) };
         let mut places = typed_range(self.by, from, to)?.places(set);
         if self.reverse && self.by == By::Rank {
             places = set.len() - places.end..set.len() - places.start;
         }
-        let mut members: Vec<_> = set.all().get(places).unwrap_or_default().to_vec();
+        let mut members: Vec<_> = set.range(places).collect();
         if self.reverse {
             members.reverse();
         }
@@ -162,7 +162,7 @@ pub(super) fn pick(run: &mut Execution, args: &[Bytes], by: Option<By>, reverse:
     // Invalid bounds are an error even if the key does not exist.
     options.members(&SortedSet::default(), from, to)?;
     let set = run.read_any::<SortedSet>(key)?;
-    Ok(replied(&options.members(&set, from, to)?, options.with_scores))
+    Ok(replied(options.members(&set, from, to)?, options.with_scores))
 }
 
 /// ZRANGESTORE.
@@ -172,7 +172,8 @@ pub(super) fn store_range(run: &mut Execution, args: &[Bytes]) -> Done {
     options.members(&SortedSet::default(), from, to)?;
     let set = run.read_any::<SortedSet>(key)?;
     let members = options.members(&set, from, to)?;
-    let chosen: SortedSet = members.into_iter().map(|(score, member)| (member, score)).collect();
+    let chosen: SortedSet =
+        members.into_iter().map(|(score, member)| (member.clone(), score)).collect();
     let length = chosen.len();
     put(run, into, chosen)?;
     Ok(Frame::length(length))

@@ -9,7 +9,7 @@ use crate::{
     },
     common::args::{self, SYNTAX},
     frame::Frame,
-    types::stream::{Consumer, Delivery, EntryId, Group, Stream},
+    types::stream::{Delivery, EntryId, Group, Stream},
 };
 use bytes::Bytes;
 
@@ -35,28 +35,29 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
         }
         [_, what, key, group, from, options @ ..] if args::is(what, "SETID") => {
             let read = entries_read(options)?;
-            let last = existing(run, key, group)?.last;
+            let last = existing(run, key, group)?.last_id();
             let from = start(from, last)?;
             run.write(key, |stream: &mut Stream| {
-                if let Some(group) = stream.groups.get_mut(group) {
-                    (group.last, group.read) = (from, read);
+                if let Some(group) = stream.group_mut(group) {
+                    group.set_position(from, read);
                 }
             })?;
             Ok(Frame::Ok)
         }
         [_, what, key, group] if args::is(what, "DESTROY") => {
             run.read::<Stream>(key)?.ok_or(NO_KEY)?;
-            let removed = run.write(key, |stream: &mut Stream| stream.groups.remove(group))?;
-            Ok(Frame::flag(removed.is_some()))
+            let removed = run.write(key, |stream: &mut Stream| stream.remove_group(group))?;
+            Ok(Frame::flag(removed))
         }
         [_, what, key, group, consumer] if args::is(what, "CREATECONSUMER") => {
             existing(run, key, group)?;
             let seen = run.wall();
             let new = run.write(key, |stream: &mut Stream| {
-                let group = stream.groups.get_mut(group)?;
-                let is_new = !group.consumers.contains_key(consumer);
-                let fresh = Consumer { seen, active: None };
-                group.consumers.entry(consumer.clone()).or_insert(fresh);
+                let group = stream.group_mut(group)?;
+                let is_new = !group.has_consumer(consumer);
+                if is_new {
+                    group.consumer_mut(consumer).seen = seen;
+                }
                 Some(is_new)
             })?;
             Ok(Frame::flag(new == Some(true)))
@@ -64,11 +65,7 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
         [_, what, key, group, consumer] if args::is(what, "DELCONSUMER") => {
             existing(run, key, group)?;
             let pending = run.write(key, |stream: &mut Stream| {
-                let group = stream.groups.get_mut(group)?;
-                group.consumers.remove(consumer);
-                let before = group.pending.len();
-                group.pending.retain(|_, pending| pending.consumer != consumer);
-                Some(before - group.pending.len())
+                Some(stream.group_mut(group)?.remove_consumer(consumer))
             })?;
             Ok(Frame::length(pending.unwrap_or(0)))
         }
@@ -79,7 +76,7 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
 /// Reads the stream. Fails unless it has this group.
 fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
     let stream = run.read::<Stream>(key)?.ok_or(NO_KEY)?;
-    if stream.groups.contains_key(group) {
+    if stream.group(group).is_some() {
         return Ok(stream);
     }
     let (group, key) = (args::text(group), args::text(key));
@@ -117,13 +114,15 @@ fn create(run: &mut Execution, key: &Bytes, name: &Bytes, from: &Bytes, options:
         return Err(NO_KEY.into());
     }
     let stream = stream.unwrap_or_default();
-    let last = start(from, stream.last)?;
-    if stream.groups.contains_key(name) {
+    let last = start(from, stream.last_id())?;
+    if stream.group(name).is_some() {
         return Err("BUSYGROUP Consumer Group name already exists".into());
     }
     drop(stream);
-    let group = Group { last, read, ..Group::default() };
-    run.write(key, |stream: &mut Stream| stream.groups.insert(name.clone(), group))?;
+
+    run.write(key, |stream: &mut Stream| {
+        stream.insert_group(name.clone(), Group::new(last, read))
+    })?;
     Ok(Frame::Ok)
 }
 
@@ -167,7 +166,7 @@ pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
 
 /// Counts up to `limit` undelivered entries. `None` if the group does not exist.
 fn undelivered(stream: &Stream, group: &Bytes, most: usize) -> Option<usize> {
-    let next = stream.groups.get(group)?.last.next();
+    let next = stream.group(group)?.last_id().next();
     Some(next.map_or(0, |next| stream.range(next..).take(most).count()))
 }
 
@@ -185,56 +184,48 @@ struct Who<'a> {
     now: u64,
 }
 
-impl Who<'_> {
-    fn seen(&self, group: &mut Group) {
-        group.consumers.entry(self.consumer.clone()).or_default().seen = self.now;
-    }
-}
-
 /// Redelivers the consumer's pending entries after an id.
 fn history(stream: &mut Stream, who: &Who<'_>, after: EntryId, most: usize) -> Vec<Frame> {
-    let Stream { entries, groups, .. } = stream;
-    let Some(group) = groups.get_mut(who.group) else { return Vec::new() };
-    who.seen(group);
+    let Some(group) = stream.group_mut(who.group) else { return Vec::new() };
+    group.consumer_mut(who.consumer).seen = who.now;
     let Some(from) = after.next() else { return Vec::new() };
-    let own = group.pending.range_mut(from..).filter(|(_, one)| one.consumer == who.consumer);
-    own.take(most)
-        .map(|(id, pending)| match entries.get(id) {
-            Some(fields) => {
-                pending.at = who.now;
-                pending.times += 1;
-                shown((id, fields))
-            }
-            None => Frame::Array(vec![Frame::text(id.to_string()), Frame::NilArray]),
-        })
-        .collect()
+    let own = group.pending(from..).filter(|(_, delivery)| delivery.consumer == who.consumer);
+    let own: Vec<_> = own.take(most).map(|(id, delivery)| (id, delivery.times)).collect();
+    let redeliver = |(id, times): (EntryId, u64)| {
+        let Some(reply) = stream.get(id).map(|fields| shown((id, fields))) else {
+            return Frame::Array(vec![Frame::text(id.to_string()), Frame::NilArray]);
+        };
+        if let Some(group) = stream.group_mut(who.group) {
+            let consumer = who.consumer.clone();
+            group.set_delivery(id, Delivery { consumer, at: who.now, times: times + 1 });
+        }
+        reply
+    };
+    own.into_iter().map(redeliver).collect()
 }
 
 /// Delivers new entries. `None` if there are none.
 fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Option<Vec<Frame>> {
-    let last = stream.groups.get(who.group)?.last;
-    let from = last.next()?;
-    let ids: Vec<EntryId> = stream.range(from..).take(most).map(|(id, _)| *id).collect();
+    let group = stream.group(who.group)?;
+    let from = group.last_id().next()?;
+    let ids: Vec<EntryId> = stream.range(from..).take(most).map(|(id, _)| id).collect();
     // After a gap, the read counter must be derived from the stream again.
-    let mut read = stream.groups.get(who.group)?.read;
+    let mut read = group.entries_read();
     for id in &ids {
         read = match read {
             Some(read) if !stream.has_gap_after(*id) => Some(read + 1),
             _ => stream.count_up_to(*id),
         };
     }
-    let Stream { entries, groups, .. } = stream;
-    let group = groups.get_mut(who.group)?;
-    who.seen(group);
-    let newest = *ids.last()?;
-    (group.last, group.read) = (newest, read);
-    group.consumers.entry(who.consumer.clone()).or_default().active = Some(who.now);
+    let group = stream.group_mut(who.group)?;
+    group.consumer_mut(who.consumer).seen = who.now;
+    group.set_position(*ids.last()?, read);
+    group.consumer_mut(who.consumer).active = Some(who.now);
     if !no_ack {
-        let (consumer, _) = group.consumers.get_key_value(who.consumer)?;
-        let pending = Delivery { consumer: consumer.clone(), at: who.now, times: 1 };
-        group.pending.extend(ids.iter().map(|id| (*id, pending.clone())));
+        let delivery = Delivery { consumer: who.consumer.clone(), at: who.now, times: 1 };
+        ids.iter().for_each(|id| group.set_delivery(*id, delivery.clone()));
     }
-    Some(ids.iter().filter_map(|id| entries.get_key_value(id)).map(shown).collect())
+    Some(stream.range(from..).take(most).map(shown).collect())
 }
 
 /// Parses a list of ids.

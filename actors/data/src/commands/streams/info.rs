@@ -41,18 +41,18 @@ pub(super) fn xinfo(run: &mut Execution, args: &[Bytes]) -> Done {
             let describe = |(name, group): (&Bytes, &Group)| {
                 Frame::map([
                     ("name", Frame::bulk(name)),
-                    ("consumers", Frame::length(group.consumers.len())),
-                    ("pending", Frame::length(group.pending.len())),
-                    ("last-delivered-id", Frame::text(group.last.to_string())),
-                    ("entries-read", group.read.map_or(Frame::Nil, Frame::count)),
+                    ("consumers", Frame::length(group.consumers().len())),
+                    ("pending", Frame::length(group.pending_count())),
+                    ("last-delivered-id", Frame::text(group.last_id().to_string())),
+                    ("entries-read", group.entries_read().map_or(Frame::Nil, Frame::count)),
                     ("lag", lag(&stream, group)),
                 ])
             };
-            Ok(Frame::Array(stream.groups.iter().map(describe).collect()))
+            Ok(Frame::Array(stream.groups().map(describe).collect()))
         }
         [_, what, key, name] if args::is(what, "CONSUMERS") => {
             let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
-            let group = stream.groups.get(name).ok_or_else(|| {
+            let group = stream.group(name).ok_or_else(|| {
                 let (name, key) = (args::text(name), args::text(key));
                 format!("NOGROUP No such consumer group '{name}' for key name '{key}'")
             })?;
@@ -66,18 +66,18 @@ pub(super) fn xinfo(run: &mut Execution, args: &[Bytes]) -> Done {
                     ("inactive", consumer.active.map_or(Frame::Int(-1), since)),
                 ])
             };
-            Ok(Frame::Array(group.consumers.iter().map(describe).collect()))
+            Ok(Frame::Array(group.consumers().map(describe).collect()))
         }
         _ => Err(no_subcommand(args, &["STREAM", "GROUPS", "CONSUMERS", "HELP"])),
     }
 }
 
 /// The pending entries of each consumer that has any.
-type PendingByConsumer<'a> = BTreeMap<&'a Bytes, Vec<(&'a EntryId, &'a Delivery)>>;
+type PendingByConsumer<'a> = BTreeMap<&'a Bytes, Vec<(EntryId, &'a Delivery)>>;
 
 fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
     let mut pending = PendingByConsumer::new();
-    for entry in &group.pending {
+    for entry in group.pending(..) {
         pending.entry(&entry.1.consumer).or_default().push(entry);
     }
     pending
@@ -85,12 +85,12 @@ fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
 
 /// The number of entries not yet delivered to a group, or nil if it is unknown.
 fn lag(stream: &Stream, group: &Group) -> Frame {
-    let read = match group.read {
-        _ if stream.added == 0 => Some(0),
-        Some(read) if !stream.has_gap_after(group.last) => Some(read),
-        _ => stream.count_up_to(group.last),
+    let read = match group.entries_read() {
+        _ if stream.entries_added() == 0 => Some(0),
+        Some(read) if !stream.has_gap_after(group.last_id()) => Some(read),
+        _ => stream.count_up_to(group.last_id()),
     };
-    read.map_or(Frame::Nil, |read| Frame::count(stream.added.saturating_sub(read)))
+    read.map_or(Frame::Nil, |read| Frame::count(stream.entries_added().saturating_sub(read)))
 }
 
 /// The fields common to the short and the full reply. The radix tree counts are estimates of what
@@ -102,9 +102,9 @@ fn head(stream: &Stream) -> Vec<(Frame, Frame)> {
         ("length", Frame::length(stream.len())),
         ("radix-tree-keys", Frame::length(nodes)),
         ("radix-tree-nodes", Frame::length(nodes + 1)),
-        ("last-generated-id", Frame::text(stream.last.to_string())),
-        ("max-deleted-entry-id", Frame::text(stream.deleted.to_string())),
-        ("entries-added", Frame::count(stream.added)),
+        ("last-generated-id", Frame::text(stream.last_id().to_string())),
+        ("max-deleted-entry-id", Frame::text(stream.max_deleted_id().to_string())),
+        ("entries-added", Frame::count(stream.entries_added())),
         ("recorded-first-entry-id", Frame::text(first.to_string())),
     ]) else {
         return Vec::new();
@@ -116,9 +116,9 @@ fn short(stream: &Stream) -> Frame {
     let entry = |entry: Option<_>| entry.map_or(Frame::Nil, shown);
     let mut pairs = head(stream);
     pairs.extend([
-        (Frame::text("groups"), Frame::length(stream.groups.len())),
-        (Frame::text("first-entry"), entry(stream.entries.first_key_value())),
-        (Frame::text("last-entry"), entry(stream.entries.last_key_value())),
+        (Frame::text("groups"), Frame::length(stream.groups().len())),
+        (Frame::text("first-entry"), entry(stream.range(..).next())),
+        (Frame::text("last-entry"), entry(stream.range(..).next_back())),
     ]);
     Frame::Map(pairs)
 }
@@ -144,7 +144,7 @@ fn whole(stream: &Stream, most: usize) -> Frame {
     };
     let group = |(name, group): (&Bytes, &Group)| {
         let all = by_consumer(group);
-        let pending = group.pending.iter().take(most).map(|(id, pending)| {
+        let pending = group.pending(..).take(most).map(|(id, pending)| {
             Frame::Array(vec![
                 Frame::text(id.to_string()),
                 Frame::bulk(&pending.consumer),
@@ -154,22 +154,19 @@ fn whole(stream: &Stream, most: usize) -> Frame {
         });
         Frame::map([
             ("name", Frame::bulk(name)),
-            ("last-delivered-id", Frame::text(group.last.to_string())),
-            ("entries-read", group.read.map_or(Frame::Nil, Frame::count)),
+            ("last-delivered-id", Frame::text(group.last_id().to_string())),
+            ("entries-read", group.entries_read().map_or(Frame::Nil, Frame::count)),
             ("lag", lag(stream, group)),
-            ("pel-count", Frame::length(group.pending.len())),
+            ("pel-count", Frame::length(group.pending_count())),
             ("pending", Frame::Array(pending.collect())),
-            (
-                "consumers",
-                Frame::Array(group.consumers.iter().map(|one| consumer(&all, one)).collect()),
-            ),
+            ("consumers", Frame::Array(group.consumers().map(|one| consumer(&all, one)).collect())),
         ])
     };
     let mut pairs = head(stream);
-    let entries = stream.entries.iter().take(most).map(shown).collect();
+    let entries = stream.range(..).take(most).map(shown).collect();
     pairs.extend([
         (Frame::text("entries"), Frame::Array(entries)),
-        (Frame::text("groups"), Frame::Array(stream.groups.iter().map(group).collect())),
+        (Frame::text("groups"), Frame::Array(stream.groups().map(group).collect())),
     ]);
     Frame::Map(pairs)
 }

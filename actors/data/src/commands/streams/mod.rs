@@ -15,7 +15,7 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::stream::{EntryId, Stream},
+    types::stream::{EntryId, Stream, StreamEntry},
 };
 use bytes::Bytes;
 
@@ -129,7 +129,7 @@ fn bound(typed: &[u8], is_end: bool) -> Result<EntryId, Failure> {
     }
 }
 
-fn shown((id, fields): (&EntryId, &Vec<Bytes>)) -> Frame {
+fn shown((id, fields): StreamEntry<'_>) -> Frame {
     let fields = fields.iter().map(|part| Frame::bulk(part)).collect();
     Frame::Array(vec![Frame::text(id.to_string()), Frame::Array(fields)])
 }
@@ -199,8 +199,7 @@ impl Trim {
             if !too_much {
                 break;
             }
-            // As in Redis, trimming does not count as a gap.
-            stream.entries.remove(&first);
+            stream.trim_first();
             deleted += 1;
         }
         deleted
@@ -273,15 +272,13 @@ fn xadd(run: &mut Execution, args: &[Bytes]) -> Done {
         return Err(wrong(args).into());
     }
     let last = match run.read::<Stream>(key)? {
-        Some(stream) => stream.last,
+        Some(stream) => stream.last_id(),
         None if make => EntryId::FIRST,
         None => return Ok(Frame::Nil),
     };
     let id = wanted.choose(last, run.wall())?;
     run.write(key, |stream: &mut Stream| {
-        stream.entries.insert(id, fields.to_vec());
-        stream.last = id;
-        stream.added += 1;
+        stream.append(id, fields.to_vec());
         if let Some(trim) = trim {
             trim.apply(stream);
         }
@@ -370,7 +367,7 @@ fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
         return Err(SYNTAX.into());
     }
     let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
-    if stream.entries.last_key_value().is_some_and(|(top, _)| last < *top) {
+    if stream.range(..).next_back().is_some_and(|(top, _)| last < top) {
         return Err(
             "ERR The ID specified in XSETID is smaller than the target stream top item".into()
         );
@@ -381,17 +378,15 @@ fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
                 .into(),
         );
     }
-    if last < stream.deleted && deleted.is_none() {
+    if last < stream.max_deleted_id() && deleted.is_none() {
         return Err(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id".into()
         );
     }
+    let deleted = deleted.unwrap_or(stream.max_deleted_id());
+    let added = added.unwrap_or(stream.entries_added());
     drop(stream);
-    run.write(key, |stream: &mut Stream| {
-        stream.last = last;
-        stream.added = added.unwrap_or(stream.added);
-        stream.deleted = deleted.unwrap_or(stream.deleted);
-    })?;
+    run.write(key, |stream: &mut Stream| stream.set_counters(last, deleted, added))?;
     Ok(Frame::Ok)
 }
 
@@ -497,7 +492,7 @@ fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
     for (key, typed) in &reading.streams {
         let stream = run.read_any::<Stream>(key)?;
         let after = match &typed[..] {
-            b"$" => stream.last,
+            b"$" => stream.last_id(),
             b">" => return Err("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.".into()),
             _ => id(typed, 0)?,
         };
@@ -512,7 +507,7 @@ fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
 
 fn last_id(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::text(run.read_any::<Stream>(key)?.last.to_string()))
+    Ok(Frame::text(run.read_any::<Stream>(key)?.last_id().to_string()))
 }
 
 /// Fails if this many pending entries cannot fit into a value. Each is stored with its consumer's

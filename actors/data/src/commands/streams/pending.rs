@@ -19,13 +19,13 @@ use std::collections::BTreeMap;
 pub(super) fn xack(run: &mut Execution, args: &[Bytes]) -> Done {
     let [_, key, group, typed @ ..] = args else { return Err(wrong(args).into()) };
     let stream = run.read::<Stream>(key)?;
-    if !stream.is_some_and(|stream| stream.groups.contains_key(group)) {
+    if !stream.is_some_and(|stream| stream.group(group).is_some()) {
         return Ok(Frame::Int(0));
     }
     let ids = ids(typed)?;
     let count = run.write(key, |stream: &mut Stream| {
-        let Some(group) = stream.groups.get_mut(group) else { return 0 };
-        ids.into_iter().filter(|id| group.pending.remove(id).is_some()).count()
+        let Some(group) = stream.group_mut(group) else { return 0 };
+        ids.into_iter().filter(|id| group.acknowledge(*id)).count()
     })?;
     Ok(Frame::length(count))
 }
@@ -57,17 +57,17 @@ pub(super) fn xpending(run: &mut Execution, args: &[Bytes]) -> Done {
     };
     let now = run.wall();
     let stream = run.read::<Stream>(key)?;
-    let group = stream.as_ref().and_then(|stream| stream.groups.get(name));
+    let group = stream.as_ref().and_then(|stream| stream.group(name));
     let group = group.ok_or_else(|| no_group(key, name, ""))?;
     let Some((from, to, count, consumer)) = range else { return Ok(summary(group)) };
     if from > to {
         return Ok(Frame::Array(Vec::new()));
     }
-    let fits = |(_, pending): &(&EntryId, &Delivery)| {
+    let fits = |(_, pending): &(EntryId, &Delivery)| {
         consumer.is_none_or(|consumer| pending.consumer == consumer)
             && now.saturating_sub(pending.at) >= idle
     };
-    let show = |(id, pending): (&EntryId, &Delivery)| {
+    let show = |(id, pending): (EntryId, &Delivery)| {
         Frame::Array(vec![
             Frame::text(id.to_string()),
             Frame::bulk(&pending.consumer),
@@ -75,24 +75,24 @@ pub(super) fn xpending(run: &mut Execution, args: &[Bytes]) -> Done {
             Frame::count(pending.times),
         ])
     };
-    Ok(Frame::Array(group.pending.range(from..=to).filter(fits).take(count).map(show).collect()))
+    Ok(Frame::Array(group.pending(from..=to).filter(fits).take(count).map(show).collect()))
 }
 
 fn summary(group: &Group) -> Frame {
     let (Some((first, _)), Some((last, _))) =
-        (group.pending.first_key_value(), group.pending.last_key_value())
+        (group.pending(..).next(), group.pending(..).next_back())
     else {
         return Frame::Array(vec![Frame::Int(0), Frame::Nil, Frame::Nil, Frame::NilArray]);
     };
     let mut counts: BTreeMap<&Bytes, u64> = BTreeMap::new();
-    for pending in group.pending.values() {
+    for (_, pending) in group.pending(..) {
         *counts.entry(&pending.consumer).or_default() += 1;
     }
     let consumer = |(name, count): (&Bytes, u64)| {
         Frame::Array(vec![Frame::bulk(name), Frame::text(count.to_string())])
     };
     Frame::Array(vec![
-        Frame::length(group.pending.len()),
+        Frame::length(group.pending_count()),
         Frame::text(first.to_string()),
         Frame::text(last.to_string()),
         Frame::Array(counts.into_iter().map(consumer).collect()),
@@ -116,34 +116,21 @@ impl Claim<'_> {
     /// Claims one entry and returns its reply, or `None` if it is not claimed. A deleted entry is
     /// removed from the pending list.
     fn take(&self, stream: &mut Stream, group: &Bytes, id: EntryId) -> Option<Frame> {
-        let Stream { entries, groups, .. } = stream;
-        let group = groups.get_mut(group)?;
-        let Some((id, fields)) = entries.get_key_value(&id) else {
-            group.pending.remove(&id);
-            return None;
-        };
-        let consumer = group.consumers.entry(self.consumer.clone()).or_default();
-        if !group.pending.contains_key(id) {
-            if !self.force {
-                return None;
-            }
-            let new = Delivery { consumer: self.consumer.clone(), at: 0, times: 1 };
-            group.pending.insert(*id, new);
-        } else if let Some(pending) = group.pending.get(id)
-            && self.now.saturating_sub(pending.at) < self.idle
-        {
+        let exists = stream.get(id).is_some();
+        let group = stream.group_mut(group)?;
+        if !exists {
+            group.acknowledge(id);
             return None;
         }
-        let pending = group.pending.get_mut(id)?;
-        pending.consumer = self.consumer.clone();
-        pending.at = self.at;
-        pending.times = match self.times {
-            Some(times) => times,
-            None if self.ids_only => pending.times,
-            None => pending.times + 1,
+        let before = match group.delivery(id) {
+            Some(delivery) if self.now.saturating_sub(delivery.at) >= self.idle => delivery.times,
+            None if self.force => 1,
+            _ => return None,
         };
-        consumer.active = Some(self.now);
-        Some(if self.ids_only { Frame::text(id.to_string()) } else { shown((id, fields)) })
+        let times = self.times.unwrap_or_else(|| before + u64::from(!self.ids_only));
+        group.set_delivery(id, Delivery { consumer: self.consumer.clone(), at: self.at, times });
+        group.consumer_mut(self.consumer).active = Some(self.now);
+        Some(if self.ids_only { Frame::text(id.to_string()) } else { shown((id, stream.get(id)?)) })
     }
 }
 
@@ -166,7 +153,7 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
         ids_only: false,
     };
     let stream = run.read::<Stream>(key)?;
-    if !stream.is_some_and(|stream| stream.groups.contains_key(name)) {
+    if !stream.is_some_and(|stream| stream.group(name).is_some()) {
         return Err(no_group(key, name, ""));
     }
     // The options start at the first argument that is not an id.
@@ -213,16 +200,16 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
         };
     }
     let stream = run.read_any::<Stream>(key)?;
-    let entries = ids.iter().filter_map(|id| stream.entries.get(id));
+    let entries = ids.iter().filter_map(|id| stream.get(*id));
     check_pending(run, consumer, entries.clone().count())?;
     if !claim.ids_only {
         cost::check_reply(run, key, entries.flatten().map(Bytes::len))?;
     }
     drop(stream);
     let claimed = run.write(key, |stream: &mut Stream| {
-        if let Some(group) = stream.groups.get_mut(name) {
-            group.last = group.last.max(last.unwrap_or_default());
-            group.consumers.entry(consumer.clone()).or_default().seen = now;
+        if let Some(group) = stream.group_mut(name) {
+            group.set_position(group.last_id().max(last.unwrap_or_default()), group.entries_read());
+            group.consumer_mut(consumer).seen = now;
         }
         ids.into_iter().filter_map(|id| claim.take(stream, name, id)).collect()
     })?;
@@ -255,20 +242,20 @@ pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
             _ => return Err(SYNTAX.into()),
         };
     }
-    let pending = run.read::<Stream>(key)?.and_then(|it| Some(it.groups.get(name)?.pending.len()));
+    let pending = run.read::<Stream>(key)?.and_then(|it| Some(it.group(name)?.pending_count()));
     check_pending(run, consumer, pending.ok_or_else(|| no_group(key, name, ""))?.min(count))?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
     let (next, claimed, deleted) = run.write(key, |stream: &mut Stream| {
         let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
-        let Some(group) = stream.groups.get_mut(name) else {
+        let Some(group) = stream.group_mut(name) else {
             return (EntryId::FIRST, claimed, deleted);
         };
-        group.consumers.entry(consumer.clone()).or_default().seen = now;
-        let ids: Vec<_> = group.pending.range(start..).map(|(id, _)| *id).collect();
+        group.consumer_mut(consumer).seen = now;
+        let ids: Vec<_> = group.pending(start..).map(|(id, _)| id).collect();
         let mut looks = count.saturating_mul(LOOKS);
         let mut ids = ids.into_iter();
         for id in ids.by_ref() {
-            if !stream.entries.contains_key(&id) {
+            if stream.get(id).is_none() {
                 deleted.push(Frame::text(id.to_string()));
             }
             claimed.extend(claim.take(stream, name, id));
