@@ -2,9 +2,11 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
+    acl::{KeyUse, Touched},
     commands::{
         execution::{Done, Execution},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, Failure, SYNTAX},
@@ -18,32 +20,23 @@ use bytes::Bytes;
 const GROUP: &str = "bitmap";
 const BAD_OFFSET: Failure = Failure::Borrowed("ERR bit offset is not an integer or out of range");
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("setbit", 4, How::Function(setbit)).about(
-        GROUP,
-        "2.2.0",
-        "Sets or clears a bit.",
-    ),
-    CommandSpec::read("getbit", 3, How::Function(getbit)).about(GROUP, "2.2.0", "Returns a bit."),
-    CommandSpec::read("bitcount", -2, How::Function(bitcount)).flags(SLOW_READ).about(
-        GROUP,
-        "2.6.0",
-        "Counts the bits that are set.",
-    ),
-    CommandSpec::read("bitpos", -3, How::Function(bitpos)).flags(SLOW_READ).about(
-        GROUP,
-        "2.8.7",
-        "Finds the first bit that is set or clear.",
-    ),
-    CommandSpec::write("bitop", -4, How::Function(bitop)).keys(2, -1, 1).flags(SLOW_WRITE).about(
-        GROUP,
-        "2.6.0",
-        "Combines strings bit by bit, and stores the result.",
-    ),
-    CommandSpec::write("bitfield", -2, How::Function(|run, args| bitfield(run, args, true)))
-        .flags(SLOW_WRITE)
+    writer("setbit", 4, setbit).notify(Notify::IfKeyExists)
+        .about(GROUP, "2.2.0", "Sets or clears a bit."),
+    reader("getbit", 3, getbit).about(GROUP, "2.2.0", "Returns a bit."),
+    reader("bitcount", -2, bitcount).flags(SLOW_READ)
+        .about(GROUP, "2.6.0", "Counts the bits that are set."),
+    reader("bitpos", -3, bitpos).flags(SLOW_READ)
+        .about(GROUP, "2.8.7", "Finds the first bit that is set or clear."),
+    writer("bitop", -4, bitop).keys(2, -1, 1).flags(SLOW_WRITE)
+        .accesses(KeyUse::WRITES, KeyUse::READS)
+        .notify(Notify::OnChangeWith(|events| events.emit("set", 2)))
+        .about(GROUP, "2.6.0", "Combines strings bit by bit, and stores the result."),
+    writer("bitfield", -2, |run, args| bitfield(run, args, true)).flags(SLOW_WRITE)
+        .access_with(bitfield_access).notify(Notify::Custom(bitfield_events))
         .about(GROUP, "3.2.0", "Reads and writes integers of any width within a string."),
-    CommandSpec::read("bitfield_ro", -2, How::Function(|run, args| bitfield(run, args, false)))
+    reader("bitfield_ro", -2, |run, args| bitfield(run, args, false))
         .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
 ];
 
@@ -353,4 +346,17 @@ fn bitfield(run: &mut Execution, args: &[Bytes], may_write: bool) -> Done {
         run.set_text(key, bytes)?;
     }
     Ok(Frame::Array(replies))
+}
+
+/// A `BITFIELD` that consists only of `GET` operations needs no write permission.
+fn bitfield_access(args: &[Bytes], access: &mut Touched) {
+    let (gets, odd) = args.get(2..).unwrap_or_default().as_chunks::<3>();
+    let only_reads = odd.is_empty() && gets.iter().all(|[word, ..]| args::is(word, "GET"));
+    access.keys.iter_mut().for_each(|(_, needs)| needs.writes = !only_reads);
+}
+
+fn bitfield_events(events: &mut EventBuilder<'_>) {
+    if events.has("SET") || events.has("INCRBY") {
+        events.emit("setbit", 1);
+    }
 }

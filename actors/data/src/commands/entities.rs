@@ -5,7 +5,7 @@ use super::wrong;
 use crate::{
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{Failure, SYNTAX},
@@ -36,18 +36,16 @@ const SETTLED_FOR: WallMillis = 3_600_000;
 /// expire.
 const SETTLED_MAX: usize = 4_096;
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write(ASK, -4, How::Function(ask)).about(GROUP, "-", "Asks an entity."),
-    CommandSpec::read(LOOK, 4, How::Function(ask)).about(GROUP, "-", "Looks at an entity."),
-    CommandSpec::write(CALL, 4, How::Function(ask)).about(GROUP, "-", "Asks an entity, in JSON."),
-    CommandSpec::write(WAKE, 2, How::Function(wake)).about(GROUP, "-", "Has due timers handled."),
-    CommandSpec::read(STATE, -2, How::Function(state)).about(GROUP, "-", "Reads what is stored."),
-    CommandSpec::write(PUT_OFF, 4, How::Function(put_off)).about(GROUP, "-", "Puts a job off."),
-    CommandSpec::write(DELIVER, 2, How::Function(deliver)).flags(&["write", "movablekeys"]).about(
-        GROUP,
-        "-",
-        "Delivers the first letter.",
-    ),
+    writer(ASK, -4, ask).deterministic().about(GROUP, "-", "Asks an entity."),
+    reader(LOOK, 4, ask).deterministic().about(GROUP, "-", "Looks at an entity."),
+    writer(CALL, 4, ask).deterministic().about(GROUP, "-", "Asks an entity, in JSON."),
+    writer(WAKE, 2, wake).about(GROUP, "-", "Has due timers handled."),
+    reader(STATE, -2, state).deterministic().about(GROUP, "-", "Reads what is stored."),
+    writer(PUT_OFF, 4, put_off).about(GROUP, "-", "Puts a job off."),
+    writer(DELIVER, 2, deliver).flags(&["write", "movablekeys"])
+        .about(GROUP, "-", "Delivers the first letter."),
 ];
 
 fn ask(run: &mut Execution, args: &[Bytes]) -> Done {

@@ -244,7 +244,8 @@ impl Execution {
         self.steps = self.steps.saturating_sub(steps);
     }
 
-    /// Counts bytes that a script writes, publishes or returns. False once they exceed [`OUTPUT_BYTES_MAX`].
+    /// Counts bytes that a script writes, publishes or returns. False once they exceed
+    /// [`OUTPUT_BYTES_MAX`].
     pub(crate) fn count_output(&mut self, bytes: usize) -> bool {
         self.bytes = self.bytes.saturating_sub(bytes);
         self.bytes > 0
@@ -270,8 +271,8 @@ impl Execution {
         written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
-    /// Makes [`Execution::changes`] fail with this error, so that a transaction around the failed command has no effect
-    /// either.
+    /// Makes [`Execution::changes`] fail with this error, so that a transaction around the failed
+    /// command has no effect either.
     pub(crate) fn abort(&mut self, why: Failure) -> Stop {
         Stop::Error(self.aborted.get_or_insert(why).clone())
     }

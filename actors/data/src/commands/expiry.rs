@@ -5,55 +5,41 @@
 
 use super::strings::alone;
 use crate::{
-    commands::spec::{CommandSpec, How},
+    acl::KeyUse,
+    commands::{
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How},
+    },
     common::args::{self, Failure},
     operation::{Command, Context, ExpireIf, Expiry, TtlUnit},
     value::WallMillis,
 };
 use bytes::Bytes;
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::write("expire", -3, alone(|args, context| expire(args, context, Span::Seconds)))
+        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "1.0.0", "Sets the expiry of a key in seconds."),
     CommandSpec::write("pexpire", -3, alone(|args, context| expire(args, context, Span::Millis)))
+        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "2.6.0", "Sets the expiry of a key in milliseconds."),
-    CommandSpec::write(
-        "expireat",
-        -3,
-        alone(|args, context| expire(args, context, Span::AtSeconds)),
-    )
-    .about("generic", "1.2.0", "Sets the expiry of a key to a Unix time in seconds."),
-    CommandSpec::write(
-        "pexpireat",
-        -3,
-        alone(|args, context| expire(args, context, Span::AtMillis)),
-    )
-    .about("generic", "2.6.0", "Sets the expiry of a key to a Unix time in milliseconds."),
-    CommandSpec::read("ttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Seconds)))).about(
-        "generic",
-        "1.0.0",
-        "Returns the seconds until a key expires.",
-    ),
-    CommandSpec::read("pttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Millis)))).about(
-        "generic",
-        "2.6.0",
-        "Returns the milliseconds until a key expires.",
-    ),
-    CommandSpec::read("expiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtSeconds)))).about(
-        "generic",
-        "7.0.0",
-        "Returns the Unix time in seconds at which a key expires.",
-    ),
-    CommandSpec::read("pexpiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtMillis)))).about(
-        "generic",
-        "7.0.0",
-        "Returns the Unix time in milliseconds at which a key expires.",
-    ),
-    CommandSpec::write("persist", 2, alone(|_, _| Ok(Command::Persist))).about(
-        "generic",
-        "2.2.0",
-        "Removes the expiry of a key.",
-    ),
+    CommandSpec::write("expireat", -3, alone(|args, context| expire(args, context, Span::AtSeconds)))
+        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+        .about("generic", "1.2.0", "Sets the expiry of a key to a Unix time in seconds."),
+    CommandSpec::write("pexpireat", -3, alone(|args, context| expire(args, context, Span::AtMillis)))
+        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+        .about("generic", "2.6.0", "Sets the expiry of a key to a Unix time in milliseconds."),
+    CommandSpec::read("ttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Seconds))))
+        .about("generic", "1.0.0", "Returns the seconds until a key expires."),
+    CommandSpec::read("pttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Millis))))
+        .about("generic", "2.6.0", "Returns the milliseconds until a key expires."),
+    CommandSpec::read("expiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtSeconds))))
+        .about("generic", "7.0.0", "Returns the Unix time in seconds at which a key expires."),
+    CommandSpec::read("pexpiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtMillis))))
+        .about("generic", "7.0.0", "Returns the Unix time in milliseconds at which a key expires."),
+    CommandSpec::write("persist", 2, alone(|_, _| Ok(Command::Persist))).access(KeyUse::WRITES)
+        .about("generic", "2.2.0", "Removes the expiry of a key."),
 ];
 
 /// The unit of an expiry argument.
@@ -145,6 +131,12 @@ fn condition(options: &[Bytes]) -> Result<ExpireIf, Failure> {
         (_, _, _, true) => Ok(ExpireIf::Earlier),
         (_, true, ..) => Ok(ExpireIf::Some),
         _ => Ok(ExpireIf::Always),
+    }
+}
+
+fn expire_events(events: &mut EventBuilder<'_>) {
+    if events.any_key_exists() {
+        events.emit("expire", 1);
     }
 }
 

@@ -7,13 +7,15 @@ use super::{
     SLOW_READ, SLOW_WRITE,
     geohash::EarthPlace,
     sets::put,
-    sorted_sets::{Rules, zadd_with},
+    sorted_sets::{Rules, zadd_events, zadd_with},
     wrong,
 };
 use crate::{
+    acl::{KeyUse, Touched},
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -26,58 +28,34 @@ use bytes::Bytes;
 
 const GROUP: &str = "geo";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("geoadd", -5, How::Function(geoadd)).flags(SLOW_WRITE).about(
-        GROUP,
-        "3.2.0",
-        "Adds members with their places.",
-    ),
-    CommandSpec::read("geopos", -2, How::Function(geopos)).flags(SLOW_READ).about(
-        GROUP,
-        "3.2.0",
-        "Returns the places of members.",
-    ),
-    CommandSpec::read("geodist", -4, How::Function(geodist)).flags(SLOW_READ).about(
-        GROUP,
-        "3.2.0",
-        "Returns the distance of two members.",
-    ),
-    CommandSpec::read("geohash", -2, How::Function(geohash)).flags(SLOW_READ).about(
-        GROUP,
-        "3.2.0",
-        "Returns the places of members as geohashes.",
-    ),
-    CommandSpec::read("geosearch", -7, How::Function(|run, args| search(run, args, false)))
-        .flags(SLOW_READ)
+    writer("geoadd", -5, geoadd).flags(SLOW_WRITE).access(KeyUse::WRITES)
+        .notify(Notify::Custom(zadd_events))
+        .about(GROUP, "3.2.0", "Adds members with their places."),
+    reader("geopos", -2, geopos).flags(SLOW_READ)
+        .about(GROUP, "3.2.0", "Returns the places of members."),
+    reader("geodist", -4, geodist).flags(SLOW_READ)
+        .about(GROUP, "3.2.0", "Returns the distance of two members."),
+    reader("geohash", -2, geohash).flags(SLOW_READ)
+        .about(GROUP, "3.2.0", "Returns the places of members as geohashes."),
+    reader("geosearch", -7, |run, args| search(run, args, false)).flags(SLOW_READ)
         .about(GROUP, "6.2.0", "Returns the members within an area."),
-    CommandSpec::write("geosearchstore", -8, How::Function(|run, args| search(run, args, true)))
-        .keys(1, 2, 1)
-        .flags(SLOW_WRITE)
+    writer("geosearchstore", -8, |run, args| search(run, args, true)).keys(1, 2, 1)
+        .flags(SLOW_WRITE).accesses(KeyUse::WRITES, KeyUse::READS)
         .about(GROUP, "6.2.0", "Stores the members within an area."),
-    CommandSpec::write("georadius", -6, How::Function(|run, args| radius(run, args, false, true)))
-        .flags(&["write", "movablekeys"])
+    writer("georadius", -6, |run, args| radius(run, args, false, true))
+        .flags(&["write", "movablekeys"]).access(KeyUse::READS).access_with(radius_access)
+        .notify(Notify::OnChangeWith(radius_events))
         .about(GROUP, "3.2.0", "Returns or stores the members around a place."),
-    CommandSpec::read(
-        "georadius_ro",
-        -6,
-        How::Function(|run, args| radius(run, args, false, false)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "3.2.10", "Returns the members around a place."),
-    CommandSpec::write(
-        "georadiusbymember",
-        -5,
-        How::Function(|run, args| radius(run, args, true, true)),
-    )
-    .flags(&["write", "movablekeys"])
-    .about(GROUP, "3.2.0", "Returns or stores the members around another one."),
-    CommandSpec::read(
-        "georadiusbymember_ro",
-        -5,
-        How::Function(|run, args| radius(run, args, true, false)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "3.2.10", "Returns the members around another one."),
+    reader("georadius_ro", -6, |run, args| radius(run, args, false, false)).flags(SLOW_READ)
+        .about(GROUP, "3.2.10", "Returns the members around a place."),
+    writer("georadiusbymember", -5, |run, args| radius(run, args, true, true))
+        .flags(&["write", "movablekeys"]).access(KeyUse::READS).access_with(radius_access)
+        .notify(Notify::OnChangeWith(radius_events))
+        .about(GROUP, "3.2.0", "Returns or stores the members around another one."),
+    reader("georadiusbymember_ro", -5, |run, args| radius(run, args, true, false)).flags(SLOW_READ)
+        .about(GROUP, "3.2.10", "Returns the members around another one."),
 ];
 
 fn place_of(longitude: &[u8], latitude: &[u8]) -> Result<EarthPlace, Stop> {
@@ -321,7 +299,7 @@ fn search(run: &mut Execution, args: &[Bytes], store: bool) -> Done {
 }
 
 /// Adds the `STORE` or `STOREDIST` key of `GEORADIUS` or `GEORADIUSBYMEMBER`.
-pub(crate) fn stored(args: &[Bytes]) -> Option<Bytes> {
+fn radius_access(args: &[Bytes], access: &mut Touched) {
     let is_store = |word: &Bytes| args::is(word, "STORE") || args::is(word, "STOREDIST");
     // The options follow the key, the center, the radius and its unit.
     let places = if args.first().is_some_and(|name| args::is(name, "GEORADIUS")) { 6 } else { 5 };
@@ -335,7 +313,11 @@ pub(crate) fn stored(args: &[Bytes]) -> Option<Bytes> {
             _ => after,
         };
     }
-    stored
+    access.keys.extend(stored.map(|key| (key, KeyUse::WRITES)));
+}
+
+fn radius_events(events: &mut EventBuilder<'_>) {
+    events.emit_stored("georadiusstore");
 }
 
 fn radius(run: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool) -> Done {

@@ -2,9 +2,11 @@
 
 use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution},
-        spec::{CommandSpec, How},
+        notifications::Notify,
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, NOT_AN_INTEGER, SYNTAX},
@@ -19,83 +21,40 @@ use bytes::Bytes;
 
 const GROUP: &str = "hash";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("hset", -4, How::Function(hset)).about(
-        GROUP,
-        "2.0.0",
-        "Sets fields of a hash.",
-    ),
-    CommandSpec::write("hmset", -4, How::Function(hset)).about(
-        GROUP,
-        "2.0.0",
-        "Sets fields of a hash.",
-    ),
-    CommandSpec::write("hsetnx", 4, How::Function(hsetnx)).about(
-        GROUP,
-        "2.0.0",
-        "Sets a field that does not exist.",
-    ),
-    CommandSpec::read("hget", 3, How::Function(hget)).about(
-        GROUP,
-        "2.0.0",
-        "Returns the value of a field.",
-    ),
-    CommandSpec::read("hmget", -3, How::Function(hmget)).about(
-        GROUP,
-        "2.0.0",
-        "Returns the values of fields.",
-    ),
-    CommandSpec::write("hdel", -3, How::Function(hdel)).about(GROUP, "2.0.0", "Deletes fields."),
-    CommandSpec::read("hlen", 2, How::Function(hlen)).about(
-        GROUP,
-        "2.0.0",
-        "Returns the number of fields.",
-    ),
-    CommandSpec::read("hstrlen", 3, How::Function(hstrlen)).about(
-        GROUP,
-        "3.2.0",
-        "Returns the length of a field's value.",
-    ),
-    CommandSpec::read("hexists", 3, How::Function(hexists)).about(
-        GROUP,
-        "2.0.0",
-        "Tells whether a field exists.",
-    ),
-    CommandSpec::read("hkeys", 2, How::Function(hkeys)).flags(SLOW_READ).about(
-        GROUP,
-        "2.0.0",
-        "Returns all fields.",
-    ),
-    CommandSpec::read("hvals", 2, How::Function(hvals)).flags(SLOW_READ).about(
-        GROUP,
-        "2.0.0",
-        "Returns all values.",
-    ),
-    CommandSpec::read("hgetall", 2, How::Function(hgetall)).flags(SLOW_READ).about(
-        GROUP,
-        "2.0.0",
-        "Returns all fields with their values.",
-    ),
-    CommandSpec::write("hincrby", 4, How::Function(hincrby)).about(
-        GROUP,
-        "2.0.0",
-        "Adds to the integer value of a field.",
-    ),
-    CommandSpec::write("hincrbyfloat", 4, How::Function(hincrbyfloat)).about(
-        GROUP,
-        "2.6.0",
-        "Adds to the floating point value of a field.",
-    ),
-    CommandSpec::read("hrandfield", -2, How::Function(hrandfield)).flags(SLOW_READ).about(
-        GROUP,
-        "6.2.0",
-        "Returns fields by chance.",
-    ),
-    CommandSpec::read("hscan", -3, How::Function(hscan)).flags(SLOW_READ).about(
-        GROUP,
-        "2.8.0",
-        "Returns the fields step by step.",
-    ),
+    writer("hset", -4, hset).deterministic().access(KeyUse::WRITES).notify(Notify::Always("hset"))
+        .about(GROUP, "2.0.0", "Sets fields of a hash."),
+    writer("hmset", -4, hset).deterministic().access(KeyUse::WRITES).notify(Notify::Always("hset"))
+        .about(GROUP, "2.0.0", "Sets fields of a hash."),
+    writer("hsetnx", 4, hsetnx).deterministic().access(KeyUse::WRITES)
+        .notify(Notify::OnChange("hset"))
+        .about(GROUP, "2.0.0", "Sets a field that does not exist."),
+    reader("hget", 3, hget).deterministic().about(GROUP, "2.0.0", "Returns the value of a field."),
+    reader("hmget", -3, hmget).deterministic()
+        .about(GROUP, "2.0.0", "Returns the values of fields."),
+    writer("hdel", -3, hdel).never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "2.0.0", "Deletes fields."),
+    reader("hlen", 2, hlen).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "2.0.0", "Returns the number of fields."),
+    reader("hstrlen", 3, hstrlen).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "3.2.0", "Returns the length of a field's value."),
+    reader("hexists", 3, hexists).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "2.0.0", "Tells whether a field exists."),
+    reader("hkeys", 2, hkeys).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.0.0", "Returns all fields."),
+    reader("hvals", 2, hvals).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.0.0", "Returns all values."),
+    reader("hgetall", 2, hgetall).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.0.0", "Returns all fields with their values."),
+    writer("hincrby", 4, hincrby).deterministic().notify(Notify::IfKeyExists)
+        .about(GROUP, "2.0.0", "Adds to the integer value of a field."),
+    writer("hincrbyfloat", 4, hincrbyfloat).deterministic().notify(Notify::IfKeyExists)
+        .about(GROUP, "2.6.0", "Adds to the floating point value of a field."),
+    reader("hrandfield", -2, hrandfield).flags(SLOW_READ)
+        .about(GROUP, "6.2.0", "Returns fields by chance."),
+    reader("hscan", -3, hscan).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.8.0", "Returns the fields step by step."),
 ];
 
 fn hset(run: &mut Execution, args: &[Bytes]) -> Done {

@@ -8,9 +8,11 @@
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::Notify,
+        spec::{CommandSpec, How, reader, writer},
     },
     frame::Frame,
 };
@@ -18,20 +20,14 @@ use bytes::Bytes;
 
 const GROUP: &str = "hyperloglog";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("pfadd", -2, How::Function(pfadd)).about(
-        GROUP,
-        "2.8.9",
-        "Adds elements to a counter.",
-    ),
-    CommandSpec::read("pfcount", -2, How::Function(pfcount)).keys(1, -1, 1).flags(SLOW_READ).about(
-        GROUP,
-        "2.8.9",
-        "Returns how many different elements were added to one of the counters.",
-    ),
-    CommandSpec::write("pfmerge", -2, How::Function(pfmerge))
-        .keys(1, -1, 1)
-        .flags(SLOW_WRITE)
+    writer("pfadd", -2, pfadd).access(KeyUse::WRITES)
+        .about(GROUP, "2.8.9", "Adds elements to a counter."),
+    reader("pfcount", -2, pfcount).keys(1, -1, 1).flags(SLOW_READ)
+        .about(GROUP, "2.8.9", "Returns how many different elements were added to one of the counters."),
+    writer("pfmerge", -2, pfmerge).keys(1, -1, 1).flags(SLOW_WRITE)
+        .accesses(KeyUse::CHANGES, KeyUse::READS).notify(Notify::OnChange("pfadd"))
         .about(GROUP, "2.8.9", "Merges counters into one."),
 ];
 

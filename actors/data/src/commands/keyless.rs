@@ -2,9 +2,10 @@
 
 use super::wrong;
 use crate::{
+    acl::Touched,
     commands::{
         execution::{Done, Execution, Publication},
-        spec::{CommandSpec, How},
+        spec::{CommandSpec, How, reader},
     },
     common::args,
     frame::Frame,
@@ -14,37 +15,20 @@ use bytes::Bytes;
 
 const FLAGS: &[&str] = &["readonly", "fast"];
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::read("ping", -1, How::Function(ping)).keys(0, 0, 0).flags(FLAGS).about(
-        "connection",
-        "1.0.0",
-        "Answers PONG, or the message.",
-    ),
-    CommandSpec::read("echo", 2, How::Function(echo)).keys(0, 0, 0).flags(FLAGS).about(
-        "connection",
-        "1.0.0",
-        "Returns the message.",
-    ),
-    CommandSpec::read("select", 2, How::Function(select)).keys(0, 0, 0).flags(FLAGS).about(
-        "connection",
-        "1.0.0",
-        "Chooses one of 16 databases.",
-    ),
-    CommandSpec::read("time", 1, How::Function(time)).keys(0, 0, 0).flags(FLAGS).about(
-        "server",
-        "2.6.0",
-        "Returns the node's clock.",
-    ),
-    CommandSpec::read("publish", 3, How::Function(publish)).keys(0, 0, 0).flags(FLAGS).about(
-        "pubsub",
-        "2.0.0",
-        "Sends a message to all who listen to a channel.",
-    ),
-    CommandSpec::read("spublish", 3, How::Function(publish)).keys(0, 0, 0).flags(FLAGS).about(
-        "pubsub",
-        "7.0.0",
-        "Sends a message to the subscribers of a shard channel.",
-    ),
+    reader("ping", -1, ping).keys(0, 0, 0).flags(FLAGS)
+        .about("connection", "1.0.0", "Answers PONG, or the message."),
+    reader("echo", 2, echo).keys(0, 0, 0).flags(FLAGS)
+        .about("connection", "1.0.0", "Returns the message."),
+    reader("select", 2, select).keys(0, 0, 0).flags(FLAGS)
+        .about("connection", "1.0.0", "Chooses one of 16 databases."),
+    reader("time", 1, time).keys(0, 0, 0).flags(FLAGS)
+        .about("server", "2.6.0", "Returns the node's clock."),
+    reader("publish", 3, publish).keys(0, 0, 0).flags(FLAGS).access_with(publish_access)
+        .about("pubsub", "2.0.0", "Sends a message to all who listen to a channel."),
+    reader("spublish", 3, publish).keys(0, 0, 0).flags(FLAGS).access_with(publish_access)
+        .about("pubsub", "7.0.0", "Sends a message to the subscribers of a shard channel."),
 ];
 
 /// Returns 0, because the number of subscribers is unknown before the commit.
@@ -77,4 +61,8 @@ fn time(run: &mut Execution, _: &[Bytes]) -> Done {
     let now = run.wall();
     let part = |number: u64| Frame::text(number.to_string());
     Ok(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)]))
+}
+
+fn publish_access(args: &[Bytes], access: &mut Touched) {
+    access.channels.extend(args.get(1).map(|channel| (channel.clone(), false)));
 }

@@ -2,9 +2,11 @@
 
 use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -21,67 +23,44 @@ use bytes::Bytes;
 const GROUP: &str = "generic";
 const SAME: &str = "ERR source and destination objects are the same";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("del", -2, How::Function(|run, args| each(run, args, &Command::Del)))
-        .keys(1, -1, 1)
-        .about(GROUP, "1.0.0", "Deletes keys."),
-    CommandSpec::write("unlink", -2, How::Function(|run, args| each(run, args, &Command::Del)))
-        .keys(1, -1, 1)
+    writer("del", -2, |run, args| each(run, args, &Command::Del)).keys(1, -1, 1).never_grows()
+        .access(KeyUse::WRITES).notify(Notify::Never).about(GROUP, "1.0.0", "Deletes keys."),
+    writer("unlink", -2, |run, args| each(run, args, &Command::Del)).keys(1, -1, 1).never_grows()
+        .access(KeyUse::WRITES).notify(Notify::Never)
         .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
-    CommandSpec::read("exists", -2, How::Function(|run, args| each(run, args, &Command::Exists)))
-        .keys(1, -1, 1)
-        .about(GROUP, "1.0.0", "Counts the keys that exist."),
-    CommandSpec::read("touch", -2, How::Function(|run, args| each(run, args, &Command::Exists)))
-        .keys(1, -1, 1)
+    reader("exists", -2, |run, args| each(run, args, &Command::Exists)).keys(1, -1, 1)
+        .access(KeyUse::ASKS).about(GROUP, "1.0.0", "Counts the keys that exist."),
+    reader("touch", -2, |run, args| each(run, args, &Command::Exists)).keys(1, -1, 1)
+        .access(KeyUse::ASKS)
         .about(GROUP, "3.2.1", "Counts the keys that exist; the same as EXISTS."),
-    CommandSpec::read("type", 2, alone(|_, _| Ok(Command::Type))).about(
-        GROUP,
-        "1.0.0",
-        "Returns the type of a key.",
-    ),
-    CommandSpec::write("rename", 3, How::Function(|run, args| rename(run, args, false)))
-        .keys(1, 2, 1)
-        .flags(SLOW_WRITE)
+    CommandSpec::read("type", 2, alone(|_, _| Ok(Command::Type))).access(KeyUse::ASKS)
+        .about(GROUP, "1.0.0", "Returns the type of a key."),
+    writer("rename", 3, |run, args| rename(run, args, false)).keys(1, 2, 1).flags(SLOW_WRITE)
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rename_events))
         .about(GROUP, "1.0.0", "Gives a key another name."),
-    CommandSpec::write("renamenx", 3, How::Function(|run, args| rename(run, args, true)))
-        .keys(1, 2, 1)
+    writer("renamenx", 3, |run, args| rename(run, args, true)).keys(1, 2, 1)
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rename_events))
         .about(GROUP, "1.0.0", "Gives a key another name that is free."),
-    CommandSpec::write("copy", -3, How::Function(copy)).keys(1, 2, 1).flags(SLOW_WRITE).about(
-        GROUP,
-        "6.2.0",
-        "Copies a key.",
-    ),
-    CommandSpec::write("move", 3, How::Function(move_key)).about(
-        GROUP,
-        "1.0.0",
-        "Moves a key to another database where the name is free.",
-    ),
-    CommandSpec::read("object", -2, How::Function(object)).keys(2, 2, 1).flags(SLOW_READ).about(
-        GROUP,
-        "2.2.3",
-        "Describes how a key is kept: ENCODING, FREQ, IDLETIME, REFCOUNT.",
-    ),
-    CommandSpec::read("memory", -2, How::Function(memory)).keys(2, 2, 1).flags(SLOW_READ).about(
-        "server",
-        "4.0.0",
-        "USAGE returns the bytes of a key and its content, as they are stored.",
-    ),
-    CommandSpec::read("dump", 2, How::Function(dumped)).flags(SLOW_READ).about(
-        GROUP,
-        "2.6.0",
-        "Returns a key's content in Redis's own format.",
-    ),
-    CommandSpec::write("restore", -4, How::Function(restore)).flags(SLOW_WRITE).about(
-        GROUP,
-        "2.6.0",
-        "Makes a key of what DUMP returned.",
-    ),
-    CommandSpec::write("sort", -2, How::Function(sort::sort))
-        .flags(&["write", "movablekeys"])
+    writer("copy", -3, copy).keys(1, 2, 1).flags(SLOW_WRITE)
+        .accesses(KeyUse::READS, KeyUse::WRITES).notify(Notify::OnChangeWith(copy_events))
+        .about(GROUP, "6.2.0", "Copies a key."),
+    writer("move", 3, move_key).notify(Notify::OnChangeWith(move_events))
+        .about(GROUP, "1.0.0", "Moves a key to another database where the name is free."),
+    reader("object", -2, object).keys(2, 2, 1).flags(SLOW_READ).access(KeyUse::ASKS)
+        .about(GROUP, "2.2.3", "Describes how a key is kept: ENCODING, FREQ, IDLETIME, REFCOUNT."),
+    reader("memory", -2, memory).keys(2, 2, 1).flags(SLOW_READ).access(KeyUse::ASKS)
+        .about("server", "4.0.0", "USAGE returns the bytes of a key and its content, as they are stored."),
+    reader("dump", 2, dumped).flags(SLOW_READ)
+        .about(GROUP, "2.6.0", "Returns a key's content in Redis's own format."),
+    writer("restore", -4, restore).flags(SLOW_WRITE).access(KeyUse::WRITES)
+        .about(GROUP, "2.6.0", "Makes a key of what DUMP returned."),
+    writer("sort", -2, sort::sort).flags(&["write", "movablekeys"]).access(KeyUse::READS)
+        .access_with(sort::access).notify(Notify::OnChangeWith(sort::events))
         .about(GROUP, "1.0.0", "Sorts the elements of a key, and may store them."),
-    CommandSpec::read("sort_ro", -2, How::Function(sort::sort))
-        .flags(&["readonly", "movablekeys"])
-        .about(GROUP, "7.0.0", "Sorts the elements of a key."),
+    reader("sort_ro", -2, sort::sort).flags(&["readonly", "movablekeys"]).deterministic()
+        .access_with(sort::access).about(GROUP, "7.0.0", "Sorts the elements of a key."),
 ];
 
 fn each(run: &mut Execution, args: &[Bytes], command: &Command) -> Done {
@@ -306,4 +285,23 @@ fn restore(run: &mut Execution, args: &[Bytes]) -> Done {
     let passed = expires_at.is_some_and(|at| at <= run.wall());
     run.put(key, (!passed).then_some(LiveKey { content, expires_at }))?;
     Ok(Frame::Ok)
+}
+
+fn rename_events(events: &mut EventBuilder<'_>) {
+    events.emit("rename_from", 1);
+    events.emit("rename_to", 2);
+    events.reports_deletions = false;
+}
+
+fn move_events(events: &mut EventBuilder<'_>) {
+    events.emit("move_from", 1);
+    events.database = events.args.get(2).and_then(|number| Database::parse(number).ok());
+    events.emit("move_to", 1);
+    events.reports_deletions = false;
+}
+
+fn copy_events(events: &mut EventBuilder<'_>) {
+    let option = events.args.iter().rposition(|arg| args::is(arg, "DB"));
+    events.database = option.and_then(|at| Database::parse(events.args.get(at + 1)?).ok());
+    events.emit("copy_to", 2);
 }

@@ -5,9 +5,11 @@
 
 use super::{SLOW_READ, SLOW_WRITE, counted, place, places, positive, wrong};
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -21,121 +23,65 @@ use bytes::Bytes;
 const GROUP: &str = "list";
 const BLOCKING: &[&str] = &["write", "blocking"];
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write(
-        "lpush",
-        -3,
-        How::Function(|run, args| push(run, args, ListEnd::Left, false)),
-    )
-    .about(GROUP, "1.0.0", "Puts elements in front of a list."),
-    CommandSpec::write(
-        "rpush",
-        -3,
-        How::Function(|run, args| push(run, args, ListEnd::Right, false)),
-    )
-    .about(GROUP, "1.0.0", "Puts elements at the end of a list."),
-    CommandSpec::write(
-        "lpushx",
-        -3,
-        How::Function(|run, args| push(run, args, ListEnd::Left, true)),
-    )
-    .about(GROUP, "2.2.0", "Puts elements in front of a list that exists."),
-    CommandSpec::write(
-        "rpushx",
-        -3,
-        How::Function(|run, args| push(run, args, ListEnd::Right, true)),
-    )
-    .about(GROUP, "2.2.0", "Puts elements at the end of a list that exists."),
-    CommandSpec::write("lpop", -2, How::Function(|run, args| pop(run, args, ListEnd::Left))).about(
-        GROUP,
-        "1.0.0",
-        "Takes the first elements of a list.",
-    ),
-    CommandSpec::write("rpop", -2, How::Function(|run, args| pop(run, args, ListEnd::Right)))
+    writer("lpush", -3, |run, args| push(run, args, ListEnd::Left, false)).deterministic()
+        .access(KeyUse::WRITES).about(GROUP, "1.0.0", "Puts elements in front of a list."),
+    writer("rpush", -3, |run, args| push(run, args, ListEnd::Right, false)).deterministic()
+        .access(KeyUse::WRITES).about(GROUP, "1.0.0", "Puts elements at the end of a list."),
+    writer("lpushx", -3, |run, args| push(run, args, ListEnd::Left, true)).deterministic()
+        .access(KeyUse::WRITES).notify(Notify::OnChange("lpush"))
+        .about(GROUP, "2.2.0", "Puts elements in front of a list that exists."),
+    writer("rpushx", -3, |run, args| push(run, args, ListEnd::Right, true)).deterministic()
+        .access(KeyUse::WRITES).notify(Notify::OnChange("rpush"))
+        .about(GROUP, "2.2.0", "Puts elements at the end of a list that exists."),
+    writer("lpop", -2, |run, args| pop(run, args, ListEnd::Left)).never_grows().deterministic()
+        .about(GROUP, "1.0.0", "Takes the first elements of a list."),
+    writer("rpop", -2, |run, args| pop(run, args, ListEnd::Right)).never_grows().deterministic()
         .about(GROUP, "1.0.0", "Takes the last elements of a list."),
-    CommandSpec::read("llen", 2, How::Function(llen)).about(
-        GROUP,
-        "1.0.0",
-        "Returns the length of a list.",
-    ),
-    CommandSpec::read("lindex", 3, How::Function(lindex)).flags(SLOW_READ).about(
-        GROUP,
-        "1.0.0",
-        "Returns an element by its place.",
-    ),
-    CommandSpec::write("lset", 4, How::Function(lset)).flags(SLOW_WRITE).about(
-        GROUP,
-        "1.0.0",
-        "Replaces an element by its place.",
-    ),
-    CommandSpec::write("linsert", 5, How::Function(linsert)).flags(SLOW_WRITE).about(
-        GROUP,
-        "2.2.0",
-        "Puts an element before or after another one.",
-    ),
-    CommandSpec::read("lrange", 4, How::Function(lrange)).flags(SLOW_READ).about(
-        GROUP,
-        "1.0.0",
-        "Returns a range of elements.",
-    ),
-    CommandSpec::write("ltrim", 4, How::Function(ltrim)).flags(SLOW_WRITE).about(
-        GROUP,
-        "1.0.0",
-        "Keeps a range of elements only.",
-    ),
-    CommandSpec::read("lpos", -3, How::Function(lpos)).flags(SLOW_READ).about(
-        GROUP,
-        "6.0.6",
-        "Returns the places of an element.",
-    ),
-    CommandSpec::write("lrem", 4, How::Function(lrem)).flags(SLOW_WRITE).about(
-        GROUP,
-        "1.0.0",
-        "Removes equal elements.",
-    ),
-    CommandSpec::write("rpoplpush", 3, How::Function(rpoplpush))
-        .keys(1, 2, 1)
-        .flags(SLOW_WRITE)
+    reader("llen", 2, llen).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "1.0.0", "Returns the length of a list."),
+    reader("lindex", 3, lindex).flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.0", "Returns an element by its place."),
+    writer("lset", 4, lset).flags(SLOW_WRITE).deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.0.0", "Replaces an element by its place."),
+    writer("linsert", 5, linsert).flags(SLOW_WRITE).deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "2.2.0", "Puts an element before or after another one."),
+    reader("lrange", 4, lrange).flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.0", "Returns a range of elements."),
+    writer("ltrim", 4, ltrim).flags(SLOW_WRITE).never_grows().deterministic()
+        .access(KeyUse::WRITES).about(GROUP, "1.0.0", "Keeps a range of elements only."),
+    reader("lpos", -3, lpos).flags(SLOW_READ).deterministic()
+        .about(GROUP, "6.0.6", "Returns the places of an element."),
+    writer("lrem", 4, lrem).flags(SLOW_WRITE).never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.0.0", "Removes equal elements."),
+    writer("rpoplpush", 3, rpoplpush).keys(1, 2, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rpoplpush_events))
         .about(GROUP, "1.2.0", "Moves the last element of a list to the front of another."),
-    CommandSpec::write("lmove", 5, How::Function(lmove)).keys(1, 2, 1).flags(SLOW_WRITE).about(
-        GROUP,
-        "6.2.0",
-        "Moves an element from one list to another.",
-    ),
-    CommandSpec::write("lmpop", -4, How::Function(|run, args| lmpop(run, args, 1)))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(&["write", "movablekeys"])
+    writer("lmove", 5, lmove).keys(1, 2, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(lmove_events))
+        .about(GROUP, "6.2.0", "Moves an element from one list to another."),
+    writer("lmpop", -4, |run, args| lmpop(run, args, 1)).keys(0, 0, 0).counted(1)
+        .flags(&["write", "movablekeys"]).never_grows().deterministic()
+        .notify(Notify::OnChangeWith(lmpop_events))
         .about(GROUP, "7.0.0", "Takes elements of the first list that has any."),
-    CommandSpec::write("blpop", -3, How::Function(|run, args| pop_first(run, args, ListEnd::Left)))
-        .keys(1, -2, 1)
-        .flags(BLOCKING)
+    writer("blpop", -3, |run, args| pop_first(run, args, ListEnd::Left)).keys(1, -2, 1)
+        .flags(BLOCKING).never_grows()
+        .notify(Notify::OnChangeWith(|events| events.emit_popped("lpop")))
         .about(GROUP, "2.0.0", "Takes the first element of a list, and waits for one."),
-    CommandSpec::write(
-        "brpop",
-        -3,
-        How::Function(|run, args| pop_first(run, args, ListEnd::Right)),
-    )
-    .keys(1, -2, 1)
-    .flags(BLOCKING)
-    .about(GROUP, "2.0.0", "Takes the last element of a list, and waits for one."),
-    CommandSpec::write("brpoplpush", 4, How::Function(rpoplpush))
-        .keys(1, 2, 1)
-        .flags(BLOCKING)
-        .about(
-            GROUP,
-            "2.2.0",
-            "Moves the last element of a list to the front of another, and waits for one.",
-        ),
-    CommandSpec::write("blmove", 6, How::Function(lmove)).keys(1, 2, 1).flags(BLOCKING).about(
-        GROUP,
-        "6.2.0",
-        "Moves an element from one list to another, and waits for one.",
-    ),
-    CommandSpec::write("blmpop", -5, How::Function(|run, args| lmpop(run, args, 2)))
-        .keys(0, 0, 0)
-        .counted(2)
-        .flags(&["write", "blocking", "movablekeys"])
+    writer("brpop", -3, |run, args| pop_first(run, args, ListEnd::Right)).keys(1, -2, 1)
+        .flags(BLOCKING).never_grows()
+        .notify(Notify::OnChangeWith(|events| events.emit_popped("rpop")))
+        .about(GROUP, "2.0.0", "Takes the last element of a list, and waits for one."),
+    writer("brpoplpush", 4, rpoplpush).keys(1, 2, 1).flags(BLOCKING)
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rpoplpush_events))
+        .about(GROUP, "2.2.0", "Moves the last element of a list to the front of another, and waits for one."),
+    writer("blmove", 6, lmove).keys(1, 2, 1).flags(BLOCKING)
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(lmove_events))
+        .about(GROUP, "6.2.0", "Moves an element from one list to another, and waits for one."),
+    writer("blmpop", -5, |run, args| lmpop(run, args, 2)).keys(0, 0, 0).counted(2)
+        .flags(&["write", "blocking", "movablekeys"]).never_grows()
+        .notify(Notify::OnChangeWith(lmpop_events))
         .about(GROUP, "7.0.0", "Takes elements of the first list that has any, and waits for one."),
 ];
 
@@ -372,4 +318,20 @@ fn lrem(run: &mut Execution, args: &[Bytes]) -> Done {
     };
     let end = if count < 0 { ListEnd::Right } else { ListEnd::Left };
     Ok(Frame::length(run.write(key, |list: &mut List| list.remove(end, most, element))?))
+}
+
+fn rpoplpush_events(events: &mut EventBuilder<'_>) {
+    events.emit("rpop", 1);
+    events.emit("lpush", 2);
+}
+
+fn lmove_events(events: &mut EventBuilder<'_>) {
+    if let [_, _, _, from, to, ..] = events.args {
+        events.emit(if args::is(from, "LEFT") { "lpop" } else { "rpop" }, 1);
+        events.emit(if args::is(to, "LEFT") { "lpush" } else { "rpush" }, 2);
+    }
+}
+
+fn lmpop_events(events: &mut EventBuilder<'_>) {
+    events.emit_popped(if events.has("LEFT") { "lpop" } else { "rpop" });
 }

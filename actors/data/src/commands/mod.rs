@@ -12,6 +12,7 @@ pub(crate) mod hyperloglog;
 pub(crate) mod keyless;
 pub(crate) mod keys;
 pub(crate) mod lists;
+pub mod notifications;
 mod scan;
 pub(crate) mod sets;
 pub(crate) mod sort;

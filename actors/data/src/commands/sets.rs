@@ -5,9 +5,11 @@ use super::{
     wrong,
 };
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -21,106 +23,48 @@ use std::{collections::HashSet, rc::Rc};
 
 const GROUP: &str = "set";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("sadd", -3, How::Function(sadd)).about(
-        GROUP,
-        "1.0.0",
-        "Adds members to a set.",
-    ),
-    CommandSpec::write("srem", -3, How::Function(srem)).about(
-        GROUP,
-        "1.0.0",
-        "Removes members from a set.",
-    ),
-    CommandSpec::write("smove", 4, How::Function(smove)).keys(1, 2, 1).about(
-        GROUP,
-        "1.0.0",
-        "Moves a member from one set to another.",
-    ),
-    CommandSpec::read("sismember", 3, How::Function(sismember)).about(
-        GROUP,
-        "1.0.0",
-        "Tells whether a set has a member.",
-    ),
-    CommandSpec::read("smismember", -3, How::Function(smismember)).about(
-        GROUP,
-        "6.2.0",
-        "Tells of several members whether a set has them.",
-    ),
-    CommandSpec::read("scard", 2, How::Function(scard)).about(
-        GROUP,
-        "1.0.0",
-        "Returns the number of members.",
-    ),
-    CommandSpec::read("smembers", 2, How::Function(smembers)).flags(SLOW_READ).about(
-        GROUP,
-        "1.0.0",
-        "Returns all members.",
-    ),
-    CommandSpec::write("spop", -2, How::Function(spop)).about(
-        GROUP,
-        "1.0.0",
-        "Takes members by chance.",
-    ),
-    CommandSpec::read("srandmember", -2, How::Function(srandmember)).flags(SLOW_READ).about(
-        GROUP,
-        "1.0.0",
-        "Returns members by chance.",
-    ),
-    CommandSpec::read("sscan", -3, How::Function(sscan)).flags(SLOW_READ).about(
-        GROUP,
-        "2.8.0",
-        "Returns the members step by step.",
-    ),
-    CommandSpec::read(
-        "sinter",
-        -2,
-        How::Function(|run, args| show(run, args, SetsCombined::Inter)),
-    )
-    .keys(1, -1, 1)
-    .flags(SLOW_READ)
-    .about(GROUP, "1.0.0", "Returns the members that all sets have."),
-    CommandSpec::read(
-        "sunion",
-        -2,
-        How::Function(|run, args| show(run, args, SetsCombined::Union)),
-    )
-    .keys(1, -1, 1)
-    .flags(SLOW_READ)
-    .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
-    CommandSpec::read("sdiff", -2, How::Function(|run, args| show(run, args, SetsCombined::Diff)))
-        .keys(1, -1, 1)
-        .flags(SLOW_READ)
+    writer("sadd", -3, sadd).deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.0.0", "Adds members to a set."),
+    writer("srem", -3, srem).never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.0.0", "Removes members from a set."),
+    writer("smove", 4, smove).keys(1, 2, 1).deterministic()
+        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(smove_events))
+        .about(GROUP, "1.0.0", "Moves a member from one set to another."),
+    reader("sismember", 3, sismember).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "1.0.0", "Tells whether a set has a member."),
+    reader("smismember", -3, smismember).deterministic()
+        .about(GROUP, "6.2.0", "Tells of several members whether a set has them."),
+    reader("scard", 2, scard).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "1.0.0", "Returns the number of members."),
+    reader("smembers", 2, smembers).flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.0", "Returns all members."),
+    writer("spop", -2, spop).never_grows().about(GROUP, "1.0.0", "Takes members by chance."),
+    reader("srandmember", -2, srandmember).flags(SLOW_READ)
+        .about(GROUP, "1.0.0", "Returns members by chance."),
+    reader("sscan", -3, sscan).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.8.0", "Returns the members step by step."),
+    reader("sinter", -2, |run, args| show(run, args, SetsCombined::Inter)).keys(1, -1, 1)
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.0", "Returns the members that all sets have."),
+    reader("sunion", -2, |run, args| show(run, args, SetsCombined::Union)).keys(1, -1, 1)
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
+    reader("sdiff", -2, |run, args| show(run, args, SetsCombined::Diff)).keys(1, -1, 1)
+        .flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that only the first set has."),
-    CommandSpec::write(
-        "sinterstore",
-        -3,
-        How::Function(|run, args| store(run, args, SetsCombined::Inter)),
-    )
-    .keys(1, -1, 1)
-    .flags(SLOW_WRITE)
-    .about(GROUP, "1.0.0", "Stores the members that all sets have."),
-    CommandSpec::write(
-        "sunionstore",
-        -3,
-        How::Function(|run, args| store(run, args, SetsCombined::Union)),
-    )
-    .keys(1, -1, 1)
-    .flags(SLOW_WRITE)
-    .about(GROUP, "1.0.0", "Stores the members that any of the sets has."),
-    CommandSpec::write(
-        "sdiffstore",
-        -3,
-        How::Function(|run, args| store(run, args, SetsCombined::Diff)),
-    )
-    .keys(1, -1, 1)
-    .flags(SLOW_WRITE)
-    .about(GROUP, "1.0.0", "Stores the members that only the first set has."),
-    CommandSpec::read("sintercard", -3, How::Function(sintercard))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_READ)
-        .about(GROUP, "7.0.0", "Counts the members that all sets have."),
+    writer("sinterstore", -3, |run, args| store(run, args, SetsCombined::Inter)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "1.0.0", "Stores the members that all sets have."),
+    writer("sunionstore", -3, |run, args| store(run, args, SetsCombined::Union)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "1.0.0", "Stores the members that any of the sets has."),
+    writer("sdiffstore", -3, |run, args| store(run, args, SetsCombined::Diff)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "1.0.0", "Stores the members that only the first set has."),
+    reader("sintercard", -3, sintercard).keys(0, 0, 0).counted(1).flags(MOVABLE_READ)
+        .deterministic().about(GROUP, "7.0.0", "Counts the members that all sets have."),
 ];
 
 fn sadd(run: &mut Execution, args: &[Bytes]) -> Done {
@@ -290,4 +234,9 @@ fn sintercard(run: &mut Execution, args: &[Bytes]) -> Done {
     };
     let common = combine(run, keys, SetsCombined::Inter)?.len();
     Ok(Frame::length(if most == 0 { common } else { common.min(most) }))
+}
+
+fn smove_events(events: &mut EventBuilder<'_>) {
+    events.emit("srem", 1);
+    events.emit("sadd", 2);
 }

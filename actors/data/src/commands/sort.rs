@@ -3,7 +3,11 @@
 
 use super::{cost::ReplyBudget, sets::put, wrong};
 use crate::{
-    commands::execution::{Done, Execution, Stop},
+    acl::{AnyKey, KeyUse, Touched},
+    commands::{
+        execution::{Done, Execution, Stop},
+        notifications::EventBuilder,
+    },
     common::{
         args::{self, Failure, SYNTAX},
         number,
@@ -216,30 +220,24 @@ pub fn sought<'a>(pattern: &'a [u8], element: &[u8]) -> Sought<'a> {
 }
 
 /// Adds the `STORE` key and the wildcard reads of `BY` and `GET`. Other options may be invalid.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct SortTouched {
-    pub(crate) store: Option<Bytes>,
-    pub(crate) reads_any: Option<&'static str>,
-}
-
-pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
-    let mut touched = SortTouched::default();
+pub(super) fn access(args: &[Bytes], access: &mut Touched) {
+    let mut store = None;
     let may_store = args.first().is_some_and(|name| args::is(name, "SORT"));
     let mut rest = args.get(2..).unwrap_or_default();
     while let [option, after @ ..] = rest {
         let values = match after {
             [key, ..] if may_store && args::is(option, "STORE") => {
-                touched.store = Some(key.clone());
+                store = Some(key.clone());
                 1
             }
             [pattern, ..] if args::is(option, "BY") => {
                 if pattern.contains(&b'*') {
-                    touched.reads_any.get_or_insert("BY");
+                    access.reads_any.get_or_insert(AnyKey::Sort("BY"));
                 }
                 1
             }
             [_, ..] if args::is(option, "GET") => {
-                touched.reads_any.get_or_insert("GET");
+                access.reads_any.get_or_insert(AnyKey::Sort("GET"));
                 1
             }
             _ if args::is(option, "LIMIT") => 2,
@@ -247,7 +245,13 @@ pub(crate) fn touched(args: &[Bytes]) -> SortTouched {
         };
         rest = after.get(values..).unwrap_or_default();
     }
-    touched
+    access.keys.extend(store.map(|key| (key, KeyUse::WRITES)));
+}
+
+pub(super) fn events(events: &mut EventBuilder<'_>) {
+    // The stored result is a list.
+    events.class = b'l';
+    events.emit_stored("sortstore");
 }
 
 /// Looks up the value that a pattern refers to for one element.

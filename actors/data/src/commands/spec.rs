@@ -1,7 +1,11 @@
 //! Command specifications: the handler and all properties of one command.
 
-use super::execution::{Done, Execution};
+use super::{
+    execution::{Done, Execution},
+    notifications::Notify,
+};
 use crate::{
+    acl::{KeyUse, Touched},
     common::args::Failure,
     frame::Frame,
     operation::{Command, Context},
@@ -29,6 +33,16 @@ pub struct CommandSpec<R: 'static> {
     pub run: R,
     /// Selected by the first argument.
     pub subcommands: &'static [CommandSpec<R>],
+    /// Whether the command can make a key larger.
+    pub may_grow: bool,
+    /// Whether the result of a call depends only on the key's contents, and not on the clock or the
+    /// RNG.
+    pub is_deterministic: fn(&[Bytes]) -> bool,
+    /// The ACL permissions needed on the first key, and on the other keys.
+    pub key_access: (KeyUse, KeyUse),
+    /// Adjusts the ACL access of a call if it depends on the arguments.
+    pub adjust_access: fn(&[Bytes], &mut Touched),
+    pub notify: Notify,
 }
 
 /// The implementation of a command on keys.
@@ -37,7 +51,19 @@ pub enum How {
     /// Parses the arguments into a dedicated [`Command`] variant on the key in the first argument.
     Alone(fn(&[Bytes], Context) -> Result<Command, Failure>, Shape),
     /// Runs against the keys of an [`Execution`].
-    Function(fn(&mut Execution, &[Bytes]) -> Done),
+    Function(CommandFn),
+}
+
+type CommandFn = fn(&mut Execution, &[Bytes]) -> Done;
+
+/// [`CommandSpec::read`] with a [`How::Function`].
+pub(crate) const fn reader(name: &'static str, arity: i64, run: CommandFn) -> CommandSpec<How> {
+    CommandSpec::read(name, arity, How::Function(run))
+}
+
+/// [`CommandSpec::write`] with a [`How::Function`].
+pub(crate) const fn writer(name: &'static str, arity: i64, run: CommandFn) -> CommandSpec<How> {
+    CommandSpec::write(name, arity, How::Function(run))
 }
 
 /// The conversion from the reply of a [`Command`] to the client's reply.
@@ -75,13 +101,24 @@ impl<R: Copy> CommandSpec<R> {
             summary: "",
             run,
             subcommands: &[],
+            may_grow: false,
+            is_deterministic: |_| false,
+            key_access: (KeyUse::READS, KeyUse::READS),
+            adjust_access: |_, _| (),
+            notify: Notify::Default,
         }
     }
 
-    /// A command that writes the key in its first argument.
+    /// A command that writes the key in its first argument. By default it needs both read and write
+    /// permission, so a new command is never open by mistake.
     #[must_use]
     pub const fn write(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
-        CommandSpec { flags: &["write", "fast"], ..CommandSpec::read(name, arity, run) }
+        CommandSpec {
+            flags: &["write", "fast"],
+            may_grow: true,
+            ..CommandSpec::read(name, arity, run)
+        }
+        .access(KeyUse::CHANGES)
     }
 
     #[must_use]
@@ -109,6 +146,35 @@ impl<R: Copy> CommandSpec<R> {
         CommandSpec { group, since, summary, ..self }
     }
 
+    /// Marks a write that only removes data, and so is allowed on a nearly full disk.
+    pub(crate) const fn never_grows(self) -> CommandSpec<R> {
+        CommandSpec { may_grow: false, ..self }
+    }
+
+    pub(crate) const fn deterministic(self) -> CommandSpec<R> {
+        self.deterministic_if(|_| true)
+    }
+
+    pub(crate) const fn deterministic_if(self, test: fn(&[Bytes]) -> bool) -> CommandSpec<R> {
+        CommandSpec { is_deterministic: test, ..self }
+    }
+
+    pub(crate) const fn access(self, all_keys: KeyUse) -> CommandSpec<R> {
+        self.accesses(all_keys, all_keys)
+    }
+
+    pub(crate) const fn accesses(self, first: KeyUse, others: KeyUse) -> CommandSpec<R> {
+        CommandSpec { key_access: (first, others), ..self }
+    }
+
+    pub(crate) const fn access_with(self, adjust: fn(&[Bytes], &mut Touched)) -> CommandSpec<R> {
+        CommandSpec { adjust_access: adjust, ..self }
+    }
+
+    pub(crate) const fn notify(self, notify: Notify) -> CommandSpec<R> {
+        CommandSpec { notify, ..self }
+    }
+
     #[must_use]
     pub fn has(&self, flag: &str) -> bool {
         self.flags.contains(&flag)
@@ -117,36 +183,7 @@ impl<R: Copy> CommandSpec<R> {
     /// Whether the command can make a key larger. A nearly full disk refuses such commands.
     #[must_use]
     pub fn needs_space(&self) -> bool {
-        let frees = [
-            "del",
-            "getdel",
-            "hdel",
-            "lpop",
-            "lrem",
-            "ltrim",
-            "rpop",
-            "spop",
-            "srem",
-            "unlink",
-            "xack",
-            "xdel",
-            "xtrim",
-            "zpopmax",
-            "zpopmin",
-            "zrem",
-            "zremrangebylex",
-            "zremrangebyrank",
-            "zremrangebyscore",
-            "blpop",
-            "brpop",
-            "bzpopmax",
-            "bzpopmin",
-            "lmpop",
-            "zmpop",
-            "blmpop",
-            "bzmpop",
-        ];
-        self.has("write") && !frees.contains(&self.name)
+        self.may_grow
     }
 
     /// Whether the arity allows this number of arguments, including the name.

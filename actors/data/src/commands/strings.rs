@@ -3,9 +3,11 @@
 
 use super::expiry::{self, Span};
 use crate::{
+    acl::{KeyUse, Touched},
     commands::{
         execution::{Done, Execution},
-        spec::{CommandSpec, How, Shape},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, Shape, reader, writer},
     },
     common::args::{self, Failure},
     frame::Frame,
@@ -21,108 +23,61 @@ pub(super) const fn alone(parse: fn(&[Bytes], Context) -> Parsed) -> How {
     How::Alone(parse, Shape::Plain)
 }
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     CommandSpec::read("get", 2, alone(get)).about("string", "1.0.0", "Returns the value of a key."),
-    CommandSpec::write("set", -3, alone(set)).about("string", "1.0.0", "Sets the value of a key."),
-    CommandSpec::write("setnx", 3, How::Alone(setnx, Shape::Written)).about(
-        "string",
-        "1.0.0",
-        "Sets the value of a key that does not exist.",
-    ),
+    CommandSpec::write("set", -3, alone(set)).access_with(set_access)
+        .notify(Notify::Custom(set_events)).about("string", "1.0.0", "Sets the value of a key."),
+    CommandSpec::write("setnx", 3, How::Alone(setnx, Shape::Written)).access(KeyUse::WRITES)
+        .notify(Notify::OnChange("set"))
+        .about("string", "1.0.0", "Sets the value of a key that does not exist."),
     CommandSpec::write("setex", 4, alone(|args, context| setex(args, context, Span::Seconds)))
+        .access(KeyUse::WRITES).notify(Notify::Custom(setex_events))
         .about("string", "2.0.0", "Sets the value of a key and its expiry in seconds."),
     CommandSpec::write("psetex", 4, alone(|args, context| setex(args, context, Span::Millis)))
+        .access(KeyUse::WRITES).notify(Notify::Custom(setex_events))
         .about("string", "2.6.0", "Sets the value of a key and its expiry in milliseconds."),
-    CommandSpec::write("getset", 3, alone(getset)).about(
-        "string",
-        "1.0.0",
-        "Sets the value of a key and returns the previous one.",
-    ),
-    CommandSpec::write("getdel", 2, alone(getdel)).about(
-        "string",
-        "6.2.0",
-        "Deletes a key and returns its value.",
-    ),
-    CommandSpec::write("getex", -2, alone(getex)).about(
-        "string",
-        "6.2.0",
-        "Returns the value of a key and sets its expiry.",
-    ),
-    CommandSpec::write("delifeq", 3, alone(delifeq)).about(
-        "string",
-        "9.0.0",
-        "Deletes a key whose value is the one given.",
-    ),
-    CommandSpec::read("mget", -2, How::Function(mget)).keys(1, -1, 1).about(
-        "string",
-        "1.0.0",
-        "Returns the values of several keys, each by itself.",
-    ),
-    CommandSpec::write("mset", -3, How::Function(mset)).keys(1, -1, 2).about(
-        "string",
-        "1.0.1",
-        "Sets the values of several keys, each by itself.",
-    ),
-    CommandSpec::write("msetnx", -3, How::Function(msetnx)).keys(1, -1, 2).about(
-        "string",
-        "1.0.1",
-        "Sets the values of several keys if none of them exists.",
-    ),
-    CommandSpec::read("lcs", -3, How::Function(lcs)).keys(1, 2, 1).flags(&["readonly"]).about(
-        "string",
-        "7.0.0",
-        "Finds the longest common subsequence of two values.",
-    ),
-    CommandSpec::write("incr", 2, alone(|args, context| step(args, context, 1))).about(
-        "string",
-        "1.0.0",
-        "Adds one to the integer value of a key.",
-    ),
-    CommandSpec::write("decr", 2, alone(|args, context| step(args, context, -1))).about(
-        "string",
-        "1.0.0",
-        "Subtracts one from the integer value of a key.",
-    ),
-    CommandSpec::write("incrby", 3, alone(incrby)).about(
-        "string",
-        "1.0.0",
-        "Adds to the integer value of a key.",
-    ),
-    CommandSpec::write("decrby", 3, alone(decrby)).about(
-        "string",
-        "1.0.0",
-        "Subtracts from the integer value of a key.",
-    ),
-    CommandSpec::write("incrbyfloat", 3, alone(incrbyfloat)).about(
-        "string",
-        "2.6.0",
-        "Adds to the floating point value of a key.",
-    ),
-    CommandSpec::write("append", 3, alone(append)).about(
-        "string",
-        "2.0.0",
-        "Appends to the value of a key.",
-    ),
-    CommandSpec::read("strlen", 2, alone(strlen)).about(
-        "string",
-        "2.2.0",
-        "Returns the length of the value of a key.",
-    ),
-    CommandSpec::read("getrange", 4, alone(getrange)).about(
-        "string",
-        "2.4.0",
-        "Returns a part of the value of a key.",
-    ),
-    CommandSpec::read("substr", 4, alone(getrange)).about(
-        "string",
-        "1.0.0",
-        "Returns a part of the value of a key.",
-    ),
-    CommandSpec::write("setrange", 4, alone(setrange)).about(
-        "string",
-        "2.2.0",
-        "Overwrites a part of the value of a key.",
-    ),
+    CommandSpec::write("getset", 3, alone(getset)).notify(Notify::Always("set"))
+        .about("string", "1.0.0", "Sets the value of a key and returns the previous one."),
+    CommandSpec::write("getdel", 2, alone(getdel)).never_grows().notify(Notify::Never)
+        .about("string", "6.2.0", "Deletes a key and returns its value."),
+    CommandSpec::write("getex", -2, alone(getex)).notify(Notify::OnChangeWith(getex_events))
+        .about("string", "6.2.0", "Returns the value of a key and sets its expiry."),
+    CommandSpec::write("delifeq", 3, alone(delifeq)).notify(Notify::Never)
+        .about("string", "9.0.0", "Deletes a key whose value is the one given."),
+    reader("mget", -2, mget).keys(1, -1, 1)
+        .about("string", "1.0.0", "Returns the values of several keys, each by itself."),
+    writer("mset", -3, mset).keys(1, -1, 2).access(KeyUse::WRITES)
+        .notify(Notify::OnChangeWith(mset_events))
+        .about("string", "1.0.1", "Sets the values of several keys, each by itself."),
+    writer("msetnx", -3, msetnx).keys(1, -1, 2).access(KeyUse::WRITES)
+        .notify(Notify::OnChangeWith(mset_events))
+        .about("string", "1.0.1", "Sets the values of several keys if none of them exists."),
+    reader("lcs", -3, lcs).keys(1, 2, 1).flags(&["readonly"])
+        .about("string", "7.0.0", "Finds the longest common subsequence of two values."),
+    CommandSpec::write("incr", 2, alone(|args, context| step(args, context, 1)))
+        .notify(Notify::Always("incrby"))
+        .about("string", "1.0.0", "Adds one to the integer value of a key."),
+    CommandSpec::write("decr", 2, alone(|args, context| step(args, context, -1)))
+        .notify(Notify::Always("incrby"))
+        .about("string", "1.0.0", "Subtracts one from the integer value of a key."),
+    CommandSpec::write("incrby", 3, alone(incrby)).notify(Notify::Always("incrby"))
+        .about("string", "1.0.0", "Adds to the integer value of a key."),
+    CommandSpec::write("decrby", 3, alone(decrby)).notify(Notify::Always("incrby"))
+        .about("string", "1.0.0", "Subtracts from the integer value of a key."),
+    CommandSpec::write("incrbyfloat", 3, alone(incrbyfloat)).notify(Notify::IfKeyExists)
+        .about("string", "2.6.0", "Adds to the floating point value of a key."),
+    CommandSpec::write("append", 3, alone(append)).access(KeyUse::WRITES)
+        .notify(Notify::IfKeyExists).about("string", "2.0.0", "Appends to the value of a key."),
+    CommandSpec::read("strlen", 2, alone(strlen)).access(KeyUse::ASKS)
+        .about("string", "2.2.0", "Returns the length of the value of a key."),
+    CommandSpec::read("getrange", 4, alone(getrange))
+        .about("string", "2.4.0", "Returns a part of the value of a key."),
+    CommandSpec::read("substr", 4, alone(getrange))
+        .about("string", "1.0.0", "Returns a part of the value of a key."),
+    CommandSpec::write("setrange", 4, alone(setrange)).access(KeyUse::WRITES)
+        .notify(Notify::IfKeyExists)
+        .about("string", "2.2.0", "Overwrites a part of the value of a key."),
 ];
 
 fn wrong(args: &[Bytes]) -> Failure {
@@ -441,4 +396,50 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
     }
     common.reverse();
     Ok(Frame::Bulk(common.into()))
+}
+
+const EXPIRY_OPTIONS: [&str; 4] = ["EX", "PX", "EXAT", "PXAT"];
+
+/// Whether `SET` has an option after its value.
+fn set_has(args: &[Bytes], option: &str) -> bool {
+    args.iter().skip(3).any(|arg| args::is(arg, option))
+}
+
+fn set_access(args: &[Bytes], access: &mut Touched) {
+    let reads = set_has(args, "GET") || set_has(args, "IFEQ");
+    access.keys.iter_mut().for_each(|(_, needs)| needs.reads = reads);
+}
+
+fn set_events(events: &mut EventBuilder<'_>) {
+    let (args, reply) = (events.args, events.reply);
+    let existed = events.keys.first().is_some_and(|key| key.before);
+    // With GET, the reply is the old value whether or not the condition held.
+    let was_set = match args.iter().skip_while(|arg| !args::is(arg, "IFEQ")).nth(1) {
+        _ if !set_has(args, "GET") => *reply == Frame::Ok,
+        Some(expected) => matches!(reply, Frame::Bulk(old) if old[..] == expected[..]),
+        None => !set_has(args, if existed { "NX" } else { "XX" }),
+    };
+    if was_set {
+        events.emit("set", 1);
+        if EXPIRY_OPTIONS.iter().any(|option| set_has(args, option)) {
+            events.emit_generic("expire");
+        }
+    }
+}
+
+fn setex_events(events: &mut EventBuilder<'_>) {
+    events.emit("set", 1);
+    events.emit_generic("expire");
+}
+
+fn mset_events(events: &mut EventBuilder<'_>) {
+    (1..events.args.len()).step_by(2).for_each(|index| events.emit("set", index));
+}
+
+fn getex_events(events: &mut EventBuilder<'_>) {
+    if events.any_key_exists() && EXPIRY_OPTIONS.iter().any(|option| events.has(option)) {
+        events.emit_generic("expire");
+    } else if events.has("PERSIST") {
+        events.emit_generic("persist");
+    }
 }

@@ -97,7 +97,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// A compiled pattern. State `n` means that the first `n` elements, stars not counted, have matched.
+/// A compiled pattern. State `n` means that the first `n` elements, stars not counted, have
+/// matched.
 #[derive(Debug)]
 struct Automaton {
     /// For each byte, the states that it can enter.

@@ -3,7 +3,6 @@
 //! `EXEC` and `EVAL` are entries of the table and also execute other entries. That recursion stays
 //! inside this module.
 
-mod access;
 pub(crate) mod exec;
 mod operation;
 pub mod script;

@@ -8,7 +8,6 @@ use crate::{
         execution::{Execution, Stop},
         spec::{CommandSpec, How},
     },
-    entity,
     frame::Frame,
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep, TypedCommand, strings},
     types::{packed, registry},
@@ -149,22 +148,7 @@ impl TypedCommand {
     /// Whether the result depends only on the key's contents, and not on the clock or the RNG.
     #[must_use]
     pub fn is_certain(&self) -> bool {
-        let Some(spec) = self.spec() else { return false };
-        match spec.group {
-            "generic" => spec.name == "sort_ro",
-            "entity" => !matches!(spec.name, entity::WAKE | entity::DELIVER | entity::PUT_OFF),
-            "list" | "set" | "hash" | "sorted-set" => {
-                !spec.has("blocking")
-                    && !["spop", "srandmember", "hrandfield", "zrandmember"].contains(&spec.name)
-            }
-            "stream" => match spec.name {
-                "xlen" | "xrange" | "xrevrange" | "xdel" | "xtrim" => true,
-                // An automatic id comes from the clock.
-                "xadd" => self.args().is_some_and(|args| !args.iter().any(|arg| arg == "*")),
-                _ => false,
-            },
-            _ => false,
-        }
+        self.spec().zip(self.args()).is_some_and(|(spec, args)| (spec.is_deterministic)(&args))
     }
 
     /// Applies the command to its key. After an error, none of its writes take effect.

@@ -2,6 +2,7 @@
 
 use super::{exec, script};
 use crate::{
+    acl::{self, Categories, Touched},
     commands::{
         bitmaps, entities, expiry, geo, hashes, hyperloglog, keyless, keys, keys_of_streams_at,
         lists, sets, sorted_sets,
@@ -72,6 +73,24 @@ impl<R: Copy> CommandSpec<R> {
             return exec::stored_keys(args, database);
         }
         self.keys_of(args).iter().map(|name| database.key(name)).collect()
+    }
+}
+
+impl Touched {
+    /// The access that a call needs. `args` start with the command name.
+    #[must_use]
+    pub fn of(spec: &CommandSpec<How>, args: &[Bytes]) -> Touched {
+        let (first, others) = spec.key_access;
+        let needs = std::iter::once(first).chain(std::iter::repeat(others));
+        let mut access = Touched {
+            name: acl::full_name(spec.name, args),
+            categories: Categories::of(spec.name, spec.flags, spec.group),
+            first: args.get(1).cloned(),
+            keys: spec.keys_of(args).into_iter().zip(needs).collect(),
+            ..Touched::default()
+        };
+        (spec.adjust_access)(args, &mut access);
+        access
     }
 }
 

@@ -377,7 +377,8 @@ impl Group {
         self.pending.get(&id)
     }
 
-    /// Makes an entry pending, or replaces its delivery. The consumer must exist before the group is stored.
+    /// Makes an entry pending, or replaces its delivery. The consumer must exist before the group
+    /// is stored.
     pub fn set_delivery(&mut self, id: EntryId, delivery: Delivery) {
         self.pending.insert(id, delivery);
     }

@@ -8,9 +8,11 @@ use super::{
     scan::ElementScan, wrong,
 };
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::{EventBuilder, Notify},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -35,194 +37,97 @@ const ONE_BY_ONE_MAX: usize = 256;
 
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("zadd", -4, How::Function(zadd)).about(
-        GROUP,
-        "1.2.0",
-        "Gives members scores.",
-    ),
-    CommandSpec::write("zincrby", 4, How::Function(zincrby)).about(
-        GROUP,
-        "1.2.0",
-        "Adds to a member's score.",
-    ),
-    CommandSpec::write("zrem", -3, How::Function(zrem)).about(GROUP, "1.2.0", "Removes members."),
-    CommandSpec::read("zcard", 2, How::Function(zcard)).about(
-        GROUP,
-        "1.2.0",
-        "Returns the number of members.",
-    ),
-    CommandSpec::read("zscore", 3, How::Function(zscore)).about(
-        GROUP,
-        "1.2.0",
-        "Returns a member's score.",
-    ),
-    CommandSpec::read("zmscore", -3, How::Function(zmscore)).about(
-        GROUP,
-        "6.2.0",
-        "Returns members' scores.",
-    ),
-    CommandSpec::read("zrank", -3, How::Function(|run, args| rank(run, args, false))).about(
-        GROUP,
-        "2.0.0",
-        "Returns a member's place from the lowest score.",
-    ),
-    CommandSpec::read("zrevrank", -3, How::Function(|run, args| rank(run, args, true))).about(
-        GROUP,
-        "2.0.0",
-        "Returns a member's place from the highest score.",
-    ),
-    CommandSpec::read("zcount", 4, How::Function(zcount)).about(
-        GROUP,
-        "2.0.0",
-        "Counts the members of a range of scores.",
-    ),
-    CommandSpec::read("zlexcount", 4, How::Function(lexcount)).about(
-        GROUP,
-        "2.8.9",
-        "Counts the members of a range of names.",
-    ),
-    CommandSpec::read("zrange", -4, How::Function(|run, args| pick(run, args, None, false)))
-        .flags(SLOW_READ)
+    writer("zadd", -4, zadd).deterministic().access(KeyUse::WRITES)
+        .notify(Notify::Custom(zadd_events)).about(GROUP, "1.2.0", "Gives members scores."),
+    writer("zincrby", 4, zincrby).deterministic().notify(Notify::Always("zincr"))
+        .about(GROUP, "1.2.0", "Adds to a member's score."),
+    writer("zrem", -3, zrem).never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.2.0", "Removes members."),
+    reader("zcard", 2, zcard).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "1.2.0", "Returns the number of members."),
+    reader("zscore", 3, zscore).deterministic().about(GROUP, "1.2.0", "Returns a member's score."),
+    reader("zmscore", -3, zmscore).deterministic()
+        .about(GROUP, "6.2.0", "Returns members' scores."),
+    reader("zrank", -3, |run, args| rank(run, args, false)).deterministic()
+        .about(GROUP, "2.0.0", "Returns a member's place from the lowest score."),
+    reader("zrevrank", -3, |run, args| rank(run, args, true)).deterministic()
+        .about(GROUP, "2.0.0", "Returns a member's place from the highest score."),
+    reader("zcount", 4, zcount).deterministic()
+        .about(GROUP, "2.0.0", "Counts the members of a range of scores."),
+    reader("zlexcount", 4, lexcount).deterministic()
+        .about(GROUP, "2.8.9", "Counts the members of a range of names."),
+    reader("zrange", -4, |run, args| pick(run, args, None, false)).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.2.0", "Returns a range of members."),
-    CommandSpec::read(
-        "zrevrange",
-        -4,
-        How::Function(|run, args| pick(run, args, Some(By::Rank), true)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "1.2.0", "Returns a range of members, the highest scores first."),
-    CommandSpec::read(
-        "zrangebyscore",
-        -4,
-        How::Function(|run, args| pick(run, args, Some(By::Score), false)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "1.0.5", "Returns the members of a range of scores."),
-    CommandSpec::read(
-        "zrevrangebyscore",
-        -4,
-        How::Function(|run, args| pick(run, args, Some(By::Score), true)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "2.2.0", "Returns the members of a range of scores, the highest first."),
-    CommandSpec::read(
-        "zrangebylex",
-        -4,
-        How::Function(|run, args| pick(run, args, Some(By::Lex), false)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "2.8.9", "Returns the members of a range of names."),
-    CommandSpec::read(
-        "zrevrangebylex",
-        -4,
-        How::Function(|run, args| pick(run, args, Some(By::Lex), true)),
-    )
-    .flags(SLOW_READ)
-    .about(GROUP, "2.8.9", "Returns the members of a range of names, the last first."),
-    CommandSpec::write("zrangestore", -5, How::Function(store_range))
-        .keys(1, 2, 1)
-        .flags(SLOW_WRITE)
+    reader("zrevrange", -4, |run, args| pick(run, args, Some(By::Rank), true)).flags(SLOW_READ)
+        .deterministic()
+        .about(GROUP, "1.2.0", "Returns a range of members, the highest scores first."),
+    reader("zrangebyscore", -4, |run, args| pick(run, args, Some(By::Score), false))
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "1.0.5", "Returns the members of a range of scores."),
+    reader("zrevrangebyscore", -4, |run, args| pick(run, args, Some(By::Score), true))
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.2.0", "Returns the members of a range of scores, the highest first."),
+    reader("zrangebylex", -4, |run, args| pick(run, args, Some(By::Lex), false)).flags(SLOW_READ)
+        .deterministic().about(GROUP, "2.8.9", "Returns the members of a range of names."),
+    reader("zrevrangebylex", -4, |run, args| pick(run, args, Some(By::Lex), true)).flags(SLOW_READ)
+        .deterministic()
+        .about(GROUP, "2.8.9", "Returns the members of a range of names, the last first."),
+    writer("zrangestore", -5, store_range).keys(1, 2, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyUse::WRITES, KeyUse::READS)
         .about(GROUP, "6.2.0", "Stores a range of members."),
-    CommandSpec::write(
-        "zremrangebyrank",
-        4,
-        How::Function(|run, args| removed(run, args, By::Rank)),
-    )
-    .flags(SLOW_WRITE)
-    .about(GROUP, "2.0.0", "Removes the members of a range of places."),
-    CommandSpec::write(
-        "zremrangebyscore",
-        4,
-        How::Function(|run, args| removed(run, args, By::Score)),
-    )
-    .flags(SLOW_WRITE)
-    .about(GROUP, "1.2.0", "Removes the members of a range of scores."),
-    CommandSpec::write("zremrangebylex", 4, How::Function(|run, args| removed(run, args, By::Lex)))
-        .flags(SLOW_WRITE)
+    writer("zremrangebyrank", 4, |run, args| removed(run, args, By::Rank)).flags(SLOW_WRITE)
+        .never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "2.0.0", "Removes the members of a range of places."),
+    writer("zremrangebyscore", 4, |run, args| removed(run, args, By::Score)).flags(SLOW_WRITE)
+        .never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "1.2.0", "Removes the members of a range of scores."),
+    writer("zremrangebylex", 4, |run, args| removed(run, args, By::Lex)).flags(SLOW_WRITE)
+        .never_grows().deterministic().access(KeyUse::WRITES)
         .about(GROUP, "2.8.9", "Removes the members of a range of names."),
-    CommandSpec::write("zpopmin", -2, How::Function(|run, args| pop(run, args, true))).about(
-        GROUP,
-        "5.0.0",
-        "Takes the members with the lowest scores.",
-    ),
-    CommandSpec::write("zpopmax", -2, How::Function(|run, args| pop(run, args, false))).about(
-        GROUP,
-        "5.0.0",
-        "Takes the members with the highest scores.",
-    ),
-    CommandSpec::write("bzpopmin", -3, How::Function(|run, args| pop_first(run, args, true)))
-        .keys(1, -2, 1)
-        .flags(BLOCKING)
+    writer("zpopmin", -2, |run, args| pop(run, args, true)).never_grows().deterministic()
+        .about(GROUP, "5.0.0", "Takes the members with the lowest scores."),
+    writer("zpopmax", -2, |run, args| pop(run, args, false)).never_grows().deterministic()
+        .about(GROUP, "5.0.0", "Takes the members with the highest scores."),
+    writer("bzpopmin", -3, |run, args| pop_first(run, args, true)).keys(1, -2, 1).flags(BLOCKING)
+        .never_grows().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmin")))
         .about(GROUP, "5.0.0", "Takes the member with the lowest score, and waits for one."),
-    CommandSpec::write("bzpopmax", -3, How::Function(|run, args| pop_first(run, args, false)))
-        .keys(1, -2, 1)
-        .flags(BLOCKING)
+    writer("bzpopmax", -3, |run, args| pop_first(run, args, false)).keys(1, -2, 1).flags(BLOCKING)
+        .never_grows().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmax")))
         .about(GROUP, "5.0.0", "Takes the member with the highest score, and waits for one."),
-    CommandSpec::write("zmpop", -4, How::Function(|run, args| zmpop(run, args, 1)))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_WRITE)
+    writer("zmpop", -4, |run, args| zmpop(run, args, 1)).keys(0, 0, 0).counted(1)
+        .flags(MOVABLE_WRITE).never_grows().deterministic()
+        .notify(Notify::OnChangeWith(zmpop_events))
         .about(GROUP, "7.0.0", "Takes members of the first sorted set that has any."),
-    CommandSpec::write("bzmpop", -5, How::Function(|run, args| zmpop(run, args, 2)))
-        .keys(0, 0, 0)
-        .counted(2)
-        .flags(&["write", "blocking", "movablekeys"])
+    writer("bzmpop", -5, |run, args| zmpop(run, args, 2)).keys(0, 0, 0).counted(2)
+        .flags(&["write", "blocking", "movablekeys"]).never_grows()
+        .notify(Notify::OnChangeWith(zmpop_events))
         .about(GROUP, "7.0.0", "Takes members of the first set that has any, and waits for some."),
-    CommandSpec::read("zrandmember", -2, How::Function(zrandmember)).flags(SLOW_READ).about(
-        GROUP,
-        "6.2.0",
-        "Returns members by chance.",
-    ),
-    CommandSpec::read("zscan", -3, How::Function(zscan)).flags(SLOW_READ).about(
-        GROUP,
-        "2.8.0",
-        "Returns the members step by step.",
-    ),
-    CommandSpec::read("zunion", -3, How::Function(|run, args| combined(run, args, Combine::Union)))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_READ)
+    reader("zrandmember", -2, zrandmember).flags(SLOW_READ)
+        .about(GROUP, "6.2.0", "Returns members by chance."),
+    reader("zscan", -3, zscan).flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.8.0", "Returns the members step by step."),
+    reader("zunion", -3, |run, args| combined(run, args, Combine::Union)).keys(0, 0, 0).counted(1)
+        .flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that any of the sorted sets has."),
-    CommandSpec::read("zinter", -3, How::Function(|run, args| combined(run, args, Combine::Inter)))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_READ)
+    reader("zinter", -3, |run, args| combined(run, args, Combine::Inter)).keys(0, 0, 0).counted(1)
+        .flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that all sorted sets have."),
-    CommandSpec::read("zdiff", -3, How::Function(|run, args| combined(run, args, Combine::Diff)))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_READ)
+    reader("zdiff", -3, |run, args| combined(run, args, Combine::Diff)).keys(0, 0, 0).counted(1)
+        .flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that only the first sorted set has."),
-    CommandSpec::read("zintercard", -3, How::Function(combine::count))
-        .keys(0, 0, 0)
-        .counted(1)
-        .flags(MOVABLE_READ)
-        .about(GROUP, "7.0.0", "Counts the members that all sorted sets have."),
-    CommandSpec::write(
-        "zunionstore",
-        -4,
-        How::Function(|run, args| stored(run, args, Combine::Union)),
-    )
-    .counted(2)
-    .flags(MOVABLE_WRITE)
-    .about(GROUP, "2.0.0", "Stores the members that any of the sorted sets has."),
-    CommandSpec::write(
-        "zinterstore",
-        -4,
-        How::Function(|run, args| stored(run, args, Combine::Inter)),
-    )
-    .counted(2)
-    .flags(MOVABLE_WRITE)
-    .about(GROUP, "2.0.0", "Stores the members that all sorted sets have."),
-    CommandSpec::write(
-        "zdiffstore",
-        -4,
-        How::Function(|run, args| stored(run, args, Combine::Diff)),
-    )
-    .counted(2)
-    .flags(MOVABLE_WRITE)
-    .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
+    reader("zintercard", -3, combine::count).keys(0, 0, 0).counted(1).flags(MOVABLE_READ)
+        .deterministic().about(GROUP, "7.0.0", "Counts the members that all sorted sets have."),
+    writer("zunionstore", -4, |run, args| stored(run, args, Combine::Union)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "2.0.0", "Stores the members that any of the sorted sets has."),
+    writer("zinterstore", -4, |run, args| stored(run, args, Combine::Inter)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "2.0.0", "Stores the members that all sorted sets have."),
+    writer("zdiffstore", -4, |run, args| stored(run, args, Combine::Diff)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+        .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
 ];
 
 /// The options of `ZADD`.
@@ -539,6 +444,17 @@ fn zscan(run: &mut Execution, args: &[Bytes]) -> Done {
             out.extend([Frame::bulk(member), Frame::text(number::double(*score))]);
         },
     ))
+}
+
+/// Without `NX`, a score may have changed even if the reply counts no new member.
+pub(super) fn zadd_events(events: &mut EventBuilder<'_>) {
+    if !events.has("NX") || events.changed() {
+        events.emit("zadd", 1);
+    }
+}
+
+fn zmpop_events(events: &mut EventBuilder<'_>) {
+    events.emit_popped(if events.has("MIN") { "zpopmin" } else { "zpopmax" });
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::{
         cost,
         execution::{Done, Execution, Stop},
         help, no_subcommand,
+        notifications::EventBuilder,
     },
     common::args::{self, SYNTAX},
     frame::Frame,
@@ -231,4 +232,9 @@ fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Optio
 /// Parses a list of ids.
 pub(super) fn ids(typed: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
     typed.iter().map(|typed| id(typed, 0).map_err(|_| Stop::from(BAD_ID))).collect()
+}
+
+pub(super) fn xgroup_events(events: &mut EventBuilder<'_>) {
+    let subcommand = events.args.get(1).map(|name| args::text(name).to_lowercase());
+    events.emit(format!("xgroup-{}", subcommand.unwrap_or_default()), 2);
 }

@@ -6,9 +6,11 @@ mod pending;
 
 use super::{SLOW_READ, SLOW_WRITE, wrong};
 use crate::{
+    acl::KeyUse,
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        notifications::Notify,
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, Failure, SYNTAX},
@@ -21,79 +23,43 @@ use bytes::Bytes;
 
 const GROUP: &str = "stream";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("xadd", -5, How::Function(xadd)).about(
-        GROUP,
-        "5.0.0",
-        "Adds an entry to a stream.",
-    ),
-    CommandSpec::read("xlen", 2, How::Function(xlen)).about(
-        GROUP,
-        "5.0.0",
-        "Returns the number of entries.",
-    ),
-    CommandSpec::read("xrange", -4, How::Function(|run, args| xrange(run, args, false)))
-        .flags(SLOW_READ)
+    writer("xadd", -5, xadd).deterministic_if(has_explicit_id).access(KeyUse::WRITES)
+        .about(GROUP, "5.0.0", "Adds an entry to a stream."),
+    reader("xlen", 2, xlen).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "5.0.0", "Returns the number of entries."),
+    reader("xrange", -4, |run, args| xrange(run, args, false)).flags(SLOW_READ).deterministic()
         .about(GROUP, "5.0.0", "Returns a range of entries."),
-    CommandSpec::read("xrevrange", -4, How::Function(|run, args| xrange(run, args, true)))
-        .flags(SLOW_READ)
+    reader("xrevrange", -4, |run, args| xrange(run, args, true)).flags(SLOW_READ).deterministic()
         .about(GROUP, "5.0.0", "Returns a range of entries, the last first."),
-    CommandSpec::write("xdel", -3, How::Function(xdel)).about(GROUP, "5.0.0", "Deletes entries."),
-    CommandSpec::write("xtrim", -4, How::Function(xtrim)).flags(SLOW_WRITE).about(
-        GROUP,
-        "5.0.0",
-        "Deletes the oldest entries.",
-    ),
-    CommandSpec::write("xsetid", -3, How::Function(xsetid)).about(
-        GROUP,
-        "5.0.0",
-        "Sets the last id of a stream.",
-    ),
-    CommandSpec::read("xread", -4, How::Function(xread))
-        .keys(0, 0, 0)
-        .flags(&["readonly", "blocking", "movablekeys"])
+    writer("xdel", -3, xdel).never_grows().deterministic().access(KeyUse::WRITES)
+        .about(GROUP, "5.0.0", "Deletes entries."),
+    writer("xtrim", -4, xtrim).flags(SLOW_WRITE).never_grows().deterministic()
+        .access(KeyUse::WRITES).about(GROUP, "5.0.0", "Deletes the oldest entries."),
+    writer("xsetid", -3, xsetid).access(KeyUse::WRITES)
+        .about(GROUP, "5.0.0", "Sets the last id of a stream."),
+    reader("xread", -4, xread).keys(0, 0, 0).flags(&["readonly", "blocking", "movablekeys"])
         .about(GROUP, "5.0.0", "Returns the entries after an id, and may wait for some."),
-    CommandSpec::read("xread|last", 2, How::Function(last_id)).about(
-        GROUP,
-        "5.0.0",
-        "Returns the last id of a stream: what `$` stands for.",
-    ),
-    CommandSpec::write("xreadgroup", -7, How::Function(groups::xreadgroup))
-        .keys(0, 0, 0)
-        .flags(&["write", "blocking", "movablekeys"])
+    reader("xread|last", 2, last_id)
+        .about(GROUP, "5.0.0", "Returns the last id of a stream: what `$` stands for."),
+    writer("xreadgroup", -7, groups::xreadgroup).keys(0, 0, 0)
+        .flags(&["write", "blocking", "movablekeys"]).access(KeyUse::READS).notify(Notify::Never)
         .about(GROUP, "5.0.0", "Returns entries to a consumer of a group, and may wait for some."),
-    CommandSpec::read("xreadgroup|ready", 3, How::Function(groups::is_ready)).about(
-        GROUP,
-        "5.0.0",
-        "Tells whether a group has entries that nobody was given.",
-    ),
-    CommandSpec::write("xgroup", -2, How::Function(groups::xgroup))
-        .keys(2, 2, 1)
-        .flags(SLOW_WRITE)
+    reader("xreadgroup|ready", 3, groups::is_ready)
+        .about(GROUP, "5.0.0", "Tells whether a group has entries that nobody was given."),
+    writer("xgroup", -2, groups::xgroup).keys(2, 2, 1).flags(SLOW_WRITE).access(KeyUse::WRITES)
+        .notify(Notify::OnChangeWith(groups::xgroup_events))
         .about(GROUP, "5.0.0", "Makes and removes groups and consumers."),
-    CommandSpec::write("xack", -4, How::Function(pending::xack)).about(
-        GROUP,
-        "5.0.0",
-        "Acknowledges entries that a consumer was given.",
-    ),
-    CommandSpec::read("xpending", -3, How::Function(pending::xpending)).flags(SLOW_READ).about(
-        GROUP,
-        "5.0.0",
-        "Returns the entries that were given out and not acknowledged.",
-    ),
-    CommandSpec::write("xclaim", -6, How::Function(pending::xclaim)).about(
-        GROUP,
-        "5.0.0",
-        "Gives entries that were not acknowledged to another consumer.",
-    ),
-    CommandSpec::write("xautoclaim", -6, How::Function(pending::xautoclaim)).about(
-        GROUP,
-        "6.2.0",
-        "Gives the oldest entries that were not acknowledged to another consumer.",
-    ),
-    CommandSpec::read("xinfo", -2, How::Function(info::xinfo))
-        .keys(2, 2, 1)
-        .flags(SLOW_READ)
+    writer("xack", -4, pending::xack).never_grows().access(KeyUse::WRITES).notify(Notify::Never)
+        .about(GROUP, "5.0.0", "Acknowledges entries that a consumer was given."),
+    reader("xpending", -3, pending::xpending).flags(SLOW_READ)
+        .about(GROUP, "5.0.0", "Returns the entries that were given out and not acknowledged."),
+    writer("xclaim", -6, pending::xclaim).access(KeyUse::WRITES).notify(Notify::Never)
+        .about(GROUP, "5.0.0", "Gives entries that were not acknowledged to another consumer."),
+    writer("xautoclaim", -6, pending::xautoclaim).access(KeyUse::WRITES).notify(Notify::Never)
+        .about(GROUP, "6.2.0", "Gives the oldest entries that were not acknowledged to another consumer."),
+    reader("xinfo", -2, info::xinfo).keys(2, 2, 1).flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Describes a stream, its groups and their consumers."),
 ];
 
@@ -526,4 +492,9 @@ fn check_pending(run: &Execution, consumer: &[u8], entries: usize) -> Result<(),
 fn no_group(key: &[u8], group: &[u8], where_asked: &str) -> Stop {
     let (key, group) = (args::text(key), args::text(group));
     format!("NOGROUP No such key '{key}' or consumer group '{group}'{where_asked}").into()
+}
+
+/// Whether `XADD` has no `*`, which would take the id from the clock.
+fn has_explicit_id(args: &[Bytes]) -> bool {
+    !args.iter().any(|arg| arg == "*")
 }

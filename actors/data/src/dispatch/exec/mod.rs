@@ -5,7 +5,7 @@ mod budget;
 use crate::{
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::{
         args::{self, Failure},
@@ -25,26 +25,14 @@ pub(crate) const EXEC: &str = "exec|all";
 /// The internal command that replaces a queued command after its user lost the permission.
 const REFUSED: &str = "exec|refused";
 
+#[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::read(REFUSED, 2, How::Function(refuse)).keys(0, 0, 0).about(
-        GROUP,
-        "6.0.0",
-        "Replies with an error.",
-    ),
+    reader(REFUSED, 2, refuse).keys(0, 0, 0).about(GROUP, "6.0.0", "Replies with an error."),
     // Only older nodes send it.
-    CommandSpec::read("watch|look", 2, How::Function(watch)).about(
-        GROUP,
-        "2.2.0",
-        "Returns the version of a key: what WATCH remembers.",
-    ),
-    CommandSpec::write(EXEC, -2, How::Function(exec))
-        .keys(0, 0, 0)
-        .flags(&["write", "movablekeys"])
-        .about(
-            GROUP,
-            "1.2.0",
-            "Executes the commands of a transaction if no watched key has changed.",
-        ),
+    reader("watch|look", 2, watch)
+        .about(GROUP, "2.2.0", "Returns the version of a key: what WATCH remembers."),
+    writer(EXEC, -2, exec).keys(0, 0, 0).flags(&["write", "movablekeys"])
+        .about(GROUP, "1.2.0", "Executes the commands of a transaction if no watched key has changed."),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,13 @@
 //! The limits of a running script: steps, processor time and memory.
 //!
-//! A step is one instruction of the interpreter, about 5 ns. Commands and library functions are charged in steps too,
-//! so most scripts reach the limit at the same point on every host. Some instructions have a cost that no counter sees:
-//! comparing or concatenating long strings, colliding table keys, garbage collection. The thread's processor time limits
-//! those. That clock can only discard an execution, and never changes a result.
+//! A step is one instruction of the interpreter, about 5 ns. Commands and library functions are
+//! charged in steps too, so most scripts reach the limit at the same point on every host. Some
+//! instructions have a cost that no counter sees: comparing or concatenating long strings,
+//! colliding table keys, garbage collection. The thread's processor time limits those. That clock
+//! can only discard an execution, and never changes a result.
 //!
-//! Caveat: the interpreter cannot be interrupted within [`HOOK_STEPS`] instructions. The memory limit bounds their cost.
+//! Caveat: the interpreter cannot be interrupted within [`HOOK_STEPS`] instructions. The memory
+//! limit bounds their cost.
 
 use mlua::Error;
 use nix::time::{ClockId, clock_gettime};
@@ -28,7 +30,8 @@ const STEP_NANOS: u64 = 15;
 const POLL_STEPS: u64 = 256;
 /// Below this duration wall time stands in for processor time, which takes a system call to read.
 const SHORT: Duration = Duration::from_micros(200);
-/// Stack that a script may use, bytes: half of a thread's. The size of a frame depends on the build.
+/// Stack that a script may use, bytes: half of a thread's. The size of a frame depends on the
+/// build.
 const STACK_BYTES: usize = 1024 * 1024;
 
 /// Why a script must end. `pcall` does not catch it.

@@ -17,8 +17,8 @@ const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 const STACK_FULL: [&str; 3] = ["too many results", "too many arguments", "stack overflow ("];
 /// Steps for raising and catching an error.
 const CATCH_STEPS: u64 = 200;
-/// Bytes of caught errors after which garbage is collected. They are outside the interpreter's memory, so its collector
-/// does not count them.
+/// Bytes of caught errors after which garbage is collected. They are outside the interpreter's
+/// memory, so its collector does not count them.
 const CAUGHT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The error of a command in `redis.call`.

@@ -83,7 +83,8 @@ pub(super) struct Machine {
     globals: Table,
     /// The table in which `redis.call` and `redis.pcall` are set.
     redis: Table,
-    /// In the registry, because a `Function` takes one of the 8,000 slots that also hold the arguments of a command.
+    /// In the registry, because a `Function` takes one of the 8,000 slots that also hold the
+    /// arguments of a command.
     compiled: HashMap<Bytes, RegistryKey>,
     compiled_bytes: usize,
     budget: Rc<Budget>,
@@ -248,7 +249,8 @@ impl Machine {
         Ok(Ok(function))
     }
 
-    /// Calls a script. Returns whether it succeeded, its result or error, and the line of the error.
+    /// Calls a script. Returns whether it succeeded, its result or error, and the line of the
+    /// error.
     fn execute(
         &self,
         script: &Function,

@@ -10,7 +10,7 @@
 use crate::{
     commands::{
         execution::{Done, Execution, KeyListing, Stop},
-        spec::{CommandSpec, How},
+        spec::{CommandSpec, How, reader},
     },
     common::{
         args::{self, Failure},
@@ -38,15 +38,10 @@ const STEPS_PER_BYTE: u64 = 4;
 const CURSOR_SHIFT: u32 = 11;
 
 /// These are not in the command table, because only scripts use this implementation.
+#[rustfmt::skip]
 pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
-    CommandSpec::read("keys", 2, How::Function(keys))
-        .keys(0, 0, 0)
-        .flags(&["readonly"])
-        .about("generic", "1.0.0", ""),
-    CommandSpec::read("scan", -2, How::Function(scan))
-        .keys(0, 0, 0)
-        .flags(&["readonly"])
-        .about("generic", "2.8.0", ""),
+    reader("keys", 2, keys).keys(0, 0, 0).flags(&["readonly"]).about("generic", "1.0.0", ""),
+    reader("scan", -2, scan).keys(0, 0, 0).flags(&["readonly"]).about("generic", "2.8.0", ""),
 ];
 
 /// A script's request for the keys that match a glob pattern.

@@ -36,7 +36,7 @@ use crate::{
     acl::{Permissions, ScriptUser},
     commands::{
         execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How},
+        spec::{CommandSpec, How, reader, writer},
     },
     common::args,
 };
@@ -47,30 +47,22 @@ use std::rc::Rc;
 
 const GROUP: &str = "scripting";
 
+#[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("eval", -3, How::Function(|run, args| eval(run, args, false)))
-        .keys(0, 0, 0)
-        .counted(2)
+    writer("eval", -3, |run, args| eval(run, args, false)).keys(0, 0, 0).counted(2)
         .flags(&["write", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script."),
-    CommandSpec::read("eval_ro", -3, How::Function(|run, args| eval(run, args, true)))
-        .keys(0, 0, 0)
-        .counted(2)
+    reader("eval_ro", -3, |run, args| eval(run, args, true)).keys(0, 0, 0).counted(2)
         .flags(&["readonly", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads."),
     // Internal variants for a restricted user. The user's name and ACL rules precede the script.
-    CommandSpec::write(EVAL_AS, -5, How::Function(|run, args| eval_as(run, args, false)))
-        .keys(0, 0, 0)
-        .counted(4)
+    writer(EVAL_AS, -5, |run, args| eval_as(run, args, false)).keys(0, 0, 0).counted(4)
         .flags(&["write", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script for a user."),
-    CommandSpec::read(EVAL_RO_AS, -5, How::Function(|run, args| eval_as(run, args, true)))
-        .keys(0, 0, 0)
-        .counted(4)
+    reader(EVAL_RO_AS, -5, |run, args| eval_as(run, args, true)).keys(0, 0, 0).counted(4)
         .flags(&["readonly", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads for a user."),
-    CommandSpec::write(listing::EVAL_LISTED, -7, How::Function(listing::eval_listed))
-        .keys(0, 0, 0)
+    writer(listing::EVAL_LISTED, -7, listing::eval_listed).keys(0, 0, 0)
         .flags(&["write", "noscript", "no_mandatory_keys"])
         .about(GROUP, "2.6.0", "Executes a script with listings of keys."),
 ];

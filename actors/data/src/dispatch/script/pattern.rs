@@ -1,9 +1,12 @@
-//! Lua's patterns (reference manual 5.1, section 5.4.1), matched by backtracking within the script's budget.
+//! Lua's patterns (reference manual 5.1, section 5.4.1), matched by backtracking within the
+//! script's budget.
 //!
-//! Lua's own matcher cannot be interrupted, and it recurses once for each item of a pattern. Here a pattern is parsed
-//! into a list of items, and the open choices are kept on the heap, at most one for each item.
+//! Lua's own matcher cannot be interrupted, and it recurses once for each item of a pattern. Here a
+//! pattern is parsed into a list of items, and the open choices are kept on the heap, at most one
+//! for each item.
 //!
-//! As in Lua 5.1, a pattern ends at a zero byte, and a malformed item is an error only when a match reaches it.
+//! As in Lua 5.1, a pattern ends at a zero byte, and a malformed item is an error only when a match
+//! reaches it.
 
 use super::budget::Budget;
 use std::ops::Range;

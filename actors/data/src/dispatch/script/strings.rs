@@ -75,7 +75,8 @@ impl StringCall<'_> {
         integer.ok_or_else(|| self.bad_argument(number, "number", kind))
     }
 
-    /// The index at which a search starts. The argument counts from 1, or from the end if it is negative.
+    /// The index at which a search starts. The argument counts from 1, or from the end if it is
+    /// negative.
     fn start(&self, value: Value, length: usize) -> mlua::Result<usize> {
         let start = self.integer(3, value, Some(1))?;
         let distance = usize::try_from(start.unsigned_abs()).unwrap_or(usize::MAX);

@@ -115,8 +115,8 @@ pub(super) fn to_lua(
     })
 }
 
-/// Converts the result of a script to a reply, within the script's budget. A table can refer to one string or table
-/// many times, so a reply can be far larger than the script's memory.
+/// Converts the result of a script to a reply, within the script's budget. A table can refer to one
+/// string or table many times, so a reply can be far larger than the script's memory.
 pub(super) struct ReplyBuilder<'a> {
     budget: &'a Budget,
     /// Memory of the reply so far.

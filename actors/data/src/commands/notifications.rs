@@ -1,0 +1,155 @@
+//! Keyspace notifications: derives a write command's events from its arguments, its reply, and
+//! whether its keys existed before and after it.
+//!
+//! Each command's specification has a [`Notify`] rule. In addition, each key that the command
+//! removed gets a `del` event.
+
+use super::spec::{CommandSpec, How};
+use crate::{common::args, frame::Frame, value::database::Database};
+use bytes::Bytes;
+use std::borrow::Cow;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceEvent {
+    /// The letter of the event's class in `notify-keyspace-events`.
+    pub class: u8,
+    pub name: Cow<'static, str>,
+    pub key: Bytes,
+    /// `None` means the selected database.
+    pub database: Option<Database>,
+}
+
+/// Whether a key existed before and after a command.
+#[derive(Clone, Debug)]
+pub struct KeyPresence {
+    pub key: Bytes,
+    pub before: bool,
+    pub after: bool,
+}
+
+/// The events of a command. The simple rules emit one event for the key in the first argument.
+#[derive(Clone, Copy, Debug)]
+pub enum Notify {
+    /// The command's name, if the reply [shows a change](EventBuilder::changed).
+    Default,
+    /// The command's name, if the reply shows a change or the key exists afterwards.
+    IfKeyExists,
+    /// This event, if the reply shows a change.
+    OnChange(&'static str),
+    Always(&'static str),
+    Never,
+    /// Calls the function if the reply shows a change.
+    OnChangeWith(fn(&mut EventBuilder<'_>)),
+    Custom(fn(&mut EventBuilder<'_>)),
+}
+
+/// One successful call of a command, and its events so far.
+pub struct EventBuilder<'a> {
+    pub(super) args: &'a [Bytes],
+    pub(super) reply: &'a Frame,
+    pub(super) keys: &'a [KeyPresence],
+    /// The class of the next events.
+    pub(super) class: u8,
+    /// The database of the next events, if it is not the selected one.
+    pub(super) database: Option<Database>,
+    /// Whether removed keys get a `del` event.
+    pub(super) reports_deletions: bool,
+    events: Vec<KeyspaceEvent>,
+}
+
+impl EventBuilder<'_> {
+    /// Emits an event for the key in the argument at `index`.
+    pub(super) fn emit(&mut self, name: impl Into<Cow<'static, str>>, index: usize) {
+        self.push(name.into(), self.args.get(index).cloned().unwrap_or_default());
+    }
+
+    /// Emits an event for the key that starts the reply.
+    pub(super) fn emit_popped(&mut self, name: &'static str) {
+        match self.reply.clone().into_parts().as_deref() {
+            Some([Frame::Bulk(key), ..]) => self.push(name.into(), Bytes::copy_from_slice(key)),
+            Some([Frame::Text(key), ..]) => self.push(name.into(), key.to_string().into()),
+            _ => {}
+        }
+    }
+
+    /// Emits an event for the key after the last `STORE` or `STOREDIST`.
+    pub(super) fn emit_stored(&mut self, name: &'static str) {
+        let is_store = |arg: &Bytes| args::is(arg, "STORE") || args::is(arg, "STOREDIST");
+        if let Some(at) = self.args.iter().rposition(is_store) {
+            self.emit(name, at + 1);
+        }
+    }
+
+    /// Emits the generic `expire` or `persist` event for the first key.
+    pub(super) fn emit_generic(&mut self, name: &'static str) {
+        self.class = b'g';
+        self.emit(name, 1);
+    }
+
+    fn push(&mut self, name: Cow<'static, str>, key: Bytes) {
+        self.events.push(KeyspaceEvent { class: self.class, name, key, database: self.database });
+    }
+
+    /// Whether any argument after the first key is `option`.
+    pub(super) fn has(&self, option: &str) -> bool {
+        self.args.iter().skip(2).any(|arg| args::is(arg, option))
+    }
+
+    pub(super) fn any_key_exists(&self) -> bool {
+        self.keys.iter().any(|key| key.after)
+    }
+
+    /// False for nil, an empty array and a count below 1, which most commands return if they changed
+    /// nothing.
+    #[must_use]
+    pub fn changed(&self) -> bool {
+        match self.reply {
+            Frame::Nil | Frame::NilArray => false,
+            Frame::Int(count) => *count > 0,
+            Frame::Array(parts) | Frame::Set(parts) => !parts.is_empty(),
+            Frame::Packed(packed) => !matches!(&packed[..], b"*0\r\n" | b"~0\r\n"),
+            _ => true,
+        }
+    }
+}
+
+impl CommandSpec<How> {
+    /// The events of a call, in order. `keys` are the distinct keys of a write command.
+    #[must_use]
+    pub fn events(
+        &self,
+        args: &[Bytes],
+        reply: &Frame,
+        keys: &[KeyPresence],
+    ) -> Vec<KeyspaceEvent> {
+        if matches!(reply, Frame::Error(_)) || keys.is_empty() {
+            return Vec::new();
+        }
+        let class = match self.group {
+            "string" | "bitmap" | "hyperloglog" => b'$',
+            "list" => b'l',
+            "set" => b's',
+            "hash" => b'h',
+            "sorted-set" | "geo" => b'z',
+            "stream" => b't',
+            _ => b'g',
+        };
+        let (database, events) = (None, Vec::new());
+        let mut call =
+            EventBuilder { args, reply, keys, class, database, reports_deletions: true, events };
+        match (self.notify, call.changed()) {
+            (Notify::Default | Notify::IfKeyExists, true) => call.emit(self.name, 1),
+            (Notify::IfKeyExists, _) if call.any_key_exists() => call.emit(self.name, 1),
+            (Notify::OnChange(name), true) | (Notify::Always(name), _) => call.emit(name, 1),
+            (Notify::OnChangeWith(emit), true) | (Notify::Custom(emit), _) => emit(&mut call),
+            _ => {}
+        }
+        if call.reports_deletions {
+            (call.class, call.database) = (b'g', None);
+            for removed in keys.iter().filter(|key| key.before && !key.after) {
+                call.push("del".into(), removed.key.clone());
+            }
+        }
+        call.events
+    }
+}
