@@ -386,4 +386,12 @@ mod tests {
             assert_eq!(stop, Err(Stop::Look(vec![Key::from("w:b"), Key::from("w:c")])));
         }
     }
+
+    #[test]
+    fn patterns_above_the_limit_are_refused() {
+        let parse = |bytes| {
+            Sorting::parse(&["SORT".into(), "l".into(), "GET".into(), vec![b'*'; bytes].into()])
+        };
+        assert!(parse(PATTERN_BYTES_MAX).is_ok() && parse(PATTERN_BYTES_MAX + 1).is_err());
+    }
 }
