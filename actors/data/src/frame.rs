@@ -66,9 +66,9 @@ pub enum Frame {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
-    Two,
-    Three,
+enum Encoding {
+    Resp2,
+    Resp3,
     Packed,
 }
 
@@ -119,15 +119,15 @@ impl Frame {
 
     /// Appends the encoded reply.
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
-        let form = if protocol == Protocol::Resp3 { Form::Three } else { Form::Two };
-        self.write(form, out);
+        let encoding = if protocol == Protocol::Resp3 { Encoding::Resp3 } else { Encoding::Resp2 };
+        self.write(encoding, out);
     }
 
     /// Encodes the reply for a [`Frame::Packed`].
     #[must_use]
     pub fn packed(&self) -> Value {
         let mut packed = Vec::new();
-        self.write(Form::Packed, &mut packed);
+        self.write(Encoding::Packed, &mut packed);
         packed.into()
     }
 
@@ -171,23 +171,23 @@ impl Frame {
         rest.is_empty().then_some(parts)
     }
 
-    fn write(&self, form: Form, out: &mut Vec<u8>) {
-        let two = form == Form::Two;
+    fn write(&self, encoding: Encoding, out: &mut Vec<u8>) {
+        let resp2 = encoding == Encoding::Resp2;
         match self {
             Frame::Ok => out.extend_from_slice(b"+OK\r\n"),
-            Frame::Nil if two => out.extend_from_slice(b"$-1\r\n"),
-            Frame::NilArray if form != Form::Three => out.extend_from_slice(b"*-1\r\n"),
+            Frame::Nil if resp2 => out.extend_from_slice(b"$-1\r\n"),
+            Frame::NilArray if encoding != Encoding::Resp3 => out.extend_from_slice(b"*-1\r\n"),
             Frame::Nil | Frame::NilArray => out.extend_from_slice(b"_\r\n"),
             Frame::Int(number) => head(out, b':', *number),
-            Frame::Double(number) if two => bulk(out, number::double(*number).as_bytes()),
+            Frame::Double(number) if resp2 => bulk(out, number::double(*number).as_bytes()),
             Frame::Double(number) => head(out, b',', number::double(*number)),
-            Frame::Bool(yes) if two => head(out, b':', i64::from(*yes)),
+            Frame::Bool(yes) if resp2 => head(out, b':', i64::from(*yes)),
             Frame::Bool(yes) => head(out, b'#', if *yes { 't' } else { 'f' }),
-            Frame::BigNumber(digits) if two => bulk(out, digits.as_bytes()),
+            Frame::BigNumber(digits) if resp2 => bulk(out, digits.as_bytes()),
             Frame::BigNumber(digits) => line(out, b'(', digits),
             Frame::Bulk(value) => bulk(out, value),
             Frame::Text(text) => bulk(out, text.as_bytes()),
-            Frame::Verbatim(text) if two => bulk(out, text.as_bytes()),
+            Frame::Verbatim(text) if resp2 => bulk(out, text.as_bytes()),
             Frame::Verbatim(text) => {
                 head(out, b'=', text.len() + 4);
                 out.extend_from_slice(b"txt:");
@@ -196,42 +196,43 @@ impl Frame {
             }
             Frame::Status(text) => line(out, b'+', text),
             Frame::Error(text) => line(out, b'-', text),
-            Frame::Array(frames) => many(frames, b'*', form, out),
-            Frame::Set(frames) => many(frames, if two { b'*' } else { b'~' }, form, out),
-            Frame::Push(frames) => many(frames, if two { b'*' } else { b'>' }, form, out),
+            Frame::Array(frames) => many(frames, b'*', encoding, out),
+            Frame::Set(frames) => many(frames, if resp2 { b'*' } else { b'~' }, encoding, out),
+            Frame::Push(frames) => many(frames, if resp2 { b'*' } else { b'>' }, encoding, out),
             Frame::Map(pairs) => {
-                let (kind, items) = if two { (b'*', 2 * pairs.len()) } else { (b'%', pairs.len()) };
+                let (kind, items) =
+                    if resp2 { (b'*', 2 * pairs.len()) } else { (b'%', pairs.len()) };
                 head(out, kind, items);
                 for (key, value) in pairs {
-                    key.write(form, out);
-                    value.write(form, out);
+                    key.write(encoding, out);
+                    value.write(encoding, out);
                 }
             }
             Frame::Pairs(pairs) => {
-                let (kind, items, each): (_, _, &[u8]) = match form {
-                    Form::Two => (b'*', 2 * pairs.len(), b""),
-                    Form::Three => (b'*', pairs.len(), b"*2\r\n"),
-                    Form::Packed => (b'&', pairs.len(), PAIR),
+                let (kind, items, each): (_, _, &[u8]) = match encoding {
+                    Encoding::Resp2 => (b'*', 2 * pairs.len(), b""),
+                    Encoding::Resp3 => (b'*', pairs.len(), b"*2\r\n"),
+                    Encoding::Packed => (b'&', pairs.len(), PAIR),
                 };
-                pairs_after(each, pairs, form, out, (kind, items));
+                pairs_after(each, pairs, encoding, out, (kind, items));
             }
             Frame::Keyed(pairs) => {
-                let (kind, each): (_, &[u8]) = match form {
-                    Form::Two => (b'*', b"*2\r\n"),
-                    Form::Three => (b'%', b""),
-                    Form::Packed => (b'@', KEYED),
+                let (kind, each): (_, &[u8]) = match encoding {
+                    Encoding::Resp2 => (b'*', b"*2\r\n"),
+                    Encoding::Resp3 => (b'%', b""),
+                    Encoding::Packed => (b'@', KEYED),
                 };
-                pairs_after(each, pairs, form, out, (kind, pairs.len()));
+                pairs_after(each, pairs, encoding, out, (kind, pairs.len()));
             }
-            Frame::Packed(value) if form == Form::Packed => out.extend_from_slice(value),
+            Frame::Packed(value) if encoding == Encoding::Packed => out.extend_from_slice(value),
             Frame::Packed(value) => {
                 let start = out.len();
-                if unpack(value, two, out).is_none_or(|rest| !rest.is_empty()) {
+                if unpack(value, resp2, out).is_none_or(|rest| !rest.is_empty()) {
                     out.truncate(start);
-                    line(out, b'-', "ERR the node that replied sent a reply that cannot be read");
+                    line(out, b'-', "ERR another node sent a malformed reply");
                 }
             }
-            Frame::Several(frames) => frames.iter().for_each(|frame| frame.write(form, out)),
+            Frame::Several(frames) => frames.iter().for_each(|frame| frame.write(encoding, out)),
         }
     }
 }
@@ -264,30 +265,30 @@ fn part_of_packed(packed: &[u8]) -> Option<Frame> {
 
 /// Converts the first packed reply to RESP2 or RESP3 and appends it. Returns the remaining bytes,
 /// or `None` if it is malformed.
-fn unpack<'a>(packed: &'a [u8], two: bool, out: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn unpack<'a>(packed: &'a [u8], resp2: bool, out: &mut Vec<u8>) -> Option<&'a [u8]> {
     let mut rest = packed;
     // The number of frames still expected.
-    let mut due: usize = 1;
-    while due > 0 {
+    let mut expected: usize = 1;
+    while expected > 0 {
         let (kind, after) = rest.split_first()?;
         let end = after.iter().position(|byte| *byte == b'\r')?;
         let (text, after) = after.split_at(end);
         rest = after.strip_prefix(b"\r\n")?;
         if let b';' | b'^' = kind {
             // A pair marker does not count as a frame.
-            if two == (*kind == b'^') {
+            if resp2 == (*kind == b'^') {
                 out.extend_from_slice(b"*2\r\n");
             }
             continue;
         }
-        due -= 1;
+        expected -= 1;
         let count = || std::str::from_utf8(text).ok()?.parse::<usize>().ok();
         match kind {
             b'$' | b'=' => {
                 let length = count()?;
                 let (body, after) = rest.split_at_checked(length)?;
                 rest = after.strip_prefix(b"\r\n")?;
-                if *kind == b'=' && two {
+                if *kind == b'=' && resp2 {
                     bulk(out, body.get(4..)?);
                 } else {
                     head(out, *kind, length);
@@ -295,23 +296,25 @@ fn unpack<'a>(packed: &'a [u8], two: bool, out: &mut Vec<u8>) -> Option<&'a [u8]
                     out.extend_from_slice(b"\r\n");
                 }
             }
-            b'*' if text == b"-1" => out.extend_from_slice(if two { b"*-1\r\n" } else { b"_\r\n" }),
+            b'*' if text == b"-1" => {
+                out.extend_from_slice(if resp2 { b"*-1\r\n" } else { b"_\r\n" })
+            }
             b'*' | b'~' | b'>' => {
-                due = due.checked_add(count()?)?;
-                head(out, if two { b'*' } else { *kind }, count()?);
+                expected = expected.checked_add(count()?)?;
+                head(out, if resp2 { b'*' } else { *kind }, count()?);
             }
             b'%' | b'&' | b'@' => {
                 let double = count()?.checked_mul(2)?;
-                due = due.checked_add(double)?;
-                match (two, kind) {
+                expected = expected.checked_add(double)?;
+                match (resp2, kind) {
                     (true, b'@') | (false, b'&') => head(out, b'*', double / 2),
                     (true, _) => head(out, b'*', double),
                     (false, _) => head(out, b'%', double / 2),
                 }
             }
-            b'_' if two => out.extend_from_slice(b"$-1\r\n"),
-            b',' | b'(' if two => bulk(out, text),
-            b'#' if two => head(out, b':', u8::from(text == b"t")),
+            b'_' if resp2 => out.extend_from_slice(b"$-1\r\n"),
+            b',' | b'(' if resp2 => bulk(out, text),
+            b'#' if resp2 => head(out, b':', u8::from(text == b"t")),
             b'_' | b',' | b'(' | b'#' | b':' | b'+' | b'-' => {
                 out.push(*kind);
                 out.extend_from_slice(text);
@@ -334,7 +337,7 @@ impl From<Reply> for Frame {
             Reply::Error(text) => Frame::Error(text.into()),
             Reply::Packed(value) if *value == *NIL_ARRAY => Frame::NilArray,
             Reply::Packed(value) => Frame::Packed(value),
-            Reply::Word(_) => Frame::error("ERR the reply is not for clients"),
+            Reply::Txn(_) => Frame::error("ERR unexpected internal reply"),
         }
     }
 }
@@ -365,7 +368,7 @@ pub fn merged(mut parts: Vec<Frame>) -> Frame {
     for part in parts {
         let packed = part.packed();
         let Some((count, body)) = packed.strip_prefix(b"@").and_then(number_line) else {
-            return Frame::error("ERR the node that replied sent a reply that cannot be read");
+            return Frame::error("ERR another node sent a malformed reply");
         };
         keys = keys.saturating_add(count);
         bodies.extend_from_slice(body);
@@ -399,22 +402,22 @@ fn line(out: &mut Vec<u8>, kind: u8, text: &str) {
 fn pairs_after(
     each: &[u8],
     pairs: &[(Frame, Frame)],
-    form: Form,
+    encoding: Encoding,
     out: &mut Vec<u8>,
     (kind, items): (u8, usize),
 ) {
     head(out, kind, items);
     for (first, second) in pairs {
         out.extend_from_slice(each);
-        first.write(form, out);
-        second.write(form, out);
+        first.write(encoding, out);
+        second.write(encoding, out);
     }
 }
 
-fn many(frames: &[Frame], kind: u8, form: Form, out: &mut Vec<u8>) {
+fn many(frames: &[Frame], kind: u8, encoding: Encoding, out: &mut Vec<u8>) {
     head(out, kind, frames.len());
     for frame in frames {
-        frame.write(form, out);
+        frame.write(encoding, out);
     }
 }
 
@@ -424,7 +427,7 @@ pub fn fuzz(bytes: &[u8]) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut out = Vec::new();
         Frame::Packed(bytes.into()).encode(protocol, &mut out);
-        assert!(out.ends_with(b"\r\n"), "no whole reply");
+        assert!(out.ends_with(b"\r\n"), "incomplete reply");
     }
 }
 
@@ -442,8 +445,8 @@ mod tests {
             .into()
     }
 
-    fn pair(two: &str, three: &str) -> (String, String) {
-        (two.to_owned(), three.to_owned())
+    fn pair(resp2: &str, resp3: &str) -> (String, String) {
+        (resp2.to_owned(), resp3.to_owned())
     }
 
     #[test]
@@ -504,8 +507,8 @@ mod tests {
             "*99999999999999999999\r\n",
             "$3\r\nabcd\r",
         ] {
-            let (two, three) = both(&Frame::Packed(bytes.into()));
-            assert!(two.starts_with("-ERR ") && three.starts_with("-ERR "), "{bytes:?}");
+            let (resp2, resp3) = both(&Frame::Packed(bytes.into()));
+            assert!(resp2.starts_with("-ERR ") && resp3.starts_with("-ERR "), "{bytes:?}");
         }
     }
 

@@ -25,48 +25,52 @@ const EXECUTE_OTHERS: [&str; 5] = ["eval", "eval_ro", "evalsha", "evalsha_ro", "
 pub fn commands(bytes: &[u8]) {
     let mut store = BTreeMap::new();
     for line in bytes.split(|byte| *byte == b'\n') {
-        let mut words: Vec<Bytes> =
+        let mut args: Vec<Bytes> =
             line.split(|byte| *byte == b' ').map(Bytes::copy_from_slice).collect();
-        let Some(name) = words.first_mut().filter(|name| !name.is_empty()) else { continue };
+        let Some(name) = args.first_mut().filter(|name| !name.is_empty()) else { continue };
         if table::find(name).is_none() {
             let any =
                 TABLE.get(name.iter().map(|byte| usize::from(*byte)).sum::<usize>() % TABLE.len());
             *name = any.map_or("ping", |spec| spec.name).into();
         }
-        execute(&words, &mut store);
+        execute(&args, &mut store);
     }
 }
 
-fn execute(words: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
+fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
     let context = Context::new(1_000_000, VALUE_BYTES_MAX);
-    let mut run = Execution::new(context, 7).with_steps(STEPS).publishing();
+    let mut exec = Execution::new(context, 7).with_steps(STEPS).publishing();
     for key in KEYS {
-        run.found(key.into(), store.get(&Key::from(key)).cloned(), 1);
+        exec.load(key.into(), store.get(&Key::from(key)).cloned(), 1);
     }
-    let done = run.execute(words);
-    let changes = run.changes();
+    let done = exec.execute(args);
+    let changes = exec.changes();
     match done {
         Ok(frame) => {
             for protocol in [Protocol::Resp2, Protocol::Resp3] {
                 let mut out = Vec::new();
                 frame.encode(protocol, &mut out);
-                assert!(out.ends_with(b"\r\n") || out.is_empty(), "no whole reply to {words:?}");
+                assert!(out.ends_with(b"\r\n") || out.is_empty(), "incomplete reply to {args:?}");
             }
         }
         Err(Stop::Error(text)) => {
-            let name = words.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
-            let alone = !EXECUTE_OTHERS.iter().any(|other| other.as_bytes() == name);
+            let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
+            let is_simple = !EXECUTE_OTHERS.iter().any(|other| other.as_bytes() == name);
             let nothing = changes.as_ref().is_ok_and(Vec::is_empty);
-            assert!(!alone || nothing, "{words:?} fails with {text:?} and changes {changes:?}");
+            assert!(!is_simple || nothing, "{args:?} fails with {text:?} and changes {changes:?}");
         }
-        Err(Stop::Look(_) | Stop::Alone | Stop::Unsupported) => return,
+        Err(Stop::Fetch(_) | Stop::Standalone | Stop::Unsupported) => return,
     }
     for (key, datum) in changes.unwrap_or_default() {
         if let Datum::Packed { kind, value, .. } = &datum {
             let mut content = KeyContent::Packed(*kind, value.clone());
             let dumped = Bytes::from(rdb::dump(&mut content));
             let restored = rdb::restore(&dumped).map(|mut content| rdb::dump(&mut content));
-            assert_eq!(restored.as_deref(), Ok(&*dumped), "{words:?} stores what is not read");
+            assert_eq!(
+                restored.as_deref(),
+                Ok(&*dumped),
+                "{args:?} stores a value that does not survive DUMP and RESTORE"
+            );
         }
         store.insert(key, datum);
     }
@@ -107,9 +111,9 @@ mod tests {
     }
 
     /// A valid command, with one argument replaced half of the time.
-    fn shaped() -> impl Strategy<Value = String> {
-        let words: Vec<&str> = WORDS.split_whitespace().collect();
-        let change = (any::<prop::sample::Index>(), select(words), any::<bool>());
+    fn valid_command() -> impl Strategy<Value = String> {
+        let args: Vec<&str> = WORDS.split_whitespace().collect();
+        let change = (any::<prop::sample::Index>(), select(args), any::<bool>());
         let shape = select(SHAPES.split('|').collect::<Vec<_>>());
         (shape, [key(), key(), key()], change).prop_map(|(shape, keys, (at, word, changes))| {
             let mut keys = keys.into_iter();
@@ -126,21 +130,21 @@ mod tests {
     }
 
     /// A random command with random arguments.
-    fn wild() -> impl Strategy<Value = String> {
+    fn random_command() -> impl Strategy<Value = String> {
         let names: Vec<&str> = TABLE.iter().map(|spec| spec.name).collect();
-        let words: Vec<&str> = WORDS.split_whitespace().collect();
-        (select(names), key(), vec(select(words), 0..7))
-            .prop_map(|(name, key, words)| [vec![name, key], words].concat().join(" "))
+        let args: Vec<&str> = WORDS.split_whitespace().collect();
+        (select(names), key(), vec(select(args), 0..7))
+            .prop_map(|(name, key, args)| [vec![name, key], args].concat().join(" "))
     }
 
     fn lines() -> impl Strategy<Value = Vec<u8>> {
-        let line = prop_oneof![3 => shaped(), 1 => wild()];
+        let line = prop_oneof![3 => valid_command(), 1 => random_command()];
         vec(line, 1..20).prop_map(|lines| lines.join("\n").into_bytes())
     }
 
     proptest! {
         #[test]
-        fn any_commands_pass(lines in lines()) {
+        fn invariants_hold_for_random_commands(lines in lines()) {
             commands(&lines);
         }
     }

@@ -40,5 +40,7 @@ pub mod rdb;
 pub mod types;
 pub mod value;
 
-pub use commands::{Sorting, Sought, Weighed, keys_of_streams_at, may_amplify, sought};
+pub use commands::{
+    SortLookup, SortOptions, WeightedElement, keys_of_streams_at, may_amplify, sort_lookup,
+};
 pub use dispatch::exec::{WatchedKey, arguments as exec_arguments, refused as refused_in_exec};

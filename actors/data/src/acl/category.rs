@@ -44,15 +44,15 @@ impl Categories {
 
     /// Looks up a category by its name without the `@`, ignoring case.
     #[must_use]
-    pub fn named(typed: &[u8]) -> Option<Categories> {
-        let at = NAMES.iter().position(|name| typed.eq_ignore_ascii_case(name.as_bytes()))?;
+    pub fn named(input: &[u8]) -> Option<Categories> {
+        let at = NAMES.iter().position(|name| input.eq_ignore_ascii_case(name.as_bytes()))?;
         Some(Categories(1 << at))
     }
 
     /// Like [`Categories::named`], but also accepts the categories that have no commands here.
-    pub(super) fn in_rule(typed: &[u8]) -> Option<Categories> {
-        let is_empty = EMPTY.iter().any(|name| typed.eq_ignore_ascii_case(name.as_bytes()));
-        Categories::named(typed).or(is_empty.then(Categories::default))
+    pub(super) fn in_rule(input: &[u8]) -> Option<Categories> {
+        let is_empty = EMPTY.iter().any(|name| input.eq_ignore_ascii_case(name.as_bytes()));
+        Categories::named(input).or(is_empty.then(Categories::default))
     }
 
     /// The categories of a command, derived from its lowercase name, flags and command group.
@@ -62,8 +62,9 @@ impl Categories {
         // For some commands, the category differs from the command group.
         let connection = matches!(name, "wait" | "command") || name.starts_with("command|");
         let sort = matches!(name, "sort" | "sort_ro");
-        let whole = matches!(name, "flushall" | "flushdb" | "swapdb");
-        let keyspace = whole || name == "dbsize" || (group == "generic" && !connection && !sort);
+        let whole_database = matches!(name, "flushall" | "flushdb" | "swapdb");
+        let keyspace =
+            whole_database || name == "dbsize" || (group == "generic" && !connection && !sort);
         let admin = has("admin") || name == "role";
         let fast = has("fast") && !SLOW.contains(&name);
         let dangerous = matches!(
@@ -90,7 +91,7 @@ impl Categories {
             fast,
             !fast,
             has("blocking"),
-            admin || dangerous || sort || whole,
+            admin || dangerous || sort || whole_database,
             connection || group == "connection",
             group == "transactions",
             group == "scripting",

@@ -9,10 +9,10 @@ mod names;
 mod selector;
 
 pub(crate) use access::full_name;
-pub use access::{AnyKey, KeyUse, Touched};
+pub use access::{CommandAccess, KeyAccess, WildcardRead};
 pub use category::Categories;
 pub use names::is_known;
-pub use selector::{Denial, RuleError, Selector, has_blanks};
+pub use selector::{Denial, RuleError, Selector, has_whitespace};
 
 use crate::common::args::Failure;
 use bytes::Bytes;
@@ -21,19 +21,19 @@ use bytes::Bytes;
 /// all of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    own: Selector,
+    root: Selector,
     others: Vec<Selector>,
 }
 
 impl Permissions {
     #[must_use]
     pub fn all() -> Permissions {
-        let mut rights = Permissions::default();
+        let mut permissions = Permissions::default();
         for word in ["~*", "&*", "+@all"] {
             // These rules are valid.
-            let _ = rights.set(&word.into());
+            let _ = permissions.set(&word.into());
         }
-        rights
+        permissions
     }
 
     /// Applies one rule, or adds a selector in parentheses. An invalid rule changes nothing.
@@ -43,7 +43,7 @@ impl Permissions {
                 self.others.clear();
                 return Ok(());
             }
-            return self.own.set(word);
+            return self.root.set(word);
         };
         let mut selector = Selector::default();
         let words = words.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
@@ -62,17 +62,17 @@ impl Permissions {
     pub fn parse(text: &Bytes) -> Result<Permissions, RuleError> {
         let words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         let words: Vec<Bytes> = words.map(|word| text.slice_ref(word)).collect();
-        let mut rights = Permissions::default();
+        let mut permissions = Permissions::default();
         for word in merged(&words).map_err(|_| RuleError::Syntax)? {
-            rights.set(&word)?;
+            permissions.set(&word)?;
         }
-        Ok(rights)
+        Ok(permissions)
     }
 
     /// The rules as text that parses to equal permissions.
     #[must_use]
     pub fn describe(&self) -> Vec<u8> {
-        let mut text = self.own.describe();
+        let mut text = self.root.describe();
         for other in &self.others {
             text.extend_from_slice(b" (");
             text.extend(other.describe());
@@ -84,11 +84,11 @@ impl Permissions {
     /// The root selector and the additional selectors.
     #[must_use]
     pub fn selectors(&self) -> (&Selector, &[Selector]) {
-        (&self.own, &self.others)
+        (&self.root, &self.others)
     }
 
     fn each(&self) -> impl Iterator<Item = &Selector> {
-        std::iter::once(&self.own).chain(&self.others)
+        std::iter::once(&self.root).chain(&self.others)
     }
 
     /// Whether every call is allowed.
@@ -105,16 +105,16 @@ impl Permissions {
 
     /// Checks a call. If all selectors deny it, returns the denial of the one that came closest to
     /// allowing it.
-    pub fn check(&self, call: &Touched) -> Result<(), Denial> {
-        let mut most: Option<(Denial, usize)> = None;
+    pub fn check(&self, call: &CommandAccess) -> Result<(), Denial> {
+        let mut closest: Option<(Denial, usize)> = None;
         for selector in self.each() {
             let Err(denied) = selector.check(call) else { return Ok(()) };
             let rank = |(denial, at): &(Denial, usize)| (denial.rank(), *at);
-            if most.as_ref().is_none_or(|most| rank(&denied) > rank(most)) {
-                most = Some(denied);
+            if closest.as_ref().is_none_or(|closest| rank(&denied) > rank(closest)) {
+                closest = Some(denied);
             }
         }
-        most.map_or(Ok(()), |(denial, _)| Err(denial))
+        closest.map_or(Ok(()), |(denial, _)| Err(denial))
     }
 }
 
@@ -132,7 +132,7 @@ impl Denial {
     /// The error text. It names the key or channel only if `verbose` is set, as for an
     /// administrator.
     #[must_use]
-    pub fn text(&self, user: &str, command: &str, names_all: bool) -> String {
+    pub fn text(&self, user: &str, command: &str, verbose: bool) -> String {
         let named = |kind: &str, name: &[u8]| {
             let name = crate::common::args::text(name);
             format!("User {user} has no permissions to access the '{name}' {kind}")
@@ -141,9 +141,9 @@ impl Denial {
             Denial::Command => {
                 format!("User {user} has no permissions to run the '{command}' command")
             }
-            Denial::Key(key) if names_all => named("key", key),
+            Denial::Key(key) if verbose => named("key", key),
             Denial::Key(_) => "No permissions to access a key".to_owned(),
-            Denial::Channel(channel) if names_all => named("channel", channel),
+            Denial::Channel(channel) if verbose => named("channel", channel),
             Denial::Channel(_) => "No permissions to access a channel".to_owned(),
             Denial::SortOption(option) => {
                 format!("{option} option of SORT denied due to insufficient ACL permissions.")
@@ -180,13 +180,13 @@ pub fn merged(words: &[Bytes]) -> Result<Vec<Bytes>, usize> {
 #[derive(Clone, Debug)]
 pub struct ScriptUser {
     pub name: String,
-    pub rights: Permissions,
+    pub permissions: Permissions,
 }
 
 impl ScriptUser {
     /// Checks a script's call. The error has Redis's text.
-    pub fn check(&self, call: &Touched) -> Result<(), Failure> {
-        let denied = self.rights.check(call).err();
+    pub fn check(&self, call: &CommandAccess) -> Result<(), Failure> {
+        let denied = self.permissions.check(call).err();
         denied.map_or(Ok(()), |denied| {
             let text = denied.text(&self.name, &call.name, false);
             Err(match denied {

@@ -1,7 +1,7 @@
 //! ACL selectors: one set of command, key and channel rules that are checked together.
 
 use super::{
-    access::{AnyKey, KeyUse, Touched},
+    access::{CommandAccess, KeyAccess, WildcardRead},
     category::Categories,
     names,
 };
@@ -58,7 +58,7 @@ pub enum Denial {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
     pattern: Bytes,
-    allows: KeyUse,
+    allows: KeyAccess,
 }
 
 /// A rule such as `+get`, `-client|kill` or `+@read`. The last matching rule wins.
@@ -72,15 +72,15 @@ struct CommandRule {
 }
 
 impl CommandRule {
-    fn concerns(&self, call: &Touched) -> bool {
+    fn matches(&self, call: &CommandAccess) -> bool {
         if let Some(category) = self.category {
             return call.categories.have(category);
         }
         let Some(rest) = call.name.strip_prefix(&*self.named) else {
             // `select|0`: a command with its first argument.
             let argument = self.named.strip_prefix(&*call.name).and_then(|it| it.strip_prefix('|'));
-            let typed = argument.zip(call.first.as_ref());
-            return typed.is_some_and(|(argument, typed)| crate::common::args::is(typed, argument));
+            let input = argument.zip(call.first.as_ref());
+            return input.is_some_and(|(argument, input)| crate::common::args::is(input, argument));
         };
         rest.is_empty() || rest.starts_with('|')
     }
@@ -121,21 +121,23 @@ impl Selector {
             _ if is(&["alldbs"]) => {}
             _ if is(&["resetdbs"]) => return Err(RuleError::Databases),
             [b'd' | b'D', b'b' | b'B', b'=', ..] => return Err(RuleError::Databases),
-            [b'~', pattern @ ..] => self.add_keys(word.slice_ref(pattern), KeyUse::CHANGES)?,
-            [b'%', typed @ ..] => {
-                let tilde = typed.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
-                let (letters, pattern) = typed.split_at(tilde);
-                let allows = match letters.to_ascii_uppercase().as_slice() {
-                    b"R" => KeyUse::READS,
-                    b"W" => KeyUse::WRITES,
-                    b"RW" | b"WR" => KeyUse::CHANGES,
+            [b'~', pattern @ ..] => {
+                self.add_keys(word.slice_ref(pattern), KeyAccess::READ_WRITE)?
+            }
+            [b'%', input @ ..] => {
+                let tilde = input.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
+                let (flags, pattern) = input.split_at(tilde);
+                let allows = match flags.to_ascii_uppercase().as_slice() {
+                    b"R" => KeyAccess::READ,
+                    b"W" => KeyAccess::WRITE,
+                    b"RW" | b"WR" => KeyAccess::READ_WRITE,
                     _ => return Err(RuleError::Syntax),
                 };
                 self.add_keys(word.slice_ref(pattern.get(1..).unwrap_or_default()), allows)?;
             }
             [b'&', ..] if self.all_channels => return Err(RuleError::AllChannels),
             [b'&', pattern @ ..] => {
-                let pattern = without_blanks(word.slice_ref(pattern))?;
+                let pattern = without_whitespace(word.slice_ref(pattern))?;
                 if !self.channels.contains(&pattern) {
                     self.channels.push(pattern);
                 }
@@ -157,11 +159,11 @@ impl Selector {
         Ok(())
     }
 
-    fn add_keys(&mut self, pattern: Bytes, allows: KeyUse) -> Result<(), RuleError> {
+    fn add_keys(&mut self, pattern: Bytes, allows: KeyAccess) -> Result<(), RuleError> {
         if self.all_keys {
             return Err(RuleError::AllKeys);
         }
-        let pattern = without_blanks(pattern)?;
+        let pattern = without_whitespace(pattern)?;
         match self.keys.iter_mut().find(|known| known.pattern == pattern) {
             Some(known) => {
                 known.allows.reads |= allows.reads;
@@ -205,9 +207,9 @@ impl Selector {
         self.all_channels || self.channels.iter().any(fits)
     }
 
-    fn allows_key(&self, key: &[u8], wanted: KeyUse) -> bool {
+    fn allows_key(&self, key: &[u8], wanted: KeyAccess) -> bool {
         let fits = |known: &KeyPattern| {
-            let KeyUse { reads, writes } = known.allows;
+            let KeyAccess { reads, writes } = known.allows;
             (reads || !wanted.reads)
                 && (writes || !wanted.writes)
                 && glob::matches(&known.pattern, key, false)
@@ -215,13 +217,13 @@ impl Selector {
         self.all_keys || self.keys.iter().any(fits)
     }
 
-    fn allows_command(&self, call: &Touched) -> bool {
-        let last = self.commands.iter().rev().find(|rule| rule.concerns(call));
+    fn allows_command(&self, call: &CommandAccess) -> bool {
+        let last = self.commands.iter().rev().find(|rule| rule.matches(call));
         last.map_or(self.all_commands, |rule| rule.allows)
     }
 
     /// Checks a call. The error is the first denial, with the index of its key or channel.
-    pub(super) fn check(&self, call: &Touched) -> Result<(), (Denial, usize)> {
+    pub(super) fn check(&self, call: &CommandAccess) -> Result<(), (Denial, usize)> {
         if !self.allows_command(call) {
             return Err((Denial::Command, 0));
         }
@@ -238,8 +240,8 @@ impl Selector {
         }
         match call.reads_any.filter(|_| !self.reads_all_keys()) {
             None => Ok(()),
-            Some(AnyKey::Sort(option)) => Err((Denial::SortOption(option), 0)),
-            Some(AnyKey::Command) => Err((Denial::Key("*".into()), 0)),
+            Some(WildcardRead::Sort(option)) => Err((Denial::SortOption(option), 0)),
+            Some(WildcardRead::Command) => Err((Denial::Key("*".into()), 0)),
         }
     }
 
@@ -292,28 +294,28 @@ impl Selector {
 }
 
 /// Whitespace separates rules, so a pattern must not contain any.
-fn without_blanks(pattern: Bytes) -> Result<Bytes, RuleError> {
-    if has_blanks(&pattern) { Err(RuleError::Syntax) } else { Ok(pattern) }
+fn without_whitespace(pattern: Bytes) -> Result<Bytes, RuleError> {
+    if has_whitespace(&pattern) { Err(RuleError::Syntax) } else { Ok(pattern) }
 }
 
 /// Whether a name or pattern contains a byte that would break a line of an ACL file.
 #[must_use]
-pub fn has_blanks(text: &[u8]) -> bool {
+pub fn has_whitespace(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
 }
 
 /// Validates the command in a rule. An allow rule may add a first argument to a command without
 /// subcommands.
-fn check_command(typed: &[u8], allows: bool) -> Result<(), RuleError> {
-    let typed = std::str::from_utf8(typed).map_err(|_| RuleError::Unknown)?.to_lowercase();
-    if names::is_known(&typed) {
+fn check_command(input: &[u8], allows: bool) -> Result<(), RuleError> {
+    let input = std::str::from_utf8(input).map_err(|_| RuleError::Unknown)?.to_lowercase();
+    if names::is_known(&input) {
         return Ok(());
     }
-    let (command, argument) = typed.rsplit_once('|').ok_or(RuleError::Unknown)?;
+    let (command, argument) = input.rsplit_once('|').ok_or(RuleError::Unknown)?;
     match () {
         () if !allows || !names::is_known(command) => Err(RuleError::Unknown),
         () if command.contains('|') => Err(RuleError::OfSubcommand),
-        () if argument.is_empty() || has_blanks(argument.as_bytes()) => Err(RuleError::Syntax),
+        () if argument.is_empty() || has_whitespace(argument.as_bytes()) => Err(RuleError::Syntax),
         () if names::subcommands(command).is_some() => Err(RuleError::Unknown),
         () => Ok(()),
     }

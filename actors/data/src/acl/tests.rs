@@ -7,18 +7,18 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-fn rights_of(line: &str) -> Permissions {
+fn permissions_of(line: &str) -> Permissions {
     Permissions::parse(&Bytes::copy_from_slice(line.as_bytes())).unwrap()
 }
 
-fn touched(line: &str) -> Touched {
+fn touched(line: &str) -> CommandAccess {
     let args = words(line);
-    Touched::of(table::find(&args[0]).unwrap(), &args)
+    CommandAccess::of(table::find(&args[0]).unwrap(), &args)
 }
 
 #[test]
-fn a_command_does_to_its_keys_what_redis_says() {
-    let letters = |KeyUse { reads, writes }| match (reads, writes) {
+fn key_access_matches_redis() {
+    let flags = |KeyAccess { reads, writes }| match (reads, writes) {
         (true, true) => "rw",
         (true, false) => "r",
         (false, true) => "w",
@@ -56,18 +56,18 @@ fn a_command_does_to_its_keys_what_redis_says() {
         ("DELIFEQ a 1", "a:rw"),
     ] {
         let keys = touched(call).keys;
-        let shown = |(key, does): &(Bytes, KeyUse)| {
-            format!("{}:{}", crate::common::args::text(key), letters(*does))
+        let shown = |(key, does): &(Bytes, KeyAccess)| {
+            format!("{}:{}", crate::common::args::text(key), flags(*does))
         };
         assert_eq!(keys.iter().map(shown).collect::<Vec<_>>().join(" "), expected, "{call}");
     }
     assert_eq!(touched("XINFO stream a").name, "xinfo|stream");
-    assert_eq!(touched("SORT a BY w_* GET #").reads_any, Some(AnyKey::Sort("BY")));
-    assert_eq!(touched("SORT a BY nosort GET #").reads_any, Some(AnyKey::Sort("GET")));
+    assert_eq!(touched("SORT a BY w_* GET #").reads_any, Some(WildcardRead::Sort("BY")));
+    assert_eq!(touched("SORT a BY nosort GET #").reads_any, Some(WildcardRead::Sort("GET")));
 }
 
 #[test]
-fn the_last_rule_that_concerns_a_command_decides() {
+fn the_last_matching_rule_wins() {
     for (rules, allowed, denied) in [
         ("~* +get", "get", "set"),
         ("~* +@all -get", "set", "get"),
@@ -81,12 +81,12 @@ fn the_last_rule_that_concerns_a_command_decides() {
         ("~* +GET +@SET", "sadd a 1", "set"),
         ("~* +get (~* +set)", "set", "append"),
     ] {
-        let rights = rights_of(rules);
+        let permissions = permissions_of(rules);
         let whole =
             |call: &str| if call.contains(' ') { call.to_owned() } else { format!("{call} a") };
-        assert_eq!(rights.check(&touched(&whole(allowed))), Ok(()), "{rules}: {allowed}");
+        assert_eq!(permissions.check(&touched(&whole(allowed))), Ok(()), "{rules}: {allowed}");
         assert_eq!(
-            rights.check(&touched(&whole(denied))),
+            permissions.check(&touched(&whole(denied))),
             Err(Denial::Command),
             "{rules}: {denied}"
         );
@@ -94,8 +94,8 @@ fn the_last_rule_that_concerns_a_command_decides() {
 }
 
 #[test]
-fn keys_need_a_pattern_that_allows_what_is_done_to_them() {
-    let rights = rights_of("%R~r* %W~w* ~rw* +@all");
+fn key_patterns_must_grant_the_needed_access() {
+    let permissions = permissions_of("%R~r* %W~w* ~rw* +@all");
     for (call, denied) in [
         ("GET r", ""),
         ("GET w", "w"),
@@ -112,27 +112,27 @@ fn keys_need_a_pattern_that_allows_what_is_done_to_them() {
         ("SORT r STORE r2", "r2"),
     ] {
         let expected = if denied.is_empty() { Ok(()) } else { Err(Denial::Key(denied.into())) };
-        assert_eq!(rights.check(&touched(call)), expected, "{call}");
+        assert_eq!(permissions.check(&touched(call)), expected, "{call}");
     }
-    assert_eq!(rights.check(&touched("SORT r BY w_*")), Err(Denial::SortOption("BY")));
-    assert_eq!(rights.check(&touched("PUBLISH c m")), Err(Denial::Channel("c".into())));
-    assert_eq!(rights.check(&touched("SPUBLISH c m")), Err(Denial::Channel("c".into())));
+    assert_eq!(permissions.check(&touched("SORT r BY w_*")), Err(Denial::SortOption("BY")));
+    assert_eq!(permissions.check(&touched("PUBLISH c m")), Err(Denial::Channel("c".into())));
+    assert_eq!(permissions.check(&touched("SPUBLISH c m")), Err(Denial::Channel("c".into())));
 }
 
 #[test]
-fn of_several_sets_of_rules_the_one_that_allows_most_says_what_is_lacking() {
-    let rights = rights_of("~key +mget (~key ~other +mget)");
-    assert_eq!(rights.check(&touched("GET key")), Err(Denial::Command));
+fn the_closest_selector_determines_the_denial() {
+    let permissions = permissions_of("~key +mget (~key ~other +mget)");
+    assert_eq!(permissions.check(&touched("GET key")), Err(Denial::Command));
     let denied = Err(Denial::Key("third".into()));
-    assert_eq!(rights.check(&touched("MGET other third")), denied);
-    assert_eq!(rights.check(&touched("MGET key other third")), denied);
+    assert_eq!(permissions.check(&touched("MGET other third")), denied);
+    assert_eq!(permissions.check(&touched("MGET key other third")), denied);
     // Permissions of two selectors are never combined.
-    let parted = rights_of("%R~a +@all (%W~a +@all)");
-    assert_eq!(parted.check(&touched("GETDEL a")), Err(Denial::Key("a".into())));
+    let split = permissions_of("%R~a +@all (%W~a +@all)");
+    assert_eq!(split.check(&touched("GETDEL a")), Err(Denial::Key("a".into())));
 }
 
 #[test]
-fn wrong_rules_are_told_apart_and_change_nothing() {
+fn invalid_rules_report_their_error_and_change_nothing() {
     for (before, word, error) in [
         ("+@all", "+nosuch", RuleError::Unknown),
         ("+@all", "+@nosuch", RuleError::Unknown),
@@ -149,17 +149,17 @@ fn wrong_rules_are_told_apart_and_change_nothing() {
         ("~*", "~a", RuleError::AllKeys),
         ("&*", "&a", RuleError::AllChannels),
     ] {
-        let mut rights = rights_of(before);
-        let unchanged = rights.clone();
-        assert_eq!(rights.set(&Bytes::copy_from_slice(word.as_bytes())), Err(error), "{word}");
-        assert_eq!(rights, unchanged, "{word}");
+        let mut permissions = permissions_of(before);
+        let unchanged = permissions.clone();
+        assert_eq!(permissions.set(&Bytes::copy_from_slice(word.as_bytes())), Err(error), "{word}");
+        assert_eq!(permissions, unchanged, "{word}");
     }
     assert_eq!(merged(&words("+get (~a +set")), Err(1));
 }
 
 #[test]
-fn rights_are_shown_as_they_can_be_typed() {
-    for (typed, shown) in [
+fn permissions_are_described_in_acl_syntax() {
+    for (input, shown) in [
         ("+get", "resetchannels -@all +get"),
         ("~* &* +@all", "~* &* +@all"),
         ("allkeys allchannels allcommands -GET", "~* &* +@all -get"),
@@ -168,36 +168,39 @@ fn rights_are_shown_as_they_can_be_typed() {
         ("%R~* %W~* ~b", "%RW~* ~b resetchannels -@all"),
         ("+get (%R~b  -@all +set)", "resetchannels -@all +get (%R~b resetchannels -@all +set)"),
     ] {
-        let rights = rights_of(typed);
-        let text = rights.describe();
-        assert_eq!(crate::common::args::text(&text), shown, "{typed}");
-        assert_eq!(Permissions::parse(&text.into()), Ok(rights), "{typed}");
+        let permissions = permissions_of(input);
+        let text = permissions.describe();
+        assert_eq!(crate::common::args::text(&text), shown, "{input}");
+        assert_eq!(Permissions::parse(&text.into()), Ok(permissions), "{input}");
     }
-    assert!(Permissions::all().allow_all() && !rights_of("~* &* +@all -get").allow_all());
+    assert!(Permissions::all().allow_all() && !permissions_of("~* &* +@all -get").allow_all());
 }
 
 /// Uses random rules, including invalid ones.
 #[test]
-fn whatever_is_taken_in_can_be_read_again() {
+fn accepted_rules_survive_a_round_trip() {
     const PARTS: &str = "~ ~* %R~ %W~ %RW~ % & &* + - +@ -@ +@all -@all ( ) get set client client|kill |x select|0 \
         read write all a* [ \\ allkeys resetkeys resetchannels clearselectors xgroup|create";
     let parts: Vec<&str> = PARTS.split_ascii_whitespace().collect();
-    let mut dice = 7;
-    let mut roll =
-        |sides: usize| usize::try_from(splitmix::next(&mut dice) % sides as u64).unwrap();
+    let mut rng = 7;
+    let mut random =
+        |sides: usize| usize::try_from(splitmix::next(&mut rng) % sides as u64).unwrap();
     let calls = ["GET a", "SET a 1", "SELECT 0", "XGROUP CREATE a g 0", "PUBLISH a m"].map(touched);
     let mut taken = 0;
     for _ in 0..20_000 {
-        let mut rights = Permissions::default();
-        for _ in 0..roll(8) {
-            let word: String = (0..=roll(3)).map(|_| parts[roll(parts.len())]).collect();
-            let word = if roll(4) == 0 { format!("({word} +get)") } else { word };
-            taken += usize::from(rights.set(&word.into()).is_ok());
+        let mut permissions = Permissions::default();
+        for _ in 0..random(8) {
+            let word: String = (0..=random(3)).map(|_| parts[random(parts.len())]).collect();
+            let word = if random(4) == 0 { format!("({word} +get)") } else { word };
+            taken += usize::from(permissions.set(&word.into()).is_ok());
         }
-        let again = Permissions::parse(&rights.describe().into()).unwrap();
-        assert_eq!(again, rights);
+        let again = Permissions::parse(&permissions.describe().into()).unwrap();
+        assert_eq!(again, permissions);
         for call in &calls {
-            assert!(!rights.allow_all() || rights.check(call).is_ok(), "{rights:?} {call:?}");
+            assert!(
+                !permissions.allow_all() || permissions.check(call).is_ok(),
+                "{permissions:?} {call:?}"
+            );
         }
     }
     assert!(taken > 10_000, "{taken}");

@@ -1,12 +1,12 @@
 //! Bitmap commands: `SETBIT`, `BITCOUNT`, `BITOP`, `BITFIELD` and others.
 
-use super::{SLOW_READ, SLOW_WRITE, wrong};
+use super::{SLOW_READ, SLOW_WRITE, arity_error};
 use crate::{
-    acl::{KeyUse, Touched},
+    acl::{CommandAccess, KeyAccess},
     commands::{
-        execution::{Done, Execution},
+        execution::{CommandResult, Execution},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, Failure, SYNTAX},
@@ -21,7 +21,7 @@ const GROUP: &str = "bitmap";
 const BAD_OFFSET: Failure = Failure::Borrowed("ERR bit offset is not an integer or out of range");
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer("setbit", 4, setbit).notify(Notify::IfKeyExists)
         .about(GROUP, "2.2.0", "Sets or clears a bit."),
     reader("getbit", 3, getbit).about(GROUP, "2.2.0", "Returns a bit."),
@@ -30,20 +30,20 @@ pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     reader("bitpos", -3, bitpos).flags(SLOW_READ)
         .about(GROUP, "2.8.7", "Finds the first bit that is set or clear."),
     writer("bitop", -4, bitop).keys(2, -1, 1).flags(SLOW_WRITE)
-        .accesses(KeyUse::WRITES, KeyUse::READS)
+        .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .notify(Notify::OnChangeWith(|events| events.emit("set", 2)))
         .about(GROUP, "2.6.0", "Combines strings bit by bit, and stores the result."),
-    writer("bitfield", -2, |run, args| bitfield(run, args, true)).flags(SLOW_WRITE)
+    writer("bitfield", -2, |exec, args| bitfield(exec, args, true)).flags(SLOW_WRITE)
         .access_with(bitfield_access).notify(Notify::Custom(bitfield_events))
         .about(GROUP, "3.2.0", "Reads and writes integers of any width within a string."),
-    reader("bitfield_ro", -2, |run, args| bitfield(run, args, false))
+    reader("bitfield_ro", -2, |exec, args| bitfield(exec, args, false))
         .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
 ];
 
 /// Parses a bit offset within the value size limit.
-fn offset(run: &Execution, typed: &[u8]) -> Result<usize, Failure> {
-    let offset = number::integer(typed).and_then(|offset| usize::try_from(offset).ok());
-    offset.filter(|offset| offset / 8 < run.value_bytes_max()).ok_or(BAD_OFFSET)
+fn offset(exec: &Execution, input: &[u8]) -> Result<usize, Failure> {
+    let offset = number::integer(input).and_then(|offset| usize::try_from(offset).ok());
+    offset.filter(|offset| offset / 8 < exec.value_bytes_max()).ok_or(BAD_OFFSET)
 }
 
 fn bit(bytes: &[u8], at: usize) -> bool {
@@ -60,69 +60,69 @@ fn set(bytes: &mut Vec<u8>, at: usize, on: bool) {
     }
 }
 
-fn setbit(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, at, on] = args else { return Err(wrong(args).into()) };
-    let at = offset(run, at)?;
+fn setbit(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, at, on] = args else { return Err(arity_error(args).into()) };
+    let at = offset(exec, at)?;
     let on = match &on[..] {
         b"0" => false,
         b"1" => true,
         _ => return Err("ERR bit is not an integer or out of range".into()),
     };
-    let mut bytes = run.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
+    let mut bytes = exec.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
     let before = bit(&bytes, at);
     set(&mut bytes, at, on);
-    run.set_text(key, bytes)?;
+    exec.set_text(key, bytes)?;
     Ok(Frame::flag(before))
 }
 
-fn getbit(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, at] = args else { return Err(wrong(args).into()) };
+fn getbit(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, at] = args else { return Err(arity_error(args).into()) };
     let at = number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?;
     if at >= 1 << 32 {
         return Err(BAD_OFFSET.into());
     }
-    Ok(Frame::flag(run.text(key)?.is_some_and(|value| bit(&value, at))))
+    Ok(Frame::flag(exec.text(key)?.is_some_and(|value| bit(&value, at))))
 }
 
 /// Parses the unit of a range: true for `BIT`, false for `BYTE`.
-fn unit(typed: &Bytes) -> Result<bool, Failure> {
-    if args::is(typed, "BIT") {
+fn unit(input: &Bytes) -> Result<bool, Failure> {
+    if args::is(input, "BIT") {
         Ok(true)
-    } else if args::is(typed, "BYTE") {
+    } else if args::is(input, "BYTE") {
         Ok(false)
     } else {
         Err(SYNTAX)
     }
 }
 
-fn bitcount(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn bitcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let range = match options {
         [] => None,
         [start, end] => Some((args::need_integer(start)?, args::need_integer(end)?, false)),
-        [start, end, typed] => {
-            Some((args::need_integer(start)?, args::need_integer(end)?, unit(typed)?))
+        [start, end, input] => {
+            Some((args::need_integer(start)?, args::need_integer(end)?, unit(input)?))
         }
         _ => return Err(SYNTAX.into()),
     };
-    let Some(value) = run.text(key)? else { return Ok(Frame::Int(0)) };
+    let Some(value) = exec.text(key)? else { return Ok(Frame::Int(0)) };
     let (start, end, bits) = range.unwrap_or((0, -1, false));
     let units = if bits { value.len() * 8 } else { value.len() };
     if start < 0 && end < 0 && start > end {
         return Ok(Frame::Int(0));
     }
-    let places = super::places(start, end, units);
+    let range = super::index_range(start, end, units);
     let count = if bits {
-        places.filter(|at| bit(&value, *at)).count()
+        range.filter(|at| bit(&value, *at)).count()
     } else {
-        let bytes = value.get(places).unwrap_or_default();
+        let bytes = value.get(range).unwrap_or_default();
         bytes.iter().map(|byte| byte.count_ones() as usize).sum()
     };
     Ok(Frame::length(count))
 }
 
-fn bitpos(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, wanted, options @ ..] = args else { return Err(wrong(args).into()) };
+fn bitpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, wanted, options @ ..] = args else { return Err(arity_error(args).into()) };
     let wanted = match args::need_integer(wanted)? {
         0 => false,
         1 => true,
@@ -132,27 +132,27 @@ fn bitpos(run: &mut Execution, args: &[Bytes]) -> Done {
         [] => (0, None, false),
         [start] => (args::need_integer(start)?, None, false),
         [start, end] => (args::need_integer(start)?, Some(args::need_integer(end)?), false),
-        [start, end, typed] => {
-            (args::need_integer(start)?, Some(args::need_integer(end)?), unit(typed)?)
+        [start, end, input] => {
+            (args::need_integer(start)?, Some(args::need_integer(end)?), unit(input)?)
         }
         _ => return Err(SYNTAX.into()),
     };
     // A missing key counts as all zeros.
-    let Some(value) = run.text(key)? else { return Ok(Frame::Int(if wanted { -1 } else { 0 })) };
+    let Some(value) = exec.text(key)? else { return Ok(Frame::Int(if wanted { -1 } else { 0 })) };
     let units = if bits { value.len() * 8 } else { value.len() };
-    let places = super::places(start, end.unwrap_or(-1), units);
-    let mut places = if bits { places } else { places.start * 8..places.end * 8 };
-    let after = places.end;
-    let is_empty = places.is_empty();
-    if let Some(at) = places.find(|at| bit(&value, *at) == wanted) {
+    let range = super::index_range(start, end.unwrap_or(-1), units);
+    let mut range = if bits { range } else { range.start * 8..range.end * 8 };
+    let after = range.end;
+    let is_empty = range.is_empty();
+    if let Some(at) = range.find(|at| bit(&value, *at) == wanted) {
         return Ok(Frame::length(at));
     }
     // Without an explicit end, the string is padded with zeros.
     Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(after) })
 }
 
-fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, how, into, keys @ ..] = args else { return Err(wrong(args).into()) };
+fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, how, into, keys @ ..] = args else { return Err(arity_error(args).into()) };
     type OfBytes = fn(u8, u8) -> u8;
     let all: [(&str, OfBytes); 4] =
         [("AND", |a, b| a & b), ("OR", |a, b| a | b), ("XOR", |a, b| a ^ b), ("NOT", |a, _| !a)];
@@ -160,10 +160,10 @@ fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
     if name == "NOT" && keys.len() != 1 {
         return Err("ERR BITOP NOT must be called with a single source key.".into());
     }
-    super::cost::check_repeats(run, keys)?;
+    super::cost::check_repeats(exec, keys)?;
     let mut values = Vec::with_capacity(keys.len());
     for key in keys {
-        values.push(run.text(key)?.unwrap_or_else(|| "".into()));
+        values.push(exec.text(key)?.unwrap_or_else(|| "".into()));
     }
     let length = values.iter().map(|value| value.len()).max().unwrap_or(0);
     let mut values = values.iter();
@@ -184,7 +184,7 @@ fn bitop(run: &mut Execution, args: &[Bytes]) -> Done {
     result.resize(length, 0);
     let next = (length > 0)
         .then(|| LiveKey { content: KeyContent::Text(result.into()), expires_at: None });
-    run.put(into, next)?;
+    exec.put(into, next)?;
     Ok(Frame::length(length))
 }
 
@@ -206,18 +206,18 @@ struct Field {
 }
 
 impl Field {
-    fn parse(run: &Execution, typed: &[u8], at: &[u8]) -> Result<Field, Failure> {
+    fn parse(exec: &Execution, input: &[u8], at: &[u8]) -> Result<Field, Failure> {
         const BAD_TYPE: Failure = Failure::Borrowed(
             "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
         );
-        let (signed, digits) = match typed {
+        let (signed, digits) = match input {
             [b'i', digits @ ..] => (true, digits),
             [b'u', digits @ ..] => (false, digits),
             _ => return Err(BAD_TYPE),
         };
         let bits = number::integer(digits).and_then(|bits| u32::try_from(bits).ok());
-        let most = if signed { 64 } else { 63 };
-        let bits = bits.filter(|bits| (1..=most).contains(bits)).ok_or(BAD_TYPE)?;
+        let max = if signed { 64 } else { 63 };
+        let bits = bits.filter(|bits| (1..=max).contains(bits)).ok_or(BAD_TYPE)?;
         let at = match at {
             [b'#', index @ ..] => {
                 let index = number::integer(index).and_then(|index| usize::try_from(index).ok());
@@ -226,7 +226,7 @@ impl Field {
             _ => number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?,
         };
         let end = at.checked_add(bits as usize).ok_or(BAD_OFFSET)?;
-        if end > run.value_bytes_max().saturating_mul(8) {
+        if end > exec.value_bytes_max().saturating_mul(8) {
             return Err(BAD_OFFSET);
         }
         Ok(Field { signed, bits, at })
@@ -234,14 +234,14 @@ impl Field {
 
     fn read(self, bytes: &[u8]) -> i64 {
         let raw = (0..self.bits as usize)
-            .fold(0_u64, |raw, place| raw << 1 | u64::from(bit(bytes, self.at + place)));
+            .fold(0_u64, |raw, offset| raw << 1 | u64::from(bit(bytes, self.at + offset)));
         self.wrap(i128::from(raw))
     }
 
     fn write(self, bytes: &mut Vec<u8>, number: i64) {
-        for place in 0..self.bits {
-            let on = number >> (self.bits - 1 - place) & 1 == 1;
-            set(bytes, self.at + place as usize, on);
+        for offset in 0..self.bits {
+            let on = number >> (self.bits - 1 - offset) & 1 == 1;
+            set(bytes, self.at + offset as usize, on);
         }
     }
 
@@ -280,22 +280,22 @@ enum FieldOperation {
     Add(Field, i64, Overflow),
 }
 
-fn bitfield(run: &mut Execution, args: &[Bytes], may_write: bool) -> Done {
-    let [_, key, typed @ ..] = args else { return Err(wrong(args).into()) };
-    let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, typed);
+fn bitfield(exec: &mut Execution, args: &[Bytes], may_write: bool) -> CommandResult {
+    let [_, key, input @ ..] = args else { return Err(arity_error(args).into()) };
+    let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, input);
     while let [word, after @ ..] = rest {
         rest = match after {
             [kind, at, after @ ..] if args::is(word, "GET") => {
-                operations.push(FieldOperation::Get(Field::parse(run, kind, at)?));
+                operations.push(FieldOperation::Get(Field::parse(exec, kind, at)?));
                 after
             }
             [kind, at, number, after @ ..] if args::is(word, "SET") => {
-                let field = Field::parse(run, kind, at)?;
+                let field = Field::parse(exec, kind, at)?;
                 operations.push(FieldOperation::Set(field, args::need_integer(number)?, overflow));
                 after
             }
             [kind, at, number, after @ ..] if args::is(word, "INCRBY") => {
-                let field = Field::parse(run, kind, at)?;
+                let field = Field::parse(exec, kind, at)?;
                 operations.push(FieldOperation::Add(field, args::need_integer(number)?, overflow));
                 after
             }
@@ -316,7 +316,7 @@ fn bitfield(run: &mut Execution, args: &[Bytes], may_write: bool) -> Done {
     if writes && !may_write {
         return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
-    let mut bytes = run.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
+    let mut bytes = exec.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
     let (mut replies, mut changed) = (Vec::new(), false);
     for operation in operations {
         let (field, next, show_old) = match operation {
@@ -343,13 +343,13 @@ fn bitfield(run: &mut Execution, args: &[Bytes], may_write: bool) -> Done {
         });
     }
     if changed {
-        run.set_text(key, bytes)?;
+        exec.set_text(key, bytes)?;
     }
     Ok(Frame::Array(replies))
 }
 
 /// A `BITFIELD` that consists only of `GET` operations needs no write permission.
-fn bitfield_access(args: &[Bytes], access: &mut Touched) {
+fn bitfield_access(args: &[Bytes], access: &mut CommandAccess) {
     let (gets, odd) = args.get(2..).unwrap_or_default().as_chunks::<3>();
     let only_reads = odd.is_empty() && gets.iter().all(|[word, ..]| args::is(word, "GET"));
     access.keys.iter_mut().for_each(|(_, needs)| needs.writes = !only_reads);

@@ -25,14 +25,14 @@ const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The remaining size allowance of a reply.
 pub(crate) struct ReplyBudget {
     left: usize,
-    most: usize,
+    max: usize,
 }
 
 impl ReplyBudget {
     /// A budget for a reply that is built from `once` bytes of data.
     pub(crate) fn new(once: usize) -> ReplyBudget {
-        let most = REPLY_BYTES_MAX.saturating_add(once);
-        ReplyBudget { left: most, most }
+        let max = REPLY_BYTES_MAX.saturating_add(once);
+        ReplyBudget { left: max, max }
     }
 
     /// A budget for a reply that is built from these elements.
@@ -42,9 +42,9 @@ impl ReplyBudget {
 
     /// Charges for one element of this length.
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), Failure> {
-        let (left, most) = (self.left.checked_sub(bytes + ELEMENT_OVERHEAD), self.most);
+        let (left, max) = (self.left.checked_sub(bytes + ELEMENT_OVERHEAD), self.max);
         self.left = left.ok_or_else(|| {
-            format!("ERR the reply would be larger than {most} bytes: ask for fewer elements")
+            format!("ERR the reply would be larger than {max} bytes: ask for fewer elements")
         })?;
         Ok(())
     }
@@ -52,40 +52,40 @@ impl ReplyBudget {
 
 /// Refuses a reply whose elements have these lengths if it would be much larger than its key.
 pub(super) fn check_reply(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &[u8],
     lengths: impl Iterator<Item = usize>,
 ) -> Result<(), Stop> {
     let total: usize = lengths.map(|bytes| bytes + ELEMENT_OVERHEAD).sum();
     if total > REPLY_BYTES_MAX {
-        ReplyBudget::new(stored_bytes(run, key)?).take(total)?;
+        ReplyBudget::new(stored_bytes(exec, key)?).take(total)?;
     }
     Ok(())
 }
 
 /// The stored size of a key's value.
-pub(crate) fn stored_bytes(run: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
-    let stored = run.get(key)?.map(|live| live.content.store(None));
+pub(crate) fn stored_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
+    let stored = exec.get(key)?.map(|live| live.content.store(None));
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
 }
 
 /// Refuses a command that processes the whole value of each key if it repeats large keys too often.
 pub(super) fn check_repeats<'a>(
-    run: &mut Execution,
+    exec: &mut Execution,
     keys: impl IntoIterator<Item = &'a Bytes>,
 ) -> Result<(), Stop> {
     let mut counts: BTreeMap<&Bytes, usize> = BTreeMap::new();
     keys.into_iter().for_each(|key| *counts.entry(key).or_default() += 1);
     let (mut repeated, mut largest) = (0_usize, 0);
     for (key, count) in counts.into_iter().filter(|(_, count)| *count > 1) {
-        let bytes = stored_bytes(run, key)?;
+        let bytes = stored_bytes(exec, key)?;
         repeated = repeated.saturating_add(bytes.saturating_mul(count - 1));
         largest = largest.max(bytes);
     }
-    let most = REPEATED_BYTES_MAX + largest;
-    if repeated > most {
+    let max = REPEATED_BYTES_MAX + largest;
+    if repeated > max {
         return Err(format!(
-            "ERR the command repeats keys with more than {most} bytes in all: name each key once"
+            "ERR the command repeats keys with more than {max} bytes in all: name each key once"
         )
         .into());
     }

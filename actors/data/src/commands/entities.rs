@@ -1,11 +1,11 @@
 //! Entity commands: message handling, timers, outbox delivery and job leases. Clients cannot send
 //! these commands directly.
 
-use super::wrong;
+use super::arity_error;
 use crate::{
     commands::{
-        execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How, reader, writer},
+        execution::{CommandResult, Execution, Stop},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{Failure, SYNTAX},
@@ -13,11 +13,11 @@ use crate::{
     },
     entity,
     entity::{
-        ASK, BodyForm, CALL, DELIVER, Handled, Handling, HandlingError, LOOK, PUT_OFF, STATE,
-        SeenState, WAKE, Waiter, jobs,
+        ASK, BodyForm, CALL, DELIVER, EntitySnapshot, Handled, Handling, HandlingError, LOOK,
+        POSTPONE, STATE, WAKE, Waiter, jobs,
     },
     frame::Frame,
-    types::entity::{OutgoingMessage, Settled, StoredEntity, Timer},
+    types::entity::{IdempotencyRecord, OutgoingMessage, StoredEntity, Timer},
     value::WallMillis,
 };
 use bytes::Bytes;
@@ -31,52 +31,58 @@ pub(crate) const MESSAGE: usize = 2;
 /// The limit of outgoing messages plus timers per entity. It stops message loops.
 const WAITING_MAX: usize = 10_000;
 /// How long an entity remembers an idempotency key, in milliseconds.
-const SETTLED_FOR: WallMillis = 3_600_000;
+const IDEMPOTENCY_MILLIS: WallMillis = 3_600_000;
 /// The limit of idempotency keys per entity. Messages with new keys are refused until old ones
 /// expire.
-const SETTLED_MAX: usize = 4_096;
+const IDEMPOTENCY_KEYS_MAX: usize = 4_096;
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer(ASK, -4, ask).deterministic().about(GROUP, "-", "Asks an entity."),
-    reader(LOOK, 4, ask).deterministic().about(GROUP, "-", "Looks at an entity."),
-    writer(CALL, 4, ask).deterministic().about(GROUP, "-", "Asks an entity, in JSON."),
-    writer(WAKE, 2, wake).about(GROUP, "-", "Has due timers handled."),
-    reader(STATE, -2, state).deterministic().about(GROUP, "-", "Reads what is stored."),
-    writer(PUT_OFF, 4, put_off).about(GROUP, "-", "Puts a job off."),
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer(ASK, -4, ask).deterministic().about(GROUP, "-", "Sends a message to an entity."),
+    reader(LOOK, 4, ask).deterministic()
+        .about(GROUP, "-", "Sends a read-only message to an entity."),
+    writer(CALL, 4, ask).deterministic().about(GROUP, "-", "Sends a JSON message to an entity."),
+    writer(WAKE, 2, wake).about(GROUP, "-", "Fires an entity's due timers."),
+    reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
+    writer(POSTPONE, 4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
     writer(DELIVER, 2, deliver).flags(&["write", "movablekeys"])
-        .about(GROUP, "-", "Delivers the first letter."),
+        .about(GROUP, "-", "Delivers the first outgoing message."),
 ];
 
-fn ask(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [command, key, message, body, id @ ..] = args else { return Err(wrong(args).into()) };
+fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [command, key, message, body, id @ ..] = args else { return Err(arity_error(args).into()) };
     let form = if command == CALL { BodyForm::Json } else { BodyForm::Binary };
     let Some(id) = id.first() else {
-        return Ok(Frame::Bulk(handle(run, key, message, body, form)?.into()));
+        return Ok(Frame::Bulk(handle(exec, key, message, body, form)?.into()));
     };
-    let now = run.wall();
-    if let Some(entity) = run.read::<StoredEntity>(key)? {
-        if let Some(settled) = entity.settled.iter().find(|settled| settled.id == *id) {
-            return Ok(Frame::bulk(&settled.reply));
+    let now = exec.wall();
+    if let Some(entity) = exec.read::<StoredEntity>(key)? {
+        if let Some(record) = entity.idempotency.iter().find(|record| record.id == *id) {
+            return Ok(Frame::bulk(&record.reply));
         }
-        let eldest = entity.settled.front().filter(|eldest| eldest.at + SETTLED_FOR > now);
-        if entity.settled.len() >= SETTLED_MAX && eldest.is_some() {
+        let oldest =
+            entity.idempotency.front().filter(|oldest| oldest.at + IDEMPOTENCY_MILLIS > now);
+        if entity.idempotency.len() >= IDEMPOTENCY_KEYS_MAX && oldest.is_some() {
             return Err(
                 "REFUSED the entity remembers too many messages with ids, try again later".into()
             );
         }
     }
-    let reply: Bytes = handle(run, key, message, body, form)?.into();
-    run.write::<StoredEntity, _>(key, |entity| {
-        entity.settled.retain(|settled| settled.at + SETTLED_FOR > now);
-        entity.settled.push_back(Settled { id: id.clone(), at: now, reply: reply.clone() });
+    let reply: Bytes = handle(exec, key, message, body, form)?.into();
+    exec.write::<StoredEntity, _>(key, |entity| {
+        entity.idempotency.retain(|record| record.at + IDEMPOTENCY_MILLIS > now);
+        entity.idempotency.push_back(IdempotencyRecord {
+            id: id.clone(),
+            at: now,
+            reply: reply.clone(),
+        });
     })?;
     Ok(Frame::bulk(&reply))
 }
 
 /// Runs an entity's handler and returns the reply.
 fn handle(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &Bytes,
     message: &[u8],
     body: &[u8],
@@ -85,41 +91,41 @@ fn handle(
     let Some((type_name, name)) = entity::names(key) else {
         return Err("ERR an entity's key is TYPE/NAME".into());
     };
-    let kind = run.context().entities.find(type_name).ok_or(Stop::Unsupported)?;
+    let kind = exec.context().entities.find(type_name).ok_or(Stop::Unsupported)?;
     let message = kind.message(message).ok_or(Stop::Unsupported)?;
-    let stored = run.read::<StoredEntity>(key)?;
-    let waiter = match run.context().entities.waiter() {
+    let stored = exec.read::<StoredEntity>(key)?;
+    let waiter = match exec.context().entities.waiter() {
         Waiter::Nobody => Waiter::Nobody,
-        _ if run.is_alone() => Waiter::Asker,
+        _ if exec.is_offloaded() => Waiter::Caller,
         // A transaction can move to a dedicated thread, so it never blocks a shared one.
-        _ if run.database().is_ok() => return Err(Stop::Alone),
+        _ if exec.database().is_ok() => return Err(Stop::Standalone),
         waiter => waiter,
     };
     let state = stored.as_ref().map(|entity| (entity.version, &entity.state));
-    let now = run.wall();
+    let now = exec.wall();
     let handled = (message.handle)(&Handling { name, now, state, body, form, message, waiter });
-    let Handled { state, reply, letters, timers } = handled.map_err(|error| match error {
+    let Handled { state, reply, outbox, timers } = handled.map_err(|error| match error {
         HandlingError::Newer => Stop::Unsupported,
-        HandlingError::Slow => Stop::Alone,
+        HandlingError::Slow => Stop::Standalone,
         HandlingError::Refused(text) => Stop::Error(text),
     })?;
     let Some(state) = state else { return Ok(reply) };
-    let waiting = stored.map_or(0, |entity| entity.letters.len() + entity.timers.len());
-    if waiting + letters.len() + timers.len() > WAITING_MAX {
+    let waiting = stored.map_or(0, |entity| entity.outbox.len() + entity.timers.len());
+    if waiting + outbox.len() + timers.len() > WAITING_MAX {
         let text =
-            format!("REFUSED {type_name}/{name} has {WAITING_MAX} letters and timers waiting");
+            format!("REFUSED {type_name}/{name} has {WAITING_MAX} pending messages and timers");
         return Err(text.into());
     }
-    let version = run.version(key)?;
-    run.write::<StoredEntity, _>(key, |entity| {
+    let version = exec.version(key)?;
+    exec.write::<StoredEntity, _>(key, |entity| {
         (entity.version, entity.state) = (kind.version, state.into());
-        for mut letter in letters {
-            if jobs::is_job(&letter.to) {
+        for mut outgoing in outbox {
+            if jobs::is_job(&outgoing.to) {
                 // The time, key version and outbox position make the job id unique.
-                let name = format!("{type_name}/{name}-{now}-{version}-{}", entity.letters.len());
-                letter.to = [&letter.to[..], name.as_bytes()].concat().into();
+                let name = format!("{type_name}/{name}-{now}-{version}-{}", entity.outbox.len());
+                outgoing.to = [&outgoing.to[..], name.as_bytes()].concat().into();
             }
-            entity.letters.push_back(letter);
+            entity.outbox.push_back(outgoing);
         }
         entity.timers.extend(timers);
     })?;
@@ -128,7 +134,7 @@ fn handle(
 
 /// Extracts the error of a timer or outgoing message, which has no caller. A refused message is
 /// dropped.
-fn settled(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
+fn refusal(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     match handled {
         Ok(_) => Ok(None),
         Err(Stop::Error(text)) => Ok(Some(text)),
@@ -137,18 +143,18 @@ fn settled(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
 }
 
 /// The reply after timers or deliveries: the last error, or else the number of messages.
-fn told(refused: Option<Failure>, handled: usize) -> Frame {
+fn batch_reply(refused: Option<Failure>, handled: usize) -> Frame {
     refused.map_or_else(|| Frame::count(handled as u64), Frame::text)
 }
 
-fn wake(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    let now = run.wall();
+fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let now = exec.wall();
     let is_due = |timer: &Timer| timer.at <= now;
-    if !run.read_any::<StoredEntity>(key)?.timers.iter().any(is_due) {
+    if !exec.read_or_empty::<StoredEntity>(key)?.timers.iter().any(is_due) {
         return Ok(Frame::Int(0));
     }
-    let mut due = run.write::<StoredEntity, _>(key, |entity| {
+    let mut due = exec.write::<StoredEntity, _>(key, |entity| {
         let (due, later) =
             std::mem::take(&mut entity.timers).into_iter().partition::<Vec<_>, _>(is_due);
         entity.timers = later;
@@ -157,53 +163,53 @@ fn wake(run: &mut Execution, args: &[Bytes]) -> Done {
     due.sort_by_key(|timer: &Timer| timer.at);
     let mut refused = None;
     for Timer { message, body, .. } in &due {
-        refused = settled(handle(run, key, message, body, BodyForm::Binary))?.or(refused);
+        refused = refusal(handle(exec, key, message, body, BodyForm::Binary))?.or(refused);
     }
-    Ok(told(refused, due.len()))
+    Ok(batch_reply(refused, due.len()))
 }
 
-fn deliver(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    let stored: Rc<StoredEntity> = run.read_any(key)?;
-    let Some(OutgoingMessage { to, message, body }) = stored.letters.front() else {
+fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let stored: Rc<StoredEntity> = exec.read_or_empty(key)?;
+    let Some(OutgoingMessage { to, message, body }) = stored.outbox.front() else {
         return Ok(Frame::Int(0));
     };
     if jobs::is_job(to) {
-        run.read_any::<StoredEntity>(to)?;
-        run.write::<StoredEntity, _>(key, |entity| entity.letters.pop_front())?;
-        let now = run.wall();
-        run.write::<StoredEntity, _>(to, |job| *job = StoredEntity::job(now, body.clone()))?;
-        return Ok(told(None, 1));
+        exec.read_or_empty::<StoredEntity>(to)?;
+        exec.write::<StoredEntity, _>(key, |entity| entity.outbox.pop_front())?;
+        let now = exec.wall();
+        exec.write::<StoredEntity, _>(to, |job| *job = StoredEntity::job(now, body.clone()))?;
+        return Ok(batch_reply(None, 1));
     }
-    run.write::<StoredEntity, _>(key, |entity| entity.letters.pop_front())?;
-    let refused = settled(handle(run, to, message, body, BodyForm::Binary))?;
-    Ok(told(refused, 1))
+    exec.write::<StoredEntity, _>(key, |entity| entity.outbox.pop_front())?;
+    let refused = refusal(handle(exec, to, message, body, BodyForm::Binary))?;
+    Ok(batch_reply(refused, 1))
 }
 
-fn state(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, seen @ ..] = args else { return Err(wrong(args).into()) };
-    let version = run.version(key)?;
+fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, seen @ ..] = args else { return Err(arity_error(args).into()) };
+    let version = exec.version(key)?;
     if seen.first().is_some_and(|seen| *seen == version.to_string()) {
         return Ok(Frame::Nil);
     }
-    let stored: Rc<StoredEntity> = run.read_any(key)?;
-    Ok(Frame::Bulk(SeenState::of(version, &stored).pack()))
+    let stored: Rc<StoredEntity> = exec.read_or_empty(key)?;
+    Ok(Frame::Bulk(EntitySnapshot::of(version, &stored).pack()))
 }
 
-fn put_off(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, turn, next] = args else { return Err(wrong(args).into()) };
+fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, turn, next] = args else { return Err(arity_error(args).into()) };
     let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
     let (Some(turn), Some(next)) = (time(turn), time(next)) else { return Err(SYNTAX.into()) };
-    let now = run.wall();
-    let Some(stored) = run.read::<StoredEntity>(key)? else { return Ok(Frame::Nil) };
+    let now = exec.wall();
+    let Some(stored) = exec.read::<StoredEntity>(key)? else { return Ok(Frame::Nil) };
     let is_turn = |timer: &Timer| timer.at == turn || timer.at <= now;
     if !stored.timers.first().is_some_and(is_turn) {
         return Ok(Frame::Nil);
     }
-    run.write::<StoredEntity, _>(key, |job| {
+    exec.write::<StoredEntity, _>(key, |job| {
         // A job's version counts its attempts. Renewing a lease is not an attempt.
         job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != turn));
         job.timers.iter_mut().for_each(|timer| timer.at = next);
-        Frame::Bulk(SeenState::of(0, job).pack())
+        Frame::Bulk(EntitySnapshot::of(0, job).pack())
     })
 }

@@ -23,7 +23,7 @@ use std::{
     rc::Rc,
 };
 
-pub type Done = Result<Frame, Stop>;
+pub type CommandResult = Result<Frame, Stop>;
 
 /// Why a command ended without a reply.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,12 +32,12 @@ pub enum Stop {
     Error(Failure),
     /// The caller must load these keys and start over. They are storage keys if the execution has a
     /// database.
-    Look(Vec<Key>),
+    Fetch(Vec<Key>),
     /// This node does not know the entity type or message.
     Unsupported,
     /// The client's node must execute the command as a standalone transaction: a script or handler
     /// exceeds its budget, or the command publishes or needs to know its database.
-    Alone,
+    Standalone,
 }
 
 impl From<Failure> for Stop {
@@ -84,11 +84,11 @@ pub struct Execution {
     database: Option<Database>,
     context: Context,
     /// RNG state for commands such as `SPOP`.
-    dice: u64,
+    rng: u64,
     /// The remaining step budget of scripts.
     steps: u64,
     /// Whether the execution has a dedicated thread.
-    alone: bool,
+    offloaded: bool,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
     key_memory: usize,
@@ -103,11 +103,11 @@ pub struct Execution {
 }
 
 /// The step budget of an inline execution: about 10 ms.
-pub const STEPS_BETWEEN: u64 = 2_000_000;
+pub const STEPS_INLINE: u64 = 2_000_000;
 /// The step budget of an offloaded execution: about a second.
-pub const STEPS_ALONE: u64 = 200_000_000;
+pub const STEPS_OFFLOADED: u64 = 200_000_000;
 /// The limits of one [`Stop::Fetch`]: the number of keys, and their total length.
-const LOOKS_MAX: (usize, usize) = (1_024, 256 * 1024);
+const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
 /// Bytes that the scripts of one execution may write, publish and return in total.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The memory limit for the keys of a script, in bytes.
@@ -132,7 +132,7 @@ struct KeySlot {
 
 impl KeySlot {
     /// Updates the memory estimate. Returns the change in bytes.
-    fn reweigh(&mut self) -> isize {
+    fn update_memory(&mut self) -> isize {
         let memory = self.now.as_ref().map_or(0, |live| match &live.content {
             KeyContent::Text(value) | KeyContent::Packed(_, value) => value.len(),
             KeyContent::List(list) => list.len() * ELEMENT_BYTES,
@@ -154,9 +154,9 @@ impl Execution {
             keys: BTreeMap::new(),
             database: None,
             context,
-            dice: seed,
-            steps: STEPS_BETWEEN,
-            alone: false,
+            rng: seed,
+            steps: STEPS_INLINE,
+            offloaded: false,
             bytes: OUTPUT_BYTES_MAX,
             key_memory: 0,
             listings: Vec::new(),
@@ -180,7 +180,7 @@ impl Execution {
 
     /// The selected database, or [`Stop::Standalone`] if the execution has none.
     pub fn database(&self) -> Result<Database, Stop> {
-        self.database.ok_or(Stop::Alone)
+        self.database.ok_or(Stop::Standalone)
     }
 
     /// Selects another database and returns the previous one.
@@ -203,7 +203,7 @@ impl Execution {
     }
 
     /// Sets the ACL user of scripts and returns the previous one.
-    pub(crate) fn act_for(&mut self, user: Option<Rc<ScriptUser>>) -> Option<Rc<ScriptUser>> {
+    pub(crate) fn set_user(&mut self, user: Option<Rc<ScriptUser>>) -> Option<Rc<ScriptUser>> {
         std::mem::replace(&mut self.user, user)
     }
 
@@ -218,7 +218,7 @@ impl Execution {
 
     /// Queues a message. Fails with [`Stop::Standalone`] if the caller cannot publish.
     pub fn publish(&mut self, publication: Publication) -> Result<(), Stop> {
-        let published = self.published.as_mut().ok_or(Stop::Alone)?;
+        let published = self.published.as_mut().ok_or(Stop::Standalone)?;
         published.push(publication);
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Execution {
     /// Sets the step budget. A budget above [`STEPS_INLINE`] marks the execution as offloaded.
     #[must_use]
     pub fn with_steps(self, steps: u64) -> Execution {
-        Execution { steps, alone: steps > STEPS_BETWEEN, ..self }
+        Execution { steps, offloaded: steps > STEPS_INLINE, ..self }
     }
 
     #[must_use]
@@ -236,8 +236,8 @@ impl Execution {
 
     /// Whether the execution has a dedicated thread, and so blocks no other request.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        self.alone
+    pub fn is_offloaded(&self) -> bool {
+        self.offloaded
     }
 
     pub fn spend(&mut self, steps: u64) {
@@ -273,17 +273,17 @@ impl Execution {
 
     /// Makes [`Execution::changes`] fail with this error, so that a transaction around the failed
     /// command has no effect either.
-    pub(crate) fn abort(&mut self, why: Failure) -> Stop {
-        Stop::Error(self.aborted.get_or_insert(why).clone())
+    pub(crate) fn abort(&mut self, reason: Failure) -> Stop {
+        Stop::Error(self.aborted.get_or_insert(reason).clone())
     }
 
     /// Fails if the execution was aborted.
     pub(crate) fn check_aborted(&self) -> Result<(), Stop> {
-        self.aborted.clone().map_or(Ok(()), |why| Err(why.into()))
+        self.aborted.clone().map_or(Ok(()), |reason| Err(reason.into()))
     }
 
     /// Loads a key with its stored contents and version.
-    pub fn found(&mut self, key: Key, before: Option<Datum>, version: u64) {
+    pub fn load(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let now = live.and_then(LiveKey::of);
         self.key_memory += before.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
@@ -316,14 +316,14 @@ impl Execution {
         self.context.value_bytes_max
     }
 
-    pub fn roll(&mut self) -> u64 {
-        splitmix::next(&mut self.dice)
+    pub fn random(&mut self) -> u64 {
+        splitmix::next(&mut self.rng)
     }
 
     /// A random index below `length`, or 0 if `length` is 0.
-    pub fn roll_below(&mut self, places: usize) -> usize {
-        let places = places.max(1) as u128;
-        usize::try_from((u128::from(self.roll()) * places) >> 64).unwrap_or(0)
+    pub fn random_below(&mut self, length: usize) -> usize {
+        let length = length.max(1) as u128;
+        usize::try_from((u128::from(self.random()) * length) >> 64).unwrap_or(0)
     }
 
     fn stored<'a>(&self, name: &'a [u8]) -> Cow<'a, [u8]> {
@@ -332,7 +332,7 @@ impl Execution {
 
     fn slot(&mut self, name: &[u8]) -> Result<&mut KeySlot, Stop> {
         let key = self.stored(name);
-        let slot = self.keys.get_mut(&*key).ok_or_else(|| Stop::Look(vec![Key::from(&*key)]))?;
+        let slot = self.keys.get_mut(&*key).ok_or_else(|| Stop::Fetch(vec![Key::from(&*key)]))?;
         slot.used = true;
         Ok(slot)
     }
@@ -340,7 +340,7 @@ impl Execution {
     /// Stops with [`Stop::Fetch`] if any of these keys is not loaded. Requesting them together
     /// avoids one restart per key.
     pub fn need(&self, names: impl IntoIterator<Item = Vec<u8>>) -> Result<(), Stop> {
-        let (keys_max, bytes_max) = LOOKS_MAX;
+        let (keys_max, bytes_max) = FETCH_MAX;
         let (mut missing, mut bytes) = (Vec::new(), 0);
         for name in names {
             let key = self.stored(&name);
@@ -353,7 +353,7 @@ impl Execution {
                 break;
             }
         }
-        if missing.is_empty() { Ok(()) } else { Err(Stop::Look(missing)) }
+        if missing.is_empty() { Ok(()) } else { Err(Stop::Fetch(missing)) }
     }
 
     /// The key's value, or `None` if it does not exist. Like all accessors, stops with
@@ -379,10 +379,10 @@ impl Execution {
     pub fn put(&mut self, key: &[u8], next: Option<LiveKey>) -> Result<Option<LiveKey>, Stop> {
         let slot = self.slot(key)?;
         slot.written = true;
-        let next = next.filter(|live| !live.content.is_gone());
+        let next = next.filter(|live| !live.content.is_empty_collection());
         slot.replaced |= next.is_some();
         let before = std::mem::replace(&mut slot.now, next);
-        let change = slot.reweigh();
+        let change = slot.update_memory();
         self.key_memory = self.key_memory.saturating_add_signed(change);
         Ok(before)
     }
@@ -416,13 +416,13 @@ impl Execution {
         let slot = self.slot(key)?;
         let Some(live) = &mut slot.now else { return Ok(None) };
         let collection = Rc::clone(live.content.collection::<T>().ok_or(WRONG_TYPE)?);
-        let change = slot.reweigh();
+        let change = slot.update_memory();
         self.key_memory = self.key_memory.saturating_add_signed(change);
         Ok(Some(collection))
     }
 
     /// Like [`Execution::read`], but a missing key reads as an empty collection.
-    pub fn read_any<T: Collection>(&mut self, key: &[u8]) -> Result<Rc<T>, Stop> {
+    pub fn read_or_empty<T: Collection>(&mut self, key: &[u8]) -> Result<Rc<T>, Stop> {
         Ok(self.read(key)?.unwrap_or_default())
     }
 
@@ -443,17 +443,17 @@ impl Execution {
         };
         let result = change(Rc::make_mut(collection));
         slot.written = true;
-        if live.content.is_gone() {
+        if live.content.is_empty_collection() {
             slot.now = None;
         }
-        let change = slot.reweigh();
+        let change = slot.update_memory();
         self.key_memory = self.key_memory.saturating_add_signed(change);
         Ok(result)
     }
 
     /// Applies a string or expiry operation. These never read a collection's elements, so an empty
     /// placeholder stands in for them.
-    pub fn apply(&mut self, key: &[u8], command: &Command) -> Done {
+    pub fn apply(&mut self, key: &[u8], command: &Command) -> CommandResult {
         let context = self.context;
         let slot = self.slot(key)?;
         let current = slot.now.as_ref().map(|LiveKey { content, expires_at }| {
@@ -472,7 +472,7 @@ impl Execution {
             Some(Datum::Live { value, expires_at }) => {
                 self.put(key, Some(LiveKey { content: KeyContent::Text(value), expires_at }))?;
             }
-            Some(Datum::Held(_)) => {}
+            Some(Datum::Locked(_)) => {}
             Some(Datum::Packed { expires_at, .. }) => {
                 if let Some(live) = &mut slot.now {
                     live.expires_at = expires_at;
@@ -491,7 +491,7 @@ impl Execution {
     ///
     /// Fails if the execution was aborted or a value is too large. Nothing may be applied then.
     pub fn changes(&self) -> Result<Vec<(Key, Datum)>, Stop> {
-        let most = self.context.value_bytes_max;
+        let max = self.context.value_bytes_max;
         self.check_aborted()?;
         let has_script = self.bytes < OUTPUT_BYTES_MAX;
         let (mut changes, mut total) = (Vec::new(), 0);
@@ -505,10 +505,10 @@ impl Execution {
             let is_write = |next: &Datum| slot.replaced || Some(next) != slot.before.as_ref();
             let Some(next) = next.filter(is_write) else { continue };
             let bytes = next.value().map_or(0, |value| value.len());
-            if bytes > most {
+            if bytes > max {
                 let kind = next.kind_name();
                 return Err(format!(
-                    "ERR the {kind} would have {bytes} bytes: the largest value has {most} (limits.value_bytes)"
+                    "ERR the {kind} would have {bytes} bytes: the largest value has {max} (limits.value_bytes)"
                 )
                 .into());
             }

@@ -3,12 +3,12 @@
 //! A relative time becomes a timestamp when the command arrives, so a retry at another coordinator
 //! means the same instant.
 
-use super::strings::alone;
+use super::strings::native;
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How},
+        spec::{CommandHandler, CommandSpec},
     },
     common::args::{self, Failure},
     operation::{Command, Context, ExpireIf, Expiry, TtlUnit},
@@ -17,34 +17,34 @@ use crate::{
 use bytes::Bytes;
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::write("expire", -3, alone(|args, context| expire(args, context, Span::Seconds)))
-        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    CommandSpec::write("expire", -3, native(|args, context| expire(args, context, ExpiryUnit::Seconds)))
+        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "1.0.0", "Sets the expiry of a key in seconds."),
-    CommandSpec::write("pexpire", -3, alone(|args, context| expire(args, context, Span::Millis)))
-        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+    CommandSpec::write("pexpire", -3, native(|args, context| expire(args, context, ExpiryUnit::Millis)))
+        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "2.6.0", "Sets the expiry of a key in milliseconds."),
-    CommandSpec::write("expireat", -3, alone(|args, context| expire(args, context, Span::AtSeconds)))
-        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+    CommandSpec::write("expireat", -3, native(|args, context| expire(args, context, ExpiryUnit::AtSeconds)))
+        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "1.2.0", "Sets the expiry of a key to a Unix time in seconds."),
-    CommandSpec::write("pexpireat", -3, alone(|args, context| expire(args, context, Span::AtMillis)))
-        .access(KeyUse::WRITES).notify(Notify::OnChangeWith(expire_events))
+    CommandSpec::write("pexpireat", -3, native(|args, context| expire(args, context, ExpiryUnit::AtMillis)))
+        .access(KeyAccess::WRITE).notify(Notify::OnChangeWith(expire_events))
         .about("generic", "2.6.0", "Sets the expiry of a key to a Unix time in milliseconds."),
-    CommandSpec::read("ttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Seconds))))
+    CommandSpec::read("ttl", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::Seconds))))
         .about("generic", "1.0.0", "Returns the seconds until a key expires."),
-    CommandSpec::read("pttl", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::Millis))))
+    CommandSpec::read("pttl", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::Millis))))
         .about("generic", "2.6.0", "Returns the milliseconds until a key expires."),
-    CommandSpec::read("expiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtSeconds))))
+    CommandSpec::read("expiretime", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::AtSeconds))))
         .about("generic", "7.0.0", "Returns the Unix time in seconds at which a key expires."),
-    CommandSpec::read("pexpiretime", 2, alone(|_, _| Ok(Command::Ttl(TtlUnit::AtMillis))))
+    CommandSpec::read("pexpiretime", 2, native(|_, _| Ok(Command::Ttl(TtlUnit::AtMillis))))
         .about("generic", "7.0.0", "Returns the Unix time in milliseconds at which a key expires."),
-    CommandSpec::write("persist", 2, alone(|_, _| Ok(Command::Persist))).access(KeyUse::WRITES)
+    CommandSpec::write("persist", 2, native(|_, _| Ok(Command::Persist))).access(KeyAccess::WRITE)
         .about("generic", "2.2.0", "Removes the expiry of a key."),
 ];
 
 /// The unit of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Span {
+pub(super) enum ExpiryUnit {
     /// Seconds from now.
     Seconds,
     /// Milliseconds from now.
@@ -55,14 +55,14 @@ pub(super) enum Span {
     AtMillis,
 }
 
-impl Span {
+impl ExpiryUnit {
     /// Parses an expiry option of `SET` or `GETEX`.
-    pub(super) fn option(word: &Bytes) -> Option<Span> {
+    pub(super) fn option(word: &Bytes) -> Option<ExpiryUnit> {
         let spans = [
-            ("EX", Span::Seconds),
-            ("PX", Span::Millis),
-            ("EXAT", Span::AtSeconds),
-            ("PXAT", Span::AtMillis),
+            ("EX", ExpiryUnit::Seconds),
+            ("PX", ExpiryUnit::Millis),
+            ("EXAT", ExpiryUnit::AtSeconds),
+            ("PXAT", ExpiryUnit::AtMillis),
         ];
         spans.into_iter().find(|(name, _)| args::is(word, name)).map(|(_, span)| span)
     }
@@ -70,24 +70,26 @@ impl Span {
     /// Converts to Unix milliseconds, which may be negative. `None` on overflow.
     fn stamp(self, number: i64, now: WallMillis) -> Option<i64> {
         let millis = match self {
-            Span::Seconds | Span::AtSeconds => number.checked_mul(1_000)?,
-            Span::Millis | Span::AtMillis => number,
+            ExpiryUnit::Seconds | ExpiryUnit::AtSeconds => number.checked_mul(1_000)?,
+            ExpiryUnit::Millis | ExpiryUnit::AtMillis => number,
         };
         match self {
-            Span::Seconds | Span::Millis => millis.checked_add(i64::try_from(now).ok()?),
-            Span::AtSeconds | Span::AtMillis => Some(millis),
+            ExpiryUnit::Seconds | ExpiryUnit::Millis => {
+                millis.checked_add(i64::try_from(now).ok()?)
+            }
+            ExpiryUnit::AtSeconds | ExpiryUnit::AtMillis => Some(millis),
         }
     }
 }
 
 /// Parses the expiry of `SET` or `GETEX`, which must be positive.
-pub(super) fn fresh(
+pub(super) fn parse_expiry(
     command: &str,
-    span: Span,
-    typed: &[u8],
+    span: ExpiryUnit,
+    input: &[u8],
     now: WallMillis,
 ) -> Result<Expiry, Failure> {
-    let number = args::need_integer(typed)?;
+    let number = args::need_integer(input)?;
     let stamp = Some(number)
         .filter(|number| *number > 0)
         .and_then(|number| span.stamp(number, now))
@@ -95,10 +97,10 @@ pub(super) fn fresh(
     stamp.map(Expiry::At).ok_or_else(|| args::invalid_expire(command))
 }
 
-fn expire(args: &[Bytes], context: Context, span: Span) -> Result<Command, Failure> {
-    let [name, _, typed, options @ ..] = args else { return Err(args::SYNTAX) };
+fn expire(args: &[Bytes], context: Context, span: ExpiryUnit) -> Result<Command, Failure> {
+    let [name, _, input, options @ ..] = args else { return Err(args::SYNTAX) };
     let only = condition(options)?;
-    let number = args::need_integer(typed)?;
+    let number = args::need_integer(input)?;
     let stamp = span.stamp(number, context.wall);
     let stamp = stamp.ok_or_else(|| args::invalid_expire(&args::text(name).to_lowercase()))?;
     // Any time before 1970 is simply in the past.
@@ -145,19 +147,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_becomes_a_stamp_or_an_error() {
-        assert_eq!(Span::Seconds.stamp(10, 5), Some(10_005));
-        assert_eq!(Span::Millis.stamp(-10, 5), Some(-5));
-        assert_eq!(Span::AtSeconds.stamp(10, 5), Some(10_000));
-        assert_eq!(Span::AtMillis.stamp(10, 5), Some(10));
-        assert_eq!(Span::Seconds.stamp(i64::MAX, 5), None);
-        assert_eq!(Span::Millis.stamp(i64::MAX, 5), None);
-        assert_eq!(Span::AtSeconds.stamp(i64::MAX / 1_000 + 1, 0), None);
-        let bad = |typed: &[u8]| fresh("set", Span::Seconds, typed, 5).unwrap_err();
+    fn expiry_arguments_become_timestamps_or_errors() {
+        assert_eq!(ExpiryUnit::Seconds.stamp(10, 5), Some(10_005));
+        assert_eq!(ExpiryUnit::Millis.stamp(-10, 5), Some(-5));
+        assert_eq!(ExpiryUnit::AtSeconds.stamp(10, 5), Some(10_000));
+        assert_eq!(ExpiryUnit::AtMillis.stamp(10, 5), Some(10));
+        assert_eq!(ExpiryUnit::Seconds.stamp(i64::MAX, 5), None);
+        assert_eq!(ExpiryUnit::Millis.stamp(i64::MAX, 5), None);
+        assert_eq!(ExpiryUnit::AtSeconds.stamp(i64::MAX / 1_000 + 1, 0), None);
+        let bad = |input: &[u8]| parse_expiry("set", ExpiryUnit::Seconds, input, 5).unwrap_err();
         assert_eq!(bad(b"0"), "ERR invalid expire time in 'set' command");
         assert_eq!(bad(b"-1"), "ERR invalid expire time in 'set' command");
         assert_eq!(bad(b"9223372036854775807"), "ERR invalid expire time in 'set' command");
         assert_eq!(bad(b"x"), args::NOT_AN_INTEGER);
-        assert_eq!(fresh("set", Span::AtMillis, b"7", 5), Ok(Expiry::At(7)));
+        assert_eq!(parse_expiry("set", ExpiryUnit::AtMillis, b"7", 5), Ok(Expiry::At(7)));
     }
 }

@@ -4,18 +4,17 @@
 //! A search scans all members. The value size limit keeps that within a few milliseconds.
 
 use super::{
-    SLOW_READ, SLOW_WRITE,
-    geohash::EarthPlace,
+    SLOW_READ, SLOW_WRITE, arity_error,
+    geohash::Coordinates,
     sets::put,
-    sorted_sets::{Rules, zadd_events, zadd_with},
-    wrong,
+    sorted_sets::{ZaddOptions, zadd_events, zadd_with},
 };
 use crate::{
-    acl::{KeyUse, Touched},
+    acl::{CommandAccess, KeyAccess},
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -29,60 +28,60 @@ use bytes::Bytes;
 const GROUP: &str = "geo";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("geoadd", -5, geoadd).flags(SLOW_WRITE).access(KeyUse::WRITES)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("geoadd", -5, geoadd).flags(SLOW_WRITE).access(KeyAccess::WRITE)
         .notify(Notify::Custom(zadd_events))
-        .about(GROUP, "3.2.0", "Adds members with their places."),
+        .about(GROUP, "3.2.0", "Adds members with their coordinates."),
     reader("geopos", -2, geopos).flags(SLOW_READ)
-        .about(GROUP, "3.2.0", "Returns the places of members."),
+        .about(GROUP, "3.2.0", "Returns the coordinates of members."),
     reader("geodist", -4, geodist).flags(SLOW_READ)
-        .about(GROUP, "3.2.0", "Returns the distance of two members."),
+        .about(GROUP, "3.2.0", "Returns the distance between two members."),
     reader("geohash", -2, geohash).flags(SLOW_READ)
-        .about(GROUP, "3.2.0", "Returns the places of members as geohashes."),
-    reader("geosearch", -7, |run, args| search(run, args, false)).flags(SLOW_READ)
+        .about(GROUP, "3.2.0", "Returns the coordinates of members as geohashes."),
+    reader("geosearch", -7, |exec, args| search(exec, args, false)).flags(SLOW_READ)
         .about(GROUP, "6.2.0", "Returns the members within an area."),
-    writer("geosearchstore", -8, |run, args| search(run, args, true)).keys(1, 2, 1)
-        .flags(SLOW_WRITE).accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("geosearchstore", -8, |exec, args| search(exec, args, true)).keys(1, 2, 1)
+        .flags(SLOW_WRITE).accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "6.2.0", "Stores the members within an area."),
-    writer("georadius", -6, |run, args| radius(run, args, false, true))
-        .flags(&["write", "movablekeys"]).access(KeyUse::READS).access_with(radius_access)
+    writer("georadius", -6, |exec, args| radius(exec, args, false, true))
+        .flags(&["write", "movablekeys"]).access(KeyAccess::READ).access_with(radius_access)
         .notify(Notify::OnChangeWith(radius_events))
-        .about(GROUP, "3.2.0", "Returns or stores the members around a place."),
-    reader("georadius_ro", -6, |run, args| radius(run, args, false, false)).flags(SLOW_READ)
-        .about(GROUP, "3.2.10", "Returns the members around a place."),
-    writer("georadiusbymember", -5, |run, args| radius(run, args, true, true))
-        .flags(&["write", "movablekeys"]).access(KeyUse::READS).access_with(radius_access)
+        .about(GROUP, "3.2.0", "Returns or stores the members around a point."),
+    reader("georadius_ro", -6, |exec, args| radius(exec, args, false, false)).flags(SLOW_READ)
+        .about(GROUP, "3.2.10", "Returns the members around a point."),
+    writer("georadiusbymember", -5, |exec, args| radius(exec, args, true, true))
+        .flags(&["write", "movablekeys"]).access(KeyAccess::READ).access_with(radius_access)
         .notify(Notify::OnChangeWith(radius_events))
         .about(GROUP, "3.2.0", "Returns or stores the members around another one."),
-    reader("georadiusbymember_ro", -5, |run, args| radius(run, args, true, false)).flags(SLOW_READ)
-        .about(GROUP, "3.2.10", "Returns the members around another one."),
+    reader("georadiusbymember_ro", -5, |exec, args| radius(exec, args, true, false))
+        .flags(SLOW_READ).about(GROUP, "3.2.10", "Returns the members around another one."),
 ];
 
-fn place_of(longitude: &[u8], latitude: &[u8]) -> Result<EarthPlace, Stop> {
-    let read = |typed| number::read_double(typed).ok_or(super::sorted_sets::NOT_A_FLOAT);
-    let place = EarthPlace { longitude: read(longitude)?, latitude: read(latitude)? };
-    if place.is_valid() {
-        return Ok(place);
+fn parse_coordinates(longitude: &[u8], latitude: &[u8]) -> Result<Coordinates, Stop> {
+    let read = |input| number::read_double(input).ok_or(super::sorted_sets::NOT_A_FLOAT);
+    let point = Coordinates { longitude: read(longitude)?, latitude: read(latitude)? };
+    if point.is_valid() {
+        return Ok(point);
     }
-    let EarthPlace { longitude, latitude } = place;
+    let Coordinates { longitude, latitude } = point;
     Err(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
 }
 
 /// Parses a unit and returns its length in meters.
-fn unit(typed: &Bytes) -> Result<f64, Stop> {
+fn unit(input: &Bytes) -> Result<f64, Stop> {
     let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
-    let found = units.into_iter().find(|(name, _)| args::is(typed, name));
+    let found = units.into_iter().find(|(name, _)| args::is(input, name));
     Ok(found.ok_or("ERR unsupported unit provided. please use M, KM, FT, MI")?.1)
 }
 
 /// Decodes a score, which is a 52-bit geohash.
-fn at(score: f64) -> EarthPlace {
-    EarthPlace::of(score as u64)
+fn at(score: f64) -> Coordinates {
+    Coordinates::of(score as u64)
 }
 
-fn geoadd(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
-    let (mut rules, mut rest) = (Rules::default(), options);
+fn geoadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let (mut rules, mut rest) = (ZaddOptions::default(), options);
     while let [option, after @ ..] = rest {
         if args::is(option, "NX") {
             rules.only_new = true;
@@ -100,49 +99,50 @@ fn geoadd(run: &mut Execution, args: &[Bytes]) -> Done {
         return Err(SYNTAX.into());
     }
     let read = |[longitude, latitude, member]: &[Bytes; 3]| {
-        Ok((place_of(longitude, latitude)?.hash() as f64, member.clone()))
+        Ok((parse_coordinates(longitude, latitude)?.hash() as f64, member.clone()))
     };
     let pairs = triples.iter().map(read).collect::<Result<Vec<_>, Stop>>()?;
-    zadd_with(run, key, rules, &pairs)
+    zadd_with(exec, key, rules, &pairs)
 }
 
-fn shown(place: EarthPlace) -> Frame {
+fn coordinates_frame(point: Coordinates) -> Frame {
     let text = |degrees: f64| {
         let text = format!("{degrees:.17}");
         Frame::text(text.trim_end_matches('0').trim_end_matches('.').to_owned())
     };
-    Frame::Array(vec![text(place.longitude), text(place.latitude)])
+    Frame::Array(vec![text(point.longitude), text(point.latitude)])
 }
 
-fn geopos(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    let set = run.read_any::<SortedSet>(key)?;
-    let place =
-        |member: &Bytes| set.score(member).map_or(Frame::NilArray, |score| shown(at(score)));
-    Ok(Frame::Array(members.iter().map(place).collect()))
+fn geopos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    let set = exec.read_or_empty::<SortedSet>(key)?;
+    let point = |member: &Bytes| {
+        set.score(member).map_or(Frame::NilArray, |score| coordinates_frame(at(score)))
+    };
+    Ok(Frame::Array(members.iter().map(point).collect()))
 }
 
-fn geohash(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    let set = run.read_any::<SortedSet>(key)?;
+fn geohash(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     let text = |member: &Bytes| {
         set.score(member).map_or(Frame::Nil, |score| Frame::text(at(score).text()))
     };
     Ok(Frame::Array(members.iter().map(text).collect()))
 }
 
-fn distance_text(metres: f64, unit: f64) -> Frame {
-    Frame::text(format!("{:.4}", metres / unit))
+fn distance_text(meters: f64, unit: f64) -> Frame {
+    Frame::text(format!("{:.4}", meters / unit))
 }
 
-fn geodist(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
+fn geodist(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let unit = match options {
         [] => 1.0,
-        [typed] => unit(typed)?,
+        [input] => unit(input)?,
         _ => return Err(SYNTAX.into()),
     };
-    let set = run.read_any::<SortedSet>(key)?;
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     let (Some(from), Some(to)) = (set.score(from), set.score(to)) else { return Ok(Frame::Nil) };
     Ok(distance_text(at(from).distance(at(to)), unit))
 }
@@ -156,7 +156,7 @@ enum Area {
 
 struct GeoSearch<'a> {
     key: &'a Bytes,
-    centre: EarthPlace,
+    center: Coordinates,
     area: Area,
     unit: f64,
     options: GeoOptions<'a>,
@@ -168,7 +168,7 @@ struct GeoOptions<'a> {
     descending: Option<bool>,
     count: Option<usize>,
     any: bool,
-    with_place: bool,
+    with_coordinates: bool,
     with_distance: bool,
     with_hash: bool,
     store: Option<&'a Bytes>,
@@ -177,14 +177,14 @@ struct GeoOptions<'a> {
 
 impl<'a> GeoOptions<'a> {
     /// Parses one option and returns the remaining arguments. `None` if the option is unknown.
-    fn take(&mut self, typed: &'a [Bytes]) -> Result<Option<&'a [Bytes]>, Stop> {
-        let [option, after @ ..] = typed else { return Ok(None) };
+    fn take(&mut self, input: &'a [Bytes]) -> Result<Option<&'a [Bytes]>, Stop> {
+        let [option, after @ ..] = input else { return Ok(None) };
         if args::is(option, "ASC") {
             self.descending = Some(false);
         } else if args::is(option, "DESC") {
             self.descending = Some(true);
         } else if args::is(option, "WITHCOORD") {
-            self.with_place = true;
+            self.with_coordinates = true;
         } else if args::is(option, "WITHDIST") {
             self.with_distance = true;
         } else if args::is(option, "WITHHASH") {
@@ -207,7 +207,7 @@ impl<'a> GeoOptions<'a> {
         if self.any && self.count.is_none() {
             return Err("ERR the ANY argument requires COUNT argument".into());
         }
-        let shows = self.with_place || self.with_distance || self.with_hash;
+        let shows = self.with_coordinates || self.with_distance || self.with_hash;
         if shows && self.store.is_some() {
             let name = args::text(name).to_uppercase();
             let name = if name == "GEOSEARCHSTORE" {
@@ -224,8 +224,8 @@ impl<'a> GeoOptions<'a> {
     }
 }
 
-fn size(typed: &[u8], name: &str) -> Result<f64, Stop> {
-    let size = number::read_double(typed).ok_or_else(|| format!("ERR need numeric {name}"))?;
+fn size(input: &[u8], name: &str) -> Result<f64, Stop> {
+    let size = number::read_double(input).ok_or_else(|| format!("ERR need numeric {name}"))?;
     if size < 0.0 {
         let what = if name == "radius" { "radius" } else { "height or width" };
         return Err(format!("ERR {what} cannot be negative").into());
@@ -233,48 +233,48 @@ fn size(typed: &[u8], name: &str) -> Result<f64, Stop> {
     Ok(size)
 }
 
-fn member_place(
-    run: &mut Execution,
+fn member_coordinates(
+    exec: &mut Execution,
     key: &[u8],
     member: &[u8],
-) -> Result<Option<EarthPlace>, Stop> {
-    let Some(set) = run.read::<SortedSet>(key)? else { return Ok(None) };
+) -> Result<Option<Coordinates>, Stop> {
+    let Some(set) = exec.read::<SortedSet>(key)? else { return Ok(None) };
     let score = set.score(member).ok_or("ERR could not decode requested zset member")?;
     Ok(Some(at(score)))
 }
 
 /// GEOSEARCH and GEOSEARCHSTORE.
-fn search(run: &mut Execution, args: &[Bytes], store: bool) -> Done {
-    let (into, key, typed) = match args {
-        [_, into, key, typed @ ..] if store => (Some(into), key, typed),
-        [_, key, typed @ ..] if !store => (None, key, typed),
-        _ => return Err(wrong(args).into()),
+fn search(exec: &mut Execution, args: &[Bytes], store: bool) -> CommandResult {
+    let (into, key, input) = match args {
+        [_, into, key, input @ ..] if store => (Some(into), key, input),
+        [_, key, input @ ..] if !store => (None, key, input),
+        _ => return Err(arity_error(args).into()),
     };
     let mut options = GeoOptions { store: into, ..GeoOptions::default() };
-    let (mut centre, mut area, mut unit_of_area) = (None, None, 1.0);
-    let mut is_there = run.exists(key)?;
-    let mut rest = typed;
+    let (mut center, mut area, mut unit_of_area) = (None, None, 1.0);
+    let mut has_center = exec.exists(key)?;
+    let mut rest = input;
     while let [word, after @ ..] = rest {
         rest = match after {
-            [member, after @ ..] if args::is(word, "FROMMEMBER") && centre.is_none() => {
-                let found = member_place(run, key, member)?;
-                is_there &= found.is_some();
-                centre = Some(found.unwrap_or(EarthPlace { longitude: 0.0, latitude: 0.0 }));
+            [member, after @ ..] if args::is(word, "FROMMEMBER") && center.is_none() => {
+                let found = member_coordinates(exec, key, member)?;
+                has_center &= found.is_some();
+                center = Some(found.unwrap_or(Coordinates { longitude: 0.0, latitude: 0.0 }));
                 after
             }
             [longitude, latitude, after @ ..]
-                if args::is(word, "FROMLONLAT") && centre.is_none() =>
+                if args::is(word, "FROMLONLAT") && center.is_none() =>
             {
-                centre = Some(place_of(longitude, latitude)?);
+                center = Some(parse_coordinates(longitude, latitude)?);
                 after
             }
-            [radius, typed, after @ ..] if args::is(word, "BYRADIUS") && area.is_none() => {
-                unit_of_area = unit(typed)?;
+            [radius, input, after @ ..] if args::is(word, "BYRADIUS") && area.is_none() => {
+                unit_of_area = unit(input)?;
                 area = Some(Area::Radius(size(radius, "radius")? * unit_of_area));
                 after
             }
-            [width, height, typed, after @ ..] if args::is(word, "BYBOX") && area.is_none() => {
-                unit_of_area = unit(typed)?;
+            [width, height, input, after @ ..] if args::is(word, "BYBOX") && area.is_none() => {
+                unit_of_area = unit(input)?;
                 let (width, height) = (size(width, "width")?, size(height, "height")?);
                 area = Some(Area::Box(width * unit_of_area, height * unit_of_area));
                 after
@@ -287,23 +287,24 @@ fn search(run: &mut Execution, args: &[Bytes], store: bool) -> Done {
         };
     }
     let name = args.first().map(|name| args::text(name).to_lowercase()).unwrap_or_default();
-    let centre = centre.ok_or_else(|| {
+    let center = center.ok_or_else(|| {
         format!("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     })?;
     let area = area.ok_or_else(|| {
         format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
     })?;
     options.check(args.first().ok_or(SYNTAX)?)?;
-    let search = GeoSearch { key, centre, area, unit: unit_of_area, options };
-    find(run, &search, is_there)
+    let search = GeoSearch { key, center, area, unit: unit_of_area, options };
+    find(exec, &search, has_center)
 }
 
 /// Adds the `STORE` or `STOREDIST` key of `GEORADIUS` or `GEORADIUSBYMEMBER`.
-fn radius_access(args: &[Bytes], access: &mut Touched) {
+fn radius_access(args: &[Bytes], access: &mut CommandAccess) {
     let is_store = |word: &Bytes| args::is(word, "STORE") || args::is(word, "STOREDIST");
     // The options follow the key, the center, the radius and its unit.
-    let places = if args.first().is_some_and(|name| args::is(name, "GEORADIUS")) { 6 } else { 5 };
-    let (mut rest, mut stored) = (args.get(places..).unwrap_or_default(), None);
+    let options_at =
+        if args.first().is_some_and(|name| args::is(name, "GEORADIUS")) { 6 } else { 5 };
+    let (mut rest, mut stored) = (args.get(options_at..).unwrap_or_default(), None);
     while let [word, after @ ..] = rest {
         rest = match after {
             [key, after @ ..] if is_store(word) => {
@@ -313,25 +314,27 @@ fn radius_access(args: &[Bytes], access: &mut Touched) {
             _ => after,
         };
     }
-    access.keys.extend(stored.map(|key| (key, KeyUse::WRITES)));
+    access.keys.extend(stored.map(|key| (key, KeyAccess::WRITE)));
 }
 
 fn radius_events(events: &mut EventBuilder<'_>) {
     events.emit_stored("georadiusstore");
 }
 
-fn radius(run: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool) -> Done {
-    let (key, centre, typed) = match args {
-        [_, key, member, typed @ ..] if by_member => (key, member_place(run, key, member)?, typed),
-        [_, key, longitude, latitude, typed @ ..] if !by_member => {
-            (key, Some(place_of(longitude, latitude)?), typed)
+fn radius(exec: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool) -> CommandResult {
+    let (key, center, input) = match args {
+        [_, key, member, input @ ..] if by_member => {
+            (key, member_coordinates(exec, key, member)?, input)
         }
-        _ => return Err(wrong(args).into()),
+        [_, key, longitude, latitude, input @ ..] if !by_member => {
+            (key, Some(parse_coordinates(longitude, latitude)?), input)
+        }
+        _ => return Err(arity_error(args).into()),
     };
-    let [radius, typed_unit, typed @ ..] = typed else { return Err(wrong(args).into()) };
+    let [radius, typed_unit, input @ ..] = input else { return Err(arity_error(args).into()) };
     let radius = size(radius, "radius")?;
     let unit = unit(typed_unit)?;
-    let (mut options, mut rest) = (GeoOptions::default(), typed);
+    let (mut options, mut rest) = (GeoOptions::default(), input);
     while let [word, after @ ..] = rest {
         rest = match after {
             [into, after @ ..]
@@ -345,54 +348,54 @@ fn radius(run: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool)
         };
     }
     options.check(args.first().ok_or(SYNTAX)?)?;
-    let is_there = run.exists(key)? && centre.is_some();
-    let centre = centre.unwrap_or(EarthPlace { longitude: 0.0, latitude: 0.0 });
+    let has_center = exec.exists(key)? && center.is_some();
+    let center = center.unwrap_or(Coordinates { longitude: 0.0, latitude: 0.0 });
     find(
-        run,
-        &GeoSearch { key, centre, area: Area::Radius(radius * unit), unit, options },
-        is_there,
+        exec,
+        &GeoSearch { key, center, area: Area::Radius(radius * unit), unit, options },
+        has_center,
     )
 }
 
 /// A search result: the distance from the center in meters, the score and the member.
-type Found = (f64, f64, Bytes);
+type GeoMatch = (f64, f64, Bytes);
 
-fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
+fn find(exec: &mut Execution, search: &GeoSearch<'_>, has_center: bool) -> CommandResult {
     let options = &search.options;
-    let set = run.read_any::<SortedSet>(search.key)?;
-    let within = |(score, member): (f64, &Bytes)| -> Option<Found> {
-        let place = at(score);
-        let distance = search.centre.distance(place);
+    let set = exec.read_or_empty::<SortedSet>(search.key)?;
+    let within = |(score, member): (f64, &Bytes)| -> Option<GeoMatch> {
+        let point = at(score);
+        let distance = search.center.distance(point);
         let fits = match search.area {
             Area::Radius(radius) => distance <= radius,
             Area::Box(width, height) => {
-                let beside = EarthPlace { longitude: search.centre.longitude, ..place };
-                search.centre.north_distance(place) <= height / 2.0
-                    && place.distance(beside) <= width / 2.0
+                let projected = Coordinates { longitude: search.center.longitude, ..point };
+                search.center.north_distance(point) <= height / 2.0
+                    && point.distance(projected) <= width / 2.0
             }
         };
         fits.then(|| (distance, score, member.clone()))
     };
-    let most = options.count.unwrap_or(usize::MAX);
-    let taken = if options.any { most } else { usize::MAX };
-    let all = set.range(0..if is_there { set.len() } else { 0 });
-    let mut found: Vec<Found> = all.filter_map(within).take(taken).collect();
+    let max = options.count.unwrap_or(usize::MAX);
+    let taken = if options.any { max } else { usize::MAX };
+    let all = set.range(0..if has_center { set.len() } else { 0 });
+    let mut found: Vec<GeoMatch> = all.filter_map(within).take(taken).collect();
     // COUNT without ANY implies ascending order.
     let order = options.descending.or((options.count.is_some() && !options.any).then_some(false));
     if let Some(descending) = order {
         found.sort_by(|a, b| if descending { b.0.total_cmp(&a.0) } else { a.0.total_cmp(&b.0) });
     }
-    found.truncate(most);
+    found.truncate(max);
     if let Some(into) = options.store {
-        let score = |(distance, score, member): Found| {
+        let score = |(distance, score, member): GeoMatch| {
             (member, if options.store_distance { distance / search.unit } else { score })
         };
         let stored: SortedSet = found.into_iter().map(score).collect();
         let length = stored.len();
-        put(run, into, stored)?;
+        put(exec, into, stored)?;
         return Ok(Frame::length(length));
     }
-    let show = |(distance, score, member): &Found| {
+    let show = |(distance, score, member): &GeoMatch| {
         let mut parts = vec![Frame::bulk(member)];
         if options.with_distance {
             parts.push(distance_text(*distance, search.unit));
@@ -400,8 +403,8 @@ fn find(run: &mut Execution, search: &GeoSearch<'_>, is_there: bool) -> Done {
         if options.with_hash {
             parts.push(Frame::Int(*score as i64));
         }
-        if options.with_place {
-            parts.push(shown(at(*score)));
+        if options.with_coordinates {
+            parts.push(coordinates_frame(at(*score)));
         }
         if parts.len() > 1 { Frame::Array(parts) } else { Frame::bulk(member) }
     };

@@ -11,7 +11,7 @@ const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
 /// Longitude and latitude, degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct EarthPlace {
+pub(super) struct Coordinates {
     pub(super) longitude: f64,
     pub(super) latitude: f64,
 }
@@ -27,14 +27,14 @@ fn even_bits(bits: u64) -> u32 {
     (0..32).fold(0, |even, at| even | u32::try_from(bits >> (2 * at) & 1).unwrap_or(0) << at)
 }
 
-/// Quantizes a value in `-limit..=limit` to [`STEPS`] bits.
-fn bits(value: f64, most: f64) -> u32 {
-    let share = (value + most) / (2.0 * most);
+/// Quantizes a value in `-max..=max` to [`STEPS`] bits.
+fn bits(value: f64, max: f64) -> u32 {
+    let share = (value + max) / (2.0 * max);
     // Between 0 and 2^26, because the value is in range.
     (share * f64::from(1_u32 << STEPS)) as u32
 }
 
-impl EarthPlace {
+impl Coordinates {
     pub(super) fn is_valid(self) -> bool {
         self.longitude.abs() <= 180.0 && self.latitude.abs() <= LATITUDE_MAX
     }
@@ -45,14 +45,14 @@ impl EarthPlace {
     }
 
     /// The center of a geohash cell.
-    pub(super) fn of(hash: u64) -> EarthPlace {
-        let middle = |bits: u32, most: f64| {
-            let edge = |step: f64| -most + step / f64::from(1_u32 << STEPS) * 2.0 * most;
-            ((edge(f64::from(bits)) + edge(f64::from(bits) + 1.0)) / 2.0).clamp(-most, most)
+    pub(super) fn of(hash: u64) -> Coordinates {
+        let cell_center = |bits: u32, max: f64| {
+            let edge = |step: f64| -max + step / f64::from(1_u32 << STEPS) * 2.0 * max;
+            ((edge(f64::from(bits)) + edge(f64::from(bits) + 1.0)) / 2.0).clamp(-max, max)
         };
-        EarthPlace {
-            longitude: middle(even_bits(hash >> 1), 180.0),
-            latitude: middle(even_bits(hash), LATITUDE_MAX),
+        Coordinates {
+            longitude: cell_center(even_bits(hash >> 1), 180.0),
+            latitude: cell_center(even_bits(hash), LATITUDE_MAX),
         }
     }
 
@@ -71,7 +71,7 @@ impl EarthPlace {
     }
 
     /// The haversine distance in meters.
-    pub(super) fn distance(self, other: EarthPlace) -> f64 {
+    pub(super) fn distance(self, other: Coordinates) -> f64 {
         let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
         let u = ((to - from) / 2.0).sin();
         let v = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
@@ -82,7 +82,7 @@ impl EarthPlace {
     }
 
     /// The distance along a meridian in meters.
-    pub(super) fn north_distance(self, other: EarthPlace) -> f64 {
+    pub(super) fn north_distance(self, other: Coordinates) -> f64 {
         EARTH_RADIUS * (other.latitude.to_radians() - self.latitude.to_radians()).abs()
     }
 }
@@ -92,12 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_where_redis_has_them() {
-        let palermo = EarthPlace { longitude: 13.361389, latitude: 38.115556 };
-        let catania = EarthPlace { longitude: 15.087269, latitude: 37.502669 };
+    fn geohashes_and_distances_match_redis() {
+        let palermo = Coordinates { longitude: 13.361389, latitude: 38.115556 };
+        let catania = Coordinates { longitude: 15.087269, latitude: 37.502669 };
         assert_eq!(palermo.hash(), 3_479_099_956_230_698);
         assert_eq!(catania.hash(), 3_479_447_370_796_909);
-        let (a, b) = (EarthPlace::of(palermo.hash()), EarthPlace::of(catania.hash()));
+        let (a, b) = (Coordinates::of(palermo.hash()), Coordinates::of(catania.hash()));
         assert_eq!(format!("{:.4}", a.distance(b)), "166274.1516");
         assert_eq!((a.text(), b.text()), ("sqc8b49rny0".into(), "sqdtr74hyu0".into()));
         assert_eq!(format!("{:.17}", a.longitude), "13.36138933897018433");

@@ -1,12 +1,12 @@
 //! Hash commands.
 
-use super::{RandomChoice, SLOW_READ, cost, scan::ElementScan, wrong};
+use super::{RandomChoice, SLOW_READ, arity_error, cost, scan::ElementScan};
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution},
+        execution::{CommandResult, Execution},
         notifications::Notify,
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, NOT_AN_INTEGER, SYNTAX},
@@ -22,25 +22,25 @@ use bytes::Bytes;
 const GROUP: &str = "hash";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("hset", -4, hset).deterministic().access(KeyUse::WRITES).notify(Notify::Always("hset"))
-        .about(GROUP, "2.0.0", "Sets fields of a hash."),
-    writer("hmset", -4, hset).deterministic().access(KeyUse::WRITES).notify(Notify::Always("hset"))
-        .about(GROUP, "2.0.0", "Sets fields of a hash."),
-    writer("hsetnx", 4, hsetnx).deterministic().access(KeyUse::WRITES)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("hset", -4, hset).deterministic().access(KeyAccess::WRITE)
+        .notify(Notify::Always("hset")).about(GROUP, "2.0.0", "Sets fields of a hash."),
+    writer("hmset", -4, hset).deterministic().access(KeyAccess::WRITE)
+        .notify(Notify::Always("hset")).about(GROUP, "2.0.0", "Sets fields of a hash."),
+    writer("hsetnx", 4, hsetnx).deterministic().access(KeyAccess::WRITE)
         .notify(Notify::OnChange("hset"))
         .about(GROUP, "2.0.0", "Sets a field that does not exist."),
     reader("hget", 3, hget).deterministic().about(GROUP, "2.0.0", "Returns the value of a field."),
     reader("hmget", -3, hmget).deterministic()
         .about(GROUP, "2.0.0", "Returns the values of fields."),
-    writer("hdel", -3, hdel).never_grows().deterministic().access(KeyUse::WRITES)
+    writer("hdel", -3, hdel).never_grows().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "2.0.0", "Deletes fields."),
-    reader("hlen", 2, hlen).deterministic().access(KeyUse::ASKS)
+    reader("hlen", 2, hlen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "2.0.0", "Returns the number of fields."),
-    reader("hstrlen", 3, hstrlen).deterministic().access(KeyUse::ASKS)
+    reader("hstrlen", 3, hstrlen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "3.2.0", "Returns the length of a field's value."),
-    reader("hexists", 3, hexists).deterministic().access(KeyUse::ASKS)
-        .about(GROUP, "2.0.0", "Tells whether a field exists."),
+    reader("hexists", 3, hexists).deterministic().access(KeyAccess::METADATA)
+        .about(GROUP, "2.0.0", "Checks whether a field exists."),
     reader("hkeys", 2, hkeys).flags(SLOW_READ).deterministic()
         .about(GROUP, "2.0.0", "Returns all fields."),
     reader("hvals", 2, hvals).flags(SLOW_READ).deterministic()
@@ -52,80 +52,80 @@ pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
     writer("hincrbyfloat", 4, hincrbyfloat).deterministic().notify(Notify::IfKeyExists)
         .about(GROUP, "2.6.0", "Adds to the floating point value of a field."),
     reader("hrandfield", -2, hrandfield).flags(SLOW_READ)
-        .about(GROUP, "6.2.0", "Returns fields by chance."),
+        .about(GROUP, "6.2.0", "Returns random fields."),
     reader("hscan", -3, hscan).flags(SLOW_READ).deterministic()
-        .about(GROUP, "2.8.0", "Returns the fields step by step."),
+        .about(GROUP, "2.8.0", "Iterates over the fields."),
 ];
 
-fn hset(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [name, key, rest @ ..] = args else { return Err(wrong(args).into()) };
+fn hset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [name, key, rest @ ..] = args else { return Err(arity_error(args).into()) };
     let (pairs, odd) = rest.as_chunks::<2>();
     if !odd.is_empty() {
-        return Err(wrong(args).into());
+        return Err(arity_error(args).into());
     }
-    let new = run.write(key, |hash: &mut Hash| {
+    let new = exec.write(key, |hash: &mut Hash| {
         let set = |[field, value]: &[Bytes; 2]| hash.insert(field.clone(), value.clone()).is_none();
         pairs.iter().map(set).filter(|new| *new).count()
     })?;
     Ok(if args::is(name, "HMSET") { Frame::Ok } else { Frame::length(new) })
 }
 
-fn hsetnx(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field, value] = args else { return Err(wrong(args).into()) };
-    if run.read_any::<Hash>(key)?.get(field).is_some() {
+fn hsetnx(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field, value] = args else { return Err(arity_error(args).into()) };
+    if exec.read_or_empty::<Hash>(key)?.get(field).is_some() {
         return Ok(Frame::Int(0));
     }
-    run.write(key, |hash: &mut Hash| hash.insert(field.clone(), value.clone()))?;
+    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), value.clone()))?;
     Ok(Frame::Int(1))
 }
 
-fn hget(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::bulk_or_nil(run.read_any::<Hash>(key)?.get(field)))
+fn hget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::bulk_or_nil(exec.read_or_empty::<Hash>(key)?.get(field)))
 }
 
-fn hmget(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
-    let hash = run.read_any::<Hash>(key)?;
+fn hmget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, fields @ ..] = args else { return Err(arity_error(args).into()) };
+    let hash = exec.read_or_empty::<Hash>(key)?;
     let values: Vec<_> = fields.iter().map(|field| hash.get(field)).collect();
-    cost::check_reply(run, key, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
+    cost::check_reply(exec, key, values.iter().map(|value| value.map_or(0, Bytes::len)))?;
     Ok(Frame::Array(values.into_iter().map(Frame::bulk_or_nil).collect()))
 }
 
-fn hdel(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, fields @ ..] = args else { return Err(wrong(args).into()) };
-    if run.read::<Hash>(key)?.is_none() {
+fn hdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, fields @ ..] = args else { return Err(arity_error(args).into()) };
+    if exec.read::<Hash>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let deleted =
-        run.write(key, |hash: &mut Hash| fields.iter().filter(|field| hash.remove(field)).count())?;
+    let deleted = exec
+        .write(key, |hash: &mut Hash| fields.iter().filter(|field| hash.remove(field)).count())?;
     Ok(Frame::length(deleted))
 }
 
-fn hlen(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::length(run.read_any::<Hash>(key)?.len()))
+fn hlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.len()))
 }
 
-fn hstrlen(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::length(run.read_any::<Hash>(key)?.get(field).map_or(0, Bytes::len)))
+fn hstrlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::length(exec.read_or_empty::<Hash>(key)?.get(field).map_or(0, Bytes::len)))
 }
 
-fn hexists(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::flag(run.read_any::<Hash>(key)?.get(field).is_some()))
+fn hexists(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::flag(exec.read_or_empty::<Hash>(key)?.get(field).is_some()))
 }
 
-fn hkeys(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    let hash = run.read_any::<Hash>(key)?;
+fn hkeys(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let hash = exec.read_or_empty::<Hash>(key)?;
     Ok(Frame::Array(hash.iter().map(|(field, _)| Frame::bulk(field)).collect()))
 }
 
-fn hvals(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    let hash = run.read_any::<Hash>(key)?;
+fn hvals(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let hash = exec.read_or_empty::<Hash>(key)?;
     Ok(Frame::Array(hash.iter().map(|(_, value)| Frame::bulk(value)).collect()))
 }
 
@@ -133,44 +133,44 @@ fn pair((field, value): (&Bytes, &Bytes)) -> (Frame, Frame) {
     (Frame::bulk(field), Frame::bulk(value))
 }
 
-fn hgetall(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::Map(run.read_any::<Hash>(key)?.iter().map(pair).collect()))
+fn hgetall(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::Map(exec.read_or_empty::<Hash>(key)?.iter().map(pair).collect()))
 }
 
-fn hincrby(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field, by] = args else { return Err(wrong(args).into()) };
+fn hincrby(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field, by] = args else { return Err(arity_error(args).into()) };
     let by = args::need_integer(by)?;
-    let hash = run.read_any::<Hash>(key)?;
+    let hash = exec.read_or_empty::<Hash>(key)?;
     let current = hash.get(field).map_or(Some(0), |value| number::integer(value));
     let current = current.ok_or("ERR hash value is not an integer")?;
     let sum = current.checked_add(by).ok_or(OVERFLOW)?;
     drop(hash);
-    run.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.to_string().into()))?;
+    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.to_string().into()))?;
     Ok(Frame::Int(sum))
 }
 
-fn hincrbyfloat(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, field, by] = args else { return Err(wrong(args).into()) };
+fn hincrbyfloat(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, field, by] = args else { return Err(arity_error(args).into()) };
     let by = LongDouble::parse(by).ok_or("ERR value is not a valid float")?;
     if !by.is_finite() {
         return Err("ERR value is NaN or Infinity".into());
     }
-    let hash = run.read_any::<Hash>(key)?;
+    let hash = exec.read_or_empty::<Hash>(key)?;
     let current = hash.get(field).map_or(Some(LongDouble::ZERO), |value| LongDouble::parse(value));
     let current = current.ok_or("ERR hash value is not a float")?;
     let sum = Bytes::from(current.checked_add(by).ok_or(NOT_FINITE)?.print());
     drop(hash);
-    run.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.clone()))?;
+    exec.write(key, |hash: &mut Hash| hash.insert(field.clone(), sum.clone()))?;
     Ok(Frame::bulk(&sum))
 }
 
-fn hrandfield(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn hrandfield(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (count, with_values) = match options {
         [] => {
-            let hash = run.read_any::<Hash>(key)?;
-            let at = run.roll_below(hash.len());
+            let hash = exec.read_or_empty::<Hash>(key)?;
+            let at = exec.random_below(hash.len());
             return Ok(hash.at(at).map_or(Frame::Nil, |(field, _)| Frame::bulk(field)));
         }
         [count] => (RandomChoice::parse(count)?, false),
@@ -180,13 +180,13 @@ fn hrandfield(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(SYNTAX.into());
         }
     };
-    let hash = run.read_any::<Hash>(key)?;
-    let places = count.places(run, hash.len())?;
-    let chosen = places.iter().filter_map(|at| hash.at(*at));
+    let hash = exec.read_or_empty::<Hash>(key)?;
+    let indexes = count.indexes(exec, hash.len())?;
+    let chosen = indexes.iter().filter_map(|at| hash.at(*at));
     let lengths = |(field, value): (&Bytes, &Bytes)| {
         std::iter::once(field.len()).chain(with_values.then_some(value.len()))
     };
-    cost::check_reply(run, key, chosen.clone().flat_map(lengths))?;
+    cost::check_reply(exec, key, chosen.clone().flat_map(lengths))?;
     Ok(if with_values {
         Frame::Pairs(chosen.map(pair).collect())
     } else {
@@ -194,10 +194,10 @@ fn hrandfield(run: &mut Execution, args: &[Bytes]) -> Done {
     })
 }
 
-fn hscan(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn hscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
-    let hash = run.read_any::<Hash>(key)?;
+    let hash = exec.read_or_empty::<Hash>(key)?;
     Ok(scan.step(
         hash.iter(),
         |(field, _)| field,

@@ -6,13 +6,13 @@
 //! Source: `hyperloglog.c` of Redis 7.2; Ertl, "New cardinality estimation algorithms for
 //! HyperLogLog sketches" (arXiv:1702.01284).
 
-use super::{SLOW_READ, SLOW_WRITE, wrong};
+use super::{SLOW_READ, SLOW_WRITE, arity_error};
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::Notify,
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     frame::Frame,
 };
@@ -21,14 +21,14 @@ use bytes::Bytes;
 const GROUP: &str = "hyperloglog";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("pfadd", -2, pfadd).access(KeyUse::WRITES)
-        .about(GROUP, "2.8.9", "Adds elements to a counter."),
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("pfadd", -2, pfadd).access(KeyAccess::WRITE)
+        .about(GROUP, "2.8.9", "Adds elements to a HyperLogLog."),
     reader("pfcount", -2, pfcount).keys(1, -1, 1).flags(SLOW_READ)
-        .about(GROUP, "2.8.9", "Returns how many different elements were added to one of the counters."),
+        .about(GROUP, "2.8.9", "Estimates the cardinality of the union of HyperLogLogs."),
     writer("pfmerge", -2, pfmerge).keys(1, -1, 1).flags(SLOW_WRITE)
-        .accesses(KeyUse::CHANGES, KeyUse::READS).notify(Notify::OnChange("pfadd"))
-        .about(GROUP, "2.8.9", "Merges counters into one."),
+        .accesses(KeyAccess::READ_WRITE, KeyAccess::READ).notify(Notify::OnChange("pfadd"))
+        .about(GROUP, "2.8.9", "Merges HyperLogLogs into one."),
 ];
 
 const REGISTERS: usize = 1 << 14;
@@ -51,20 +51,20 @@ impl Sketch {
     }
 
     /// Reads a key's sketch. `None` if the key does not exist.
-    fn of(run: &mut Execution, key: &[u8]) -> Result<Option<Sketch>, Stop> {
-        let Some(value) = run.text(key)? else { return Ok(None) };
-        let is_one = value.starts_with(b"HYLL")
+    fn of(exec: &mut Execution, key: &[u8]) -> Result<Option<Sketch>, Stop> {
+        let Some(value) = exec.text(key)? else { return Ok(None) };
+        let is_sketch = value.starts_with(b"HYLL")
             && match value.get(4) {
                 Some(&DENSE) => value.len() == HEADER_BYTES + DENSE_BYTES,
                 Some(&SPARSE) => value.len() >= HEADER_BYTES,
                 _ => false,
             };
-        if !is_one {
+        if !is_sketch {
             return Err("WRONGTYPE Key is not a valid HyperLogLog string value.".into());
         }
         let body = value.get(HEADER_BYTES..).unwrap_or_default();
         let registers =
-            if value.get(4) == Some(&DENSE) { Some(unpack(body)) } else { expand(body) };
+            if value.get(4) == Some(&DENSE) { Some(unpack(body)) } else { from_sparse(body) };
         let registers = registers.ok_or("INVALIDOBJ Corrupted HLL object detected")?;
         Ok(Some(Sketch(registers)))
     }
@@ -76,8 +76,8 @@ impl Sketch {
         let rest = (hash / REGISTERS as u64) | (1 << RANK_BITS);
         let rank = u8::try_from(rest.trailing_zeros() + 1).unwrap_or(u8::MAX);
         match self.0.get_mut(register) {
-            Some(held) if *held < rank => {
-                *held = rank;
+            Some(current) if *current < rank => {
+                *current = rank;
                 true
             }
             _ => false,
@@ -85,8 +85,8 @@ impl Sketch {
     }
 
     fn merge(&mut self, other: &Sketch) {
-        for (held, other) in self.0.iter_mut().zip(&other.0) {
-            *held = (*held).max(*other);
+        for (current, other) in self.0.iter_mut().zip(&other.0) {
+            *current = (*current).max(*other);
         }
     }
 
@@ -114,8 +114,8 @@ impl Sketch {
 
     /// Encodes the sketch, in the sparse format if possible.
     fn store(&self) -> Vec<u8> {
-        let (form, body) = match self.shorten() {
-            Some(short) => (SPARSE, short),
+        let (form, body) = match self.to_sparse() {
+            Some(sparse) => (SPARSE, sparse),
             None => (DENSE, self.pack()),
         };
         let mut value = Vec::with_capacity(HEADER_BYTES + body.len());
@@ -131,18 +131,18 @@ impl Sketch {
         for (at, register) in self.0.iter().enumerate() {
             let (byte, shift) = (at * 6 / 8, at * 6 % 8);
             let [low, high] = (u16::from(*register) << shift).to_le_bytes();
-            if let Some(place) = body.get_mut(byte) {
-                *place |= low;
+            if let Some(slot) = body.get_mut(byte) {
+                *slot |= low;
             }
-            if let Some(place) = body.get_mut(byte + 1) {
-                *place |= high;
+            if let Some(slot) = body.get_mut(byte + 1) {
+                *slot |= high;
             }
         }
         body
     }
 
     /// The run-length encoded sparse format. `None` if the sketch does not fit into it.
-    fn shorten(&self) -> Option<Vec<u8>> {
+    fn to_sparse(&self) -> Option<Vec<u8>> {
         let mut body = Vec::new();
         for run in self.0.chunk_by(|a, b| a == b) {
             let value = *run.first()?;
@@ -182,7 +182,7 @@ fn unpack(body: &[u8]) -> Vec<u8> {
     (0..REGISTERS).map(|at| u8::try_from(register(at)).unwrap_or(0)).collect()
 }
 
-fn expand(body: &[u8]) -> Option<Vec<u8>> {
+fn from_sparse(body: &[u8]) -> Option<Vec<u8>> {
     let mut registers = Vec::with_capacity(REGISTERS);
     let mut rest = body.iter();
     while let Some(byte) = rest.next() {
@@ -251,38 +251,38 @@ fn murmur(bytes: &[u8]) -> u64 {
     hash ^ hash >> 47
 }
 
-fn pfadd(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, elements @ ..] = args else { return Err(wrong(args).into()) };
-    let found = Sketch::of(run, key)?;
+fn pfadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, elements @ ..] = args else { return Err(arity_error(args).into()) };
+    let found = Sketch::of(exec, key)?;
     let mut changed = found.is_none();
-    let mut counter = found.unwrap_or_else(Sketch::new);
+    let mut sketch = found.unwrap_or_else(Sketch::new);
     for element in elements {
-        changed |= counter.add(element);
+        changed |= sketch.add(element);
     }
     if changed {
-        run.set_text(key, counter.store())?;
+        exec.set_text(key, sketch.store())?;
     }
     Ok(Frame::flag(changed))
 }
 
-fn merged(run: &mut Execution, keys: &[Bytes]) -> Result<Sketch, Stop> {
+fn merged(exec: &mut Execution, keys: &[Bytes]) -> Result<Sketch, Stop> {
     let mut all = Sketch::new();
     for key in super::cost::distinct(keys) {
-        if let Some(counter) = Sketch::of(run, key)? {
-            all.merge(&counter);
+        if let Some(sketch) = Sketch::of(exec, key)? {
+            all.merge(&sketch);
         }
     }
     Ok(all)
 }
 
-fn pfcount(run: &mut Execution, args: &[Bytes]) -> Done {
-    Ok(Frame::Int(merged(run, args.get(1..).unwrap_or_default())?.count()))
+fn pfcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    Ok(Frame::Int(merged(exec, args.get(1..).unwrap_or_default())?.count()))
 }
 
-fn pfmerge(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, into, ..] = args else { return Err(wrong(args).into()) };
-    let all = merged(run, args.get(1..).unwrap_or_default())?;
-    run.set_text(into, all.store())?;
+fn pfmerge(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, into, ..] = args else { return Err(arity_error(args).into()) };
+    let all = merged(exec, args.get(1..).unwrap_or_default())?;
+    exec.set_text(into, all.store())?;
     Ok(Frame::Ok)
 }
 
@@ -291,17 +291,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_is_near_and_both_forms_say_the_same() {
-        let mut counter = Sketch::new();
+    fn the_estimate_is_close_and_both_formats_agree() {
+        let mut sketch = Sketch::new();
         for number in 0..100_000_u32 {
-            counter.add(number.to_string().as_bytes());
+            sketch.add(number.to_string().as_bytes());
             if [0, 1, 9, 99, 999, 9_999, 99_999].contains(&number) {
-                let (count, expected) = (counter.count(), i64::from(number) + 1);
+                let (count, expected) = (sketch.count(), i64::from(number) + 1);
                 let error = (count - expected).abs() as f64 / expected as f64;
                 assert!(error < 0.03, "{count} for {expected}");
-                assert!(unpack(&counter.pack()) == counter.0);
-                if let Some(short) = counter.shorten() {
-                    assert!(expand(&short).as_ref() == Some(&counter.0));
+                assert!(unpack(&sketch.pack()) == sketch.0);
+                if let Some(sparse) = sketch.to_sparse() {
+                    assert!(from_sparse(&sparse).as_ref() == Some(&sketch.0));
                     assert!(number < 9_999);
                 } else {
                     assert!(number >= 999);
@@ -309,6 +309,6 @@ mod tests {
             }
         }
         assert_eq!(Sketch::new().count(), 0);
-        assert_eq!(Sketch::new().shorten(), Some(vec![0x7f, 0xff]));
+        assert_eq!(Sketch::new().to_sparse(), Some(vec![0x7f, 0xff]));
     }
 }

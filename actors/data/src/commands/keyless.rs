@@ -1,11 +1,11 @@
 //! Commands without keys that are allowed in transactions and scripts.
 
-use super::wrong;
+use super::arity_error;
 use crate::{
-    acl::Touched,
+    acl::CommandAccess,
     commands::{
-        execution::{Done, Execution, Publication},
-        spec::{CommandSpec, How, reader},
+        execution::{CommandResult, Execution, Publication},
+        spec::{CommandHandler, CommandSpec, reader},
     },
     common::args,
     frame::Frame,
@@ -16,53 +16,53 @@ use bytes::Bytes;
 const FLAGS: &[&str] = &["readonly", "fast"];
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader("ping", -1, ping).keys(0, 0, 0).flags(FLAGS)
-        .about("connection", "1.0.0", "Answers PONG, or the message."),
+        .about("connection", "1.0.0", "Returns PONG, or the message."),
     reader("echo", 2, echo).keys(0, 0, 0).flags(FLAGS)
         .about("connection", "1.0.0", "Returns the message."),
     reader("select", 2, select).keys(0, 0, 0).flags(FLAGS)
-        .about("connection", "1.0.0", "Chooses one of 16 databases."),
+        .about("connection", "1.0.0", "Selects one of 16 databases."),
     reader("time", 1, time).keys(0, 0, 0).flags(FLAGS)
         .about("server", "2.6.0", "Returns the node's clock."),
     reader("publish", 3, publish).keys(0, 0, 0).flags(FLAGS).access_with(publish_access)
-        .about("pubsub", "2.0.0", "Sends a message to all who listen to a channel."),
+        .about("pubsub", "2.0.0", "Sends a message to the subscribers of a channel."),
     reader("spublish", 3, publish).keys(0, 0, 0).flags(FLAGS).access_with(publish_access)
         .about("pubsub", "7.0.0", "Sends a message to the subscribers of a shard channel."),
 ];
 
 /// Returns 0, because the number of subscribers is unknown before the commit.
-fn publish(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [name, channel, message] = args else { return Err(wrong(args).into()) };
+fn publish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [name, channel, message] = args else { return Err(arity_error(args).into()) };
     let is_sharded = args::is(name, "SPUBLISH");
-    run.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
+    exec.publish(Publication { is_sharded, channel: channel.clone(), message: message.clone() })?;
     Ok(Frame::Int(0))
 }
 
-fn ping(_: &mut Execution, args: &[Bytes]) -> Done {
+fn ping(_: &mut Execution, args: &[Bytes]) -> CommandResult {
     match args {
         [_] => Ok(Frame::Status("PONG".into())),
         [_, message] => Ok(Frame::bulk(message)),
-        _ => Err(wrong(args).into()),
+        _ => Err(arity_error(args).into()),
     }
 }
 
-fn echo(_: &mut Execution, args: &[Bytes]) -> Done {
+fn echo(_: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(args.get(1).map_or(Frame::Nil, |message| Frame::bulk(message)))
 }
 
-fn select(run: &mut Execution, args: &[Bytes]) -> Done {
-    run.select(Database::parse(args.get(1).ok_or(args::SYNTAX)?)?)?;
+fn select(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    exec.select(Database::parse(args.get(1).ok_or(args::SYNTAX)?)?)?;
     Ok(Frame::Ok)
 }
 
 /// The time is fixed for the whole execution.
-fn time(run: &mut Execution, _: &[Bytes]) -> Done {
-    let now = run.wall();
+fn time(exec: &mut Execution, _: &[Bytes]) -> CommandResult {
+    let now = exec.wall();
     let part = |number: u64| Frame::text(number.to_string());
     Ok(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)]))
 }
 
-fn publish_access(args: &[Bytes], access: &mut Touched) {
+fn publish_access(args: &[Bytes], access: &mut CommandAccess) {
     access.channels.extend(args.get(1).map(|channel| (channel.clone(), false)));
 }

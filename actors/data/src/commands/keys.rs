@@ -1,12 +1,12 @@
 //! Generic key commands: `DEL`, `RENAME`, `COPY`, `OBJECT`, `DUMP`, `RESTORE` and others.
 
-use super::{SLOW_READ, SLOW_WRITE, help, no_subcommand, sort, strings::alone, wrong};
+use super::{SLOW_READ, SLOW_WRITE, arity_error, help, no_subcommand, sort, strings::native};
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -21,77 +21,78 @@ use crate::{
 use bytes::Bytes;
 
 const GROUP: &str = "generic";
-const SAME: &str = "ERR source and destination objects are the same";
+const SAME_KEY: &str = "ERR source and destination objects are the same";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("del", -2, |run, args| each(run, args, &Command::Del)).keys(1, -1, 1).never_grows()
-        .access(KeyUse::WRITES).notify(Notify::Never).about(GROUP, "1.0.0", "Deletes keys."),
-    writer("unlink", -2, |run, args| each(run, args, &Command::Del)).keys(1, -1, 1).never_grows()
-        .access(KeyUse::WRITES).notify(Notify::Never)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("del", -2, |exec, args| each(exec, args, &Command::Del)).keys(1, -1, 1).never_grows()
+        .access(KeyAccess::WRITE).notify(Notify::Never).about(GROUP, "1.0.0", "Deletes keys."),
+    writer("unlink", -2, |exec, args| each(exec, args, &Command::Del)).keys(1, -1, 1).never_grows()
+        .access(KeyAccess::WRITE).notify(Notify::Never)
         .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
-    reader("exists", -2, |run, args| each(run, args, &Command::Exists)).keys(1, -1, 1)
-        .access(KeyUse::ASKS).about(GROUP, "1.0.0", "Counts the keys that exist."),
-    reader("touch", -2, |run, args| each(run, args, &Command::Exists)).keys(1, -1, 1)
-        .access(KeyUse::ASKS)
+    reader("exists", -2, |exec, args| each(exec, args, &Command::Exists)).keys(1, -1, 1)
+        .access(KeyAccess::METADATA).about(GROUP, "1.0.0", "Counts the keys that exist."),
+    reader("touch", -2, |exec, args| each(exec, args, &Command::Exists)).keys(1, -1, 1)
+        .access(KeyAccess::METADATA)
         .about(GROUP, "3.2.1", "Counts the keys that exist; the same as EXISTS."),
-    CommandSpec::read("type", 2, alone(|_, _| Ok(Command::Type))).access(KeyUse::ASKS)
+    CommandSpec::read("type", 2, native(|_, _| Ok(Command::Type))).access(KeyAccess::METADATA)
         .about(GROUP, "1.0.0", "Returns the type of a key."),
-    writer("rename", 3, |run, args| rename(run, args, false)).keys(1, 2, 1).flags(SLOW_WRITE)
-        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rename_events))
-        .about(GROUP, "1.0.0", "Gives a key another name."),
-    writer("renamenx", 3, |run, args| rename(run, args, true)).keys(1, 2, 1)
-        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(rename_events))
-        .about(GROUP, "1.0.0", "Gives a key another name that is free."),
+    writer("rename", 3, |exec, args| rename(exec, args, false)).keys(1, 2, 1).flags(SLOW_WRITE)
+        .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
+        .notify(Notify::OnChangeWith(rename_events)).about(GROUP, "1.0.0", "Renames a key."),
+    writer("renamenx", 3, |exec, args| rename(exec, args, true)).keys(1, 2, 1)
+        .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
+        .notify(Notify::OnChangeWith(rename_events))
+        .about(GROUP, "1.0.0", "Renames a key if the new name is unused."),
     writer("copy", -3, copy).keys(1, 2, 1).flags(SLOW_WRITE)
-        .accesses(KeyUse::READS, KeyUse::WRITES).notify(Notify::OnChangeWith(copy_events))
+        .accesses(KeyAccess::READ, KeyAccess::WRITE).notify(Notify::OnChangeWith(copy_events))
         .about(GROUP, "6.2.0", "Copies a key."),
     writer("move", 3, move_key).notify(Notify::OnChangeWith(move_events))
-        .about(GROUP, "1.0.0", "Moves a key to another database where the name is free."),
-    reader("object", -2, object).keys(2, 2, 1).flags(SLOW_READ).access(KeyUse::ASKS)
-        .about(GROUP, "2.2.3", "Describes how a key is kept: ENCODING, FREQ, IDLETIME, REFCOUNT."),
-    reader("memory", -2, memory).keys(2, 2, 1).flags(SLOW_READ).access(KeyUse::ASKS)
-        .about("server", "4.0.0", "USAGE returns the bytes of a key and its content, as they are stored."),
-    reader("dump", 2, dumped).flags(SLOW_READ)
-        .about(GROUP, "2.6.0", "Returns a key's content in Redis's own format."),
-    writer("restore", -4, restore).flags(SLOW_WRITE).access(KeyUse::WRITES)
-        .about(GROUP, "2.6.0", "Makes a key of what DUMP returned."),
-    writer("sort", -2, sort::sort).flags(&["write", "movablekeys"]).access(KeyUse::READS)
+        .about(GROUP, "1.0.0", "Moves a key to another database if the name is unused there."),
+    reader("object", -2, object).keys(2, 2, 1).flags(SLOW_READ).access(KeyAccess::METADATA)
+        .about(GROUP, "2.2.3", "Returns a key's internals: ENCODING, FREQ, IDLETIME, REFCOUNT."),
+    reader("memory", -2, memory).keys(2, 2, 1).flags(SLOW_READ).access(KeyAccess::METADATA)
+        .about("server", "4.0.0", "USAGE returns the stored size of a key and its value."),
+    reader("dump", 2, dump).flags(SLOW_READ)
+        .about(GROUP, "2.6.0", "Returns a key's value in RDB format."),
+    writer("restore", -4, restore).flags(SLOW_WRITE).access(KeyAccess::WRITE)
+        .about(GROUP, "2.6.0", "Creates a key from a DUMP payload."),
+    writer("sort", -2, sort::sort).flags(&["write", "movablekeys"]).access(KeyAccess::READ)
         .access_with(sort::access).notify(Notify::OnChangeWith(sort::events))
         .about(GROUP, "1.0.0", "Sorts the elements of a key, and may store them."),
     reader("sort_ro", -2, sort::sort).flags(&["readonly", "movablekeys"]).deterministic()
         .access_with(sort::access).about(GROUP, "7.0.0", "Sorts the elements of a key."),
 ];
 
-fn each(run: &mut Execution, args: &[Bytes], command: &Command) -> Done {
+fn each(exec: &mut Execution, args: &[Bytes], command: &Command) -> CommandResult {
     let mut sum = 0;
     for key in args.iter().skip(1) {
-        run.get(key)?;
+        exec.get(key)?;
     }
     for key in args.iter().skip(1) {
-        if let Frame::Int(one) = run.apply(key, command)? {
+        if let Frame::Int(one) = exec.apply(key, command)? {
             sum += one;
         }
     }
     Ok(Frame::Int(sum))
 }
 
-fn rename(run: &mut Execution, args: &[Bytes], only_free: bool) -> Done {
-    let [_, from, to] = args else { return Err(wrong(args).into()) };
-    let live = run.get(from)?.cloned().ok_or("ERR no such key")?;
-    let taken = run.exists(to)?;
+fn rename(exec: &mut Execution, args: &[Bytes], only_free: bool) -> CommandResult {
+    let [_, from, to] = args else { return Err(arity_error(args).into()) };
+    let live = exec.get(from)?.cloned().ok_or("ERR no such key")?;
+    let taken = exec.exists(to)?;
     if only_free && taken {
         return Ok(Frame::Int(0));
     }
     if from != to {
-        run.put(from, None)?;
-        run.put(to, Some(live))?;
+        exec.put(from, None)?;
+        exec.put(to, Some(live))?;
     }
     Ok(if only_free { Frame::Int(1) } else { Frame::Ok })
 }
 
-fn copy(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
+fn copy(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (mut replace, mut target, mut rest) = (false, None, options);
     while let [option, after @ ..] = rest {
         rest = after;
@@ -106,40 +107,40 @@ fn copy(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(SYNTAX.into());
         }
     }
-    let elsewhere = match target {
-        Some(target) if run.database()? != target => Some(target),
+    let other_database = match target {
+        Some(target) if exec.database()? != target => Some(target),
         _ => None,
     };
-    if from == to && elsewhere.is_none() {
-        return Err(SAME.into());
+    if from == to && other_database.is_none() {
+        return Err(SAME_KEY.into());
     }
-    let Some(live) = run.get(from)?.cloned() else { return Ok(Frame::Int(0)) };
-    let put = |run: &mut Execution| {
-        let free = replace || !run.exists(to)?;
+    let Some(live) = exec.get(from)?.cloned() else { return Ok(Frame::Int(0)) };
+    let put = |exec: &mut Execution| {
+        let free = replace || !exec.exists(to)?;
         if free {
-            run.put(to, Some(live))?;
+            exec.put(to, Some(live))?;
         }
         Ok(free)
     };
-    let copied = match elsewhere {
-        Some(target) => run.within(target, put)?,
-        None => put(run)?,
+    let copied = match other_database {
+        Some(target) => exec.within(target, put)?,
+        None => put(exec)?,
     };
     Ok(Frame::flag(copied))
 }
 
-fn move_key(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, target] = args else { return Err(wrong(args).into()) };
+fn move_key(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, target] = args else { return Err(arity_error(args).into()) };
     let target = Database::parse(target)?;
-    if run.database()? == target {
-        return Err(SAME.into());
+    if exec.database()? == target {
+        return Err(SAME_KEY.into());
     }
-    let Some(live) = run.get(key)?.cloned() else { return Ok(Frame::Int(0)) };
-    if run.within(target, |run| run.exists(key))? {
+    let Some(live) = exec.get(key)?.cloned() else { return Ok(Frame::Int(0)) };
+    if exec.within(target, |exec| exec.exists(key))? {
         return Ok(Frame::Int(0));
     }
-    run.put(key, None)?;
-    run.within(target, |run| run.put(key, Some(live)))?;
+    exec.put(key, None)?;
+    exec.within(target, |exec| exec.put(key, Some(live)))?;
     Ok(Frame::Int(1))
 }
 
@@ -199,18 +200,18 @@ const OBJECT_HELP: &[&str] = &[
     "REFCOUNT <key>",
 ];
 
-fn object(run: &mut Execution, args: &[Bytes]) -> Done {
+fn object(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let known = ["ENCODING", "REFCOUNT", "IDLETIME", "FREQ", "HELP"];
-    let (what, key) = match args {
-        [_, what] if args::is(what, "HELP") => return Ok(help(OBJECT_HELP)),
-        [_, what, key] if !args::is(what, "HELP") => (what, key),
+    let (subcommand, key) = match args {
+        [_, subcommand] if args::is(subcommand, "HELP") => return Ok(help(OBJECT_HELP)),
+        [_, subcommand, key] if !args::is(subcommand, "HELP") => (subcommand, key),
         _ => return Err(no_subcommand(args, &known)),
     };
-    let Some(what) = known.into_iter().find(|name| args::is(what, name)) else {
+    let Some(subcommand) = known.into_iter().find(|name| args::is(subcommand, name)) else {
         return Err(no_subcommand(args, &known));
     };
-    let Some(live) = run.get(key)? else { return Ok(Frame::Nil) };
-    match what {
+    let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
+    match subcommand {
         "ENCODING" => encoding(live).map(Frame::text).ok_or(Stop::from(SYNTAX)),
         "REFCOUNT" => Ok(Frame::Int(1)),
         // Access times are not tracked.
@@ -224,31 +225,33 @@ const MEMORY_HELP: &[&str] = &[
     "USAGE <key> [SAMPLES <count>]",
 ];
 
-fn memory(run: &mut Execution, args: &[Bytes]) -> Done {
+fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let key = match args {
-        [_, what] if args::is(what, "HELP") => return Ok(help(MEMORY_HELP)),
-        [_, what, key] if args::is(what, "USAGE") => key,
-        [_, what, key, word, count] if args::is(what, "USAGE") && args::is(word, "SAMPLES") => {
+        [_, subcommand] if args::is(subcommand, "HELP") => return Ok(help(MEMORY_HELP)),
+        [_, subcommand, key] if args::is(subcommand, "USAGE") => key,
+        [_, subcommand, key, word, count]
+            if args::is(subcommand, "USAGE") && args::is(word, "SAMPLES") =>
+        {
             args::need_integer(count)?;
             key
         }
         _ => return Err(no_subcommand(args, &["USAGE", "HELP"])),
     };
-    let Some(live) = run.get(key)? else { return Ok(Frame::Nil) };
+    let Some(live) = exec.get(key)? else { return Ok(Frame::Nil) };
     let value = live.content.store(None).value().map_or(0, |value| value.len());
     Ok(Frame::length(key.len() + value))
 }
 
-fn dumped(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    match run.get(key)? {
+fn dump(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    match exec.get(key)? {
         None => Ok(Frame::Nil),
         Some(live) => Ok(Frame::Bulk(rdb::dump(&mut live.content).into())),
     }
 }
 
-fn restore(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, span, bytes, options @ ..] = args else { return Err(wrong(args).into()) };
+fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, ttl, bytes, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (mut replace, mut absolute, mut rest) = (false, false, options);
     while let [option, after @ ..] = rest {
         rest = after;
@@ -270,20 +273,20 @@ fn restore(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(SYNTAX.into());
         }
     }
-    if run.exists(key)? && !replace {
+    if exec.exists(key)? && !replace {
         return Err("BUSYKEY Target key name already exists.".into());
     }
-    let span = args::need_integer(span)?;
-    let span = u64::try_from(span).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
-    let content = rdb::restore_within(bytes, run.value_bytes_max());
+    let ttl = args::need_integer(ttl)?;
+    let ttl = u64::try_from(ttl).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
+    let content = rdb::restore_within(bytes, exec.value_bytes_max());
     let content = content.map_err(|error| format!("ERR {error}"))?;
-    let expires_at = match span {
+    let expires_at = match ttl {
         0 => None,
         at if absolute => Some(at),
-        span => Some(run.wall().saturating_add(span)),
+        ttl => Some(exec.wall().saturating_add(ttl)),
     };
-    let passed = expires_at.is_some_and(|at| at <= run.wall());
-    run.put(key, (!passed).then_some(LiveKey { content, expires_at }))?;
+    let passed = expires_at.is_some_and(|at| at <= exec.wall());
+    exec.put(key, (!passed).then_some(LiveKey { content, expires_at }))?;
     Ok(Frame::Ok)
 }
 

@@ -22,7 +22,7 @@ pub(crate) mod streams;
 pub(crate) mod strings;
 
 pub use cost::may_amplify;
-pub use sort::{Sorting, Sought, Weighed, sought};
+pub use sort::{SortLookup, SortOptions, WeightedElement, sort_lookup};
 pub use streams::keys_at as keys_of_streams_at;
 
 use crate::{
@@ -41,30 +41,30 @@ const MOVABLE_READ: &[&str] = &["readonly", "movablekeys"];
 const MOVABLE_WRITE: &[&str] = &["write", "movablekeys"];
 
 /// The "wrong number of arguments" error for this command.
-pub(crate) fn wrong(args: &[Bytes]) -> Failure {
+pub(crate) fn arity_error(args: &[Bytes]) -> Failure {
     let name = args.first().map(|name| args::text(name).to_lowercase());
     args::wrong_arguments(&name.unwrap_or_default())
 }
 
 /// The indexes from `start` to `end` inclusive. Negative arguments count from the end.
-fn places(start: i64, end: i64, length: usize) -> Range<usize> {
+fn index_range(start: i64, end: i64, length: usize) -> Range<usize> {
     let length_signed = i64::try_from(length).unwrap_or(i64::MAX);
-    let held = |at: i64| if at < 0 { at.saturating_add(length_signed) } else { at };
-    let start = usize::try_from(held(start)).unwrap_or(0);
-    let end = usize::try_from(held(end).saturating_add(1)).unwrap_or(0).min(length);
+    let resolve = |at: i64| if at < 0 { at.saturating_add(length_signed) } else { at };
+    let start = usize::try_from(resolve(start)).unwrap_or(0);
+    let end = usize::try_from(resolve(end).saturating_add(1)).unwrap_or(0).min(length);
     start.min(end)..end
 }
 
 /// Resolves an index that may count from the end. `None` if it is out of range.
-fn place(at: i64, length: usize) -> Option<usize> {
+fn resolve_index(at: i64, length: usize) -> Option<usize> {
     let length_signed = i64::try_from(length).unwrap_or(i64::MAX);
     let at = if at < 0 { at.saturating_add(length_signed) } else { at };
     usize::try_from(at).ok().filter(|at| *at < length)
 }
 
 /// Parses a non-negative count.
-fn positive(typed: &[u8]) -> Result<usize, Failure> {
-    let number = args::integer(typed).and_then(|number| usize::try_from(number).ok());
+fn parse_count(input: &[u8]) -> Result<usize, Failure> {
+    let number = args::integer(input).and_then(|number| usize::try_from(number).ok());
     number.ok_or(Failure::Borrowed("ERR value is out of range, must be positive"))
 }
 
@@ -72,15 +72,15 @@ fn positive(typed: &[u8]) -> Result<usize, Failure> {
 #[derive(Clone, Copy)]
 enum RandomChoice {
     /// A positive count: up to this many distinct elements.
-    Different(usize),
+    Distinct(usize),
     /// A negative count: exactly this many elements, which may repeat.
-    Any(usize),
+    Repeating(usize),
 }
 
 impl RandomChoice {
-    fn parse(typed: &[u8]) -> Result<RandomChoice, Failure> {
+    fn parse(input: &[u8]) -> Result<RandomChoice, Failure> {
         const OUT_OF_RANGE: Failure = Failure::Borrowed("ERR value is out of range");
-        let count = args::need_integer(typed)?;
+        let count = args::need_integer(input)?;
         if count == i64::MIN {
             return Err("ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807".into());
         }
@@ -88,26 +88,28 @@ impl RandomChoice {
         if !(-i64::MAX / 2..=i64::MAX / 2).contains(&count) {
             return Err(OUT_OF_RANGE);
         }
-        let most = usize::try_from(count.unsigned_abs()).map_err(|_| OUT_OF_RANGE)?;
-        Ok(if count < 0 { RandomChoice::Any(most) } else { RandomChoice::Different(most) })
+        let max = usize::try_from(count.unsigned_abs()).map_err(|_| OUT_OF_RANGE)?;
+        Ok(if count < 0 { RandomChoice::Repeating(max) } else { RandomChoice::Distinct(max) })
     }
 
     /// Picks random indexes below `length`. The caller checks the size of its reply.
-    fn places(self, run: &mut Execution, length: usize) -> Result<Vec<usize>, Failure> {
+    fn indexes(self, exec: &mut Execution, length: usize) -> Result<Vec<usize>, Failure> {
         /// The largest count if elements may repeat.
         const REPEATED_MAX: usize = 1024 * 1024;
         match self {
             _ if length == 0 => Ok(Vec::new()),
-            RandomChoice::Any(count) if count > REPEATED_MAX => Err(format!(
+            RandomChoice::Repeating(count) if count > REPEATED_MAX => Err(format!(
                 "ERR value is out of range: at most {REPEATED_MAX} elements with repetitions"
             )
             .into()),
-            RandomChoice::Any(count) => Ok((0..count).map(|_| run.roll_below(length)).collect()),
-            RandomChoice::Different(count) if count >= length => Ok((0..length).collect()),
-            RandomChoice::Different(count) => {
+            RandomChoice::Repeating(count) => {
+                Ok((0..count).map(|_| exec.random_below(length)).collect())
+            }
+            RandomChoice::Distinct(count) if count >= length => Ok((0..length).collect()),
+            RandomChoice::Distinct(count) => {
                 let mut all: Vec<usize> = (0..length).collect();
                 for at in 0..count {
-                    let other = at + run.roll_below(length - at);
+                    let other = at + exec.random_below(length - at);
                     all.swap(at, other);
                 }
                 all.truncate(count);
@@ -123,19 +125,19 @@ fn help(lines: &[&'static str]) -> Frame {
 
 /// The error for an unknown subcommand, or for a `known` one with the wrong arity.
 fn no_subcommand(args: &[Bytes], known: &[&str]) -> Stop {
-    let [command, what, ..] = args else { return wrong(args).into() };
-    let (command, typed) = (args::text(command).to_lowercase(), args::text(what));
-    if known.iter().any(|name| args::is(what, name)) {
-        return args::wrong_arguments(&format!("{command}|{}", typed.to_lowercase())).into();
+    let [command, subcommand, ..] = args else { return arity_error(args).into() };
+    let (command, input) = (args::text(command).to_lowercase(), args::text(subcommand));
+    if known.iter().any(|name| args::is(subcommand, name)) {
+        return args::wrong_arguments(&format!("{command}|{}", input.to_lowercase())).into();
     }
     let command = command.to_uppercase();
-    format!("ERR unknown subcommand '{typed}'. Try {command} HELP.").into()
+    format!("ERR unknown subcommand '{input}'. Try {command} HELP.").into()
 }
 
 /// Parses the `numkeys` argument at index `at`. Returns the keys and the remaining arguments.
-fn counted(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Failure> {
-    let typed = args.get(at).ok_or(args::SYNTAX)?;
-    let count = args::integer(typed).ok_or("ERR numkeys should be greater than 0")?;
+fn split_numkeys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Failure> {
+    let input = args.get(at).ok_or(args::SYNTAX)?;
+    let count = args::integer(input).ok_or("ERR numkeys should be greater than 0")?;
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     let count = count.ok_or("ERR numkeys should be greater than 0")?;
     let after = args.get(at + 1..).unwrap_or_default();
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_counted_as_in_redis() {
+    fn indexes_resolve_as_in_redis() {
         for (start, end, expected) in [
             (0, -1, 0..5),
             (1, 2, 1..3),
@@ -160,10 +162,10 @@ mod tests {
             (0, -9, 0..0),
             (i64::MIN, i64::MAX, 0..5),
         ] {
-            assert_eq!(places(start, end, 5), expected, "{start} {end}");
+            assert_eq!(index_range(start, end, 5), expected, "{start} {end}");
         }
-        assert_eq!(place(-1, 5), Some(4));
-        assert_eq!(place(5, 5), None);
-        assert_eq!(place(-6, 5), None);
+        assert_eq!(resolve_index(-1, 5), Some(4));
+        assert_eq!(resolve_index(5, 5), None);
+        assert_eq!(resolve_index(-6, 5), None);
     }
 }

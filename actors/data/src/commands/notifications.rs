@@ -4,7 +4,7 @@
 //! Each command's specification has a [`Notify`] rule. In addition, each key that the command
 //! removed gets a `del` event.
 
-use super::spec::{CommandSpec, How};
+use super::spec::{CommandHandler, CommandSpec};
 use crate::{common::args, frame::Frame, value::database::Database};
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -99,8 +99,8 @@ impl EventBuilder<'_> {
         self.keys.iter().any(|key| key.after)
     }
 
-    /// False for nil, an empty array and a count below 1, which most commands return if they changed
-    /// nothing.
+    /// False for nil, an empty array and a count below 1, which most commands return if they
+    /// changed nothing.
     #[must_use]
     pub fn changed(&self) -> bool {
         match self.reply {
@@ -113,7 +113,7 @@ impl EventBuilder<'_> {
     }
 }
 
-impl CommandSpec<How> {
+impl CommandSpec<CommandHandler> {
     /// The events of a call, in order. `keys` are the distinct keys of a write command.
     #[must_use]
     pub fn events(

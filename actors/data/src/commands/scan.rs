@@ -15,29 +15,32 @@ use crate::{
 use bytes::Bytes;
 
 /// The size up to which a collection is returned in one page.
-const WHOLE_MAX: usize = 512;
+const SINGLE_PAGE_MAX: usize = 512;
 /// The default `COUNT`.
-const ROWS: usize = 10;
+const DEFAULT_COUNT: usize = 10;
 
 pub(super) struct ElementScan {
     cursor: u64,
-    rows: usize,
+    count: usize,
     pattern: Option<Bytes>,
 }
 
 impl ElementScan {
     /// Parses the arguments, starting at the cursor.
-    pub(super) fn parse(typed: &[Bytes]) -> Result<ElementScan, Failure> {
-        let [cursor, options @ ..] = typed else { return Err(args::SYNTAX) };
+    pub(super) fn parse(input: &[Bytes]) -> Result<ElementScan, Failure> {
+        let [cursor, options @ ..] = input else { return Err(args::SYNTAX) };
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse().ok());
-        let mut scan =
-            ElementScan { cursor: cursor.ok_or("ERR invalid cursor")?, rows: ROWS, pattern: None };
+        let mut scan = ElementScan {
+            cursor: cursor.ok_or("ERR invalid cursor")?,
+            count: DEFAULT_COUNT,
+            pattern: None,
+        };
         let (pairs, odd) = options.as_chunks::<2>();
         for [option, given] in pairs {
             if args::is(option, "COUNT") {
-                let rows = args::need_integer(given)?;
-                scan.rows =
-                    usize::try_from(rows).ok().filter(|rows| *rows > 0).ok_or(args::SYNTAX)?;
+                let count = args::need_integer(given)?;
+                scan.count =
+                    usize::try_from(count).ok().filter(|count| *count > 0).ok_or(args::SYNTAX)?;
             } else if args::is(option, "MATCH") {
                 glob::check_length(given.len())?;
                 scan.pattern = Some(given.clone());
@@ -53,18 +56,18 @@ impl ElementScan {
         &self,
         all: impl ExactSizeIterator<Item = T>,
         name: impl Fn(&T) -> &Bytes,
-        show: impl Fn(&T, &mut Vec<Frame>),
+        render: impl Fn(&T, &mut Vec<Frame>),
     ) -> Frame {
         let mut chosen: Vec<(u64, T)>;
         let mut next = 0;
-        if self.cursor == 0 && all.len() <= WHOLE_MAX {
+        if self.cursor == 0 && all.len() <= SINGLE_PAGE_MAX {
             chosen = all.map(|element| (0, element)).collect();
         } else {
-            let hashed = all.map(|element| (place(name(&element)), element));
+            let hashed = all.map(|element| (scan_hash(name(&element)), element));
             chosen = hashed.filter(|(at, _)| *at >= self.cursor).collect();
             chosen.sort_by_key(|(at, _)| *at);
             // Elements with equal hashes stay in one page.
-            let mut end = self.rows.min(chosen.len());
+            let mut end = self.count.min(chosen.len());
             while end > 0
                 && chosen.get(end).map(|last| last.0) == chosen.get(end - 1).map(|last| last.0)
             {
@@ -73,20 +76,20 @@ impl ElementScan {
             next = chosen.get(end).map_or(0, |(at, _)| *at);
             chosen.truncate(end);
         }
-        let mut shown = Vec::new();
+        let mut elements = Vec::new();
         let mut matcher = self.pattern.as_ref().map(|pattern| glob::Matcher::new(pattern, false));
         for (_, element) in &chosen {
             if matcher.as_mut().is_none_or(|matcher| matcher.matches(name(element))) {
-                show(element, &mut shown);
+                render(element, &mut elements);
             }
         }
-        Frame::Array(vec![Frame::text(next.to_string()), Frame::Array(shown)])
+        Frame::Array(vec![Frame::text(next.to_string()), Frame::Array(elements)])
     }
 }
 
 /// A name's position in the scan order: its FNV-1a hash, folded. It is never 0, which starts a
 /// scan, and is below 2^53, because many clients keep cursors in doubles.
-fn place(name: &[u8]) -> u64 {
+fn scan_hash(name: &[u8]) -> u64 {
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
@@ -123,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn every_element_of_a_large_collection_comes() {
+    fn a_scan_returns_every_element() {
         let mut all: Vec<Bytes> = (0..5_000).map(|n| Bytes::from(n.to_string())).collect();
         let (seen, steps) = scan(&mut all, |_| ());
         assert_eq!((seen.len(), steps), (5_000, 50));
     }
 
     #[test]
-    fn what_stays_comes_although_the_collection_becomes_small() {
+    fn remaining_elements_are_returned_when_the_collection_shrinks() {
         let mut all: Vec<Bytes> = (0..1_000).map(|n| Bytes::from(n.to_string())).collect();
         let (seen, _) = scan(&mut all, |all| all.truncate(100));
         assert!(all.len() == 100 && all.iter().all(|stays| seen.contains(stays)));

@@ -1,15 +1,15 @@
 //! Set commands.
 
 use super::{
-    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, cost, counted, positive, scan::ElementScan,
-    wrong,
+    MOVABLE_READ, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, cost, parse_count,
+    scan::ElementScan, split_numkeys,
 };
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -24,149 +24,150 @@ use std::{collections::HashSet, rc::Rc};
 const GROUP: &str = "set";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("sadd", -3, sadd).deterministic().access(KeyUse::WRITES)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("sadd", -3, sadd).deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.0.0", "Adds members to a set."),
-    writer("srem", -3, srem).never_grows().deterministic().access(KeyUse::WRITES)
+    writer("srem", -3, srem).never_grows().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.0.0", "Removes members from a set."),
     writer("smove", 4, smove).keys(1, 2, 1).deterministic()
-        .accesses(KeyUse::CHANGES, KeyUse::WRITES).notify(Notify::OnChangeWith(smove_events))
+        .accesses(KeyAccess::READ_WRITE, KeyAccess::WRITE)
+        .notify(Notify::OnChangeWith(smove_events))
         .about(GROUP, "1.0.0", "Moves a member from one set to another."),
-    reader("sismember", 3, sismember).deterministic().access(KeyUse::ASKS)
-        .about(GROUP, "1.0.0", "Tells whether a set has a member."),
+    reader("sismember", 3, sismember).deterministic().access(KeyAccess::METADATA)
+        .about(GROUP, "1.0.0", "Checks whether a set has a member."),
     reader("smismember", -3, smismember).deterministic()
-        .about(GROUP, "6.2.0", "Tells of several members whether a set has them."),
-    reader("scard", 2, scard).deterministic().access(KeyUse::ASKS)
+        .about(GROUP, "6.2.0", "Checks whether a set has each of several members."),
+    reader("scard", 2, scard).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "1.0.0", "Returns the number of members."),
     reader("smembers", 2, smembers).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns all members."),
-    writer("spop", -2, spop).never_grows().about(GROUP, "1.0.0", "Takes members by chance."),
+    writer("spop", -2, spop).never_grows().about(GROUP, "1.0.0", "Pops random members."),
     reader("srandmember", -2, srandmember).flags(SLOW_READ)
-        .about(GROUP, "1.0.0", "Returns members by chance."),
+        .about(GROUP, "1.0.0", "Returns random members."),
     reader("sscan", -3, sscan).flags(SLOW_READ).deterministic()
-        .about(GROUP, "2.8.0", "Returns the members step by step."),
-    reader("sinter", -2, |run, args| show(run, args, SetsCombined::Inter)).keys(1, -1, 1)
+        .about(GROUP, "2.8.0", "Iterates over the members."),
+    reader("sinter", -2, |exec, args| show(exec, args, SetsCombined::Inter)).keys(1, -1, 1)
         .flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that all sets have."),
-    reader("sunion", -2, |run, args| show(run, args, SetsCombined::Union)).keys(1, -1, 1)
+    reader("sunion", -2, |exec, args| show(exec, args, SetsCombined::Union)).keys(1, -1, 1)
         .flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
-    reader("sdiff", -2, |run, args| show(run, args, SetsCombined::Diff)).keys(1, -1, 1)
+    reader("sdiff", -2, |exec, args| show(exec, args, SetsCombined::Diff)).keys(1, -1, 1)
         .flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that only the first set has."),
-    writer("sinterstore", -3, |run, args| store(run, args, SetsCombined::Inter)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("sinterstore", -3, |exec, args| store(exec, args, SetsCombined::Inter)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that all sets have."),
-    writer("sunionstore", -3, |run, args| store(run, args, SetsCombined::Union)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("sunionstore", -3, |exec, args| store(exec, args, SetsCombined::Union)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that any of the sets has."),
-    writer("sdiffstore", -3, |run, args| store(run, args, SetsCombined::Diff)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("sdiffstore", -3, |exec, args| store(exec, args, SetsCombined::Diff)).keys(1, -1, 1)
+        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that only the first set has."),
     reader("sintercard", -3, sintercard).keys(0, 0, 0).counted(1).flags(MOVABLE_READ)
         .deterministic().about(GROUP, "7.0.0", "Counts the members that all sets have."),
 ];
 
-fn sadd(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    let new = run.write(key, |set: &mut Set| {
+fn sadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    let new = exec.write(key, |set: &mut Set| {
         members.iter().filter(|member| set.insert((*member).clone())).count()
     })?;
     Ok(Frame::length(new))
 }
 
-fn srem(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    if run.read::<Set>(key)?.is_none() {
+fn srem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    if exec.read::<Set>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let removed =
-        run.write(key, |set: &mut Set| members.iter().filter(|member| set.remove(member)).count())?;
+    let removed = exec
+        .write(key, |set: &mut Set| members.iter().filter(|member| set.remove(member)).count())?;
     Ok(Frame::length(removed))
 }
 
-fn smove(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, from, to, member] = args else { return Err(wrong(args).into()) };
-    let Some(source) = run.read::<Set>(from)? else { return Ok(Frame::Int(0)) };
-    run.read::<Set>(to)?;
+fn smove(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, from, to, member] = args else { return Err(arity_error(args).into()) };
+    let Some(source) = exec.read::<Set>(from)? else { return Ok(Frame::Int(0)) };
+    exec.read::<Set>(to)?;
     if !source.contains(member) {
         return Ok(Frame::Int(0));
     }
     drop(source);
     if from != to {
-        run.write(from, |set: &mut Set| set.remove(member))?;
-        run.write(to, |set: &mut Set| set.insert(member.clone()))?;
+        exec.write(from, |set: &mut Set| set.remove(member))?;
+        exec.write(to, |set: &mut Set| set.insert(member.clone()))?;
     }
     Ok(Frame::Int(1))
 }
 
-fn sismember(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, member] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::flag(run.read_any::<Set>(key)?.contains(member)))
+fn sismember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, member] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::flag(exec.read_or_empty::<Set>(key)?.contains(member)))
 }
 
-fn smismember(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    let set = run.read_any::<Set>(key)?;
+fn smismember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    let set = exec.read_or_empty::<Set>(key)?;
     Ok(Frame::Array(members.iter().map(|member| Frame::flag(set.contains(member))).collect()))
 }
 
-fn scard(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::length(run.read_any::<Set>(key)?.len()))
+fn scard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::length(exec.read_or_empty::<Set>(key)?.len()))
 }
 
 fn frames(set: &Set) -> Frame {
     Frame::Set(set.iter().map(|member| Frame::bulk(member)).collect())
 }
 
-fn smembers(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(frames(&*run.read_any::<Set>(key)?))
+fn smembers(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(frames(&*exec.read_or_empty::<Set>(key)?))
 }
 
-fn spop(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn spop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let count = match options {
         [] => None,
-        [count] => Some(positive(count)?),
+        [count] => Some(parse_count(count)?),
         _ => return Err(SYNTAX.into()),
     };
-    let length = run.read_any::<Set>(key)?.len();
+    let length = exec.read_or_empty::<Set>(key)?.len();
     if length == 0 {
         return Ok(if count.is_some() { Frame::Set(Vec::new()) } else { Frame::Nil });
     }
     let mut taken = Vec::new();
-    let most = count.unwrap_or(1).min(length);
-    let rolls: Vec<_> = (0..most).map(|at| run.roll_below(length - at)).collect();
-    run.write(key, |set: &mut Set| {
+    let max = count.unwrap_or(1).min(length);
+    let rolls: Vec<_> = (0..max).map(|at| exec.random_below(length - at)).collect();
+    exec.write(key, |set: &mut Set| {
         taken.extend(rolls.into_iter().filter_map(|at| set.take(at)).map(|one| Frame::bulk(&one)));
     })?;
     Ok(if count.is_some() { Frame::Set(taken) } else { taken.pop().unwrap_or(Frame::Nil) })
 }
 
-fn srandmember(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn srandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let count = match options {
         [] => None,
         [count] => Some(RandomChoice::parse(count)?),
         _ => return Err(SYNTAX.into()),
     };
-    let set = run.read_any::<Set>(key)?;
+    let set = exec.read_or_empty::<Set>(key)?;
     let Some(count) = count else {
-        let at = run.roll_below(set.len());
+        let at = exec.random_below(set.len());
         return Ok(Frame::bulk_or_nil(set.get(at)));
     };
-    let places = count.places(run, set.len())?;
-    let chosen = places.iter().filter_map(|at| set.get(*at));
-    cost::check_reply(run, key, chosen.clone().map(Bytes::len))?;
+    let indexes = count.indexes(exec, set.len())?;
+    let chosen = indexes.iter().filter_map(|at| set.get(*at));
+    cost::check_reply(exec, key, chosen.clone().map(Bytes::len))?;
     Ok(Frame::Array(chosen.map(|member| Frame::bulk(member)).collect()))
 }
 
-fn sscan(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn sscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
-    let set = run.read_any::<Set>(key)?;
+    let set = exec.read_or_empty::<Set>(key)?;
     Ok(scan.step(set.iter(), |member| *member, |member, out| out.push(Frame::bulk(member))))
 }
 
@@ -177,12 +178,12 @@ enum SetsCombined {
     Diff,
 }
 
-fn combine(run: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
+fn combine(exec: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
     let mut sets = Vec::new();
     // A repeated key changes nothing, except that the first key may also be subtracted.
     let (first, others) = keys.split_at_checked(1).unwrap_or_default();
     for key in first.iter().chain(cost::distinct(others)) {
-        sets.push(run.read_any::<Set>(key)?);
+        sets.push(exec.read_or_empty::<Set>(key)?);
     }
     let [first, others @ ..] = &sets[..] else { return Ok(Set::default()) };
     Ok(match how {
@@ -199,32 +200,32 @@ fn combine(run: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Set
     })
 }
 
-fn show(run: &mut Execution, args: &[Bytes], how: SetsCombined) -> Done {
-    Ok(frames(&combine(run, args.get(1..).unwrap_or_default(), how)?))
+fn show(exec: &mut Execution, args: &[Bytes], how: SetsCombined) -> CommandResult {
+    Ok(frames(&combine(exec, args.get(1..).unwrap_or_default(), how)?))
 }
 
-fn store(run: &mut Execution, args: &[Bytes], how: SetsCombined) -> Done {
-    let [_, to, keys @ ..] = args else { return Err(wrong(args).into()) };
-    let set = combine(run, keys, how)?;
+fn store(exec: &mut Execution, args: &[Bytes], how: SetsCombined) -> CommandResult {
+    let [_, to, keys @ ..] = args else { return Err(arity_error(args).into()) };
+    let set = combine(exec, keys, how)?;
     let length = set.len();
-    put(run, to, set)?;
+    put(exec, to, set)?;
     Ok(Frame::length(length))
 }
 
 /// Replaces a key's value with a collection. An empty collection deletes the key.
 pub(super) fn put<T: Collection>(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &[u8],
     collection: T,
 ) -> Result<(), Stop> {
     let content: KeyContent = T::into_content(Rc::new(collection));
-    run.put(key, Some(LiveKey { content, expires_at: None }))?;
+    exec.put(key, Some(LiveKey { content, expires_at: None }))?;
     Ok(())
 }
 
-fn sintercard(run: &mut Execution, args: &[Bytes]) -> Done {
-    let (keys, options) = counted(args, 1)?;
-    let most = match options {
+fn sintercard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let (keys, options) = split_numkeys(args, 1)?;
+    let max = match options {
         [] => 0,
         [word, limit] if args::is(word, "LIMIT") => {
             let limit = number::integer(limit).and_then(|limit| usize::try_from(limit).ok());
@@ -232,8 +233,8 @@ fn sintercard(run: &mut Execution, args: &[Bytes]) -> Done {
         }
         _ => return Err(SYNTAX.into()),
     };
-    let common = combine(run, keys, SetsCombined::Inter)?.len();
-    Ok(Frame::length(if most == 0 { common } else { common.min(most) }))
+    let common = combine(exec, keys, SetsCombined::Inter)?.len();
+    Ok(Frame::length(if max == 0 { common } else { common.min(max) }))
 }
 
 fn smove_events(events: &mut EventBuilder<'_>) {

@@ -1,11 +1,11 @@
 //! `SORT` and `SORT_RO`: sort a list, set or sorted set numerically, lexicographically or by other
 //! keys.
 
-use super::{cost::ReplyBudget, sets::put, wrong};
+use super::{arity_error, cost::ReplyBudget, sets::put};
 use crate::{
-    acl::{AnyKey, KeyUse, Touched},
+    acl::{CommandAccess, KeyAccess, WildcardRead},
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::EventBuilder,
     },
     common::{
@@ -25,19 +25,19 @@ const PATTERN_BYTES_MAX: usize = 4_096;
 
 /// A parsed `SORT` command.
 #[derive(Clone, Debug, Default)]
-pub struct Sorting {
+pub struct SortOptions {
     key: Bytes,
     by: Option<Bytes>,
     get: Vec<Bytes>,
     limit: Option<(i64, i64)>,
     descending: bool,
-    by_bytes: bool,
+    alpha: bool,
     store: Option<Bytes>,
 }
 
 /// The result of expanding a `BY` or `GET` pattern for one element.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Sought<'a> {
+pub enum SortLookup<'a> {
     /// The element itself.
     Element,
     /// The pattern has no `*`, so it refers to nothing.
@@ -50,13 +50,13 @@ pub enum Sought<'a> {
 
 /// An element with its sort key.
 #[derive(Debug)]
-pub struct Weighed {
+pub struct WeightedElement {
     number: f64,
     bytes: Option<Value>,
     element: Bytes,
 }
 
-impl Weighed {
+impl WeightedElement {
     /// The length of the `ALPHA` sort key.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -64,12 +64,12 @@ impl Weighed {
     }
 }
 
-impl Sorting {
-    pub fn parse(args: &[Bytes]) -> Result<Sorting, Failure> {
-        let [name, key, typed @ ..] = args else { return Err(wrong(args)) };
+impl SortOptions {
+    pub fn parse(args: &[Bytes]) -> Result<SortOptions, Failure> {
+        let [name, key, input @ ..] = args else { return Err(arity_error(args)) };
         let may_store = args::is(name, "SORT");
-        let mut options = Sorting { key: key.clone(), ..Sorting::default() };
-        let mut rest = typed;
+        let mut options = SortOptions { key: key.clone(), ..SortOptions::default() };
+        let mut rest = input;
         while let [option, after @ ..] = rest {
             rest = after;
             if args::is(option, "ASC") {
@@ -77,7 +77,7 @@ impl Sorting {
             } else if args::is(option, "DESC") {
                 options.descending = true;
             } else if args::is(option, "ALPHA") {
-                options.by_bytes = true;
+                options.alpha = true;
             } else if args::is(option, "LIMIT")
                 && let [skip, count, after @ ..] = after
             {
@@ -153,7 +153,7 @@ impl Sorting {
             add(&["BY", "nosort"]);
         }
         if self.weights().is_none() {
-            if self.by_bytes {
+            if self.alpha {
                 add(&["ALPHA"]);
             }
             if self.descending {
@@ -168,27 +168,27 @@ impl Sorting {
 
     /// Pairs an element with its weight. Fails if a numeric sort gets a weight that is not a
     /// number.
-    pub fn weigh(&self, element: Bytes, weight: Option<Value>) -> Result<Weighed, Failure> {
+    pub fn weigh(&self, element: Bytes, weight: Option<Value>) -> Result<WeightedElement, Failure> {
         const NO_NUMBER: Failure =
             Failure::Borrowed("ERR One or more scores can't be converted into double");
         let number = match &weight {
-            Some(weight) if !self.by_bytes => number::read_double(weight).ok_or(NO_NUMBER)?,
+            Some(weight) if !self.alpha => number::read_double(weight).ok_or(NO_NUMBER)?,
             _ => 0.0,
         };
-        Ok(Weighed { number, bytes: weight.filter(|_| self.by_bytes), element })
+        Ok(WeightedElement { number, bytes: weight.filter(|_| self.alpha), element })
     }
 
     /// Sorts the elements and applies `LIMIT`.
     #[must_use]
-    pub fn arrange(&self, mut weighed: Vec<Weighed>) -> Vec<Bytes> {
-        weighed.sort_by(|a, b| {
+    pub fn arrange(&self, mut weighted: Vec<WeightedElement>) -> Vec<Bytes> {
+        weighted.sort_by(|a, b| {
             let order = a.number.partial_cmp(&b.number).unwrap_or(Ordering::Equal);
             let order = order.then_with(|| a.bytes.cmp(&b.bytes));
             // Break ties by element, so that the result is deterministic.
             let order = order.then_with(|| a.element.cmp(&b.element));
             if self.descending { order.reverse() } else { order }
         });
-        self.cut(weighed.into_iter().map(|weighed| weighed.element).collect())
+        self.cut(weighted.into_iter().map(|weighted| weighted.element).collect())
     }
 
     fn cut(&self, mut elements: Vec<Bytes>) -> Vec<Bytes> {
@@ -203,24 +203,26 @@ impl Sorting {
 
 /// Expands a pattern such as `weight_*`, `user_*->name` or `#` for one element.
 #[must_use]
-pub fn sought<'a>(pattern: &'a [u8], element: &[u8]) -> Sought<'a> {
+pub fn sort_lookup<'a>(pattern: &'a [u8], element: &[u8]) -> SortLookup<'a> {
     if pattern == b"#" {
-        return Sought::Element;
+        return SortLookup::Element;
     }
-    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return Sought::Nothing };
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
+        return SortLookup::Nothing;
+    };
     let (before, after) = pattern.split_at(star);
     let after = after.get(1..).unwrap_or_default();
     let arrow = after.windows(2).position(|two| two == b"->");
     match arrow.map(|at| after.split_at(at)) {
         Some((after, field)) if field.len() > 2 => {
-            Sought::Field([before, element, after].concat(), field.get(2..).unwrap_or_default())
+            SortLookup::Field([before, element, after].concat(), field.get(2..).unwrap_or_default())
         }
-        _ => Sought::Text([before, element, after].concat()),
+        _ => SortLookup::Text([before, element, after].concat()),
     }
 }
 
 /// Adds the `STORE` key and the wildcard reads of `BY` and `GET`. Other options may be invalid.
-pub(super) fn access(args: &[Bytes], access: &mut Touched) {
+pub(super) fn access(args: &[Bytes], access: &mut CommandAccess) {
     let mut store = None;
     let may_store = args.first().is_some_and(|name| args::is(name, "SORT"));
     let mut rest = args.get(2..).unwrap_or_default();
@@ -232,12 +234,12 @@ pub(super) fn access(args: &[Bytes], access: &mut Touched) {
             }
             [pattern, ..] if args::is(option, "BY") => {
                 if pattern.contains(&b'*') {
-                    access.reads_any.get_or_insert(AnyKey::Sort("BY"));
+                    access.reads_any.get_or_insert(WildcardRead::Sort("BY"));
                 }
                 1
             }
             [_, ..] if args::is(option, "GET") => {
-                access.reads_any.get_or_insert(AnyKey::Sort("GET"));
+                access.reads_any.get_or_insert(WildcardRead::Sort("GET"));
                 1
             }
             _ if args::is(option, "LIMIT") => 2,
@@ -245,7 +247,7 @@ pub(super) fn access(args: &[Bytes], access: &mut Touched) {
         };
         rest = after.get(values..).unwrap_or_default();
     }
-    access.keys.extend(store.map(|key| (key, KeyUse::WRITES)));
+    access.keys.extend(store.map(|key| (key, KeyAccess::WRITE)));
 }
 
 pub(super) fn events(events: &mut EventBuilder<'_>) {
@@ -255,19 +257,19 @@ pub(super) fn events(events: &mut EventBuilder<'_>) {
 }
 
 /// Looks up the value that a pattern refers to for one element.
-fn looked_up(
-    run: &mut Execution,
+fn lookup_value(
+    exec: &mut Execution,
     pattern: &[u8],
     element: &Bytes,
     budget: &mut ReplyBudget,
 ) -> Result<Option<Value>, Stop> {
-    let found = match sought(pattern, element) {
-        Sought::Element => Ok(Some((&element[..]).into())),
-        Sought::Nothing => Ok(None),
-        Sought::Text(key) => run.text(&key),
-        Sought::Field(key, field) => {
+    let found = match sort_lookup(pattern, element) {
+        SortLookup::Element => Ok(Some((&element[..]).into())),
+        SortLookup::Nothing => Ok(None),
+        SortLookup::Text(key) => exec.text(&key),
+        SortLookup::Field(key, field) => {
             let value = |hash: Rc<Hash>| hash.get(field).map(|value| (&value[..]).into());
-            run.read::<Hash>(&key).map(|hash| hash.and_then(value))
+            exec.read::<Hash>(&key).map(|hash| hash.and_then(value))
         }
     };
     let found = match found {
@@ -281,7 +283,7 @@ fn looked_up(
 
 /// Requests all keys that the patterns refer to, unless their names exceed the budget.
 fn need<'a>(
-    run: &Execution,
+    exec: &Execution,
     patterns: impl Iterator<Item = &'a [u8]>,
     elements: &[Bytes],
 ) -> Result<(), Stop> {
@@ -292,9 +294,9 @@ fn need<'a>(
             within_budget = budget.take(pattern.len() + element.len());
             within_budget.is_ok()
         });
-        run.need(affordable.filter_map(|element| match sought(pattern, element) {
-            Sought::Text(key) | Sought::Field(key, _) => Some(key),
-            Sought::Element | Sought::Nothing => None,
+        exec.need(affordable.filter_map(|element| match sort_lookup(pattern, element) {
+            SortLookup::Text(key) | SortLookup::Field(key, _) => Some(key),
+            SortLookup::Element | SortLookup::Nothing => None,
         }))?;
         within_budget?;
     }
@@ -312,8 +314,8 @@ enum Order {
     None,
 }
 
-fn elements(run: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop> {
-    let Some(LiveKey { content, .. }) = run.get(key)? else {
+fn elements(exec: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop> {
+    let Some(LiveKey { content, .. }) = exec.get(key)? else {
         return Ok((Vec::new(), Order::Given));
     };
     if let Some(list) = content.collection::<List>() {
@@ -327,12 +329,12 @@ fn elements(run: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Stop
     Ok((set.iter().cloned().collect(), Order::None))
 }
 
-pub(super) fn sort(run: &mut Execution, args: &[Bytes]) -> Done {
-    let mut sorting = Sorting::parse(args)?;
-    let (mut elements, order) = elements(run, &sorting.key)?;
+pub(super) fn sort(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let mut sorting = SortOptions::parse(args)?;
+    let (mut elements, order) = elements(exec, &sorting.key)?;
     if sorting.keeps_order() && order == Order::None {
         // The result must not depend on a set's internal order.
-        (sorting.by, sorting.by_bytes) = (None, true);
+        (sorting.by, sorting.alpha) = (None, true);
     }
     if sorting.keeps_order() {
         if sorting.descending && order == Order::Scores {
@@ -341,20 +343,20 @@ pub(super) fn sort(run: &mut Execution, args: &[Bytes]) -> Done {
         elements = sorting.cut(elements);
     } else {
         let by = sorting.weights().map_or(&b"#"[..], |by| by);
-        need(run, std::iter::once(by), &elements)?;
+        need(exec, std::iter::once(by), &elements)?;
         let mut budget = ReplyBudget::of(&elements);
-        let mut weighed = Vec::with_capacity(elements.len());
+        let mut weighted = Vec::with_capacity(elements.len());
         for element in elements {
-            let weight = looked_up(run, by, &element, &mut budget)?;
-            weighed.push(sorting.weigh(element, weight)?);
+            let weight = lookup_value(exec, by, &element, &mut budget)?;
+            weighted.push(sorting.weigh(element, weight)?);
         }
-        elements = sorting.arrange(weighed);
+        elements = sorting.arrange(weighted);
     }
-    need(run, sorting.wanted(), &elements)?;
+    need(exec, sorting.wanted(), &elements)?;
     let (mut out, mut budget) = (Vec::new(), ReplyBudget::of(&elements));
     for element in &elements {
         for pattern in sorting.wanted() {
-            out.push(looked_up(run, pattern, element, &mut budget)?);
+            out.push(lookup_value(exec, pattern, element, &mut budget)?);
         }
     }
     let Some(store) = sorting.store() else {
@@ -364,7 +366,7 @@ pub(super) fn sort(run: &mut Execution, args: &[Bytes]) -> Done {
     };
     let length = out.len();
     let bytes = |one: Option<Value>| one.map_or_else(Bytes::new, Bytes::from_owner);
-    put(run, store, out.into_iter().map(bytes).collect::<List>())?;
+    put(exec, store, out.into_iter().map(bytes).collect::<List>())?;
     Ok(Frame::length(length))
 }
 
@@ -374,23 +376,23 @@ mod tests {
     use crate::{operation::Context, value::Key};
 
     #[test]
-    fn the_keys_that_a_pattern_names_are_asked_for_together() {
-        let mut run = Execution::new(Context::new(1_000, 1 << 20), 7);
+    fn the_keys_of_a_pattern_are_fetched_together() {
+        let mut exec = Execution::new(Context::new(1_000, 1 << 20), 7);
         for key in ["l", "w:a"] {
-            run.found(Key::from(key), None, 0);
+            exec.load(Key::from(key), None, 0);
         }
         let args = |line: &'static str| line.split(' ').map(Bytes::from).collect::<Vec<_>>();
-        assert_eq!(run.execute(&args("RPUSH l a b c")), Ok(Frame::Int(3)));
+        assert_eq!(exec.execute(&args("RPUSH l a b c")), Ok(Frame::Int(3)));
         for pattern in ["w:*", "w:*->f"] {
-            let stop = run.execute(&[args("SORT l BY"), args(pattern)].concat());
-            assert_eq!(stop, Err(Stop::Look(vec![Key::from("w:b"), Key::from("w:c")])));
+            let stop = exec.execute(&[args("SORT l BY"), args(pattern)].concat());
+            assert_eq!(stop, Err(Stop::Fetch(vec![Key::from("w:b"), Key::from("w:c")])));
         }
     }
 
     #[test]
     fn patterns_above_the_limit_are_refused() {
         let parse = |bytes| {
-            Sorting::parse(&["SORT".into(), "l".into(), "GET".into(), vec![b'*'; bytes].into()])
+            SortOptions::parse(&["SORT".into(), "l".into(), "GET".into(), vec![b'*'; bytes].into()])
         };
         assert!(parse(PATTERN_BYTES_MAX).is_ok() && parse(PATTERN_BYTES_MAX + 1).is_err());
     }

@@ -1,11 +1,11 @@
 //! Command specifications: the handler and all properties of one command.
 
 use super::{
-    execution::{Done, Execution},
+    execution::{CommandResult, Execution},
     notifications::Notify,
 };
 use crate::{
-    acl::{KeyUse, Touched},
+    acl::{CommandAccess, KeyAccess},
     common::args::Failure,
     frame::Frame,
     operation::{Command, Context},
@@ -39,48 +39,56 @@ pub struct CommandSpec<R: 'static> {
     /// RNG.
     pub is_deterministic: fn(&[Bytes]) -> bool,
     /// The ACL permissions needed on the first key, and on the other keys.
-    pub key_access: (KeyUse, KeyUse),
+    pub key_access: (KeyAccess, KeyAccess),
     /// Adjusts the ACL access of a call if it depends on the arguments.
-    pub adjust_access: fn(&[Bytes], &mut Touched),
+    pub adjust_access: fn(&[Bytes], &mut CommandAccess),
     pub notify: Notify,
 }
 
 /// The implementation of a command on keys.
 #[derive(Clone, Copy, Debug)]
-pub enum How {
+pub enum CommandHandler {
     /// Parses the arguments into a dedicated [`Command`] variant on the key in the first argument.
-    Alone(fn(&[Bytes], Context) -> Result<Command, Failure>, Shape),
+    Native(fn(&[Bytes], Context) -> Result<Command, Failure>, ReplyShape),
     /// Runs against the keys of an [`Execution`].
     Function(CommandFn),
 }
 
-type CommandFn = fn(&mut Execution, &[Bytes]) -> Done;
+type CommandFn = fn(&mut Execution, &[Bytes]) -> CommandResult;
 
-/// [`CommandSpec::read`] with a [`How::Function`].
-pub(crate) const fn reader(name: &'static str, arity: i64, run: CommandFn) -> CommandSpec<How> {
-    CommandSpec::read(name, arity, How::Function(run))
+/// [`CommandSpec::read`] with a [`CommandHandler::Function`].
+pub(crate) const fn reader(
+    name: &'static str,
+    arity: i64,
+    run: CommandFn,
+) -> CommandSpec<CommandHandler> {
+    CommandSpec::read(name, arity, CommandHandler::Function(run))
 }
 
-/// [`CommandSpec::write`] with a [`How::Function`].
-pub(crate) const fn writer(name: &'static str, arity: i64, run: CommandFn) -> CommandSpec<How> {
-    CommandSpec::write(name, arity, How::Function(run))
+/// [`CommandSpec::write`] with a [`CommandHandler::Function`].
+pub(crate) const fn writer(
+    name: &'static str,
+    arity: i64,
+    run: CommandFn,
+) -> CommandSpec<CommandHandler> {
+    CommandSpec::write(name, arity, CommandHandler::Function(run))
 }
 
 /// The conversion from the reply of a [`Command`] to the client's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum ReplyShape {
     Plain,
     /// `SETNX`: 1 for `OK`, 0 for nil.
-    Written,
+    Flag,
 }
 
-impl Shape {
+impl ReplyShape {
     #[must_use]
     pub fn of(self, reply: Frame) -> Frame {
         match (self, reply) {
-            (Shape::Written, Frame::Ok) => Frame::Int(1),
-            (Shape::Written, Frame::Nil) => Frame::Int(0),
-            (Shape::Plain | Shape::Written, reply) => reply,
+            (ReplyShape::Flag, Frame::Ok) => Frame::Int(1),
+            (ReplyShape::Flag, Frame::Nil) => Frame::Int(0),
+            (ReplyShape::Plain | ReplyShape::Flag, reply) => reply,
         }
     }
 }
@@ -103,7 +111,7 @@ impl<R: Copy> CommandSpec<R> {
             subcommands: &[],
             may_grow: false,
             is_deterministic: |_| false,
-            key_access: (KeyUse::READS, KeyUse::READS),
+            key_access: (KeyAccess::READ, KeyAccess::READ),
             adjust_access: |_, _| (),
             notify: Notify::Default,
         }
@@ -118,7 +126,7 @@ impl<R: Copy> CommandSpec<R> {
             may_grow: true,
             ..CommandSpec::read(name, arity, run)
         }
-        .access(KeyUse::CHANGES)
+        .access(KeyAccess::READ_WRITE)
     }
 
     #[must_use]
@@ -159,15 +167,18 @@ impl<R: Copy> CommandSpec<R> {
         CommandSpec { is_deterministic: test, ..self }
     }
 
-    pub(crate) const fn access(self, all_keys: KeyUse) -> CommandSpec<R> {
+    pub(crate) const fn access(self, all_keys: KeyAccess) -> CommandSpec<R> {
         self.accesses(all_keys, all_keys)
     }
 
-    pub(crate) const fn accesses(self, first: KeyUse, others: KeyUse) -> CommandSpec<R> {
+    pub(crate) const fn accesses(self, first: KeyAccess, others: KeyAccess) -> CommandSpec<R> {
         CommandSpec { key_access: (first, others), ..self }
     }
 
-    pub(crate) const fn access_with(self, adjust: fn(&[Bytes], &mut Touched)) -> CommandSpec<R> {
+    pub(crate) const fn access_with(
+        self,
+        adjust: fn(&[Bytes], &mut CommandAccess),
+    ) -> CommandSpec<R> {
         CommandSpec { adjust_access: adjust, ..self }
     }
 

@@ -1,13 +1,16 @@
 //! String commands. Most functions here only parse arguments into a [`Command`], which
 //! `operation/strings.rs` applies.
 
-use super::expiry::{self, Span};
+use super::{
+    arity_error,
+    expiry::{self, ExpiryUnit},
+};
 use crate::{
-    acl::{KeyUse, Touched},
+    acl::{CommandAccess, KeyAccess},
     commands::{
-        execution::{Done, Execution},
+        execution::{CommandResult, Execution},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, Shape, reader, writer},
+        spec::{CommandHandler, CommandSpec, ReplyShape, reader, writer},
     },
     common::args::{self, Failure},
     frame::Frame,
@@ -19,71 +22,67 @@ use bytes::Bytes;
 type Parsed = Result<Command, Failure>;
 
 /// A handler that parses into a dedicated [`Command`] variant.
-pub(super) const fn alone(parse: fn(&[Bytes], Context) -> Parsed) -> How {
-    How::Alone(parse, Shape::Plain)
+pub(super) const fn native(parse: fn(&[Bytes], Context) -> Parsed) -> CommandHandler {
+    CommandHandler::Native(parse, ReplyShape::Plain)
 }
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    CommandSpec::read("get", 2, alone(get)).about("string", "1.0.0", "Returns the value of a key."),
-    CommandSpec::write("set", -3, alone(set)).access_with(set_access)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    CommandSpec::read("get", 2, native(get))
+        .about("string", "1.0.0", "Returns the value of a key."),
+    CommandSpec::write("set", -3, native(set)).access_with(set_access)
         .notify(Notify::Custom(set_events)).about("string", "1.0.0", "Sets the value of a key."),
-    CommandSpec::write("setnx", 3, How::Alone(setnx, Shape::Written)).access(KeyUse::WRITES)
-        .notify(Notify::OnChange("set"))
+    CommandSpec::write("setnx", 3, CommandHandler::Native(setnx, ReplyShape::Flag))
+        .access(KeyAccess::WRITE).notify(Notify::OnChange("set"))
         .about("string", "1.0.0", "Sets the value of a key that does not exist."),
-    CommandSpec::write("setex", 4, alone(|args, context| setex(args, context, Span::Seconds)))
-        .access(KeyUse::WRITES).notify(Notify::Custom(setex_events))
+    CommandSpec::write("setex", 4, native(|args, context| setex(args, context, ExpiryUnit::Seconds)))
+        .access(KeyAccess::WRITE).notify(Notify::Custom(setex_events))
         .about("string", "2.0.0", "Sets the value of a key and its expiry in seconds."),
-    CommandSpec::write("psetex", 4, alone(|args, context| setex(args, context, Span::Millis)))
-        .access(KeyUse::WRITES).notify(Notify::Custom(setex_events))
+    CommandSpec::write("psetex", 4, native(|args, context| setex(args, context, ExpiryUnit::Millis)))
+        .access(KeyAccess::WRITE).notify(Notify::Custom(setex_events))
         .about("string", "2.6.0", "Sets the value of a key and its expiry in milliseconds."),
-    CommandSpec::write("getset", 3, alone(getset)).notify(Notify::Always("set"))
+    CommandSpec::write("getset", 3, native(getset)).notify(Notify::Always("set"))
         .about("string", "1.0.0", "Sets the value of a key and returns the previous one."),
-    CommandSpec::write("getdel", 2, alone(getdel)).never_grows().notify(Notify::Never)
+    CommandSpec::write("getdel", 2, native(getdel)).never_grows().notify(Notify::Never)
         .about("string", "6.2.0", "Deletes a key and returns its value."),
-    CommandSpec::write("getex", -2, alone(getex)).notify(Notify::OnChangeWith(getex_events))
+    CommandSpec::write("getex", -2, native(getex)).notify(Notify::OnChangeWith(getex_events))
         .about("string", "6.2.0", "Returns the value of a key and sets its expiry."),
-    CommandSpec::write("delifeq", 3, alone(delifeq)).notify(Notify::Never)
+    CommandSpec::write("delifeq", 3, native(delifeq)).notify(Notify::Never)
         .about("string", "9.0.0", "Deletes a key whose value is the one given."),
     reader("mget", -2, mget).keys(1, -1, 1)
-        .about("string", "1.0.0", "Returns the values of several keys, each by itself."),
-    writer("mset", -3, mset).keys(1, -1, 2).access(KeyUse::WRITES)
+        .about("string", "1.0.0", "Returns the values of several keys."),
+    writer("mset", -3, mset).keys(1, -1, 2).access(KeyAccess::WRITE)
         .notify(Notify::OnChangeWith(mset_events))
-        .about("string", "1.0.1", "Sets the values of several keys, each by itself."),
-    writer("msetnx", -3, msetnx).keys(1, -1, 2).access(KeyUse::WRITES)
+        .about("string", "1.0.1", "Sets the values of several keys."),
+    writer("msetnx", -3, msetnx).keys(1, -1, 2).access(KeyAccess::WRITE)
         .notify(Notify::OnChangeWith(mset_events))
         .about("string", "1.0.1", "Sets the values of several keys if none of them exists."),
     reader("lcs", -3, lcs).keys(1, 2, 1).flags(&["readonly"])
         .about("string", "7.0.0", "Finds the longest common subsequence of two values."),
-    CommandSpec::write("incr", 2, alone(|args, context| step(args, context, 1)))
+    CommandSpec::write("incr", 2, native(|args, context| step(args, context, 1)))
         .notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Adds one to the integer value of a key."),
-    CommandSpec::write("decr", 2, alone(|args, context| step(args, context, -1)))
+    CommandSpec::write("decr", 2, native(|args, context| step(args, context, -1)))
         .notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Subtracts one from the integer value of a key."),
-    CommandSpec::write("incrby", 3, alone(incrby)).notify(Notify::Always("incrby"))
+    CommandSpec::write("incrby", 3, native(incrby)).notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Adds to the integer value of a key."),
-    CommandSpec::write("decrby", 3, alone(decrby)).notify(Notify::Always("incrby"))
+    CommandSpec::write("decrby", 3, native(decrby)).notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Subtracts from the integer value of a key."),
-    CommandSpec::write("incrbyfloat", 3, alone(incrbyfloat)).notify(Notify::IfKeyExists)
+    CommandSpec::write("incrbyfloat", 3, native(incrbyfloat)).notify(Notify::IfKeyExists)
         .about("string", "2.6.0", "Adds to the floating point value of a key."),
-    CommandSpec::write("append", 3, alone(append)).access(KeyUse::WRITES)
+    CommandSpec::write("append", 3, native(append)).access(KeyAccess::WRITE)
         .notify(Notify::IfKeyExists).about("string", "2.0.0", "Appends to the value of a key."),
-    CommandSpec::read("strlen", 2, alone(strlen)).access(KeyUse::ASKS)
+    CommandSpec::read("strlen", 2, native(strlen)).access(KeyAccess::METADATA)
         .about("string", "2.2.0", "Returns the length of the value of a key."),
-    CommandSpec::read("getrange", 4, alone(getrange))
+    CommandSpec::read("getrange", 4, native(getrange))
         .about("string", "2.4.0", "Returns a part of the value of a key."),
-    CommandSpec::read("substr", 4, alone(getrange))
+    CommandSpec::read("substr", 4, native(getrange))
         .about("string", "1.0.0", "Returns a part of the value of a key."),
-    CommandSpec::write("setrange", 4, alone(setrange)).access(KeyUse::WRITES)
+    CommandSpec::write("setrange", 4, native(setrange)).access(KeyAccess::WRITE)
         .notify(Notify::IfKeyExists)
         .about("string", "2.2.0", "Overwrites a part of the value of a key."),
 ];
-
-fn wrong(args: &[Bytes]) -> Failure {
-    let name = args.first().map(|name| args::text(name).to_lowercase());
-    args::wrong_arguments(&name.unwrap_or_default())
-}
 
 fn get(_: &[Bytes], _: Context) -> Parsed {
     Ok(Command::Get)
@@ -95,7 +94,7 @@ fn get(_: &[Bytes], _: Context) -> Parsed {
 struct SetOptions<'a> {
     when: Option<SetWhen<'a>>,
     keep: bool,
-    expiry: Option<(Span, &'a Bytes)>,
+    expiry: Option<(ExpiryUnit, &'a Bytes)>,
     get: bool,
 }
 
@@ -132,7 +131,7 @@ impl SetOptions<'_> {
                 parsed.get = true;
             } else if args::is(option, "KEEPTTL") && parsed.expiry.is_none() {
                 parsed.keep = true;
-            } else if let Some(span) = Span::option(option)
+            } else if let Some(span) = ExpiryUnit::option(option)
                 && let [number, after @ ..] = after
                 && !parsed.keep
                 && parsed.expiry.is_none_or(|(before, _)| before == span)
@@ -148,7 +147,7 @@ impl SetOptions<'_> {
 }
 
 fn set(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, value, options @ ..] = args else { return Err(wrong(args)) };
+    let [_, _, value, options @ ..] = args else { return Err(arity_error(args)) };
     let SetOptions { when, keep, expiry, get } = SetOptions::parse(options)?;
     let condition = match when {
         None => Condition::Always,
@@ -157,7 +156,7 @@ fn set(args: &[Bytes], context: Context) -> Parsed {
         Some(SetWhen::Equals(old)) => Condition::IfEquals(context.value(old)?),
     };
     let expiry = match expiry {
-        Some((span, number)) => expiry::fresh("set", span, number, context.wall)?,
+        Some((span, number)) => expiry::parse_expiry("set", span, number, context.wall)?,
         None if keep => Expiry::Keep,
         None => Expiry::Clear,
     };
@@ -165,19 +164,19 @@ fn set(args: &[Bytes], context: Context) -> Parsed {
 }
 
 fn setnx(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, value] = args else { return Err(wrong(args)) };
+    let [_, _, value] = args else { return Err(arity_error(args)) };
     let (value, condition) = (context.value(value)?, Condition::IfAbsent);
     Ok(Command::Set { value, condition, expiry: Expiry::Clear, get: false })
 }
 
-fn setex(args: &[Bytes], context: Context, span: Span) -> Parsed {
-    let [_, _, typed, value] = args else { return Err(wrong(args)) };
-    let name = if span == Span::Seconds { "setex" } else { "psetex" };
-    plain_set(value, context, expiry::fresh(name, span, typed, context.wall)?, false)
+fn setex(args: &[Bytes], context: Context, span: ExpiryUnit) -> Parsed {
+    let [_, _, input, value] = args else { return Err(arity_error(args)) };
+    let name = if span == ExpiryUnit::Seconds { "setex" } else { "psetex" };
+    plain_set(value, context, expiry::parse_expiry(name, span, input, context.wall)?, false)
 }
 
 fn getset(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, value] = args else { return Err(wrong(args)) };
+    let [_, _, value] = args else { return Err(arity_error(args)) };
     plain_set(value, context, Expiry::Clear, true)
 }
 
@@ -194,8 +193,8 @@ fn getex(args: &[Bytes], context: Context) -> Parsed {
         [] => Expiry::Keep,
         [persist] if args::is(persist, "PERSIST") => Expiry::Clear,
         [option, number] => {
-            let span = Span::option(option).ok_or(args::SYNTAX)?;
-            expiry::fresh("getex", span, number, context.wall)?
+            let span = ExpiryUnit::option(option).ok_or(args::SYNTAX)?;
+            expiry::parse_expiry("getex", span, number, context.wall)?
         }
         _ => return Err(args::SYNTAX),
     };
@@ -203,14 +202,14 @@ fn getex(args: &[Bytes], context: Context) -> Parsed {
 }
 
 fn delifeq(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, value] = args else { return Err(wrong(args)) };
+    let [_, _, value] = args else { return Err(arity_error(args)) };
     Ok(Command::DelIfEq(context.value(value)?))
 }
 
-fn mget(run: &mut Execution, args: &[Bytes]) -> Done {
+fn mget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let mut values = Vec::with_capacity(args.len());
     for key in args.iter().skip(1) {
-        values.push(match run.get(key)? {
+        values.push(match exec.get(key)? {
             Some(LiveKey { content: KeyContent::Text(value), .. }) => Frame::Bulk(value.clone()),
             // As in Redis, a key of another type reads as nil.
             Some(_) | None => Frame::Nil,
@@ -223,30 +222,30 @@ fn mget(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Array(values))
 }
 
-fn mset(run: &mut Execution, args: &[Bytes]) -> Done {
-    put_all(run, args, false)
+fn mset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    put_all(exec, args, false)
 }
 
-fn msetnx(run: &mut Execution, args: &[Bytes]) -> Done {
-    put_all(run, args, true)
+fn msetnx(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    put_all(exec, args, true)
 }
 
-fn put_all(run: &mut Execution, args: &[Bytes], only_new: bool) -> Done {
+fn put_all(exec: &mut Execution, args: &[Bytes], only_new: bool) -> CommandResult {
     let (pairs, odd) = args.get(1..).unwrap_or_default().as_chunks::<2>();
     if !odd.is_empty() {
-        return Err(wrong(args).into());
+        return Err(arity_error(args).into());
     }
     let mut taken = false;
     for [key, _] in pairs {
-        taken |= run.exists(key)?;
+        taken |= exec.exists(key)?;
     }
     if only_new && taken {
         return Ok(Frame::Int(0));
     }
-    let context = run.context();
+    let context = exec.context();
     let values: Result<Vec<_>, _> = pairs.iter().map(|[_, value]| context.value(value)).collect();
     for ([key, _], value) in pairs.iter().zip(values?) {
-        run.put(key, Some(LiveKey { content: KeyContent::Text(value), expires_at: None }))?;
+        exec.put(key, Some(LiveKey { content: KeyContent::Text(value), expires_at: None }))?;
     }
     Ok(if only_new { Frame::Int(1) } else { Frame::Ok })
 }
@@ -256,23 +255,23 @@ fn step(_: &[Bytes], _: Context, by: i64) -> Parsed {
 }
 
 fn incrby(args: &[Bytes], _: Context) -> Parsed {
-    let [_, _, by] = args else { return Err(wrong(args)) };
+    let [_, _, by] = args else { return Err(arity_error(args)) };
     Ok(Command::IncrBy(args::need_integer(by)?))
 }
 
 fn decrby(args: &[Bytes], _: Context) -> Parsed {
-    let [_, _, by] = args else { return Err(wrong(args)) };
+    let [_, _, by] = args else { return Err(arity_error(args)) };
     let by = args::need_integer(by)?.checked_neg();
     Ok(Command::IncrBy(by.ok_or("ERR decrement would overflow")?))
 }
 
 fn incrbyfloat(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, by] = args else { return Err(wrong(args)) };
+    let [_, _, by] = args else { return Err(arity_error(args)) };
     Ok(Command::IncrByFloat(context.value(by)?))
 }
 
 fn append(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, value] = args else { return Err(wrong(args)) };
+    let [_, _, value] = args else { return Err(arity_error(args)) };
     Ok(Command::Append(context.value(value)?))
 }
 
@@ -281,28 +280,29 @@ fn strlen(_: &[Bytes], _: Context) -> Parsed {
 }
 
 fn getrange(args: &[Bytes], _: Context) -> Parsed {
-    let [_, _, start, end] = args else { return Err(wrong(args)) };
+    let [_, _, start, end] = args else { return Err(arity_error(args)) };
     Ok(Command::GetRange { start: args::need_integer(start)?, end: args::need_integer(end)? })
 }
 
 fn setrange(args: &[Bytes], context: Context) -> Parsed {
-    let [_, _, offset, value] = args else { return Err(wrong(args)) };
+    let [_, _, offset, value] = args else { return Err(arity_error(args)) };
     let offset = u64::try_from(args::need_integer(offset)?);
     let offset = offset.map_err(|_| "ERR offset is out of range")?;
     Ok(Command::SetRange { offset, value: context.value(value)? })
 }
 
 /// `LCS`: the longest common subsequence of two strings.
-fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, first, second, options @ ..] = args else { return Err(wrong(args).into()) };
-    let (mut length_only, mut places, mut with_lengths, mut shortest) = (false, false, false, 0);
+fn lcs(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, first, second, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let (mut length_only, mut with_indexes, mut with_lengths, mut shortest) =
+        (false, false, false, 0);
     let mut rest = options;
     while let [option, after @ ..] = rest {
         rest = after;
         if args::is(option, "LEN") {
             length_only = true;
         } else if args::is(option, "IDX") {
-            places = true;
+            with_indexes = true;
         } else if args::is(option, "WITHMATCHLEN") {
             with_lengths = true;
         } else if args::is(option, "MINMATCHLEN")
@@ -314,16 +314,16 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(args::SYNTAX.into());
         }
     }
-    if length_only && places {
+    if length_only && with_indexes {
         return Err("ERR If you want both the length and indexes, please just use IDX.".into());
     }
     let not_text = |_| "ERR The specified keys must contain string values";
     for key in [first, second] {
         // Load both keys first, so that a missing key is not reported as a type error.
-        run.get(key)?;
+        exec.get(key)?;
     }
-    let a = run.text(first).map_err(not_text)?.unwrap_or_else(|| "".into());
-    let b = run.text(second).map_err(not_text)?.unwrap_or_else(|| "".into());
+    let a = exec.text(first).map_err(not_text)?.unwrap_or_else(|| "".into());
+    let b = exec.text(second).map_err(not_text)?.unwrap_or_else(|| "".into());
     /// The size limit of the dynamic programming table, in cells of four bytes.
     const STEPS_MAX: usize = 16 * 1024 * 1024;
     let width = b.len() + 1;
@@ -345,8 +345,8 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
             } else {
                 at(&lengths, i, j + 1).max(at(&lengths, i + 1, j))
             };
-            if let Some(place) = lengths.get_mut((i + 1) * width + j + 1) {
-                *place = longest;
+            if let Some(span) = lengths.get_mut((i + 1) * width + j + 1) {
+                *span = longest;
             }
         }
     }
@@ -362,10 +362,10 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
         if let Some((a_end, b_end, length)) = open.take()
             && length >= shortest
         {
-            let place = |end: usize| {
+            let span = |end: usize| {
                 Frame::Array(vec![Frame::length(end - length), Frame::length(end - 1)])
             };
-            let mut entry = vec![place(a_end), place(b_end)];
+            let mut entry = vec![span(a_end), span(b_end)];
             if with_lengths {
                 entry.push(Frame::length(length));
             }
@@ -390,7 +390,7 @@ fn lcs(run: &mut Execution, args: &[Bytes]) -> Done {
         }
     }
     close(&mut open);
-    if places {
+    if with_indexes {
         let length = Frame::Int(i64::from(total));
         return Ok(Frame::map([("matches", Frame::Array(matches)), ("len", length)]));
     }
@@ -405,7 +405,7 @@ fn set_has(args: &[Bytes], option: &str) -> bool {
     args.iter().skip(3).any(|arg| args::is(arg, option))
 }
 
-fn set_access(args: &[Bytes], access: &mut Touched) {
+fn set_access(args: &[Bytes], access: &mut CommandAccess) {
     let reads = set_has(args, "GET") || set_has(args, "IFEQ");
     access.keys.iter_mut().for_each(|(_, needs)| needs.reads = reads);
 }

@@ -81,7 +81,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_integer_has_one_spelling() {
+    fn only_canonical_integers_parse() {
         for (text, value) in [
             ("0", 0),
             ("7", 7),
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn doubles_are_spelled_as_in_redis() {
+    fn doubles_are_formatted_as_in_redis() {
         for (number, text) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_double_is_refused() {
+    fn invalid_doubles_are_refused() {
         for (text, number) in [
             ("1", Some(1.0)),
             ("+1.5e3", Some(1500.0)),
@@ -166,7 +166,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_printed_is_read_and_nothing_else(value: i64, text in "[-+ 0-9]{0,4}") {
+        fn exactly_the_printed_integers_parse(value: i64, text in "[-+ 0-9]{0,4}") {
             prop_assert_eq!(integer(value.to_string().as_bytes()), Some(value));
             let canonical = text.parse::<i64>().ok().filter(|read| read.to_string() == text);
             prop_assert_eq!(integer(text.as_bytes()), canonical);

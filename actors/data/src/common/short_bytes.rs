@@ -114,7 +114,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn they_are_as_the_slice_is(left in some(), right in some()) {
+        fn comparison_and_hash_match_those_of_a_slice(left in some(), right in some()) {
             let (short, other) = (ShortBytes::from(left.clone()), ShortBytes::from(&*right));
             prop_assert_eq!(&*short, &*left);
             prop_assert_eq!(&*short.clone(), &*left);
@@ -127,21 +127,21 @@ mod tests {
     }
 
     #[test]
-    fn what_fills_the_place_is_no_part_of_them() {
+    fn padding_is_not_part_of_the_value() {
         assert!(ShortBytes::from(&b"a"[..]) != ShortBytes::from(&b"a\0"[..]));
     }
 
     #[test]
-    fn the_last_byte_and_the_length_decide_the_order_of_what_begins_alike() {
+    fn strings_with_a_common_prefix_sort_correctly() {
         for common in 0..=SHORT_MAX {
             let ending = |end: &[u8]| ShortBytes::from([&vec![7; common], end].concat());
             let all = [ending(b""), ending(b"\0"), ending(b"\0\xff"), ending(b"\x01")];
-            assert!(all.is_sorted_by(|one, next| one < next), "behind {common} bytes");
+            assert!(all.is_sorted_by(|one, next| one < next), "after {common} bytes");
         }
     }
 
     #[test]
-    fn three_words() {
+    fn the_type_is_three_words_long() {
         assert_eq!(size_of::<ShortBytes>(), 3 * size_of::<usize>());
     }
 }

@@ -15,8 +15,8 @@ pub use operation::apply;
 
 use crate::{
     commands::{
-        execution::{Done, Execution},
-        spec::How,
+        execution::{CommandResult, Execution},
+        spec::CommandHandler,
     },
     common::args,
 };
@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 impl Execution {
     /// Looks up a command in the table, checks its arity and executes it.
-    pub fn execute(&mut self, args: &[Bytes]) -> Done {
+    pub fn execute(&mut self, args: &[Bytes]) -> CommandResult {
         let name = args.first().map_or(&b""[..], |name| name);
         let spec = table::find(name)
             .ok_or_else(|| format!("ERR unknown command '{}'", String::from_utf8_lossy(name)))?;
@@ -32,12 +32,12 @@ impl Execution {
             return Err(args::wrong_arguments(spec.name).into());
         }
         match spec.run {
-            How::Function(run) => {
-                let reply = run(self, args)?;
+            CommandHandler::Function(handler) => {
+                let reply = handler(self, args)?;
                 // A transaction continues after a command's error, but not after an abort.
                 self.check_aborted().map(|()| reply)
             }
-            How::Alone(parse, shape) => {
+            CommandHandler::Native(parse, shape) => {
                 let key = args.get(1).ok_or(args::SYNTAX)?;
                 let command = parse(args, self.context())?;
                 let reply = self.apply(key, &command)?;

@@ -6,7 +6,7 @@ use crate::{
     commands::{
         entities,
         execution::{Execution, Stop},
-        spec::{CommandSpec, How},
+        spec::{CommandHandler, CommandSpec},
     },
     frame::Frame,
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep, TypedCommand, strings},
@@ -25,7 +25,7 @@ use std::fmt;
 pub fn apply(command: &Command, current: Option<&Datum>, context: Context) -> Applied {
     match (command, current) {
         (Command::Step(step), _) => transaction::apply_step(step, current, context),
-        (_, Some(Datum::Held(held))) => transaction::apply_locked(held, command, context),
+        (_, Some(Datum::Locked(locked))) => transaction::apply_locked(locked, command, context),
         (Command::Call(call), _) => call.apply(current, context),
         _ => strings::apply(command, current, context),
     }
@@ -56,7 +56,7 @@ impl Command {
             | Command::Persist
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_some_and(|spec| spec.has("readonly")),
-            Command::Step(step) => **step == TxnStep::Look,
+            Command::Step(step) => **step == TxnStep::Read,
         }
     }
 
@@ -85,7 +85,7 @@ impl Command {
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
             // Only the vote is refused, so a transaction that has started can always finish.
             Command::Step(step) => {
-                matches!(&**step, TxnStep::Vote { intention, .. } if intention.write.as_ref().is_some_and(|write| write.value().is_some()))
+                matches!(&**step, TxnStep::Vote { intent, .. } if intent.write.as_ref().is_some_and(|write| write.value().is_some()))
             }
         }
     }
@@ -132,7 +132,7 @@ impl fmt::Display for Command {
 impl TypedCommand {
     /// The command's table entry. `None` if this version does not know the command.
     #[must_use]
-    pub fn spec(&self) -> Option<&'static CommandSpec<How>> {
+    pub fn spec(&self) -> Option<&'static CommandSpec<CommandHandler>> {
         packed::first(&self.args).and_then(table::find)
     }
 
@@ -147,7 +147,7 @@ impl TypedCommand {
 
     /// Whether the result depends only on the key's contents, and not on the clock or the RNG.
     #[must_use]
-    pub fn is_certain(&self) -> bool {
+    pub fn is_deterministic(&self) -> bool {
         self.spec().zip(self.args()).is_some_and(|(spec, args)| (spec.is_deterministic)(&args))
     }
 
@@ -161,12 +161,15 @@ impl TypedCommand {
                 Applied { next, reply: Reply::Error(text.into_owned()) }
             }
             Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
-            Err(Stop::Alone) => Applied { next: None, reply: TxnReply::Alone.into() },
-            Err(Stop::Look(keys)) => {
+            Err(Stop::Standalone) => Applied { next: None, reply: TxnReply::Standalone.into() },
+            Err(Stop::Fetch(keys)) => {
                 // One key is enough: the caller retries as a transaction, which fetches the rest
                 // together.
                 let other = keys.into_iter().next();
-                Applied { next: None, reply: other.map_or(TxnReply::Alone, TxnReply::Needs).into() }
+                Applied {
+                    next: None,
+                    reply: other.map_or(TxnReply::Standalone, TxnReply::Needs).into(),
+                }
             }
         }
     }
@@ -174,12 +177,12 @@ impl TypedCommand {
     fn run(&self, current: Option<&Datum>, context: Context) -> Result<Applied, Stop> {
         let args = self.args().ok_or("ERR the arguments cannot be read")?;
         let spec = self.spec().ok_or("ERR this node does not know the command")?;
-        let mut run = Execution::new(context, self.seed);
+        let mut exec = Execution::new(context, self.seed);
         if let Some(key) = spec.keys_of(&args).first() {
-            run.found(Key::from(&key[..]), current.cloned(), context.version);
+            exec.load(Key::from(&key[..]), current.cloned(), context.version);
         }
-        let reply: Frame = run.execute(&args)?;
-        let next = run.changes()?.pop().map(|(_, next)| next);
+        let reply: Frame = exec.execute(&args)?;
+        let next = exec.changes()?.pop().map(|(_, next)| next);
         Ok(Applied { next, reply: reply.into() })
     }
 }

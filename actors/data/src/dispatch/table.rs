@@ -2,11 +2,11 @@
 
 use super::{exec, script};
 use crate::{
-    acl::{self, Categories, Touched},
+    acl::{self, Categories, CommandAccess},
     commands::{
         bitmaps, entities, expiry, geo, hashes, hyperloglog, keyless, keys, keys_of_streams_at,
         lists, sets, sorted_sets,
-        spec::{CommandSpec, How},
+        spec::{CommandHandler, CommandSpec},
         streams, strings,
     },
     value::{Key, database::Database},
@@ -14,7 +14,7 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::LazyLock};
 
-const ALL: &[&[CommandSpec<How>]] = &[
+const ALL: &[&[CommandSpec<CommandHandler>]] = &[
     strings::COMMANDS,
     bitmaps::COMMANDS,
     expiry::COMMANDS,
@@ -37,19 +37,19 @@ impl<R: Copy> CommandSpec<R> {
     #[must_use]
     pub fn keys_of(&self, args: &[Bytes]) -> Vec<Bytes> {
         let (first, last, step) = self.keys;
-        let place = |at: i64| usize::try_from(at).unwrap_or(0);
+        let index = |at: i64| usize::try_from(at).unwrap_or(0);
         let mut keys: Vec<Bytes> = Vec::new();
         if self.name == exec::EXEC {
             return exec::keys(args);
         }
         if first > 0 {
             let end = if last < 0 {
-                args.len().saturating_sub(place(-last - 1))
+                args.len().saturating_sub(index(-last - 1))
             } else {
-                place(last) + 1
+                index(last) + 1
             };
-            let range = args.get(place(first)..end.min(args.len())).unwrap_or_default();
-            keys.extend(range.iter().step_by(place(step).max(1)).cloned());
+            let range = args.get(index(first)..end.min(args.len())).unwrap_or_default();
+            keys.extend(range.iter().step_by(index(step).max(1)).cloned());
         }
         if self.counted > 0 {
             let count =
@@ -76,18 +76,18 @@ impl<R: Copy> CommandSpec<R> {
     }
 }
 
-impl Touched {
+impl CommandAccess {
     /// The access that a call needs. `args` start with the command name.
     #[must_use]
-    pub fn of(spec: &CommandSpec<How>, args: &[Bytes]) -> Touched {
+    pub fn of(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> CommandAccess {
         let (first, others) = spec.key_access;
         let needs = std::iter::once(first).chain(std::iter::repeat(others));
-        let mut access = Touched {
+        let mut access = CommandAccess {
             name: acl::full_name(spec.name, args),
             categories: Categories::of(spec.name, spec.flags, spec.group),
             first: args.get(1).cloned(),
             keys: spec.keys_of(args).into_iter().zip(needs).collect(),
-            ..Touched::default()
+            ..CommandAccess::default()
         };
         (spec.adjust_access)(args, &mut access);
         access
@@ -95,57 +95,57 @@ impl Touched {
 }
 
 /// All commands on keys, sorted by name.
-pub static TABLE: LazyLock<Vec<CommandSpec<How>>> = LazyLock::new(|| {
+pub static TABLE: LazyLock<Vec<CommandSpec<CommandHandler>>> = LazyLock::new(|| {
     let mut table: Vec<_> = ALL.iter().flat_map(|family| family.iter().copied()).collect();
     table.sort_by_key(|spec| spec.name);
     table
 });
 
 /// A command and its uppercase name.
-struct Labelled {
-    spec: &'static CommandSpec<How>,
+struct LabeledSpec {
+    spec: &'static CommandSpec<CommandHandler>,
     label: String,
 }
 
 /// Buckets of the name index, which hashes a name's length, first letter and last letter. Every
 /// stage of a request looks up its command, so a binary search would cost about 5 % of an entity
 /// message.
-const PLACES: usize = 512;
+const BUCKETS: usize = 512;
 
-static BY_PLACE: LazyLock<Vec<Vec<Labelled>>> = LazyLock::new(|| {
-    let mut places: Vec<Vec<Labelled>> = (0..PLACES).map(|_| Vec::new()).collect();
+static NAME_INDEX: LazyLock<Vec<Vec<LabeledSpec>>> = LazyLock::new(|| {
+    let mut buckets: Vec<Vec<LabeledSpec>> = (0..BUCKETS).map(|_| Vec::new()).collect();
     for spec in TABLE.iter() {
-        if let Some(place) = places.get_mut(place_of(spec.name.as_bytes())) {
-            place.push(Labelled { spec, label: spec.name.to_ascii_uppercase() });
+        if let Some(bucket) = buckets.get_mut(bucket_of(spec.name.as_bytes())) {
+            bucket.push(LabeledSpec { spec, label: spec.name.to_ascii_uppercase() });
         }
     }
-    places
+    buckets
 });
 
-fn place_of(name: &[u8]) -> usize {
+fn bucket_of(name: &[u8]) -> usize {
     let letter = |byte: Option<&u8>| usize::from(byte.map_or(0, u8::to_ascii_lowercase));
-    (name.len() + letter(name.first()) * 7 + letter(name.last()) * 31) % PLACES
+    (name.len() + letter(name.first()) * 7 + letter(name.last()) * 31) % BUCKETS
 }
 
-fn look_up(name: &[u8]) -> Option<&'static Labelled> {
-    let place = BY_PLACE.get(place_of(name))?;
+fn lookup(name: &[u8]) -> Option<&'static LabeledSpec> {
+    let bucket = NAME_INDEX.get(bucket_of(name))?;
     // The exact comparison is faster, and most lookups use the lowercase name.
-    let is_it = |it: &&Labelled| {
+    let is_it = |it: &&LabeledSpec| {
         let own = it.spec.name.as_bytes();
         own == name || own.eq_ignore_ascii_case(name)
     };
-    place.iter().find(is_it)
+    bucket.iter().find(is_it)
 }
 
 /// Looks up a command, ignoring case.
 #[must_use]
-pub fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
-    look_up(name).map(|found| found.spec)
+pub fn find(name: &[u8]) -> Option<&'static CommandSpec<CommandHandler>> {
+    lookup(name).map(|found| found.spec)
 }
 
 #[must_use]
-pub fn label(spec: &'static CommandSpec<How>) -> &'static str {
-    look_up(spec.name.as_bytes()).map_or(spec.name, |found| &found.label)
+pub fn label(spec: &'static CommandSpec<CommandHandler>) -> &'static str {
+    lookup(spec.name.as_bytes()).map_or(spec.name, |found| &found.label)
 }
 
 #[cfg(test)]
@@ -153,9 +153,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_is_there_once_and_can_be_found() {
+    fn command_names_are_unique_and_indexed() {
         for pair in TABLE.windows(2) {
-            assert!(pair[0].name < pair[1].name, "{} is there twice", pair[0].name);
+            assert!(pair[0].name < pair[1].name, "{} is listed twice", pair[0].name);
         }
         for spec in TABLE.iter() {
             assert!(std::ptr::eq(find(spec.name.to_uppercase().as_bytes()).unwrap(), spec));
@@ -167,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_where_they_stand() {
-        for (typed, keys) in [
+    fn keys_are_extracted_from_arguments() {
+        for (input, keys) in [
             ("GET a", "a"),
             ("MSET a 1 b 2", "a b"),
             ("DEL a b c", "a b c"),
@@ -182,10 +182,10 @@ mod tests {
             ("SMOVE a b m", "a b"),
             ("OBJECT ENCODING a", "a"),
         ] {
-            let args: Vec<Bytes> = typed.split(' ').map(Bytes::from).collect();
+            let args: Vec<Bytes> = input.split(' ').map(Bytes::from).collect();
             let found = find(&args[0]).unwrap().keys_of(&args);
             let expected: Vec<Bytes> = keys.split_whitespace().map(Bytes::from).collect();
-            assert_eq!(found, expected, "{typed}");
+            assert_eq!(found, expected, "{input}");
         }
     }
 }

@@ -6,115 +6,114 @@ use crate::{
     operation::{Applied, Command, Context, Reply, TxnReply, TxnStep},
     value::{
         Datum,
-        intent::{ANY_VERSION, Intent, KEPT_MAX, LockedKey, fingerprint},
+        intent::{ANY_VERSION, Intent, LockedKey, MARKERS_MAX, fingerprint},
     },
 };
 use std::sync::Arc;
 
-fn busy(intention: &Intent) -> TxnReply {
-    TxnReply::Busy { run: intention.run, first: intention.first.clone() }
+fn busy(intent: &Intent) -> TxnReply {
+    TxnReply::Busy { txn: intent.txn, primary: intent.primary.clone() }
 }
 
 /// Applies an ordinary command to a key that has transaction state.
-pub(super) fn apply_locked(held: &LockedKey, command: &Command, context: Context) -> Applied {
+pub(super) fn apply_locked(locked: &LockedKey, command: &Command, context: Context) -> Applied {
     if *command == Command::Rewrite {
-        let next = Some(Datum::Held(Arc::new(held.clone())));
+        let next = Some(Datum::Locked(Arc::new(locked.clone())));
         return Applied { next, reply: Reply::Ok };
     }
-    let busy = |intention: &Intent| Applied { next: None, reply: busy(intention).into() };
-    if let Some(intention) = held.obstacle(!command.is_read()) {
-        return busy(intention);
+    let busy = |intent: &Intent| Applied { next: None, reply: busy(intent).into() };
+    if let Some(intent) = locked.conflict(!command.is_read()) {
+        return busy(intent);
     }
-    let within = Context { version: held.written, ..context };
-    let applied = apply(command, Some(&held.datum), within);
+    let within = Context { version: locked.written, ..context };
+    let applied = apply(command, Some(&locked.datum), within);
     // A read of an expired key writes a tombstone, which conflicts with a read intent.
-    if let Some(intention) = held.obstacle(true).filter(|_| applied.next.is_some()) {
-        return busy(intention);
+    if let Some(intent) = locked.conflict(true).filter(|_| applied.next.is_some()) {
+        return busy(intent);
     }
     let next = applied.next.map(|datum| {
         let written = context.version + 1;
-        LockedKey { datum, written, ..held.clone() }.into_datum(written)
+        LockedKey { datum, written, ..locked.clone() }.into_datum(written)
     });
     Applied { next, ..applied }
 }
 
 pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Context) -> Applied {
     let before = LockedKey::new(current, context.version, context.wall);
-    let unchanged = |word: TxnReply| Applied { next: None, reply: word.into() };
-    let mut held = before.clone();
+    let unchanged = |txn_reply: TxnReply| Applied { next: None, reply: txn_reply.into() };
+    let mut locked = before.clone();
     let reply = match step {
-        TxnStep::Look => {
-            if let Some(intention) = held.obstacle(false) {
-                return unchanged(busy(intention));
+        TxnStep::Read => {
+            if let Some(intent) = locked.conflict(false) {
+                return unchanged(busy(intent));
             }
-            let datum = current.map(|_| held.datum);
-            return unchanged(TxnReply::Found { datum, version: held.written });
+            let datum = current.map(|_| locked.datum);
+            return unchanged(TxnReply::Found { datum, version: locked.written });
         }
-        TxnStep::Vote { intention, seen } => {
-            let run = intention.run;
-            if let Some(known) = held.intentions.iter().find(|other| other.run == run) {
+        TxnStep::Vote { intent, seen } => {
+            let txn = intent.txn;
+            if let Some(known) = locked.intents.iter().find(|other| other.txn == txn) {
                 return unchanged(TxnReply::Yes {
                     keys: known.keys.clone(),
                     finished: known.finished,
                 });
             }
-            let reserves = *seen == ANY_VERSION && intention.write.is_none();
-            let is_same =
-                *seen == held.written || *seen == fingerprint(Some(&held.datum), held.written);
-            if !is_same && !reserves || held.refused.contains(&run) {
+            let reserves = *seen == ANY_VERSION && intent.write.is_none();
+            let is_same = *seen == locked.written
+                || *seen == fingerprint(Some(&locked.datum), locked.written);
+            if !is_same && !reserves || locked.refused.contains(&txn) {
                 return unchanged(TxnReply::No);
             }
             // This counts as no. The reply lets the caller recover the blocking attempt, whose node
             // may be dead.
-            let writes = reserves || intention.write.is_some();
-            let obstacle = held.obstacle_of(run, writes).or_else(|| held.surplus());
-            if let Some(obstacle) = obstacle {
-                return unchanged(busy(obstacle));
+            let writes = reserves || intent.write.is_some();
+            let conflict = locked.conflict_for(txn, writes).or_else(|| locked.surplus());
+            if let Some(conflict) = conflict {
+                return unchanged(busy(conflict));
             }
-            held.intentions.push(intention.clone());
+            locked.intents.push(intent.clone());
             TxnReply::Yes { keys: Vec::new(), finished: false }
         }
-        TxnStep::Settle(run) => match held.intentions.iter().find(|other| other.run == *run) {
+        TxnStep::Settle(txn) => match locked.intents.iter().find(|other| other.txn == *txn) {
             Some(Intent { keys, finished, .. }) => {
                 return unchanged(TxnReply::Yes { keys: keys.clone(), finished: *finished });
             }
-            None if held.refused.contains(run) => return unchanged(TxnReply::No),
+            None if locked.refused.contains(txn) => return unchanged(TxnReply::No),
             None => {
-                if held.refused.len() >= KEPT_MAX {
-                    held.refused.remove(0);
+                if locked.refused.len() >= MARKERS_MAX {
+                    locked.refused.remove(0);
                 }
-                held.refused.push(*run);
+                locked.refused.push(*txn);
                 TxnReply::No
             }
         },
-        TxnStep::Finish { run, committed } => {
+        TxnStep::Finish { txn, committed } => {
             let mut keys = Vec::new();
-            let open =
-                held.intentions.iter().position(|other| other.run == *run && !other.finished);
+            let open = locked.intents.iter().position(|other| other.txn == *txn && !other.finished);
             match open {
                 Some(at) if *committed => {
-                    if let Some(intention) = held.intentions.get_mut(at) {
-                        intention.finished = true;
-                        if let Some(datum) = intention.write.take() {
-                            held.datum = datum;
-                            held.written = context.version + 1;
+                    if let Some(intent) = locked.intents.get_mut(at) {
+                        intent.finished = true;
+                        if let Some(datum) = intent.write.take() {
+                            locked.datum = datum;
+                            locked.written = context.version + 1;
                         }
                     }
                 }
                 // The caller needs the other keys to release the rest of a reservation.
-                Some(at) => keys = held.intentions.remove(at).keys,
+                Some(at) => keys = locked.intents.remove(at).keys,
                 None => {}
             }
             TxnReply::Yes { keys, finished: *committed }
         }
-        TxnStep::Forget(run) => {
-            held.intentions.retain(|other| other.run != *run || !other.finished);
-            held.refused.retain(|other| other != run);
+        TxnStep::Forget(txn) => {
+            locked.intents.retain(|other| other.txn != *txn || !other.finished);
+            locked.refused.retain(|other| other != txn);
             TxnReply::Yes { keys: Vec::new(), finished: true }
         }
     };
-    let changed = held != before;
-    Applied { next: changed.then(|| held.into_datum(context.version + 1)), reply: reply.into() }
+    let changed = locked != before;
+    Applied { next: changed.then(|| locked.into_datum(context.version + 1)), reply: reply.into() }
 }
 
 #[cfg(test)]
@@ -122,7 +121,7 @@ mod tests {
     use super::*;
     use crate::value::{
         Key, Value, WallMillis,
-        intent::{ASK_ABSENT, ASK_PRESENT, TxnId},
+        intent::{LOCKED_ABSENT, LOCKED_PRESENT, TxnId},
     };
 
     fn now() -> Context {
@@ -134,43 +133,43 @@ mod tests {
     }
 
     fn vote(number: u64, write: Option<Datum>) -> TxnStep {
-        let run = TxnId(0, number);
-        let (first, keys) = (Key::from("k"), vec!["k".into(), "z".into()]);
-        TxnStep::Vote { intention: Intent { run, first, keys, write, finished: false }, seen: 1 }
+        let txn = TxnId(0, number);
+        let (primary, keys) = (Key::from("k"), vec!["k".into(), "z".into()]);
+        TxnStep::Vote { intent: Intent { txn, primary, keys, write, finished: false }, seen: 1 }
     }
 
-    fn word(applied: &Applied) -> TxnReply {
+    fn txn_reply(applied: &Applied) -> TxnReply {
         match &applied.reply {
-            Reply::Word(word) => TxnReply::clone(word),
+            Reply::Txn(txn_reply) => TxnReply::clone(txn_reply),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn write_that_is_refused_hears_of_the_run_that_only_reads() {
+    fn a_blocked_vote_reports_the_read_intent() {
         let reading = apply_step(&vote(1, None), Some(&live("a", None)), now()).next.unwrap();
         let refused = apply_step(&vote(2, Some(live("b", None))), Some(&reading), now());
-        assert_eq!(word(&refused), TxnReply::Busy { run: TxnId(0, 1), first: "k".into() });
+        assert_eq!(txn_reply(&refused), TxnReply::Busy { txn: TxnId(0, 1), primary: "k".into() });
         assert_eq!(refused.next, None);
     }
 
     #[test]
-    fn expired_key_is_not_deleted_while_a_run_has_read_it() {
+    fn a_read_intent_blocks_the_deletion_of_an_expired_key() {
         let reading =
             apply_step(&vote(1, None), Some(&live("a", Some(1_500))), now()).next.unwrap();
         let later = Context { wall: 2_000, ..now() };
         let read = apply(&Command::Get, Some(&reading), later);
-        assert!(matches!(word(&read), TxnReply::Busy { .. }) && read.next.is_none());
+        assert!(matches!(txn_reply(&read), TxnReply::Busy { .. }) && read.next.is_none());
     }
 
     #[test]
-    fn content_keeps_its_version_whoever_reads_it() {
+    fn a_read_intent_does_not_change_the_version() {
         let found = |datum: &Datum, version| {
-            word(&apply_step(&TxnStep::Look, Some(datum), Context { version, ..now() }))
+            txn_reply(&apply_step(&TxnStep::Read, Some(datum), Context { version, ..now() }))
         };
         let before = live("a", None);
         let reading = apply_step(&vote(1, None), Some(&before), now()).next.unwrap();
-        let drop = TxnStep::Finish { run: TxnId(0, 1), committed: false };
+        let drop = TxnStep::Finish { txn: TxnId(0, 1), committed: false };
         let after =
             apply_step(&drop, Some(&reading), Context { version: 2, ..now() }).next.unwrap();
         assert_eq!(found(&after, 3), found(&before, 1));
@@ -180,39 +179,39 @@ mod tests {
     }
 
     #[test]
-    fn absent_key_is_a_tombstone_again_in_its_old_version() {
-        let (reserves, drop) = (vote(1, None), |run| TxnStep::Finish { run, committed: false });
-        let TxnStep::Vote { intention, .. } = reserves else { panic!() };
-        let run = intention.run;
-        let reserves = TxnStep::Vote { intention, seen: ANY_VERSION };
+    fn a_released_reservation_leaves_a_tombstone_with_version_0() {
+        let (reserves, drop) = (vote(1, None), |txn| TxnStep::Finish { txn, committed: false });
+        let TxnStep::Vote { intent, .. } = reserves else { panic!() };
+        let txn = intent.txn;
+        let reserves = TxnStep::Vote { intent, seen: ANY_VERSION };
         let at = |version| Context { version, ..now() };
         let reserved = apply_step(&reserves, None, at(0)).next.unwrap();
-        assert_eq!(reserved.listed(), (Some(ASK_ABSENT), None));
-        let after = apply_step(&drop(run), Some(&reserved), at(1)).next.unwrap();
+        assert_eq!(reserved.listed(), (Some(LOCKED_ABSENT), None));
+        let after = apply_step(&drop(txn), Some(&reserved), at(1)).next.unwrap();
         assert_eq!(after.listed(), (None, Some(now().wall)));
-        let found = apply_step(&TxnStep::Look, Some(&after), at(2));
-        assert!(matches!(word(&found), TxnReply::Found { version: 0, .. }));
+        let found = apply_step(&TxnStep::Read, Some(&after), at(2));
+        assert!(matches!(txn_reply(&found), TxnReply::Found { version: 0, .. }));
     }
 
     #[test]
-    fn marks_are_kept_and_a_full_key_names_the_eldest() {
+    fn a_key_full_of_commit_markers_reports_the_oldest() {
         let mut datum = live("a", None);
-        for number in 0..KEPT_MAX as u64 {
+        for number in 0..MARKERS_MAX as u64 {
             datum = apply_step(&vote(number, None), Some(&datum), now()).next.unwrap();
-            let finish = TxnStep::Finish { run: TxnId(0, number), committed: true };
+            let finish = TxnStep::Finish { txn: TxnId(0, number), committed: true };
             datum = apply_step(&finish, Some(&datum), now()).next.unwrap();
         }
         let refused = apply_step(&vote(9_999, None), Some(&datum), now());
-        assert_eq!(word(&refused), TxnReply::Busy { run: TxnId(0, 0), first: "k".into() });
+        assert_eq!(txn_reply(&refused), TxnReply::Busy { txn: TxnId(0, 0), primary: "k".into() });
         let eldest = apply_step(&TxnStep::Settle(TxnId(0, 0)), Some(&datum), now());
-        assert!(matches!(word(&eldest), TxnReply::Yes { finished: true, .. }));
+        assert!(matches!(txn_reply(&eldest), TxnReply::Yes { finished: true, .. }));
     }
 
     #[test]
     fn listing_shows_commit_markers_unless_the_key_has_an_expiry() {
-        for (expires_at, listed) in [(None, ASK_PRESENT), (Some(5_000), 5_000)] {
+        for (expires_at, listed) in [(None, LOCKED_PRESENT), (Some(5_000), 5_000)] {
             let open = apply_step(&vote(1, None), Some(&live("a", expires_at)), now()).next;
-            let finish = TxnStep::Finish { run: TxnId(0, 1), committed: true };
+            let finish = TxnStep::Finish { txn: TxnId(0, 1), committed: true };
             let marked = apply_step(&finish, open.as_ref(), now()).next.unwrap();
             assert_eq!(marked.listed(), (Some(listed), None));
             let free =
@@ -222,15 +221,15 @@ mod tests {
     }
 
     #[test]
-    fn listing_says_where_only_the_register_knows() {
+    fn listing_flags_keys_with_transaction_state() {
         let open =
             apply_step(&vote(1, Some(live("b", None))), Some(&live("a", Some(5_000))), now());
         let expiry = |datum: &Datum| match datum {
-            Datum::Held(held) => held.listed_expiry(),
+            Datum::Locked(locked) => locked.listed_expiry(),
             other => other.expires_at(),
         };
-        assert_eq!(expiry(&open.next.unwrap()), Some(ASK_PRESENT));
+        assert_eq!(expiry(&open.next.unwrap()), Some(LOCKED_PRESENT));
         let refused = apply_step(&TxnStep::Settle(TxnId(0, 1)), None, now());
-        assert_eq!(expiry(&refused.next.unwrap()), Some(ASK_ABSENT));
+        assert_eq!(expiry(&refused.next.unwrap()), Some(LOCKED_ABSENT));
     }
 }

@@ -33,8 +33,8 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
 /// the time that the caller set last. The reply is the [job](super::EntitySnapshot), or nil if it
 /// is finished or leased to another worker.
 #[must_use]
-pub fn put_off(key: &Key, turn: WallMillis, next: WallMillis) -> Command {
+pub fn postpone(key: &Key, turn: WallMillis, next: WallMillis) -> Command {
     let (turn, next) = (turn.to_string(), next.to_string());
-    let args = [super::PUT_OFF.as_bytes(), key, turn.as_bytes(), next.as_bytes()];
+    let args = [super::POSTPONE.as_bytes(), key, turn.as_bytes(), next.as_bytes()];
     Command::Call(TypedCommand::new(&args, 0))
 }

@@ -15,14 +15,14 @@ pub mod jobs;
 mod snapshot;
 
 pub use crate::types::{
-    MessageFigures,
+    MessageStats,
     entity::{OutgoingMessage, Timer},
     registry::{
-        BodyForm, EntityType, EntityTypes, Handled, Handler, Handling, HandlingError, MessageType,
-        ShownEntity, Waiter, names,
+        BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, Handling,
+        HandlingError, MessageType, Waiter, names,
     },
 };
-pub use snapshot::SeenState;
+pub use snapshot::EntitySnapshot;
 
 /// `KEY MESSAGE BODY [ID]`: a message that may change the state.
 pub(crate) const ASK: &str = "entity|ask";
@@ -37,10 +37,10 @@ pub(crate) const DELIVER: &str = "entity|deliver";
 /// `KEY [SEEN]`: see [`state`].
 pub const STATE: &str = "entity|state";
 /// `KEY TURN NEXT`: see [`jobs::postpone`].
-pub(crate) const PUT_OFF: &str = "entity|putoff";
+pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.
-pub const OFF: &str = "REFUSED - not applied: entities are off until every node of the ring has been heard and reads them";
+pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until every node has reported a version that supports them";
 
 #[must_use]
 pub fn key(type_name: &str, name: &str) -> Key {
@@ -48,7 +48,7 @@ pub fn key(type_name: &str, name: &str) -> Key {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageWay {
+pub enum InvocationKind {
     /// May change the state.
     Ask,
     /// Read-only.
@@ -59,11 +59,11 @@ pub enum MessageWay {
 
 /// The command that sends a message to the entity at `key`.
 #[must_use]
-pub fn command(way: MessageWay, key: &Key, message: &str, body: &[u8]) -> Command {
-    let name = match way {
-        MessageWay::Ask => ASK,
-        MessageWay::Look => LOOK,
-        MessageWay::Call => CALL,
+pub fn command(kind: InvocationKind, key: &Key, message: &str, body: &[u8]) -> Command {
+    let name = match kind {
+        InvocationKind::Ask => ASK,
+        InvocationKind::Look => LOOK,
+        InvocationKind::Call => CALL,
     };
     let args = [name.as_bytes(), key, message.as_bytes(), body];
     Command::Call(TypedCommand::new(&args, 0))

@@ -10,35 +10,38 @@ use crate::{
 use bytes::Bytes;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenState {
+pub struct EntitySnapshot {
     /// The version of the entity's key, which grows with each write.
     pub version: u64,
     /// The version of the type that wrote the state, or 0 if the entity does not exist. For a job,
     /// the number of attempts.
-    pub form: u64,
+    pub type_version: u64,
     /// The encoded state. Empty if the entity does not exist.
     pub state: Bytes,
 }
 
-impl SeenState {
-    pub(crate) fn of(version: u64, stored: &StoredEntity) -> SeenState {
-        SeenState { version, form: stored.version, state: stored.state.clone() }
+impl EntitySnapshot {
+    pub(crate) fn of(version: u64, stored: &StoredEntity) -> EntitySnapshot {
+        EntitySnapshot { version, type_version: stored.version, state: stored.state.clone() }
     }
 
     pub(crate) fn pack(&self) -> Value {
         let mut to = Packer::with_capacity(self.state.len() + 16);
         to.number(self.version);
-        to.number(self.form);
+        to.number(self.type_version);
         to.bytes(&self.state);
         to.into_value()
     }
 
     /// Decodes the reply to [`state`](super::state) or [`postpone`](super::jobs::postpone).
     #[must_use]
-    pub fn read(reply: &Value) -> Option<SeenState> {
+    pub fn read(reply: &Value) -> Option<EntitySnapshot> {
         let mut from = Unpacker::new(reply);
-        let seen =
-            SeenState { version: from.number()?, form: from.number()?, state: from.bytes()? };
+        let seen = EntitySnapshot {
+            version: from.number()?,
+            type_version: from.number()?,
+            state: from.bytes()?,
+        };
         from.end(seen)
     }
 }

@@ -195,7 +195,8 @@ pub enum Reply {
     /// Any other reply, in the internal encoding of `Frame::packed`.
     Packed(Value),
     /// Internal: the reply to a transaction step, or the reason why a command must be retried.
-    Word(Box<TxnReply>),
+    #[serde(rename = "Word")]
+    Txn(Box<TxnReply>),
 }
 
 impl Reply {
@@ -203,7 +204,7 @@ impl Reply {
     /// effect.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
-        matches!(self, Reply::Word(word) if **word == TxnReply::Unsupported)
+        matches!(self, Reply::Txn(txn_reply) if **txn_reply == TxnReply::Unsupported)
     }
 
     /// The approximate size in bytes.
@@ -212,7 +213,7 @@ impl Reply {
         match self {
             Reply::Ok | Reply::Nil | Reply::Int(_) => 8,
             Reply::Bulk(value) | Reply::Packed(value) => value.len(),
-            Reply::Word(word) => match &**word {
+            Reply::Txn(txn_reply) => match &**txn_reply {
                 TxnReply::Found { datum, .. } => {
                     datum.as_ref().and_then(Datum::value).map_or(8, |value| value.len())
                 }
@@ -258,10 +259,10 @@ impl Context {
     /// # Errors
     /// If it exceeds the size limit.
     pub fn value(self, bytes: &[u8]) -> Result<Value, Failure> {
-        let most = self.value_bytes_max;
-        if bytes.len() > most {
+        let max = self.value_bytes_max;
+        if bytes.len() > max {
             let length = bytes.len();
-            return Err(format!("ERR value of {length} bytes: the largest is {most} bytes").into());
+            return Err(format!("ERR value of {length} bytes: the largest is {max} bytes").into());
         }
         Ok(bytes.into())
     }

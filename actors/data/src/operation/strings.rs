@@ -34,7 +34,7 @@ pub(crate) fn apply(command: &Command, current: Option<&Datum>, context: Context
         Some(Datum::Packed { kind, value, expires_at }) => {
             Some(Live { kind: Some(*kind), value, expires_at: *expires_at })
         }
-        Some(Datum::Tombstone { .. } | Datum::Held(_)) | None => None,
+        Some(Datum::Tombstone { .. } | Datum::Locked(_)) | None => None,
     };
     let is_text = live.is_none_or(|live| live.kind.is_none());
     let mut applied = if is_text || takes_any_type(command) {
@@ -286,8 +286,8 @@ fn get_range(live: Option<Live<'_>>, start: i64, end: i64) -> Applied {
     let bytes: &[u8] = live.map_or(&[], |live| live.value);
     let crossed = start < 0 && end < 0 && start > end;
     let size = i64::try_from(bytes.len()).unwrap_or(i64::MAX);
-    let held = |at: i64| usize::try_from(if at < 0 { at.saturating_add(size) } else { at });
-    let (start, end) = (held(start).unwrap_or(0), held(end).unwrap_or(0));
+    let resolve = |at: i64| usize::try_from(if at < 0 { at.saturating_add(size) } else { at });
+    let (start, end) = (resolve(start).unwrap_or(0), resolve(end).unwrap_or(0));
     let end = end.saturating_add(1).min(bytes.len());
     let part = bytes.get(start..end).filter(|_| !crossed).unwrap_or_default();
     unchanged(Reply::Bulk(part.into()))

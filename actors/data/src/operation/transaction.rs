@@ -11,11 +11,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxnStep {
     /// Reads the contents and their version.
-    Look,
+    #[serde(rename = "Look")]
+    Read,
     /// Votes yes if the version is unchanged and no other attempt holds a conflicting lock.
     Vote {
         /// The intent to store.
-        intention: Intent,
+        #[serde(rename = "intention")]
+        intent: Intent,
         /// The version that the attempt read, or its
         /// [`fingerprint`](crate::value::intent::fingerprint).
         seen: u64,
@@ -25,7 +27,8 @@ pub enum TxnStep {
     /// Applies or drops the intent. Idempotent.
     Finish {
         /// The attempt.
-        run: TxnId,
+        #[serde(rename = "run")]
+        txn: TxnId,
         /// Whether all keys have voted yes.
         committed: bool,
     },
@@ -38,7 +41,7 @@ impl TxnStep {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            TxnStep::Look => "LOOK",
+            TxnStep::Read => "LOOK",
             TxnStep::Vote { .. } => "VOTE",
             TxnStep::Settle(_) => "SETTLE",
             TxnStep::Finish { .. } => "FINISH",
@@ -50,11 +53,11 @@ impl TxnStep {
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
-            TxnStep::Vote { intention: Intent { write, keys, .. }, .. } => {
+            TxnStep::Vote { intent: Intent { write, keys, .. }, .. } => {
                 let value = write.as_ref().and_then(Datum::value).map_or(0, |value| value.len());
                 value + keys.iter().map(|key| key.len()).sum::<usize>()
             }
-            TxnStep::Look | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,
+            TxnStep::Read | TxnStep::Settle(_) | TxnStep::Finish { .. } | TxnStep::Forget(_) => 0,
         }
     }
 }
@@ -65,14 +68,17 @@ pub enum TxnReply {
     /// No effect: another attempt has locked the key.
     Busy {
         /// The attempt that holds the lock.
-        run: TxnId,
+        #[serde(rename = "run")]
+        txn: TxnId,
         /// Its primary key, where recovery starts.
-        first: Key,
+        #[serde(rename = "first")]
+        primary: Key,
     },
     /// No effect: the command also needs this key.
     Needs(Key),
     /// No effect: the client's node must execute the command as a standalone transaction.
-    Alone,
+    #[serde(rename = "Alone")]
+    Standalone,
     /// The reply to [`TxnStep::Read`].
     Found {
         /// `None` if the key was never written.
@@ -100,7 +106,7 @@ impl From<TxnStep> for Command {
 }
 
 impl From<TxnReply> for Reply {
-    fn from(word: TxnReply) -> Reply {
-        Reply::Word(Box::new(word))
+    fn from(txn_reply: TxnReply) -> Reply {
+        Reply::Txn(Box::new(txn_reply))
     }
 }

@@ -4,13 +4,13 @@ use super::Source;
 use bytes::Bytes;
 
 /// Decompresses LZF. `None` unless the output has exactly the expected length.
-pub(super) fn unpack_lzf(packed: &[u8], whole: usize) -> Option<Bytes> {
+pub(super) fn unpack_lzf(packed: &[u8], expanded_bytes: usize) -> Option<Bytes> {
     /// An upper limit of the compression ratio.
     const RATIO: usize = 264;
-    if whole > packed.len().saturating_mul(RATIO) {
+    if expanded_bytes > packed.len().saturating_mul(RATIO) {
         return None;
     }
-    let mut out: Vec<u8> = Vec::with_capacity(whole);
+    let mut out: Vec<u8> = Vec::with_capacity(expanded_bytes);
     let mut rest = packed.iter();
     while let Some(control) = rest.next() {
         let control = usize::from(*control);
@@ -29,11 +29,11 @@ pub(super) fn unpack_lzf(packed: &[u8], whole: usize) -> Option<Bytes> {
                 out.push(*out.get(at)?);
             }
         }
-        if out.len() > whole {
+        if out.len() > expanded_bytes {
             return None;
         }
     }
-    (out.len() == whole).then(|| out.into())
+    (out.len() == expanded_bytes).then(|| out.into())
 }
 
 fn number(number: i64) -> Option<Bytes> {

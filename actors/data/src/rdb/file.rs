@@ -43,12 +43,12 @@ pub enum FileItem {
 /// A sequential reader of an RDB file.
 #[derive(Debug)]
 pub struct File {
-    left: Source,
-    whole: usize,
+    input: Source,
+    total_bytes: usize,
     database: u64,
     dialect: Dialect,
     /// A fragment has no end marker.
-    is_part: bool,
+    is_fragment: bool,
 }
 
 const SLOT_INFO: u8 = 244;
@@ -75,7 +75,7 @@ pub fn put_auxiliary(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 /// Writes a fragment of an RDB file. Each fragment selects its own databases, so fragments can be
 /// concatenated in any order.
 #[derive(Debug, Default)]
-pub struct KeysInFile {
+pub struct FragmentWriter {
     bytes: Vec<u8>,
     keys: u64,
     database: Option<Database>,
@@ -83,7 +83,7 @@ pub struct KeysInFile {
     body: Vec<u8>,
 }
 
-impl KeysInFile {
+impl FragmentWriter {
     pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) {
         let mut body = std::mem::take(&mut self.body);
         body.clear();
@@ -138,15 +138,15 @@ impl KeysInFile {
 }
 
 /// The incremental CRC-64 that ends an RDB file.
-pub struct Sum(Digest<'static, u64>);
+pub struct FileChecksum(Digest<'static, u64>);
 
-impl Default for Sum {
-    fn default() -> Sum {
-        Sum(CHECKSUM.digest())
+impl Default for FileChecksum {
+    fn default() -> FileChecksum {
+        FileChecksum(CHECKSUM.digest())
     }
 }
 
-impl Sum {
+impl FileChecksum {
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
@@ -160,34 +160,34 @@ impl Sum {
 impl File {
     /// Checks the header and the checksum.
     pub fn open(bytes: Bytes) -> Result<File, String> {
-        const HEADING: usize = 9;
-        let (dialect, version) = match bytes.get(..HEADING) {
+        const HEADER_BYTES: usize = 9;
+        let (dialect, version) = match bytes.get(..HEADER_BYTES) {
             Some([b'R', b'E', b'D', b'I', b'S', version @ ..]) => (Dialect::Redis, version),
             Some([b'V', b'A', b'L', b'K', b'E', b'Y', version @ ..]) => (Dialect::Valkey, version),
             _ => (Dialect::Redis, &[][..]),
         };
         let version = std::str::from_utf8(version).ok().and_then(|it| it.parse::<u32>().ok());
         let version = version.ok_or("this is not an RDB file of Redis or Valkey")?;
-        let left = Source::new(bytes.slice(HEADING..));
+        let input = Source::new(bytes.slice(HEADER_BYTES..));
         if version >= 5
             && let Some((body, sum)) = bytes.split_last_chunk::<8>()
             && ![0, CHECKSUM.checksum(body)].contains(&u64::from_le_bytes(*sum))
         {
-            return Err(match is_append_only(left) {
+            return Err(match is_append_only(input) {
                 Some(()) => "this is an append-only file in which commands follow the snapshot: \
                              start a server on it, and import from that server"
                     .into(),
                 None => "the file is damaged: its checksum is wrong".into(),
             });
         }
-        Ok(File { left, whole: bytes.len(), database: 0, dialect, is_part: false })
+        Ok(File { input, total_bytes: bytes.len(), database: 0, dialect, is_fragment: false })
     }
 
     /// Reads a fragment, which has no header and no checksum.
     #[must_use]
     pub fn part(bytes: Bytes) -> File {
-        let (whole, dialect) = (bytes.len(), Dialect::Redis);
-        File { whole, left: Source::new(bytes), database: 0, dialect, is_part: true }
+        let (total_bytes, dialect) = (bytes.len(), Dialect::Redis);
+        File { total_bytes, input: Source::new(bytes), database: 0, dialect, is_fragment: true }
     }
 
     /// The next key, or `None` at the end. Skips other records, and fails on an unsupported value.
@@ -205,7 +205,7 @@ impl File {
     /// The next record, or `None` at the end. Fails if the file is truncated or a record has an
     /// unknown type.
     pub fn next_item(&mut self) -> Result<Option<FileItem>, String> {
-        let at = self.whole - self.left.len();
+        let at = self.total_bytes - self.input.len();
         match self.item() {
             Some(Some(FileItem::Unsupported(_, value @ UnsupportedValue::UnknownType(_)))) => {
                 Err(format!("the file cannot be read from byte {at} on: {value}"))
@@ -218,21 +218,21 @@ impl File {
     fn item(&mut self) -> Option<Option<FileItem>> {
         let mut expires_at = None;
         let item = loop {
-            let left = &mut self.left;
-            if self.is_part && left.is_empty() {
+            let input = &mut self.input;
+            if self.is_fragment && input.is_empty() {
                 return Some(None);
             }
-            match left.byte()? {
+            match input.byte()? {
                 END => return Some(None),
                 FUNCTION => {
-                    let source = left.text()?;
+                    let source = input.text()?;
                     let first_line = source.split(|byte| *byte == b'\n').next()?;
                     break FileItem::Functions(String::from_utf8_lossy(first_line).into_owned());
                 }
-                MODULE_DATA => break FileItem::ModuleData(module_name(skip_module(left)?)),
-                SLOT_INFO => break left.skip_lengths(3).map(|()| FileItem::ClusterNode)?,
+                MODULE_DATA => break FileItem::ModuleData(module_name(skip_module(input)?)),
+                SLOT_INFO => break input.skip_lengths(3).map(|()| FileItem::ClusterNode)?,
                 AUXILIARY => {
-                    let (name, value) = (left.text()?, left.text()?);
+                    let (name, value) = (input.text()?, input.text()?);
                     match &name[..] {
                         ENTITY_FIELD => break FileItem::Key(self.entity(Source::new(value))?),
                         b"aof-base" if value == "1" => break FileItem::AppendOnlyBase,
@@ -241,17 +241,17 @@ impl File {
                     }
                 }
                 SIZES => {
-                    let (keys, _expiring) = (left.length()?, left.length()?);
+                    let (keys, _expiring) = (input.length()?, input.length()?);
                     break FileItem::KeyCount(keys);
                 }
-                IDLE => left.skip_lengths(1)?,
-                FREQUENCY => drop(left.take(1)?),
-                MILLISECONDS => expires_at = Some(left.millis()?),
-                SECONDS => expires_at = Some(u64::from(u32::from_le_bytes(left.array()?)) * 1_000),
-                DATABASE => self.database = left.length()?,
+                IDLE => input.skip_lengths(1)?,
+                FREQUENCY => drop(input.take(1)?),
+                MILLISECONDS => expires_at = Some(input.millis()?),
+                SECONDS => expires_at = Some(u64::from(u32::from_le_bytes(input.array()?)) * 1_000),
+                DATABASE => self.database = input.length()?,
                 kind => {
-                    let (database, key) = (self.database, left.text()?);
-                    break match read(kind, self.dialect, left)? {
+                    let (database, key) = (self.database, input.text()?);
+                    break match read(kind, self.dialect, input)? {
                         Ok(content) => {
                             FileItem::Key(FileEntry { database, key, expires_at, content })
                         }
@@ -288,9 +288,9 @@ mod tests {
     use std::rc::Rc;
 
     #[test]
-    fn what_was_dumped_is_read_from_a_part() {
+    fn a_fragment_survives_a_round_trip() {
         let (text, entity) = (KeyContent::Text("v".into()), StoredEntity::default());
-        let (mut one, mut other) = (KeysInFile::default(), KeysInFile::default());
+        let (mut one, mut other) = (FragmentWriter::default(), FragmentWriter::default());
         for (number, content, expires_at) in
             [(0, text, Some(7)), (5, KeyContent::Entity(Rc::new(entity)), Some(8))]
         {

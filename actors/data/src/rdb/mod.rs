@@ -13,7 +13,7 @@ mod source;
 mod stream;
 mod unsupported;
 
-pub use file::{File, FileEntry, FileItem, KeysInFile, Sum, put_auxiliary};
+pub use file::{File, FileChecksum, FileEntry, FileItem, FragmentWriter, put_auxiliary};
 pub use unsupported::UnsupportedValue;
 
 use crate::{
@@ -164,7 +164,7 @@ pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, 
         return restore_within(&dump(&mut content).into(), value_bytes);
     }
     match read(kind, dialect, &mut from) {
-        Some(Ok(content)) if from.is_empty() && !content.is_gone() => Ok(content),
+        Some(Ok(content)) if from.is_empty() && !content.is_empty_collection() => Ok(content),
         Some(Err(value)) => Err(PayloadError::Unsupported(value)),
         None if from.is_over_budget() => Err(PayloadError::TooLarge),
         Some(Ok(_)) | None => Err(PayloadError::Malformed),
@@ -367,7 +367,7 @@ pub fn fuzz(bytes: &[u8]) {
     let Ok(mut content) = restore(&dumped.into()) else { return };
     let once = dump(&mut content);
     let again = restore(&Bytes::from(once.clone())).map(|mut content| dump(&mut content));
-    assert!(again.as_ref() == Ok(&once), "it is not dumped as restored");
+    assert!(again.as_ref() == Ok(&once), "the round trip changed the dump");
 }
 
 #[cfg(test)]

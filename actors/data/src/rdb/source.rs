@@ -104,10 +104,11 @@ impl Source {
             Length::Encoded(1) => number(i16::from_le_bytes(self.array()?).into()),
             Length::Encoded(2) => number(i32::from_le_bytes(self.array()?).into()),
             Length::Encoded(3) => {
-                let (packed, whole) = (self.length()?, usize::try_from(self.length()?).ok()?);
+                let (packed, expanded_bytes) =
+                    (self.length()?, usize::try_from(self.length()?).ok()?);
                 let packed = self.take(usize::try_from(packed).ok()?)?;
-                self.charge(whole)?;
-                encodings::unpack_lzf(&packed, whole)
+                self.charge(expanded_bytes)?;
+                encodings::unpack_lzf(&packed, expanded_bytes)
             }
             Length::Encoded(_) => None,
         }

@@ -25,7 +25,7 @@ fn a_string_is_dumped_as_redis_does() {
 }
 
 #[test]
-fn every_type_comes_back() {
+fn every_type_survives_a_round_trip() {
     let mut stream = Stream::default();
     for number in 0..300 {
         let id = EntryId { millis: 5, number };
@@ -41,9 +41,9 @@ fn every_type_comes_back() {
     let sorted = [("a".into(), 1.5), ("b".into(), f64::INFINITY)].into_iter().collect();
     let mut hash = Hash::default();
     hash.insert("f".into(), "v".into());
-    let letters =
+    let outbox =
         [OutgoingMessage { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
-    let entity = StoredEntity { version: 2, state: "s".into(), letters, ..StoredEntity::default() };
+    let entity = StoredEntity { version: 2, state: "s".into(), outbox, ..StoredEntity::default() };
     for mut content in [
         KeyContent::Entity(Rc::new(entity)),
         KeyContent::List(Rc::new(list)),

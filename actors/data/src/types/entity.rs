@@ -25,7 +25,7 @@ pub struct Timer {
 
 /// The result of a message with an idempotency key, kept to answer repetitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settled {
+pub struct IdempotencyRecord {
     pub id: Bytes,
     /// When the message was handled.
     pub at: WallMillis,
@@ -38,11 +38,11 @@ pub struct StoredEntity {
     pub version: u64,
     pub state: Bytes,
     /// In order of delivery.
-    pub letters: VecDeque<OutgoingMessage>,
+    pub outbox: VecDeque<OutgoingMessage>,
     /// Unordered.
     pub timers: Vec<Timer>,
     /// Oldest first.
-    pub settled: VecDeque<Settled>,
+    pub idempotency: VecDeque<IdempotencyRecord>,
 }
 
 impl StoredEntity {
@@ -55,7 +55,7 @@ impl StoredEntity {
     /// The time of the earliest timer, or 0 if the outbox is not empty.
     fn due(&self) -> WallMillis {
         let first = self.timers.iter().map(|timer| timer.at).min().unwrap_or(NEVER);
-        if self.letters.is_empty() { first } else { 0 }
+        if self.outbox.is_empty() { first } else { 0 }
     }
 
     /// Never 0, because an entity exists even if its state is empty.
@@ -64,40 +64,40 @@ impl StoredEntity {
     }
 
     pub(super) fn write_to(&self, to: &mut Packer) {
-        to.word(self.due());
+        to.fixed64(self.due());
         to.number(self.version);
         to.bytes(&self.state);
-        to.number(self.letters.len() as u64);
-        for OutgoingMessage { to: key, message, body } in &self.letters {
+        to.number(self.outbox.len() as u64);
+        for OutgoingMessage { to: key, message, body } in &self.outbox {
             [key, message, body].into_iter().for_each(|part| to.bytes(part));
         }
         to.number(self.timers.len() as u64);
         for Timer { at, message, body } in &self.timers {
-            to.word(*at);
+            to.fixed64(*at);
             [message, body].into_iter().for_each(|part| to.bytes(part));
         }
-        to.number(self.settled.len() as u64);
-        for Settled { id, at, reply } in &self.settled {
-            to.word(*at);
+        to.number(self.idempotency.len() as u64);
+        for IdempotencyRecord { id, at, reply } in &self.idempotency {
+            to.fixed64(*at);
             [id, reply].into_iter().for_each(|part| to.bytes(part));
         }
     }
 
     pub(super) fn read_from(mut from: Unpacker) -> Option<StoredEntity> {
-        let due = from.word()?;
+        let due = from.fixed64()?;
         let (version, state) = (from.number()?, from.bytes()?);
         let mut entity = StoredEntity { version, state, ..StoredEntity::default() };
         for _ in 0..from.number()? {
             let (to, message, body) = (from.bytes()?, from.bytes()?, from.bytes()?);
-            entity.letters.push_back(OutgoingMessage { to, message, body });
+            entity.outbox.push_back(OutgoingMessage { to, message, body });
         }
         for _ in 0..from.number()? {
-            let (at, message, body) = (from.word()?, from.bytes()?, from.bytes()?);
+            let (at, message, body) = (from.fixed64()?, from.bytes()?, from.bytes()?);
             entity.timers.push(Timer { at, message, body });
         }
         for _ in 0..from.number()? {
-            let (at, id, reply) = (from.word()?, from.bytes()?, from.bytes()?);
-            entity.settled.push_back(Settled { id, at, reply });
+            let (at, id, reply) = (from.fixed64()?, from.bytes()?, from.bytes()?);
+            entity.idempotency.push_back(IdempotencyRecord { id, at, reply });
         }
         from.end(entity).filter(|entity| entity.due() == due)
     }
@@ -128,10 +128,10 @@ mod tests {
         assert_eq!(entity_due(&stored), Some(258));
         assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), Some(entity.clone()));
         let (id, reply) = ("i".into(), "r".into());
-        entity.settled.push_back(Settled { id, at: 1, reply });
+        entity.idempotency.push_back(IdempotencyRecord { id, at: 1, reply });
         assert!(bytes(&entity).ends_with(b"\x01\x01\0\0\0\0\0\0\0\x01i\x01r"));
         let (to, message, body) = ("k/n".into(), "M".into(), "".into());
-        entity.letters.push_back(OutgoingMessage { to, message, body });
+        entity.outbox.push_back(OutgoingMessage { to, message, body });
         let stored = bytes(&entity);
         assert_eq!(&stored[8..16], b"\x02\x01s\x01\x03k/n");
         assert_eq!(

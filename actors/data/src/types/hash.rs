@@ -12,8 +12,8 @@ pub struct Hash(IndexMap<Bytes, Bytes>);
 
 impl Hash {
     pub(super) fn read_from(mut from: Unpacker) -> Option<Hash> {
-        let (count, room) = from.count()?;
-        let mut fields = IndexMap::with_capacity(room);
+        let (count, capacity) = from.count()?;
+        let mut fields = IndexMap::with_capacity(capacity);
         for _ in 0..count {
             if fields.insert(from.bytes()?, from.bytes()?).is_some() {
                 return None;
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_has_the_bytes_it_always_had() {
+    fn hash_encoding_is_stable() {
         let mut hash = Hash::default();
         hash.insert("name".into(), "Ada".into());
         hash.insert("age".into(), "36".into());

@@ -15,8 +15,8 @@ pub enum ListEnd {
 
 impl List {
     pub(super) fn read_from(mut from: Unpacker) -> Option<List> {
-        let (count, room) = from.count()?;
-        let mut elements = VecDeque::with_capacity(room);
+        let (count, capacity) = from.count()?;
+        let mut elements = VecDeque::with_capacity(capacity);
         for _ in 0..count {
             elements.push_back(from.bytes()?);
         }
@@ -53,8 +53,8 @@ impl List {
         self.0.iter()
     }
 
-    pub fn range(&self, places: Range<usize>) -> impl Iterator<Item = &Bytes> {
-        self.0.iter().skip(places.start).take(places.len())
+    pub fn range(&self, indexes: Range<usize>) -> impl Iterator<Item = &Bytes> {
+        self.0.iter().skip(indexes.start).take(indexes.len())
     }
 
     pub fn push(&mut self, end: ListEnd, element: Bytes) {
@@ -77,18 +77,18 @@ impl List {
     }
 
     /// Removes all elements outside the range.
-    pub fn keep(&mut self, places: &Range<usize>) {
-        self.0.truncate(places.end);
-        self.0.drain(..places.start.min(self.0.len()));
+    pub fn keep(&mut self, indexes: &Range<usize>) {
+        self.0.truncate(indexes.end);
+        self.0.drain(..indexes.start.min(self.0.len()));
     }
 
-    /// Removes up to `limit` occurrences of `element`, starting at `end`. Returns their number.
-    pub fn remove(&mut self, end: ListEnd, most: usize, element: &[u8]) -> usize {
+    /// Removes up to `max` occurrences of `element`, starting at `end`. Returns their number.
+    pub fn remove(&mut self, end: ListEnd, max: usize, element: &[u8]) -> usize {
         let mut removed = 0;
         let mut stays = |other: &Bytes| {
-            let goes = removed < most && *other == *element;
-            removed += usize::from(goes);
-            !goes
+            let is_removed = removed < max && *other == *element;
+            removed += usize::from(is_removed);
+            !is_removed
         };
         match end {
             ListEnd::Left => self.0.retain(&mut stays),
@@ -121,31 +121,31 @@ mod tests {
     }
 
     #[test]
-    fn a_list_has_the_bytes_it_always_had() {
+    fn list_encoding_is_stable() {
         let mut to = Packer::default();
         list("a bc").write_to(&mut to);
         assert_eq!(&*to.into_value(), b"\x02\x01a\x02bc");
     }
 
     #[test]
-    fn equal_elements_are_removed_from_the_end_asked_for() {
-        for (end, most, left, count) in [
+    fn remove_starts_at_the_given_end() {
+        for (end, max, left, count) in [
             (ListEnd::Left, 1, "b a a", 1),
             (ListEnd::Right, 1, "a b a", 1),
             (ListEnd::Right, 2, "a b", 2),
             (ListEnd::Left, usize::MAX, "b", 3),
         ] {
             let mut some = list("a b a a");
-            assert_eq!(some.remove(end, most, b"a"), count);
-            assert_eq!(some, list(left), "{end:?} {most}");
+            assert_eq!(some.remove(end, max, b"a"), count);
+            assert_eq!(some, list(left), "{end:?} {max}");
         }
     }
 
     #[test]
-    fn a_range_is_kept() {
-        for (places, left) in [(0..2, "a b"), (1..4, "b c d"), (3..9, "d")] {
+    fn keep_removes_elements_outside_the_range() {
+        for (indexes, left) in [(0..2, "a b"), (1..4, "b c d"), (3..9, "d")] {
             let mut some = list("a b c d");
-            some.keep(&places);
+            some.keep(&indexes);
             assert_eq!(some, list(left));
         }
     }

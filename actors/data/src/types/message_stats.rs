@@ -7,7 +7,7 @@ use std::{
 };
 
 #[derive(Debug, Default)]
-pub struct MessageFigures {
+pub struct MessageStats {
     handled: AtomicU64,
     refused: AtomicU64,
     slow: AtomicU64,
@@ -15,10 +15,10 @@ pub struct MessageFigures {
     /// State of the handler time limiter, which decides where the next such message runs.
     pub pace: AtomicU64,
     /// Handlers that were abandoned after a timeout and are still running.
-    pub given_up: AtomicU64,
+    pub abandoned: AtomicU64,
 }
 
-impl MessageFigures {
+impl MessageStats {
     /// Records a finished handler. `handled` is false if it refused the message.
     pub fn ended(&self, handled: bool, took: Duration) {
         let count = if handled { &self.handled } else { &self.refused };

@@ -20,7 +20,7 @@ pub use entity::StoredEntity;
 use entity::StoredEntity as Entity;
 pub use hash::Hash;
 pub use list::{List, ListEnd};
-pub use message_stats::MessageFigures;
+pub use message_stats::MessageStats;
 pub use set::Set;
 pub use sorted_set::{Bound, SortedSet};
 pub use stream::Stream;
@@ -79,7 +79,7 @@ impl KeyContent {
 
     /// Whether this is an empty collection that deletes its key. Streams and entities may be empty.
     #[must_use]
-    pub fn is_gone(&self) -> bool {
+    pub fn is_empty_collection(&self) -> bool {
         match self {
             KeyContent::Text(_)
             | KeyContent::Packed(..)
@@ -143,7 +143,7 @@ impl LiveKey {
             }
             Datum::Tombstone { .. } => return None,
             // `Locked` is never nested.
-            Datum::Held(held) => return LiveKey::of(&held.datum),
+            Datum::Locked(locked) => return LiveKey::of(&locked.datum),
         };
         Some(LiveKey { content, expires_at })
     }
@@ -195,7 +195,11 @@ pub fn fuzz(bytes: &[u8]) {
         if let Some(again) = again {
             again.write(&mut twice);
         }
-        assert!(twice.into_value() == written, "a {} is not read as written", T::KIND.name());
+        assert!(
+            twice.into_value() == written,
+            "a {} does not survive a round trip",
+            T::KIND.name()
+        );
     }
     let Some((kind, bytes)) = bytes.split_first() else { return };
     match kind % 6 {

@@ -7,7 +7,7 @@ use crate::value::Value;
 use bytes::Bytes;
 
 /// The most elements to preallocate for an untrusted count.
-const BELIEVED: u64 = 1 << 16;
+const PREALLOCATE_MAX: u64 = 1 << 16;
 
 /// Decodes the output of a [`Packer`]. Each method returns `None` if the input is truncated.
 #[derive(Clone, Debug)]
@@ -48,22 +48,22 @@ impl Unpacker {
     }
 
     /// Reads a little-endian `u64`.
-    pub fn word(&mut self) -> Option<u64> {
-        let word = self.0.first_chunk().copied().map(u64::from_le_bytes)?;
+    pub fn fixed64(&mut self) -> Option<u64> {
+        let fixed64 = self.0.first_chunk().copied().map(u64::from_le_bytes)?;
         let _ = self.0.split_to(8);
-        Some(word)
+        Some(fixed64)
     }
 
     /// Reads an element count. Also returns a safe capacity to preallocate.
     pub fn count(&mut self) -> Option<(u64, usize)> {
         let count = self.number()?;
-        Some((count, usize::try_from(count.min(BELIEVED)).ok()?))
+        Some((count, usize::try_from(count.min(PREALLOCATE_MAX)).ok()?))
     }
 
     /// Returns `value` if all input has been consumed.
     #[must_use]
-    pub fn end<T>(&self, whole: T) -> Option<T> {
-        self.0.is_empty().then_some(whole)
+    pub fn end<T>(&self, value: T) -> Option<T> {
+        self.0.is_empty().then_some(value)
     }
 }
 
@@ -90,8 +90,8 @@ impl Packer {
     }
 
     /// Appends a little-endian `u64`.
-    pub fn word(&mut self, word: u64) {
-        self.0.extend_from_slice(&word.to_le_bytes());
+    pub fn fixed64(&mut self, fixed64: u64) {
+        self.0.extend_from_slice(&fixed64.to_le_bytes());
     }
 
     #[must_use]
@@ -116,8 +116,8 @@ pub fn pack<T: AsRef<[u8]>>(all: &[T]) -> Value {
 #[must_use]
 pub fn unpack(value: &Value) -> Option<Vec<Bytes>> {
     let mut from = Unpacker::new(value);
-    let (count, room) = from.count()?;
-    let mut all = Vec::with_capacity(room.min(value.len()));
+    let (count, capacity) = from.count()?;
+    let mut all = Vec::with_capacity(capacity.min(value.len()));
     for _ in 0..count {
         all.push(from.bytes()?);
     }
@@ -126,7 +126,7 @@ pub fn unpack(value: &Value) -> Option<Vec<Bytes>> {
 
 /// Returns one string of a packed list without decoding the others.
 #[must_use]
-pub fn nth(value: &Value, place: usize) -> Option<&[u8]> {
+pub fn nth(value: &Value, index: usize) -> Option<&[u8]> {
     /// Splits off a varint.
     fn number(bytes: &[u8]) -> Option<(usize, &[u8])> {
         let end = bytes.iter().take(9).position(|byte| byte & 0x80 == 0)?;
@@ -135,7 +135,7 @@ pub fn nth(value: &Value, place: usize) -> Option<&[u8]> {
         Some((number.iter().rev().fold(0, add), rest))
     }
     let (_count, mut rest) = number(value)?;
-    for _ in 0..place {
+    for _ in 0..index {
         let (length, after) = number(rest)?;
         rest = after.get(length..)?;
     }
@@ -158,7 +158,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_number_has_one_form() {
+    fn only_the_shortest_varint_is_valid() {
         let read = |bytes: &[u8]| {
             let mut reader = Unpacker::new(&Value::from(bytes));
             reader.number().and_then(|number| reader.end(number))
@@ -166,32 +166,32 @@ mod tests {
         assert_eq!(read(&[0]), Some(0));
         assert_eq!(read(&[0x80, 1]), Some(128));
         assert_eq!(read(&[0x80, 0]), None, "a longer form of 0");
-        assert_eq!(read(&[0x80]), None, "it does not end");
+        assert_eq!(read(&[0x80]), None, "truncated");
         assert_eq!(read(&[0xff; 11]), None);
-        let most = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
-        assert_eq!(read(&most), Some(u64::MAX));
+        let max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
+        assert_eq!(read(&max), Some(u64::MAX));
         let more = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 3];
         assert_eq!(read(&more), None, "more than 64 bits");
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(numbers: Vec<u64>, all: Vec<Vec<u8>>) {
+        fn packing_survives_a_round_trip(numbers: Vec<u64>, all: Vec<Vec<u8>>) {
             let mut to = Packer::default();
             for number in &numbers {
                 to.number(*number);
-                to.word(*number);
+                to.fixed64(*number);
             }
             let value = to.into_value();
             let mut from = Unpacker::new(&value);
             for number in numbers {
                 prop_assert_eq!(from.number(), Some(number));
-                prop_assert_eq!(from.word(), Some(number));
+                prop_assert_eq!(from.fixed64(), Some(number));
             }
             prop_assert_eq!(from.end(()), Some(()));
             let packed = pack(&all);
-            for (place, one) in all.iter().enumerate() {
-                prop_assert_eq!(nth(&packed, place), Some(&one[..]));
+            for (index, one) in all.iter().enumerate() {
+                prop_assert_eq!(nth(&packed, index), Some(&one[..]));
             }
             prop_assert_eq!(nth(&packed, all.len()), None);
             let unpacked = unpack(&packed).unwrap();

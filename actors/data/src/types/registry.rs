@@ -1,7 +1,7 @@
 //! The entity registry: the entity types of a node, their messages, and the handler interface.
 
 use super::{
-    KeyContent, MessageFigures, StoredEntity,
+    KeyContent, MessageStats, StoredEntity,
     entity::{OutgoingMessage, Timer},
 };
 use crate::{
@@ -26,7 +26,7 @@ pub struct MessageType {
     /// The handler.
     pub handle: Handler,
     /// This node's statistics for the message type.
-    pub figures: Arc<MessageFigures>,
+    pub figures: Arc<MessageStats>,
 }
 
 impl MessageType {
@@ -48,7 +48,7 @@ pub enum Waiter {
     /// A shared thread, and another node failed to answer this message, so the handler may hang.
     ThreadInDoubt,
     /// Only the caller.
-    Asker,
+    Caller,
 }
 
 /// Applies one message to one state. It must be deterministic, because several nodes may handle the
@@ -87,7 +87,7 @@ pub struct Handled {
     pub state: Option<Vec<u8>>,
     pub reply: Vec<u8>,
     /// Messages to other entities. They are sent only if the new state commits.
-    pub letters: Vec<OutgoingMessage>,
+    pub outbox: Vec<OutgoingMessage>,
     /// Delayed messages to this entity.
     pub timers: Vec<Timer>,
 }
@@ -119,11 +119,11 @@ pub struct EntityType {
 
 /// An entity as the inspection tools display it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShownEntity {
+pub struct EntitySummary {
     /// The state as JSON. `None` if this node does not know the type or this version of it.
     pub state: Option<String>,
     /// The number of undelivered messages.
-    pub letters: usize,
+    pub outbox: usize,
     /// The number of pending timers.
     pub timers: usize,
 }
@@ -158,20 +158,18 @@ impl EntityTypes {
             let name = entity.name;
             if name.is_empty() || name.contains('/') || name == JOB_TYPE {
                 return Err(format!(
-                    "\"{name}\" cannot name a type of entities: use a word without a slash"
+                    "\"{name}\" is not a valid entity type name: use a word without a slash"
                 ));
             }
             let mut messages: Vec<_> = entity.messages.iter().map(|message| message.name).collect();
             messages.sort_unstable();
             let mut pairs = messages.iter().zip(messages.iter().skip(1));
             if let Some((twice, _)) = pairs.find(|(one, next)| one == next) {
-                return Err(format!(
-                    "entities of type \"{name}\" have two messages named \"{twice}\""
-                ));
+                return Err(format!("entity type \"{name}\" has two messages named \"{twice}\""));
             }
             KNOWN.write().unwrap_or_else(PoisonError::into_inner).extend(messages);
             if table.insert(name, entity).is_some() {
-                return Err(format!("two types of entities are named \"{name}\""));
+                return Err(format!("two entity types are named \"{name}\""));
             }
         }
         let table = (!table.is_empty()).then(|| &*Box::leak(Box::new(table)));
@@ -206,9 +204,9 @@ impl EntityTypes {
 
     /// Summarizes a stored entity for display. `None` if the key holds no entity.
     #[must_use]
-    pub fn show(self, key: &[u8], stored: &Datum) -> Option<ShownEntity> {
+    pub fn show(self, key: &[u8], stored: &Datum) -> Option<EntitySummary> {
         let (kind, value) = match stored {
-            Datum::Held(held) => return self.show(key, &held.datum),
+            Datum::Locked(locked) => return self.show(key, &locked.datum),
             Datum::Packed { kind, value, .. } => (*kind, value.clone()),
             Datum::Live { .. } | Datum::Tombstone { .. } => return None,
         };
@@ -216,7 +214,7 @@ impl EntityTypes {
         let entity = content.collection::<StoredEntity>()?;
         let known = names(key).and_then(|(name, _)| self.find(name));
         let state = known.and_then(|known| (known.show)(entity.version, &entity.state));
-        Some(ShownEntity { state, letters: entity.letters.len(), timers: entity.timers.len() })
+        Some(EntitySummary { state, outbox: entity.outbox.len(), timers: entity.timers.len() })
     }
 
     /// All types, sorted by name.
@@ -225,14 +223,14 @@ impl EntityTypes {
     }
 
     /// The address of the table, which is the registry's identity.
-    fn place(self) -> *const () {
+    fn address(self) -> *const () {
         self.table.map_or(ptr::null(), |table| ptr::from_ref(table).cast())
     }
 }
 
 impl PartialEq for EntityTypes {
     fn eq(&self, other: &EntityTypes) -> bool {
-        self.place() == other.place()
+        self.address() == other.address()
     }
 }
 
@@ -240,7 +238,7 @@ impl Eq for EntityTypes {}
 
 impl hash::Hash for EntityTypes {
     fn hash<H: hash::Hasher>(&self, state: &mut H) {
-        self.place().hash(state);
+        self.address().hash(state);
     }
 }
 
@@ -277,11 +275,11 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_apart() {
-        let wrong = |types| EntityTypes::new(types).unwrap_err();
-        assert!(wrong(vec![kind("a/b", &[])]).contains("without a slash"));
-        assert!(wrong(vec![kind("a", &[]), kind("a", &[])]).contains("two types"));
-        assert!(wrong(vec![kind("a", &["M", "N", "M"])]).contains("\"M\""));
+    fn invalid_and_duplicate_names_are_refused() {
+        let error_of = |types| EntityTypes::new(types).unwrap_err();
+        assert!(error_of(vec![kind("a/b", &[])]).contains("without a slash"));
+        assert!(error_of(vec![kind("a", &[]), kind("a", &[])]).contains("two entity types"));
+        assert!(error_of(vec![kind("a", &["M", "N", "M"])]).contains("\"M\""));
         let types = EntityTypes::new([kind("a", &["M"]), kind("b", &[])]).unwrap();
         assert!(types.find("a").unwrap().message(b"M").is_some() && types.find("c").is_none());
         assert_eq!(names(b"a/b/c"), Some(("a", "b/c")));

@@ -12,8 +12,8 @@ pub struct Set(IndexSet<Bytes>);
 
 impl Set {
     pub(super) fn read_from(mut from: Unpacker) -> Option<Set> {
-        let (count, room) = from.count()?;
-        let mut members = IndexSet::with_capacity(room);
+        let (count, capacity) = from.count()?;
+        let mut members = IndexSet::with_capacity(capacity);
         for _ in 0..count {
             if !members.insert(from.bytes()?) {
                 return None;
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_has_the_bytes_it_always_had() {
+    fn set_encoding_is_stable() {
         let set: Set = ["b", "a", "b"].into_iter().map(Bytes::from).collect();
         let mut to = Packer::default();
         set.write_to(&mut to);
@@ -96,6 +96,6 @@ mod tests {
         assert_eq!(&*value, b"\x02\x01b\x01a");
         assert_eq!(Set::read_from(Unpacker::new(&value)), Some(set));
         let twice = b"\x02\x01a\x01a";
-        assert_eq!(Set::read_from(Unpacker::new(&twice[..].into())), None, "a member twice");
+        assert_eq!(Set::read_from(Unpacker::new(&twice[..].into())), None, "duplicate member");
     }
 }

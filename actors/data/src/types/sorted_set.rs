@@ -15,7 +15,7 @@ use std::{
 /// Linear searches in a large set before the index is built.
 const SEARCHES: u32 = 8;
 /// The size up to which a set never gets an index.
-const FEW: usize = 64;
+const UNINDEXED_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct SortedSet {
@@ -32,8 +32,8 @@ pub enum Bound<T> {
     First,
     /// Greater than all values.
     Last,
-    With(T),
-    Without(T),
+    Inclusive(T),
+    Exclusive(T),
 }
 
 impl<T: PartialOrd> Bound<T> {
@@ -42,8 +42,8 @@ impl<T: PartialOrd> Bound<T> {
         match self {
             Bound::First => false,
             Bound::Last => true,
-            Bound::With(bound) => other < bound,
-            Bound::Without(bound) => other <= bound,
+            Bound::Inclusive(bound) => other < bound,
+            Bound::Exclusive(bound) => other <= bound,
         }
     }
 
@@ -52,8 +52,8 @@ impl<T: PartialOrd> Bound<T> {
         match self {
             Bound::First => false,
             Bound::Last => true,
-            Bound::With(bound) => other <= bound,
-            Bound::Without(bound) => other < bound,
+            Bound::Inclusive(bound) => other <= bound,
+            Bound::Exclusive(bound) => other < bound,
         }
     }
 }
@@ -64,10 +64,10 @@ fn order(left: (f64, &[u8]), right: (f64, &[u8])) -> Ordering {
 
 impl SortedSet {
     pub(super) fn read_from(mut from: Unpacker) -> Option<SortedSet> {
-        let (count, room) = from.count()?;
-        let mut members: Vec<(f64, Bytes)> = Vec::with_capacity(room);
+        let (count, capacity) = from.count()?;
+        let mut members: Vec<(f64, Bytes)> = Vec::with_capacity(capacity);
         for _ in 0..count {
-            let (score, member) = (f64::from_bits(from.word()?), from.bytes()?);
+            let (score, member) = (f64::from_bits(from.fixed64()?), from.bytes()?);
             let follows = members
                 .last()
                 .is_none_or(|last| order((last.0, &last.1), (score, &member)) == Ordering::Less);
@@ -82,7 +82,7 @@ impl SortedSet {
     pub(super) fn write_to(&self, to: &mut Packer) {
         to.number(self.members.len() as u64);
         for (score, member) in &self.members {
-            to.word(score.to_bits());
+            to.fixed64(score.to_bits());
             to.bytes(member);
         }
     }
@@ -114,7 +114,7 @@ impl SortedSet {
 
     #[must_use]
     pub fn score(&self, member: &[u8]) -> Option<f64> {
-        if self.members.len() <= FEW || self.searches.get() < SEARCHES {
+        if self.members.len() <= UNINDEXED_MAX || self.searches.get() < SEARCHES {
             self.searches.set(self.searches.get().saturating_add(1));
             let found = self.members.iter().find(|(_, other)| *other == *member);
             return found.map(|(score, _)| *score);
@@ -128,10 +128,10 @@ impl SortedSet {
     #[must_use]
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         let score = self.score(member)?;
-        self.place(score, member).ok()
+        self.search(score, member).ok()
     }
 
-    fn place(&self, score: f64, member: &[u8]) -> Result<usize, usize> {
+    fn search(&self, score: f64, member: &[u8]) -> Result<usize, usize> {
         self.members.binary_search_by(|(s, m)| order((*s, m), (score, member)))
     }
 
@@ -142,14 +142,14 @@ impl SortedSet {
             if before.to_bits() == score.to_bits() {
                 return Some(before);
             }
-            if let Ok(at) = self.place(before, &member) {
+            if let Ok(at) = self.search(before, &member) {
                 self.members.remove(at);
             }
         }
         if let Some(scores) = self.scores.get_mut() {
             scores.insert(member.clone(), score);
         }
-        if let Err(at) = self.place(score, &member) {
+        if let Err(at) = self.search(score, &member) {
             self.members.insert(at, (score, member));
         }
         before
@@ -158,7 +158,7 @@ impl SortedSet {
     /// Returns the removed member's score.
     pub fn remove(&mut self, member: &[u8]) -> Option<f64> {
         let score = self.score(member)?;
-        if let Ok(at) = self.place(score, member) {
+        if let Ok(at) = self.search(score, member) {
             self.members.remove(at);
         }
         if let Some(scores) = self.scores.get_mut() {
@@ -168,10 +168,10 @@ impl SortedSet {
     }
 
     /// Removes and returns a range of ranks.
-    pub fn take(&mut self, places: Range<usize>) -> Vec<(f64, Bytes)> {
+    pub fn take(&mut self, ranks: Range<usize>) -> Vec<(f64, Bytes)> {
         self.scores = OnceCell::new();
-        let end = places.end.min(self.members.len());
-        self.members.drain(places.start.min(end)..end).collect()
+        let end = ranks.end.min(self.members.len());
+        self.members.drain(ranks.start.min(end)..end).collect()
     }
 
     /// The ranks whose scores are between two bounds.
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sorted_set_has_the_bytes_it_always_had() {
+    fn sorted_set_encoding_is_stable() {
         let set: SortedSet = [("b".into(), 1.5), ("a".into(), 2.0)].into_iter().collect();
         let value = bytes(&set);
         let golden = b"\x02\0\0\0\0\0\0\xf8\x3f\x01b\0\0\0\0\0\0\0\x40\x01a";
@@ -228,7 +228,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn members_are_found_and_lie_in_order(
+        fn lookups_and_order_match_a_model(
             steps in prop::collection::vec((0..200_u8, prop::option::weighted(0.7, -4..4_i8)), 0..400),
         ) {
             let (mut set, mut model) = (SortedSet::default(), BTreeMap::new());
@@ -249,7 +249,7 @@ mod tests {
                 prop_assert_eq!(set.rank(&[*member]), Some(rank));
                 prop_assert_eq!(set.score(&[*member]), Some(*score));
             }
-            let between = set.by_score(Bound::With(-1.0), Bound::Without(2.0));
+            let between = set.by_score(Bound::Inclusive(-1.0), Bound::Exclusive(2.0));
             let expected = sorted.iter().filter(|(score, _)| (-1.0..2.0).contains(score)).count();
             prop_assert_eq!(between.len(), expected);
         }

@@ -105,8 +105,8 @@ impl Stream {
         let (entries, _) = from.count()?;
         let entries = (0..entries).map(|_| {
             let id = EntryId::read(&mut from)?;
-            let (parts, room) = from.count()?;
-            let mut fields = Vec::with_capacity(room.min(64));
+            let (parts, capacity) = from.count()?;
+            let mut fields = Vec::with_capacity(capacity.min(64));
             for _ in 0..parts {
                 fields.push(from.bytes()?);
             }
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_has_the_bytes_it_always_had() {
+    fn stream_encoding_is_stable() {
         let mut stream = Stream { last_id: id(5, 1), entries_added: 2, ..Stream::default() };
         stream.entries.insert(id(5, 1), vec!["f".into(), "v".into()]);
         let mut group = Group { last_id: id(5, 1), entries_read: Some(2), ..Group::default() };

@@ -22,9 +22,9 @@ use std::{borrow::Cow, fmt, str::FromStr};
 pub const DATABASES: usize = 16;
 
 /// The start of a database prefix.
-const MARK: [u8; 5] = *b"\xff\0db:";
+const MARKER: [u8; 5] = *b"\xff\0db:";
 /// The length of a database prefix.
-pub const PREFIX_BYTES: usize = MARK.len() + 1;
+pub const PREFIX_BYTES: usize = MARKER.len() + 1;
 
 /// The error for an invalid database number.
 pub const OUT_OF_RANGE: Failure = Cow::Borrowed("ERR DB index is out of range");
@@ -52,11 +52,11 @@ impl Database {
     ///
     /// # Errors
     /// If it is not an integer or is out of range.
-    pub fn parse(typed: &[u8]) -> Result<Database, Failure> {
-        let number = args::need_integer(typed)?;
+    pub fn parse(input: &[u8]) -> Result<Database, Failure> {
+        let number = args::need_integer(input)?;
         if i32::try_from(number).is_err() {
-            let (least, most) = (i32::MIN, i32::MAX);
-            let text = format!("ERR value is out of range, value must between {least} and {most}");
+            let (min, max) = (i32::MIN, i32::MAX);
+            let text = format!("ERR value is out of range, value must between {min} and {max}");
             return Err(text.into());
         }
         usize::try_from(number).ok().and_then(Database::new).ok_or(OUT_OF_RANGE)
@@ -71,10 +71,10 @@ impl Database {
     /// The storage key for a client's key.
     #[must_use]
     pub fn stored(self, name: &[u8]) -> Cow<'_, [u8]> {
-        if self == Database::ZERO && marked(name).is_none() {
+        if self == Database::ZERO && split_prefix(name).is_none() {
             return Cow::Borrowed(name);
         }
-        Cow::Owned([&MARK[..], &[self.0], name].concat())
+        Cow::Owned([&MARKER[..], &[self.0], name].concat())
     }
 
     /// [`Database::stored`] as a [`Key`].
@@ -86,13 +86,13 @@ impl Database {
     /// Splits a storage key into its database and the client's key.
     #[must_use]
     pub fn of(stored: &[u8]) -> (Database, &[u8]) {
-        marked(stored).unwrap_or((Database::ZERO, stored))
+        split_prefix(stored).unwrap_or((Database::ZERO, stored))
     }
 }
 
 /// Splits off the database prefix, if there is one.
-fn marked(stored: &[u8]) -> Option<(Database, &[u8])> {
-    let (number, name) = stored.strip_prefix(&MARK)?.split_first()?;
+fn split_prefix(stored: &[u8]) -> Option<(Database, &[u8])> {
+    let (number, name) = stored.strip_prefix(&MARKER)?.split_first()?;
     Some((Database::new(usize::from(*number))?, name))
 }
 
@@ -105,9 +105,9 @@ impl fmt::Display for Database {
 impl FromStr for Database {
     type Err = String;
 
-    fn from_str(typed: &str) -> Result<Database, String> {
-        let number = typed.parse().ok().and_then(Database::new);
-        number.ok_or_else(|| format!("a database has a number from 0 to {}", DATABASES - 1))
+    fn from_str(input: &str) -> Result<Database, String> {
+        let number = input.parse().ok().and_then(Database::new);
+        number.ok_or_else(|| format!("the database number must be from 0 to {}", DATABASES - 1))
     }
 }
 
@@ -119,8 +119,8 @@ mod tests {
     /// Keys that often start like a database prefix.
     fn name() -> impl Strategy<Value = Vec<u8>> {
         let piece = prop_oneof![
-            Just(MARK.to_vec()),
-            Just(MARK[..3].to_vec()),
+            Just(MARKER.to_vec()),
+            Just(MARKER[..3].to_vec()),
             (0..20_u8).prop_map(|byte| vec![byte]),
             Just(b"k".to_vec()),
         ];
@@ -134,14 +134,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stored_key_tells_whose_it_is(database in database(), name in name()) {
+        fn a_storage_key_decodes_to_its_database_and_name(database in database(), name in name()) {
             let stored = database.stored(&name);
             prop_assert_eq!(Database::of(&stored), (database, &name[..]));
             prop_assert!(stored.len() <= name.len() + PREFIX_BYTES);
         }
 
         #[test]
-        fn no_two_keys_meet(one in (database(), name()), other in (database(), name())) {
+        fn storage_keys_never_collide(one in (database(), name()), other in (database(), name())) {
             let stored = |(database, name): &(Database, Vec<u8>)| database.stored(name).into_owned();
             prop_assert_eq!(stored(&one) == stored(&other), one == other);
         }

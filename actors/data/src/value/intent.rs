@@ -33,7 +33,7 @@ impl TxnId {
 
     /// Whether this reservation must yield to `other`. The older reservation has priority.
     #[must_use]
-    pub fn gives_way_to(self, other: TxnId) -> bool {
+    pub fn yields_to(self, other: TxnId) -> bool {
         other.is_reservation() && (other.1, other.0) < (self.1, self.0)
     }
 }
@@ -80,9 +80,11 @@ impl fmt::Display for TxnId {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Intent {
     /// The attempt.
-    pub run: TxnId,
+    #[serde(rename = "run")]
+    pub txn: TxnId,
     /// The primary key, whose intent lists all keys.
-    pub first: Key,
+    #[serde(rename = "first")]
+    pub primary: Key,
     /// All keys of the attempt. Empty except at the primary key.
     pub keys: Vec<Key>,
     /// The new contents. `None` if the attempt only read the key.
@@ -100,7 +102,8 @@ pub struct LockedKey {
     /// The version that wrote `datum`. Votes do not change it.
     pub written: u64,
     /// One write intent or several read intents, and any commit markers.
-    pub intentions: Vec<Intent>,
+    #[serde(rename = "intentions")]
+    pub intents: Vec<Intent>,
     /// The attempts that this key has refused.
     pub refused: Vec<TxnId>,
 }
@@ -111,36 +114,36 @@ pub struct LockedKey {
 /// At the limit, a key blocks new attempts until the oldest commit marker is removed. Dropping a
 /// marker is unsafe, because another key may still hold an unresolved intent. The oldest refusal is
 /// dropped, because any vote that is still in flight is newer.
-pub(crate) const KEPT_MAX: usize = 4_096;
+pub(crate) const MARKERS_MAX: usize = 4_096;
 
 /// The expiry that a listing reports for a key with transaction state and no value. Only a read can
 /// tell whether the key exists.
-pub const ASK_ABSENT: WallMillis = 0;
+pub const LOCKED_ABSENT: WallMillis = 0;
 /// The expiry that a listing reports for a key with a value and an open intent. Also used for a key
 /// with commit markers or refusals and no expiry, so that the sweep finds them.
-pub const ASK_PRESENT: WallMillis = 1;
+pub const LOCKED_PRESENT: WallMillis = 1;
 
 impl LockedKey {
     /// The oldest commit marker, if the key has reached [`MARKERS_MAX`].
     pub(crate) fn surplus(&self) -> Option<&Intent> {
-        let full = self.intentions.len() >= KEPT_MAX;
-        self.intentions.iter().find(|intention| full && intention.finished)
+        let full = self.intents.len() >= MARKERS_MAX;
+        self.intents.iter().find(|intent| full && intent.finished)
     }
 
     /// Wraps the contents of a key that has this version, unless they are wrapped already.
     pub(crate) fn new(current: Option<&Datum>, version: u64, wall: WallMillis) -> LockedKey {
         match current {
-            Some(Datum::Held(held)) => LockedKey::clone(held),
+            Some(Datum::Locked(locked)) => LockedKey::clone(locked),
             Some(datum) => LockedKey {
                 datum: datum.clone(),
                 written: version,
-                intentions: Vec::new(),
+                intents: Vec::new(),
                 refused: Vec::new(),
             },
             None => LockedKey {
                 datum: Datum::Tombstone { at: wall },
                 written: 0,
-                intentions: Vec::new(),
+                intents: Vec::new(),
                 refused: Vec::new(),
             },
         }
@@ -148,7 +151,7 @@ impl LockedKey {
 
     /// Whether the key has no transaction state.
     fn is_free(&self) -> bool {
-        self.intentions.is_empty() && self.refused.is_empty()
+        self.intents.is_empty() && self.refused.is_empty()
     }
 
     /// The contents to store at `version`. The wrapper is dropped only if it has no transaction
@@ -158,28 +161,28 @@ impl LockedKey {
         if self.written == version && self.is_free() {
             self.datum
         } else {
-            Datum::Held(Arc::new(self))
+            Datum::Locked(Arc::new(self))
         }
     }
 
     /// The open intent that conflicts with a read, or with a write if `writes` is set.
-    pub(crate) fn obstacle(&self, writes: bool) -> Option<&Intent> {
-        let open = self.intentions.iter().filter(|intention| !intention.finished);
-        open.into_iter().find(|intention| writes || intention.write.is_some())
+    pub(crate) fn conflict(&self, writes: bool) -> Option<&Intent> {
+        let open = self.intents.iter().filter(|intent| !intent.finished);
+        open.into_iter().find(|intent| writes || intent.write.is_some())
     }
 
     /// The open intent that conflicts with a vote for `txn`, ignoring the attempt's own
     /// reservation.
-    pub(crate) fn obstacle_of(&self, run: TxnId, writes: bool) -> Option<&Intent> {
-        let others = self.intentions.iter().filter(|other| other.run != run.reservation());
-        let mut open = others.filter(|intention| !intention.finished);
-        open.find(|intention| writes || intention.write.is_some())
+    pub(crate) fn conflict_for(&self, txn: TxnId, writes: bool) -> Option<&Intent> {
+        let others = self.intents.iter().filter(|other| other.txn != txn.reservation());
+        let mut open = others.filter(|intent| !intent.finished);
+        open.find(|intent| writes || intent.write.is_some())
     }
 
     /// The expiry, which is suspended while the key has an open intent.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
-        self.datum.expires_at().filter(|_| self.obstacle(true).is_none())
+        self.datum.expires_at().filter(|_| self.conflict(true).is_none())
     }
 
     /// The time of deletion. `None` if the key has a value or transaction state.
@@ -191,22 +194,24 @@ impl LockedKey {
     /// The expiry that a listing reports.
     #[must_use]
     pub fn listed_expiry(&self) -> Option<WallMillis> {
-        match (self.datum.value(), self.obstacle(true)) {
-            (None, _) => Some(ASK_ABSENT).filter(|_| !self.is_free()),
-            (Some(_), Some(_)) => Some(ASK_PRESENT),
-            (Some(_), None) => self.datum.expires_at().or((!self.is_free()).then_some(ASK_PRESENT)),
+        match (self.datum.value(), self.conflict(true)) {
+            (None, _) => Some(LOCKED_ABSENT).filter(|_| !self.is_free()),
+            (Some(_), Some(_)) => Some(LOCKED_PRESENT),
+            (Some(_), None) => {
+                self.datum.expires_at().or((!self.is_free()).then_some(LOCKED_PRESENT))
+            }
         }
     }
 
     /// The attempts that have an intent, a commit marker or a refusal in this key.
-    pub fn runs(&self) -> impl Iterator<Item = TxnId> {
-        self.intentions.iter().map(|intention| intention.run).chain(self.refused.iter().copied())
+    pub fn txns(&self) -> impl Iterator<Item = TxnId> {
+        self.intents.iter().map(|intent| intent.txn).chain(self.refused.iter().copied())
     }
 
     /// Whether an open intent would write this value.
     #[must_use]
     pub fn intends(&self, value: &Value) -> bool {
-        let writes = self.intentions.iter().filter_map(|intention| intention.write.as_ref());
+        let writes = self.intents.iter().filter_map(|intent| intent.write.as_ref());
         writes.into_iter().any(|write| write.value() == Some(value))
     }
 }

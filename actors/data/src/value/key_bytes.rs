@@ -14,21 +14,21 @@ use std::{
 };
 
 #[derive(Clone)]
-pub(crate) struct PlacedBytes {
+pub(crate) struct KeyBytes {
     bytes: ShortBytes,
     /// `None` until it is cached. A prefix of zero is recomputed each time.
     prefix: Option<NonZeroU64>,
 }
 
-impl PlacedBytes {
+impl KeyBytes {
     #[inline]
     pub(crate) fn prefix(&self) -> u64 {
         self.prefix.map_or_else(|| prefix_of(self), NonZeroU64::get)
     }
 
     #[inline]
-    pub(crate) fn place_at(&mut self, prefix: u64) {
-        debug_assert_eq!(prefix, prefix_of(self), "the place of another key");
+    pub(crate) fn set_prefix(&mut self, prefix: u64) {
+        debug_assert_eq!(prefix, prefix_of(self), "the prefix belongs to another key");
         self.prefix = NonZeroU64::new(prefix);
     }
 }
@@ -37,13 +37,13 @@ fn prefix_of(bytes: &[u8]) -> u64 {
     Sha1::digest(bytes).first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
-impl<T: Into<ShortBytes>> From<T> for PlacedBytes {
-    fn from(bytes: T) -> PlacedBytes {
-        PlacedBytes { bytes: bytes.into(), prefix: None }
+impl<T: Into<ShortBytes>> From<T> for KeyBytes {
+    fn from(bytes: T) -> KeyBytes {
+        KeyBytes { bytes: bytes.into(), prefix: None }
     }
 }
 
-impl Deref for PlacedBytes {
+impl Deref for KeyBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -51,27 +51,27 @@ impl Deref for PlacedBytes {
     }
 }
 
-impl PartialEq for PlacedBytes {
-    fn eq(&self, other: &PlacedBytes) -> bool {
+impl PartialEq for KeyBytes {
+    fn eq(&self, other: &KeyBytes) -> bool {
         self.bytes == other.bytes
     }
 }
 
-impl Eq for PlacedBytes {}
+impl Eq for KeyBytes {}
 
-impl PartialOrd for PlacedBytes {
-    fn partial_cmp(&self, other: &PlacedBytes) -> Option<Ordering> {
+impl PartialOrd for KeyBytes {
+    fn partial_cmp(&self, other: &KeyBytes) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for PlacedBytes {
-    fn cmp(&self, other: &PlacedBytes) -> Ordering {
+impl Ord for KeyBytes {
+    fn cmp(&self, other: &KeyBytes) -> Ordering {
         self.bytes.cmp(&other.bytes)
     }
 }
 
-impl Hash for PlacedBytes {
+impl Hash for KeyBytes {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.bytes.hash(state);
     }

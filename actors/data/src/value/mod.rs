@@ -4,7 +4,7 @@ pub mod database;
 pub mod intent;
 pub(crate) mod key_bytes;
 
-use crate::value::{intent::LockedKey, key_bytes::PlacedBytes};
+use crate::value::{intent::LockedKey, key_bytes::KeyBytes};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::{fmt, ops::Deref, sync::Arc};
 
@@ -88,7 +88,7 @@ macro_rules! immutable_bytes {
                     }
                     fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
                         let bytes = unescape(text.as_bytes()).map(Self::Value::from);
-                        bytes.ok_or_else(|| E::custom("an escape that is none of \\\\ \\' \\\" \\n \\r \\t \\xNN"))
+                        bytes.ok_or_else(|| E::custom("invalid escape, expected one of \\\\ \\' \\\" \\n \\r \\t \\xNN"))
                     }
                 }
                 if deserializer.is_human_readable() {
@@ -104,7 +104,7 @@ macro_rules! immutable_bytes {
 immutable_bytes! {
     /// A key of 1 to 65,535 arbitrary bytes; the front end checks the length. Short keys are stored
     /// inline, because every message carries and compares one.
-    Key(PlacedBytes)
+    Key(KeyBytes)
 }
 immutable_bytes! {
     /// A reference-counted byte string.
@@ -121,14 +121,14 @@ impl Key {
 
     /// Caches [`Key::prefix`] in this key and its future clones.
     #[inline]
-    pub fn place(&mut self) {
-        self.place_at(self.prefix());
+    pub fn cache_prefix(&mut self) {
+        self.set_prefix(self.prefix());
     }
 
     /// Caches a known prefix without hashing. `prefix` must be the [`Key::prefix`] of an equal key.
     #[inline]
-    pub fn place_at(&mut self, prefix: u64) {
-        self.0.place_at(prefix);
+    pub fn set_prefix(&mut self, prefix: u64) {
+        self.0.set_prefix(prefix);
     }
 }
 
@@ -190,7 +190,8 @@ pub enum Datum {
         expires_at: Option<WallMillis>,
     },
     /// Any other variant, together with transaction state.
-    Held(Arc<LockedKey>),
+    #[serde(rename = "Held")]
+    Locked(Arc<LockedKey>),
 }
 
 /// The data types other than strings. The variant index is stored, so add new variants at the end.
@@ -238,7 +239,7 @@ impl Datum {
         match self {
             Datum::Live { expires_at, .. } | Datum::Packed { expires_at, .. } => *expires_at,
             Datum::Tombstone { .. } => None,
-            Datum::Held(held) => held.expires_at(),
+            Datum::Locked(locked) => locked.expires_at(),
         }
     }
 
@@ -247,7 +248,7 @@ impl Datum {
     pub fn deleted_at(&self) -> Option<WallMillis> {
         match self {
             Datum::Tombstone { at } => Some(*at),
-            Datum::Held(held) => held.deleted_at(),
+            Datum::Locked(locked) => locked.deleted_at(),
             Datum::Live { .. } | Datum::Packed { .. } => None,
         }
     }
@@ -257,7 +258,7 @@ impl Datum {
     pub fn due_at(&self) -> Option<WallMillis> {
         match self {
             Datum::Packed { kind: CollectionType::Entity, value, .. } => entity_due(value),
-            Datum::Held(held) => held.datum.due_at(),
+            Datum::Locked(locked) => locked.datum.due_at(),
             Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
         }
     }
@@ -267,7 +268,7 @@ impl Datum {
     pub fn is_entity(&self) -> bool {
         match self {
             Datum::Packed { kind, .. } => *kind == CollectionType::Entity,
-            Datum::Held(held) => held.datum.is_entity(),
+            Datum::Locked(locked) => locked.datum.is_entity(),
             Datum::Live { .. } | Datum::Tombstone { .. } => false,
         }
     }
@@ -276,7 +277,7 @@ impl Datum {
     #[must_use]
     pub fn listed(&self) -> (Option<WallMillis>, Option<WallMillis>) {
         match self {
-            Datum::Held(held) => (held.listed_expiry(), held.deleted_at()),
+            Datum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
             other => (other.expires_at(), other.deleted_at()),
         }
     }
@@ -287,7 +288,7 @@ impl Datum {
         match self {
             Datum::Live { value, .. } | Datum::Packed { value, .. } => Some(value),
             Datum::Tombstone { .. } => None,
-            Datum::Held(held) => held.datum.value(),
+            Datum::Locked(locked) => locked.datum.value(),
         }
     }
 
@@ -298,7 +299,7 @@ impl Datum {
             Datum::Live { .. } => "string",
             Datum::Packed { kind, .. } => kind.name(),
             Datum::Tombstone { .. } => "none",
-            Datum::Held(held) => held.datum.kind_name(),
+            Datum::Locked(locked) => locked.datum.kind_name(),
         }
     }
 }

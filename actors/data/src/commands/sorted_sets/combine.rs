@@ -1,11 +1,11 @@
 //! Sorted set algebra: `ZUNION`, `ZINTER`, `ZDIFF` and their variants. Members of plain sets have a
 //! score of 1.
 
-use super::replied;
+use super::members_frame;
 use crate::{
     commands::{
         cost,
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         sets::put,
     },
     common::{
@@ -54,7 +54,7 @@ struct CombineOptions {
 
 impl CombineOptions {
     fn parse(
-        typed: &[Bytes],
+        input: &[Bytes],
         keys: usize,
         how: Combine,
         store: bool,
@@ -64,7 +64,7 @@ impl CombineOptions {
             aggregate: Aggregate::Sum,
             with_scores: false,
         };
-        let mut rest = typed;
+        let mut rest = input;
         while let [option, after @ ..] = rest {
             rest = after;
             if !store && args::is(option, "WITHSCORES") {
@@ -95,8 +95,8 @@ impl CombineOptions {
 }
 
 /// Reads a sorted set, or a set as a sorted set.
-fn members(run: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
-    match run.get(key)? {
+fn members(exec: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
+    match exec.get(key)? {
         None => Ok(Rc::default()),
         Some(LiveKey { content, .. }) => {
             if let Some(set) = content.collection::<SortedSet>() {
@@ -109,15 +109,15 @@ fn members(run: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
 }
 
 fn combine(
-    run: &mut Execution,
+    exec: &mut Execution,
     keys: &[Bytes],
     how: Combine,
     options: &CombineOptions,
 ) -> Result<SortedSet, Stop> {
-    cost::check_repeats(run, keys)?;
+    cost::check_repeats(exec, keys)?;
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
-        sets.push(members(run, key)?);
+        sets.push(members(exec, key)?);
     }
     let weighted = |score: f64, weight: f64| {
         let score = score * weight;
@@ -150,21 +150,21 @@ fn combine(
 }
 
 /// `ZUNION`, `ZINTER` and `ZDIFF`.
-pub(super) fn combined(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
-    let (keys, typed) = keys(args, 1)?;
-    let options = CombineOptions::parse(typed, keys.len(), how, false)?;
-    let set = combine(run, keys, how, &options)?;
-    Ok(replied(set.iter(), options.with_scores))
+pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
+    let (keys, input) = keys(args, 1)?;
+    let options = CombineOptions::parse(input, keys.len(), how, false)?;
+    let set = combine(exec, keys, how, &options)?;
+    Ok(members_frame(set.iter(), options.with_scores))
 }
 
 /// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`.
-pub(super) fn stored(run: &mut Execution, args: &[Bytes], how: Combine) -> Done {
+pub(super) fn stored(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
     let into = args.get(1).ok_or(SYNTAX)?;
-    let (keys, typed) = keys(args, 2)?;
-    let options = CombineOptions::parse(typed, keys.len(), how, true)?;
-    let set = combine(run, keys, how, &options)?;
+    let (keys, input) = keys(args, 2)?;
+    let options = CombineOptions::parse(input, keys.len(), how, true)?;
+    let set = combine(exec, keys, how, &options)?;
     let length = set.len();
-    put(run, into, set)?;
+    put(exec, into, set)?;
     Ok(Frame::length(length))
 }
 
@@ -182,9 +182,9 @@ fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
 }
 
 /// ZINTERCARD.
-pub(super) fn count(run: &mut Execution, args: &[Bytes]) -> Done {
+pub(super) fn count(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (keys, options) = keys(args, 1)?;
-    let most = match options {
+    let max = match options {
         [] => 0,
         [word, limit] if args::is(word, "LIMIT") => {
             let limit = number::integer(limit).and_then(|limit| usize::try_from(limit).ok());
@@ -193,6 +193,6 @@ pub(super) fn count(run: &mut Execution, args: &[Bytes]) -> Done {
         _ => return Err(SYNTAX.into()),
     };
     let plain = CombineOptions::parse(&[], keys.len(), Combine::Inter, false)?;
-    let common = combine(run, keys, Combine::Inter, &plain)?.len();
-    Ok(Frame::length(if most == 0 { common } else { common.min(most) }))
+    let common = combine(exec, keys, Combine::Inter, &plain)?.len();
+    Ok(Frame::length(if max == 0 { common } else { common.min(max) }))
 }

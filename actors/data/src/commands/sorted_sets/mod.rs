@@ -4,15 +4,15 @@ mod combine;
 mod range;
 
 use super::{
-    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, cost, counted, positive,
-    scan::ElementScan, wrong,
+    MOVABLE_READ, MOVABLE_WRITE, RandomChoice, SLOW_READ, SLOW_WRITE, arity_error, cost,
+    parse_count, scan::ElementScan, split_numkeys,
 };
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::{EventBuilder, Notify},
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, SYNTAX},
@@ -23,7 +23,7 @@ use crate::{
 };
 use bytes::Bytes;
 use combine::{Combine, combined, stored};
-use range::{By, lexcount, pick, removed, store_range, typed_range};
+use range::{RangeBy, lexcount, parse_range, store_range, zrange, zremrange};
 use std::collections::{HashMap, HashSet};
 
 const GROUP: &str = "sorted-set";
@@ -38,101 +38,104 @@ const ONE_BY_ONE_MAX: usize = 256;
 pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("zadd", -4, zadd).deterministic().access(KeyUse::WRITES)
-        .notify(Notify::Custom(zadd_events)).about(GROUP, "1.2.0", "Gives members scores."),
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("zadd", -4, zadd).deterministic().access(KeyAccess::WRITE)
+        .notify(Notify::Custom(zadd_events))
+        .about(GROUP, "1.2.0", "Adds members or updates their scores."),
     writer("zincrby", 4, zincrby).deterministic().notify(Notify::Always("zincr"))
         .about(GROUP, "1.2.0", "Adds to a member's score."),
-    writer("zrem", -3, zrem).never_grows().deterministic().access(KeyUse::WRITES)
+    writer("zrem", -3, zrem).never_grows().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "1.2.0", "Removes members."),
-    reader("zcard", 2, zcard).deterministic().access(KeyUse::ASKS)
+    reader("zcard", 2, zcard).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "1.2.0", "Returns the number of members."),
     reader("zscore", 3, zscore).deterministic().about(GROUP, "1.2.0", "Returns a member's score."),
     reader("zmscore", -3, zmscore).deterministic()
         .about(GROUP, "6.2.0", "Returns members' scores."),
-    reader("zrank", -3, |run, args| rank(run, args, false)).deterministic()
-        .about(GROUP, "2.0.0", "Returns a member's place from the lowest score."),
-    reader("zrevrank", -3, |run, args| rank(run, args, true)).deterministic()
-        .about(GROUP, "2.0.0", "Returns a member's place from the highest score."),
+    reader("zrank", -3, |exec, args| rank(exec, args, false)).deterministic()
+        .about(GROUP, "2.0.0", "Returns a member's rank from the lowest score."),
+    reader("zrevrank", -3, |exec, args| rank(exec, args, true)).deterministic()
+        .about(GROUP, "2.0.0", "Returns a member's rank from the highest score."),
     reader("zcount", 4, zcount).deterministic()
-        .about(GROUP, "2.0.0", "Counts the members of a range of scores."),
+        .about(GROUP, "2.0.0", "Counts the members in a range of scores."),
     reader("zlexcount", 4, lexcount).deterministic()
-        .about(GROUP, "2.8.9", "Counts the members of a range of names."),
-    reader("zrange", -4, |run, args| pick(run, args, None, false)).flags(SLOW_READ).deterministic()
-        .about(GROUP, "1.2.0", "Returns a range of members."),
-    reader("zrevrange", -4, |run, args| pick(run, args, Some(By::Rank), true)).flags(SLOW_READ)
-        .deterministic()
+        .about(GROUP, "2.8.9", "Counts the members in a lexicographic range."),
+    reader("zrange", -4, |exec, args| zrange(exec, args, None, false)).flags(SLOW_READ)
+        .deterministic().about(GROUP, "1.2.0", "Returns a range of members."),
+    reader("zrevrange", -4, |exec, args| zrange(exec, args, Some(RangeBy::Rank), true))
+        .flags(SLOW_READ).deterministic()
         .about(GROUP, "1.2.0", "Returns a range of members, the highest scores first."),
-    reader("zrangebyscore", -4, |run, args| pick(run, args, Some(By::Score), false))
+    reader("zrangebyscore", -4, |exec, args| zrange(exec, args, Some(RangeBy::Score), false))
         .flags(SLOW_READ).deterministic()
-        .about(GROUP, "1.0.5", "Returns the members of a range of scores."),
-    reader("zrevrangebyscore", -4, |run, args| pick(run, args, Some(By::Score), true))
+        .about(GROUP, "1.0.5", "Returns the members in a range of scores."),
+    reader("zrevrangebyscore", -4, |exec, args| zrange(exec, args, Some(RangeBy::Score), true))
         .flags(SLOW_READ).deterministic()
-        .about(GROUP, "2.2.0", "Returns the members of a range of scores, the highest first."),
-    reader("zrangebylex", -4, |run, args| pick(run, args, Some(By::Lex), false)).flags(SLOW_READ)
-        .deterministic().about(GROUP, "2.8.9", "Returns the members of a range of names."),
-    reader("zrevrangebylex", -4, |run, args| pick(run, args, Some(By::Lex), true)).flags(SLOW_READ)
-        .deterministic()
-        .about(GROUP, "2.8.9", "Returns the members of a range of names, the last first."),
+        .about(GROUP, "2.2.0", "Returns the members in a range of scores, the highest first."),
+    reader("zrangebylex", -4, |exec, args| zrange(exec, args, Some(RangeBy::Lex), false))
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.8.9", "Returns the members in a lexicographic range."),
+    reader("zrevrangebylex", -4, |exec, args| zrange(exec, args, Some(RangeBy::Lex), true))
+        .flags(SLOW_READ).deterministic()
+        .about(GROUP, "2.8.9", "Returns the members in a lexicographic range, the last first."),
     writer("zrangestore", -5, store_range).keys(1, 2, 1).flags(SLOW_WRITE).deterministic()
-        .accesses(KeyUse::WRITES, KeyUse::READS)
+        .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "6.2.0", "Stores a range of members."),
-    writer("zremrangebyrank", 4, |run, args| removed(run, args, By::Rank)).flags(SLOW_WRITE)
-        .never_grows().deterministic().access(KeyUse::WRITES)
-        .about(GROUP, "2.0.0", "Removes the members of a range of places."),
-    writer("zremrangebyscore", 4, |run, args| removed(run, args, By::Score)).flags(SLOW_WRITE)
-        .never_grows().deterministic().access(KeyUse::WRITES)
-        .about(GROUP, "1.2.0", "Removes the members of a range of scores."),
-    writer("zremrangebylex", 4, |run, args| removed(run, args, By::Lex)).flags(SLOW_WRITE)
-        .never_grows().deterministic().access(KeyUse::WRITES)
-        .about(GROUP, "2.8.9", "Removes the members of a range of names."),
-    writer("zpopmin", -2, |run, args| pop(run, args, true)).never_grows().deterministic()
-        .about(GROUP, "5.0.0", "Takes the members with the lowest scores."),
-    writer("zpopmax", -2, |run, args| pop(run, args, false)).never_grows().deterministic()
-        .about(GROUP, "5.0.0", "Takes the members with the highest scores."),
-    writer("bzpopmin", -3, |run, args| pop_first(run, args, true)).keys(1, -2, 1).flags(BLOCKING)
+    writer("zremrangebyrank", 4, |exec, args| zremrange(exec, args, RangeBy::Rank))
+        .flags(SLOW_WRITE).never_grows().deterministic().access(KeyAccess::WRITE)
+        .about(GROUP, "2.0.0", "Removes the members in a range of ranks."),
+    writer("zremrangebyscore", 4, |exec, args| zremrange(exec, args, RangeBy::Score))
+        .flags(SLOW_WRITE).never_grows().deterministic().access(KeyAccess::WRITE)
+        .about(GROUP, "1.2.0", "Removes the members in a range of scores."),
+    writer("zremrangebylex", 4, |exec, args| zremrange(exec, args, RangeBy::Lex)).flags(SLOW_WRITE)
+        .never_grows().deterministic().access(KeyAccess::WRITE)
+        .about(GROUP, "2.8.9", "Removes the members in a lexicographic range."),
+    writer("zpopmin", -2, |exec, args| pop(exec, args, true)).never_grows().deterministic()
+        .about(GROUP, "5.0.0", "Pops the members with the lowest scores."),
+    writer("zpopmax", -2, |exec, args| pop(exec, args, false)).never_grows().deterministic()
+        .about(GROUP, "5.0.0", "Pops the members with the highest scores."),
+    writer("bzpopmin", -3, |exec, args| pop_first(exec, args, true)).keys(1, -2, 1).flags(BLOCKING)
         .never_grows().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmin")))
-        .about(GROUP, "5.0.0", "Takes the member with the lowest score, and waits for one."),
-    writer("bzpopmax", -3, |run, args| pop_first(run, args, false)).keys(1, -2, 1).flags(BLOCKING)
-        .never_grows().notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmax")))
-        .about(GROUP, "5.0.0", "Takes the member with the highest score, and waits for one."),
-    writer("zmpop", -4, |run, args| zmpop(run, args, 1)).keys(0, 0, 0).counted(1)
+        .about(GROUP, "5.0.0", "Pops the member with the lowest score or blocks until there is one."),
+    writer("bzpopmax", -3, |exec, args| pop_first(exec, args, false)).keys(1, -2, 1)
+        .flags(BLOCKING).never_grows()
+        .notify(Notify::OnChangeWith(|events| events.emit_popped("zpopmax")))
+        .about(GROUP, "5.0.0", "Pops the member with the highest score or blocks until there is one."),
+    writer("zmpop", -4, |exec, args| zmpop(exec, args, 1)).keys(0, 0, 0).counted(1)
         .flags(MOVABLE_WRITE).never_grows().deterministic()
         .notify(Notify::OnChangeWith(zmpop_events))
-        .about(GROUP, "7.0.0", "Takes members of the first sorted set that has any."),
-    writer("bzmpop", -5, |run, args| zmpop(run, args, 2)).keys(0, 0, 0).counted(2)
+        .about(GROUP, "7.0.0", "Pops members of the first non-empty sorted set."),
+    writer("bzmpop", -5, |exec, args| zmpop(exec, args, 2)).keys(0, 0, 0).counted(2)
         .flags(&["write", "blocking", "movablekeys"]).never_grows()
         .notify(Notify::OnChangeWith(zmpop_events))
-        .about(GROUP, "7.0.0", "Takes members of the first set that has any, and waits for some."),
+        .about(GROUP, "7.0.0", "Pops members of the first non-empty sorted set or blocks until there are some."),
     reader("zrandmember", -2, zrandmember).flags(SLOW_READ)
-        .about(GROUP, "6.2.0", "Returns members by chance."),
+        .about(GROUP, "6.2.0", "Returns random members."),
     reader("zscan", -3, zscan).flags(SLOW_READ).deterministic()
-        .about(GROUP, "2.8.0", "Returns the members step by step."),
-    reader("zunion", -3, |run, args| combined(run, args, Combine::Union)).keys(0, 0, 0).counted(1)
-        .flags(MOVABLE_READ).deterministic()
+        .about(GROUP, "2.8.0", "Iterates over the members."),
+    reader("zunion", -3, |exec, args| combined(exec, args, Combine::Union)).keys(0, 0, 0)
+        .counted(1).flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that any of the sorted sets has."),
-    reader("zinter", -3, |run, args| combined(run, args, Combine::Inter)).keys(0, 0, 0).counted(1)
-        .flags(MOVABLE_READ).deterministic()
+    reader("zinter", -3, |exec, args| combined(exec, args, Combine::Inter)).keys(0, 0, 0)
+        .counted(1).flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that all sorted sets have."),
-    reader("zdiff", -3, |run, args| combined(run, args, Combine::Diff)).keys(0, 0, 0).counted(1)
+    reader("zdiff", -3, |exec, args| combined(exec, args, Combine::Diff)).keys(0, 0, 0).counted(1)
         .flags(MOVABLE_READ).deterministic()
         .about(GROUP, "6.2.0", "Returns the members that only the first sorted set has."),
     reader("zintercard", -3, combine::count).keys(0, 0, 0).counted(1).flags(MOVABLE_READ)
         .deterministic().about(GROUP, "7.0.0", "Counts the members that all sorted sets have."),
-    writer("zunionstore", -4, |run, args| stored(run, args, Combine::Union)).counted(2)
-        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("zunionstore", -4, |exec, args| stored(exec, args, Combine::Union)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "2.0.0", "Stores the members that any of the sorted sets has."),
-    writer("zinterstore", -4, |run, args| stored(run, args, Combine::Inter)).counted(2)
-        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("zinterstore", -4, |exec, args| stored(exec, args, Combine::Inter)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "2.0.0", "Stores the members that all sorted sets have."),
-    writer("zdiffstore", -4, |run, args| stored(run, args, Combine::Diff)).counted(2)
-        .flags(MOVABLE_WRITE).deterministic().accesses(KeyUse::WRITES, KeyUse::READS)
+    writer("zdiffstore", -4, |exec, args| stored(exec, args, Combine::Diff)).counted(2)
+        .flags(MOVABLE_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
 ];
 
 /// The options of `ZADD`.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Rules {
+pub(super) struct ZaddOptions {
     pub(super) only_new: bool,
     pub(super) only_existing: bool,
     greater: bool,
@@ -152,22 +155,22 @@ struct Added {
 
 /// Adds or updates members.
 fn add(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &[u8],
-    rules: Rules,
+    rules: ZaddOptions,
     pairs: &[(f64, Bytes)],
 ) -> Result<Added, Stop> {
-    if run.read::<SortedSet>(key)?.is_none() && rules.only_existing {
+    if exec.read::<SortedSet>(key)?.is_none() && rules.only_existing {
         return Ok(Added::default());
     }
     if rules.increment {
-        let set = run.read_any::<SortedSet>(key)?;
+        let set = exec.read_or_empty::<SortedSet>(key)?;
         let sums = pairs.iter().map(|(by, member)| set.score(member).unwrap_or(0.0) + by);
         if sums.into_iter().any(f64::is_nan) {
             return Err("ERR resulting score is not a number (NaN)".into());
         }
     }
-    run.write(key, |set: &mut SortedSet| {
+    exec.write(key, |set: &mut SortedSet| {
         let mut done = Added::default();
         let mut batch: HashMap<&Bytes, f64> = HashMap::new();
         for (score, member) in pairs {
@@ -199,12 +202,12 @@ fn add(
 }
 
 pub(super) fn zadd_with(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &[u8],
-    rules: Rules,
+    rules: ZaddOptions,
     pairs: &[(f64, Bytes)],
-) -> Done {
-    let done = add(run, key, rules, pairs)?;
+) -> CommandResult {
+    let done = add(exec, key, rules, pairs)?;
     Ok(match (rules.increment, rules.count_changed) {
         (true, _) => done.score.map_or(Frame::Nil, Frame::Double),
         (false, true) => Frame::length(done.new + done.changed),
@@ -212,9 +215,9 @@ pub(super) fn zadd_with(
     })
 }
 
-fn zadd(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
-    let (mut rules, mut rest) = (Rules::default(), options);
+fn zadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let (mut rules, mut rest) = (ZaddOptions::default(), options);
     while let [option, after @ ..] = rest {
         let flags = [
             ("NX", &mut rules.only_new),
@@ -248,22 +251,22 @@ fn zadd(run: &mut Execution, args: &[Bytes]) -> Done {
         number::read_double(score).map(|score| (score, member.clone())).ok_or(NOT_A_FLOAT)
     };
     let pairs = pairs.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    zadd_with(run, key, rules, &pairs)
+    zadd_with(exec, key, rules, &pairs)
 }
 
-fn zincrby(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, by, member] = args else { return Err(wrong(args).into()) };
+fn zincrby(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, by, member] = args else { return Err(arity_error(args).into()) };
     let by = number::read_double(by).ok_or(NOT_A_FLOAT)?;
-    let rules = Rules { increment: true, ..Rules::default() };
-    zadd_with(run, key, rules, &[(by, member.clone())])
+    let rules = ZaddOptions { increment: true, ..ZaddOptions::default() };
+    zadd_with(exec, key, rules, &[(by, member.clone())])
 }
 
-fn zrem(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    if run.read::<SortedSet>(key)?.is_none() {
+fn zrem(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    if exec.read::<SortedSet>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let removed = run.write(key, |set: &mut SortedSet| {
+    let removed = exec.write(key, |set: &mut SortedSet| {
         if members.len() <= ONE_BY_ONE_MAX {
             return members.iter().filter(|member| set.remove(member).is_some()).count();
         }
@@ -275,32 +278,32 @@ fn zrem(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::length(removed))
 }
 
-fn zcard(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::length(run.read_any::<SortedSet>(key)?.len()))
+fn zcard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::length(exec.read_or_empty::<SortedSet>(key)?.len()))
 }
 
-fn zscore(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, member] = args else { return Err(wrong(args).into()) };
-    Ok(run.read_any::<SortedSet>(key)?.score(member).map_or(Frame::Nil, Frame::Double))
+fn zscore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, member] = args else { return Err(arity_error(args).into()) };
+    Ok(exec.read_or_empty::<SortedSet>(key)?.score(member).map_or(Frame::Nil, Frame::Double))
 }
 
-fn zmscore(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, members @ ..] = args else { return Err(wrong(args).into()) };
-    let set = run.read_any::<SortedSet>(key)?;
+fn zmscore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, members @ ..] = args else { return Err(arity_error(args).into()) };
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     let score = |member: &Bytes| set.score(member).map_or(Frame::Nil, Frame::Double);
     Ok(Frame::Array(members.iter().map(score).collect()))
 }
 
-fn rank(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
-    let [_, key, member, options @ ..] = args else { return Err(wrong(args).into()) };
+fn rank(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult {
+    let [_, key, member, options @ ..] = args else { return Err(arity_error(args).into()) };
     let with_score = match options {
         [] => false,
         [word] if args::is(word, "WITHSCORE") => true,
         [_] => return Err(SYNTAX.into()),
-        _ => return Err(wrong(args).into()),
+        _ => return Err(arity_error(args).into()),
     };
-    let set = run.read_any::<SortedSet>(key)?;
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     let (Some(rank), Some(score)) = (set.rank(member), set.score(member)) else {
         return Ok(if with_score { Frame::NilArray } else { Frame::Nil });
     };
@@ -308,18 +311,21 @@ fn rank(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
     Ok(if with_score { Frame::Array(vec![rank, Frame::Double(score)]) } else { rank })
 }
 
-fn zcount(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, from, to] = args else { return Err(wrong(args).into()) };
-    let range = typed_range(By::Score, from, to)?;
-    Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))
+fn zcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
+    let range = parse_range(RangeBy::Score, from, to)?;
+    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?).len()))
 }
 
-fn shown((score, member): (f64, impl AsRef<[u8]>)) -> (Frame, Frame) {
+fn member_frames((score, member): (f64, impl AsRef<[u8]>)) -> (Frame, Frame) {
     (Frame::bulk(member.as_ref()), Frame::Double(score))
 }
 
-fn replied(members: impl IntoIterator<Item = (f64, impl AsRef<[u8]>)>, with_scores: bool) -> Frame {
-    let pairs = members.into_iter().map(shown);
+fn members_frame(
+    members: impl IntoIterator<Item = (f64, impl AsRef<[u8]>)>,
+    with_scores: bool,
+) -> Frame {
+    let pairs = members.into_iter().map(member_frames);
     if with_scores {
         Frame::Pairs(pairs.collect())
     } else {
@@ -329,12 +335,12 @@ fn replied(members: impl IntoIterator<Item = (f64, impl AsRef<[u8]>)>, with_scor
 
 /// Pops up to `count` members from one end.
 fn take(
-    run: &mut Execution,
+    exec: &mut Execution,
     key: &[u8],
     lowest: bool,
     count: usize,
 ) -> Result<Vec<(f64, Bytes)>, Stop> {
-    run.write(key, |set: &mut SortedSet| {
+    exec.write(key, |set: &mut SortedSet| {
         let length = set.len();
         let count = count.min(length);
         if lowest {
@@ -347,31 +353,32 @@ fn take(
     })
 }
 
-fn pop(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn pop(exec: &mut Execution, args: &[Bytes], lowest: bool) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let count = match options {
         [] => None,
-        [count] => Some(positive(count)?),
+        [count] => Some(parse_count(count)?),
         _ => return Err(SYNTAX.into()),
     };
-    if run.read::<SortedSet>(key)?.is_none() {
+    if exec.read::<SortedSet>(key)?.is_none() {
         return Ok(Frame::Array(Vec::new()));
     }
-    let taken = take(run, key, lowest, count.unwrap_or(1))?;
+    let taken = take(exec, key, lowest, count.unwrap_or(1))?;
     Ok(match (count, &taken[..]) {
         // Without a count, the pair is not nested, even in RESP3.
         (None, [(score, member)]) => Frame::Array(vec![Frame::bulk(member), Frame::Double(*score)]),
-        _ => replied(taken, true),
+        _ => members_frame(taken, true),
     })
 }
 
 /// One non-blocking attempt of `BZPOPMIN` or `BZPOPMAX`.
-fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
-    let [_, keys @ .., _timeout] = args else { return Err(wrong(args).into()) };
+fn pop_first(exec: &mut Execution, args: &[Bytes], lowest: bool) -> CommandResult {
+    let [_, keys @ .., _timeout] = args else { return Err(arity_error(args).into()) };
     for key in keys {
-        if run.read::<SortedSet>(key)?.is_some() {
-            let taken = take(run, key, lowest, 1)?;
-            let parts = taken.into_iter().map(shown).flat_map(|(member, score)| [member, score]);
+        if exec.read::<SortedSet>(key)?.is_some() {
+            let taken = take(exec, key, lowest, 1)?;
+            let parts =
+                taken.into_iter().map(member_frames).flat_map(|(member, score)| [member, score]);
             return Ok(Frame::Array(std::iter::once(Frame::bulk(key)).chain(parts).collect()));
         }
     }
@@ -379,8 +386,8 @@ fn pop_first(run: &mut Execution, args: &[Bytes], lowest: bool) -> Done {
 }
 
 /// `ZMPOP`, or one attempt of `BZMPOP`. `at` is the index of `numkeys`.
-fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
-    let (keys, options) = counted(args, at)?;
+fn zmpop(exec: &mut Execution, args: &[Bytes], at: usize) -> CommandResult {
+    let (keys, options) = split_numkeys(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
     let lowest = args::is(end, "MIN");
     if !lowest && !args::is(end, "MAX") {
@@ -395,10 +402,10 @@ fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
         _ => return Err(SYNTAX.into()),
     };
     for key in keys {
-        if run.read::<SortedSet>(key)?.is_some() {
-            let taken = take(run, key, lowest, count)?;
+        if exec.read::<SortedSet>(key)?.is_some() {
+            let taken = take(exec, key, lowest, count)?;
             let pair = |one| {
-                let (member, score) = shown(one);
+                let (member, score) = member_frames(one);
                 Frame::Array(vec![member, score])
             };
             let taken = Frame::Array(taken.into_iter().map(pair).collect());
@@ -408,12 +415,12 @@ fn zmpop(run: &mut Execution, args: &[Bytes], at: usize) -> Done {
     Ok(Frame::NilArray)
 }
 
-fn zrandmember(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn zrandmember(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (count, with_scores) = match options {
         [] => {
-            let set = run.read_any::<SortedSet>(key)?;
-            let at = run.roll_below(set.len());
+            let set = exec.read_or_empty::<SortedSet>(key)?;
+            let at = exec.random_below(set.len());
             return Ok(Frame::bulk_or_nil(set.at(at).map(|(_, member)| member)));
         }
         [count] => (RandomChoice::parse(count)?, false),
@@ -423,20 +430,20 @@ fn zrandmember(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(SYNTAX.into());
         }
     };
-    let set = run.read_any::<SortedSet>(key)?;
-    let places = count.places(run, set.len())?;
-    let chosen = places.iter().filter_map(|at| set.at(*at));
+    let set = exec.read_or_empty::<SortedSet>(key)?;
+    let indexes = count.indexes(exec, set.len())?;
+    let chosen = indexes.iter().filter_map(|at| set.at(*at));
     let lengths = |(_, member): (f64, &Bytes)| {
         std::iter::once(member.len()).chain(with_scores.then_some(SCORE_BYTES))
     };
-    cost::check_reply(run, key, chosen.clone().flat_map(lengths))?;
-    Ok(replied(chosen, with_scores))
+    cost::check_reply(exec, key, chosen.clone().flat_map(lengths))?;
+    Ok(members_frame(chosen, with_scores))
 }
 
-fn zscan(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let scan = ElementScan::parse(options)?;
-    let set = run.read_any::<SortedSet>(key)?;
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     Ok(scan.step(
         set.iter(),
         |(_, member)| member,
@@ -466,8 +473,8 @@ mod tests {
     /// Sends the pairs in commands of `size` members. Returns the sum of the replies and the final
     /// set.
     fn in_commands_of(size: usize, option: &'static str, pairs: &[(i8, u8)]) -> (i64, Frame) {
-        let mut run = Execution::new(Context::new(0, 1 << 20), 0);
-        run.found("z".into(), None, 0);
+        let mut exec = Execution::new(Context::new(0, 1 << 20), 0);
+        exec.load("z".into(), None, 0);
         let text = |number: i16| Bytes::from(number.to_string());
         let mut commands = vec![["ZADD", "z", "1", "7", "2", "200"].map(Bytes::from).to_vec()];
         for chunk in pairs.chunks(size) {
@@ -479,12 +486,12 @@ mod tests {
             let members = chunk.iter().map(|(_, member)| text((member / 2).into()));
             commands.push(["ZREM", "z"].map(Bytes::from).into_iter().chain(members).collect());
         }
-        let count = |command: &Vec<Bytes>| match run.execute(command) {
+        let count = |command: &Vec<Bytes>| match exec.execute(command) {
             Ok(Frame::Int(count)) => count,
             other => panic!("{other:?}"),
         };
         let sum = commands.iter().map(count).sum();
-        (sum, run.execute(&["ZRANGE", "z", "0", "-1", "WITHSCORES"].map(Bytes::from)).unwrap())
+        (sum, exec.execute(&["ZRANGE", "z", "0", "-1", "WITHSCORES"].map(Bytes::from)).unwrap())
     }
 
     proptest! {

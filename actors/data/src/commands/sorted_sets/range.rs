@@ -1,12 +1,12 @@
 //! Sorted set ranges: by rank, by score and lexicographic.
 
-use super::replied;
+use super::members_frame;
 use crate::{
     commands::{
-        execution::{Done, Execution},
-        places,
+        arity_error,
+        execution::{CommandResult, Execution},
+        index_range,
         sets::put,
-        wrong,
     },
     common::{
         args::{self, Failure, NOT_AN_INTEGER, SYNTAX},
@@ -19,26 +19,26 @@ use bytes::Bytes;
 use std::ops::Range;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum RangeBy {
     Rank,
     Score,
     Lex,
 }
 
 /// A parsed range.
-pub(super) enum Typed {
+pub(super) enum ParsedRange {
     Rank(i64, i64),
     Score(Bound<f64>, Bound<f64>),
     Lex(Bound<Bytes>, Bound<Bytes>),
 }
 
-impl Typed {
+impl ParsedRange {
     /// The ranks that the range covers.
-    pub(super) fn places(&self, set: &SortedSet) -> Range<usize> {
+    pub(super) fn ranks(&self, set: &SortedSet) -> Range<usize> {
         match self {
-            Typed::Rank(start, end) => places(*start, *end, set.len()),
-            Typed::Score(from, to) => set.by_score(*from, *to),
-            Typed::Lex(from, to) => set.by_member(borrowed(from), borrowed(to)),
+            ParsedRange::Rank(start, end) => index_range(*start, *end, set.len()),
+            ParsedRange::Score(from, to) => set.by_score(*from, *to),
+            ParsedRange::Lex(from, to) => set.by_member(borrowed(from), borrowed(to)),
         }
     }
 }
@@ -47,40 +47,40 @@ fn borrowed(bound: &Bound<Bytes>) -> Bound<&[u8]> {
     match bound {
         Bound::First => Bound::First,
         Bound::Last => Bound::Last,
-        Bound::With(name) => Bound::With(name),
-        Bound::Without(name) => Bound::Without(name),
+        Bound::Inclusive(name) => Bound::Inclusive(name),
+        Bound::Exclusive(name) => Bound::Exclusive(name),
     }
 }
 
 /// Parses the lower and the upper bound.
-pub(super) fn typed_range(by: By, from: &Bytes, to: &Bytes) -> Result<Typed, Failure> {
+pub(super) fn parse_range(by: RangeBy, from: &Bytes, to: &Bytes) -> Result<ParsedRange, Failure> {
     match by {
-        By::Rank => Ok(Typed::Rank(args::need_integer(from)?, args::need_integer(to)?)),
-        By::Score => Ok(Typed::Score(score(from)?, score(to)?)),
-        By::Lex => Ok(Typed::Lex(name(from)?, name(to)?)),
+        RangeBy::Rank => Ok(ParsedRange::Rank(args::need_integer(from)?, args::need_integer(to)?)),
+        RangeBy::Score => Ok(ParsedRange::Score(score(from)?, score(to)?)),
+        RangeBy::Lex => Ok(ParsedRange::Lex(name(from)?, name(to)?)),
     }
 }
 
-fn score(typed: &Bytes) -> Result<Bound<f64>, Failure> {
+fn score(input: &Bytes) -> Result<Bound<f64>, Failure> {
     const NONE: Failure = Failure::Borrowed("ERR min or max is not a float");
-    match typed.strip_prefix(b"(") {
-        Some(rest) => Ok(Bound::Without(number::read_double(rest).ok_or(NONE)?)),
-        None => Ok(Bound::With(number::read_double(typed).ok_or(NONE)?)),
+    match input.strip_prefix(b"(") {
+        Some(rest) => Ok(Bound::Exclusive(number::read_double(rest).ok_or(NONE)?)),
+        None => Ok(Bound::Inclusive(number::read_double(input).ok_or(NONE)?)),
     }
 }
 
-fn name(typed: &Bytes) -> Result<Bound<Bytes>, Failure> {
-    match &typed[..] {
+fn name(input: &Bytes) -> Result<Bound<Bytes>, Failure> {
+    match &input[..] {
         b"-" => Ok(Bound::First),
         b"+" => Ok(Bound::Last),
-        [b'[', ..] => Ok(Bound::With(typed.slice(1..))),
-        [b'(', ..] => Ok(Bound::Without(typed.slice(1..))),
+        [b'[', ..] => Ok(Bound::Inclusive(input.slice(1..))),
+        [b'(', ..] => Ok(Bound::Exclusive(input.slice(1..))),
         _ => Err("ERR min or max not valid string range item".into()),
     }
 }
 
 struct RangeOptions {
-    by: By,
+    by: RangeBy,
     reverse: bool,
     with_scores: bool,
     /// Offset and count. A negative count means no limit.
@@ -90,14 +90,18 @@ struct RangeOptions {
 impl RangeOptions {
     /// `by` and `reverse` are preset if the command name implies them.
     fn parse(
-        typed: &[Bytes],
-        by: Option<By>,
+        input: &[Bytes],
+        by: Option<RangeBy>,
         reverse: bool,
         store: bool,
     ) -> Result<RangeOptions, Failure> {
-        let mut options =
-            RangeOptions { by: by.unwrap_or(By::Rank), reverse, with_scores: false, limit: None };
-        let mut rest = typed;
+        let mut options = RangeOptions {
+            by: by.unwrap_or(RangeBy::Rank),
+            reverse,
+            with_scores: false,
+            limit: None,
+        };
+        let mut rest = input;
         while let [option, after @ ..] = rest {
             rest = after;
             if !store && args::is(option, "WITHSCORES") {
@@ -105,23 +109,23 @@ impl RangeOptions {
             } else if args::is(option, "LIMIT")
                 && let [skip, count, after @ ..] = after
             {
-                let number = |typed| args::integer(typed).ok_or(NOT_AN_INTEGER);
+                let number = |input| args::integer(input).ok_or(NOT_AN_INTEGER);
                 options.limit = Some((number(skip)?, number(count)?));
                 rest = after;
             } else if by.is_none() && !options.reverse && args::is(option, "REV") {
                 options.reverse = true;
-            } else if by.is_none() && options.by == By::Rank && args::is(option, "BYSCORE") {
-                options.by = By::Score;
-            } else if by.is_none() && options.by == By::Rank && args::is(option, "BYLEX") {
-                options.by = By::Lex;
+            } else if by.is_none() && options.by == RangeBy::Rank && args::is(option, "BYSCORE") {
+                options.by = RangeBy::Score;
+            } else if by.is_none() && options.by == RangeBy::Rank && args::is(option, "BYLEX") {
+                options.by = RangeBy::Lex;
             } else {
                 return Err(SYNTAX);
             }
         }
-        if options.limit.is_some() && options.by == By::Rank {
+        if options.limit.is_some() && options.by == RangeBy::Rank {
             return Err("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX".into());
         }
-        if options.with_scores && options.by == By::Lex {
+        if options.with_scores && options.by == RangeBy::Lex {
             return Err(
                 "ERR syntax error, WITHSCORES not supported in combination with BYLEX".into()
             );
@@ -136,13 +140,13 @@ impl RangeOptions {
         from: &Bytes,
         to: &Bytes,
     ) -> Result<Vec<(f64, &'a Bytes)>, Failure> {
-        let turned = self.reverse && self.by != By::Rank;
-        let (from, to) = if turned { (to, from) } else { (from, to) };
-        let mut places = typed_range(self.by, from, to)?.places(set);
-        if self.reverse && self.by == By::Rank {
-            places = set.len() - places.end..set.len() - places.start;
+        let is_swapped = self.reverse && self.by != RangeBy::Rank;
+        let (from, to) = if is_swapped { (to, from) } else { (from, to) };
+        let mut ranks = parse_range(self.by, from, to)?.ranks(set);
+        if self.reverse && self.by == RangeBy::Rank {
+            ranks = set.len() - ranks.end..set.len() - ranks.start;
         }
-        let mut members: Vec<_> = set.range(places).collect();
+        let mut members: Vec<_> = set.range(ranks).collect();
         if self.reverse {
             members.reverse();
         }
@@ -156,43 +160,48 @@ impl RangeOptions {
 }
 
 /// `ZRANGE` and its variants.
-pub(super) fn pick(run: &mut Execution, args: &[Bytes], by: Option<By>, reverse: bool) -> Done {
-    let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
+pub(super) fn zrange(
+    exec: &mut Execution,
+    args: &[Bytes],
+    by: Option<RangeBy>,
+    reverse: bool,
+) -> CommandResult {
+    let [_, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let options = RangeOptions::parse(options, by, reverse, false)?;
     // Invalid bounds are an error even if the key does not exist.
     options.members(&SortedSet::default(), from, to)?;
-    let set = run.read_any::<SortedSet>(key)?;
-    Ok(replied(options.members(&set, from, to)?, options.with_scores))
+    let set = exec.read_or_empty::<SortedSet>(key)?;
+    Ok(members_frame(options.members(&set, from, to)?, options.with_scores))
 }
 
 /// ZRANGESTORE.
-pub(super) fn store_range(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, into, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
+pub(super) fn store_range(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, into, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let options = RangeOptions::parse(options, None, false, true)?;
     options.members(&SortedSet::default(), from, to)?;
-    let set = run.read_any::<SortedSet>(key)?;
+    let set = exec.read_or_empty::<SortedSet>(key)?;
     let members = options.members(&set, from, to)?;
     let chosen: SortedSet =
         members.into_iter().map(|(score, member)| (member.clone(), score)).collect();
     let length = chosen.len();
-    put(run, into, chosen)?;
+    put(exec, into, chosen)?;
     Ok(Frame::length(length))
 }
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
-pub(super) fn removed(run: &mut Execution, args: &[Bytes], by: By) -> Done {
-    let [_, key, from, to] = args else { return Err(wrong(args).into()) };
-    let range = typed_range(by, from, to)?;
-    let Some(set) = run.read::<SortedSet>(key)? else { return Ok(Frame::Int(0)) };
-    let places = range.places(&set);
+pub(super) fn zremrange(exec: &mut Execution, args: &[Bytes], by: RangeBy) -> CommandResult {
+    let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
+    let range = parse_range(by, from, to)?;
+    let Some(set) = exec.read::<SortedSet>(key)? else { return Ok(Frame::Int(0)) };
+    let ranks = range.ranks(&set);
     drop(set);
-    let count = run.write(key, |set: &mut SortedSet| set.take(places).len())?;
+    let count = exec.write(key, |set: &mut SortedSet| set.take(ranks).len())?;
     Ok(Frame::length(count))
 }
 
 /// ZLEXCOUNT.
-pub(super) fn lexcount(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, from, to] = args else { return Err(wrong(args).into()) };
-    let range = typed_range(By::Lex, from, to)?;
-    Ok(Frame::length(range.places(&*run.read_any::<SortedSet>(key)?).len()))
+pub(super) fn lexcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
+    let range = parse_range(RangeBy::Lex, from, to)?;
+    Ok(Frame::length(range.ranks(&*exec.read_or_empty::<SortedSet>(key)?).len()))
 }

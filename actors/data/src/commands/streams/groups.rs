@@ -1,10 +1,10 @@
 //! Consumer groups: `XGROUP` and `XREADGROUP`.
 
-use super::{BAD_ID, StreamRead, bound, check_pending, id, no_group, shown, wrong};
+use super::{BAD_ID, StreamRead, arity_error, bound, check_pending, entry_frame, id, no_group};
 use crate::{
     commands::{
         cost,
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         help, no_subcommand,
         notifications::EventBuilder,
     },
@@ -28,32 +28,32 @@ const HELP: &[&str] = &[
     "SETID <key> <groupname> <id|$> [ENTRIESREAD entries_read]",
 ];
 
-pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
+pub(super) fn xgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     match args {
-        [_, what] if args::is(what, "HELP") => Ok(help(HELP)),
-        [_, what, key, group, from, options @ ..] if args::is(what, "CREATE") => {
-            create(run, key, group, from, options)
+        [_, subcommand] if args::is(subcommand, "HELP") => Ok(help(HELP)),
+        [_, subcommand, key, group, from, options @ ..] if args::is(subcommand, "CREATE") => {
+            create(exec, key, group, from, options)
         }
-        [_, what, key, group, from, options @ ..] if args::is(what, "SETID") => {
+        [_, subcommand, key, group, from, options @ ..] if args::is(subcommand, "SETID") => {
             let read = entries_read(options)?;
-            let last = existing(run, key, group)?.last_id();
+            let last = existing(exec, key, group)?.last_id();
             let from = start(from, last)?;
-            run.write(key, |stream: &mut Stream| {
+            exec.write(key, |stream: &mut Stream| {
                 if let Some(group) = stream.group_mut(group) {
                     group.set_position(from, read);
                 }
             })?;
             Ok(Frame::Ok)
         }
-        [_, what, key, group] if args::is(what, "DESTROY") => {
-            run.read::<Stream>(key)?.ok_or(NO_KEY)?;
-            let removed = run.write(key, |stream: &mut Stream| stream.remove_group(group))?;
+        [_, subcommand, key, group] if args::is(subcommand, "DESTROY") => {
+            exec.read::<Stream>(key)?.ok_or(NO_KEY)?;
+            let removed = exec.write(key, |stream: &mut Stream| stream.remove_group(group))?;
             Ok(Frame::flag(removed))
         }
-        [_, what, key, group, consumer] if args::is(what, "CREATECONSUMER") => {
-            existing(run, key, group)?;
-            let seen = run.wall();
-            let new = run.write(key, |stream: &mut Stream| {
+        [_, subcommand, key, group, consumer] if args::is(subcommand, "CREATECONSUMER") => {
+            existing(exec, key, group)?;
+            let seen = exec.wall();
+            let new = exec.write(key, |stream: &mut Stream| {
                 let group = stream.group_mut(group)?;
                 let is_new = !group.has_consumer(consumer);
                 if is_new {
@@ -63,9 +63,9 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
             })?;
             Ok(Frame::flag(new == Some(true)))
         }
-        [_, what, key, group, consumer] if args::is(what, "DELCONSUMER") => {
-            existing(run, key, group)?;
-            let pending = run.write(key, |stream: &mut Stream| {
+        [_, subcommand, key, group, consumer] if args::is(subcommand, "DELCONSUMER") => {
+            existing(exec, key, group)?;
+            let pending = exec.write(key, |stream: &mut Stream| {
                 Some(stream.group_mut(group)?.remove_consumer(consumer))
             })?;
             Ok(Frame::length(pending.unwrap_or(0)))
@@ -75,8 +75,8 @@ pub(super) fn xgroup(run: &mut Execution, args: &[Bytes]) -> Done {
 }
 
 /// Reads the stream. Fails unless it has this group.
-fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
-    let stream = run.read::<Stream>(key)?.ok_or(NO_KEY)?;
+fn existing(exec: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::Rc<Stream>, Stop> {
+    let stream = exec.read::<Stream>(key)?.ok_or(NO_KEY)?;
     if stream.group(group).is_some() {
         return Ok(stream);
     }
@@ -85,8 +85,8 @@ fn existing(run: &mut Execution, key: &Bytes, group: &Bytes) -> Result<std::rc::
 }
 
 /// Parses a group's start id. `$` means the stream's last id.
-fn start(typed: &Bytes, last: EntryId) -> Result<EntryId, Stop> {
-    Ok(if typed == "$" { last } else { bound(typed, false)? })
+fn start(input: &Bytes, last: EntryId) -> Result<EntryId, Stop> {
+    Ok(if input == "$" { last } else { bound(input, false)? })
 }
 
 fn entries_read(options: &[Bytes]) -> Result<Option<u64>, Stop> {
@@ -103,14 +103,20 @@ fn entries_read(options: &[Bytes]) -> Result<Option<u64>, Stop> {
     }
 }
 
-fn create(run: &mut Execution, key: &Bytes, name: &Bytes, from: &Bytes, options: &[Bytes]) -> Done {
+fn create(
+    exec: &mut Execution,
+    key: &Bytes,
+    name: &Bytes,
+    from: &Bytes,
+    options: &[Bytes],
+) -> CommandResult {
     let (make, options) = match options {
         [word, rest @ ..] if args::is(word, "MKSTREAM") => (true, rest),
         [rest @ .., word] if args::is(word, "MKSTREAM") => (true, rest),
         rest => (false, rest),
     };
     let read = entries_read(options)?;
-    let stream = run.read::<Stream>(key)?;
+    let stream = exec.read::<Stream>(key)?;
     if stream.is_none() && !make {
         return Err(NO_KEY.into());
     }
@@ -121,41 +127,40 @@ fn create(run: &mut Execution, key: &Bytes, name: &Bytes, from: &Bytes, options:
     }
     drop(stream);
 
-    run.write(key, |stream: &mut Stream| {
+    exec.write(key, |stream: &mut Stream| {
         stream.insert_group(name.clone(), Group::new(last, read))
     })?;
     Ok(Frame::Ok)
 }
 
 /// One non-blocking attempt of `XREADGROUP`. Returns nil if the group has no new entries.
-pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
+pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let reading = StreamRead::parse(args)?;
     let (group, consumer) = reading.group.ok_or(SYNTAX)?;
-    cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
+    cost::check_repeats(exec, reading.streams.iter().map(|(key, _)| *key))?;
     let mut wanted = Vec::new();
-    for (key, typed) in &reading.streams {
-        let stream = run.read::<Stream>(key)?;
-        let Some(new) = stream.and_then(|stream| undelivered(&stream, group, reading.most()))
-        else {
+    for (key, input) in &reading.streams {
+        let stream = exec.read::<Stream>(key)?;
+        let Some(new) = stream.and_then(|stream| undelivered(&stream, group, reading.max())) else {
             return Err(no_group(key, group, " in XREADGROUP with GROUP option"));
         };
-        if *typed == ">" && !reading.no_ack {
-            check_pending(run, consumer, new)?;
+        if *input == ">" && !reading.no_ack {
+            check_pending(exec, consumer, new)?;
         }
-        wanted.push(match &typed[..] {
+        wanted.push(match &input[..] {
             b">" => None,
             b"$" => return Err("ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.".into()),
-            _ => Some(id(typed, 0)?),
+            _ => Some(id(input, 0)?),
         });
     }
-    let (now, most) = (run.wall(), reading.most());
+    let (now, max) = (exec.wall(), reading.max());
     let mut found = Vec::new();
     for ((key, _), after) in reading.streams.iter().zip(wanted) {
-        let entries = run.write(key, |stream: &mut Stream| {
-            let who = Who { group, consumer, now };
+        let entries = exec.write(key, |stream: &mut Stream| {
+            let reader = GroupReader { group, consumer, now };
             match after {
-                Some(after) => Some(history(stream, &who, after, most)),
-                None => fresh(stream, &who, most, reading.no_ack),
+                Some(after) => Some(redeliver_pending(stream, &reader, after, max)),
+                None => deliver_new(stream, &reader, max, reading.no_ack),
             }
         })?;
         if let Some(entries) = entries {
@@ -165,40 +170,45 @@ pub(super) fn xreadgroup(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-/// Counts up to `limit` undelivered entries. `None` if the group does not exist.
-fn undelivered(stream: &Stream, group: &Bytes, most: usize) -> Option<usize> {
+/// Counts up to `max` undelivered entries. `None` if the group does not exist.
+fn undelivered(stream: &Stream, group: &Bytes, max: usize) -> Option<usize> {
     let next = stream.group(group)?.last_id().next();
-    Some(next.map_or(0, |next| stream.range(next..).take(most).count()))
+    Some(next.map_or(0, |next| stream.range(next..).take(max).count()))
 }
 
 /// The probe for blocked clients: the number of new entries, or 1 if `XREADGROUP` would fail.
-pub(super) fn is_ready(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, group] = args else { return Err(wrong(args).into()) };
-    let new = run.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
+pub(super) fn is_ready(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, group] = args else { return Err(arity_error(args).into()) };
+    let new = exec.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
     Ok(Frame::length(new.unwrap_or(1)))
 }
 
 /// The consumer that reads, and the time of the read.
-struct Who<'a> {
+struct GroupReader<'a> {
     group: &'a Bytes,
     consumer: &'a Bytes,
     now: u64,
 }
 
 /// Redelivers the consumer's pending entries after an id.
-fn history(stream: &mut Stream, who: &Who<'_>, after: EntryId, most: usize) -> Vec<Frame> {
-    let Some(group) = stream.group_mut(who.group) else { return Vec::new() };
-    group.consumer_mut(who.consumer).seen = who.now;
+fn redeliver_pending(
+    stream: &mut Stream,
+    reader: &GroupReader<'_>,
+    after: EntryId,
+    max: usize,
+) -> Vec<Frame> {
+    let Some(group) = stream.group_mut(reader.group) else { return Vec::new() };
+    group.consumer_mut(reader.consumer).seen = reader.now;
     let Some(from) = after.next() else { return Vec::new() };
-    let own = group.pending(from..).filter(|(_, delivery)| delivery.consumer == who.consumer);
-    let own: Vec<_> = own.take(most).map(|(id, delivery)| (id, delivery.times)).collect();
+    let own = group.pending(from..).filter(|(_, delivery)| delivery.consumer == reader.consumer);
+    let own: Vec<_> = own.take(max).map(|(id, delivery)| (id, delivery.times)).collect();
     let redeliver = |(id, times): (EntryId, u64)| {
-        let Some(reply) = stream.get(id).map(|fields| shown((id, fields))) else {
+        let Some(reply) = stream.get(id).map(|fields| entry_frame((id, fields))) else {
             return Frame::Array(vec![Frame::text(id.to_string()), Frame::NilArray]);
         };
-        if let Some(group) = stream.group_mut(who.group) {
-            let consumer = who.consumer.clone();
-            group.set_delivery(id, Delivery { consumer, at: who.now, times: times + 1 });
+        if let Some(group) = stream.group_mut(reader.group) {
+            let consumer = reader.consumer.clone();
+            group.set_delivery(id, Delivery { consumer, at: reader.now, times: times + 1 });
         }
         reply
     };
@@ -206,10 +216,15 @@ fn history(stream: &mut Stream, who: &Who<'_>, after: EntryId, most: usize) -> V
 }
 
 /// Delivers new entries. `None` if there are none.
-fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Option<Vec<Frame>> {
-    let group = stream.group(who.group)?;
+fn deliver_new(
+    stream: &mut Stream,
+    reader: &GroupReader<'_>,
+    max: usize,
+    no_ack: bool,
+) -> Option<Vec<Frame>> {
+    let group = stream.group(reader.group)?;
     let from = group.last_id().next()?;
-    let ids: Vec<EntryId> = stream.range(from..).take(most).map(|(id, _)| id).collect();
+    let ids: Vec<EntryId> = stream.range(from..).take(max).map(|(id, _)| id).collect();
     // After a gap, the read counter must be derived from the stream again.
     let mut read = group.entries_read();
     for id in &ids {
@@ -218,20 +233,20 @@ fn fresh(stream: &mut Stream, who: &Who<'_>, most: usize, no_ack: bool) -> Optio
             _ => stream.count_up_to(*id),
         };
     }
-    let group = stream.group_mut(who.group)?;
-    group.consumer_mut(who.consumer).seen = who.now;
+    let group = stream.group_mut(reader.group)?;
+    group.consumer_mut(reader.consumer).seen = reader.now;
     group.set_position(*ids.last()?, read);
-    group.consumer_mut(who.consumer).active = Some(who.now);
+    group.consumer_mut(reader.consumer).active = Some(reader.now);
     if !no_ack {
-        let delivery = Delivery { consumer: who.consumer.clone(), at: who.now, times: 1 };
+        let delivery = Delivery { consumer: reader.consumer.clone(), at: reader.now, times: 1 };
         ids.iter().for_each(|id| group.set_delivery(*id, delivery.clone()));
     }
-    Some(stream.range(from..).take(most).map(shown).collect())
+    Some(stream.range(from..).take(max).map(entry_frame).collect())
 }
 
 /// Parses a list of ids.
-pub(super) fn ids(typed: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
-    typed.iter().map(|typed| id(typed, 0).map_err(|_| Stop::from(BAD_ID))).collect()
+pub(super) fn ids(input: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
+    input.iter().map(|input| id(input, 0).map_err(|_| Stop::from(BAD_ID))).collect()
 }
 
 pub(super) fn xgroup_events(events: &mut EventBuilder<'_>) {

@@ -1,9 +1,9 @@
 //! `XINFO`: describes a stream, its groups and their consumers.
 
-use super::shown;
+use super::entry_frame;
 use crate::{
     commands::{
-        execution::{Done, Execution},
+        execution::{CommandResult, Execution},
         help, no_subcommand,
     },
     common::args::{self, SYNTAX},
@@ -20,24 +20,24 @@ const HELP: &[&str] = &[
     "STREAM <key> [FULL [COUNT <count>]]",
 ];
 
-pub(super) fn xinfo(run: &mut Execution, args: &[Bytes]) -> Done {
-    let now = run.wall();
+pub(super) fn xinfo(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let now = exec.wall();
     match args {
-        [_, what] if args::is(what, "HELP") => Ok(help(HELP)),
-        [_, what, key, options @ ..] if args::is(what, "STREAM") => {
-            let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
+        [_, subcommand] if args::is(subcommand, "HELP") => Ok(help(HELP)),
+        [_, subcommand, key, options @ ..] if args::is(subcommand, "STREAM") => {
+            let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
             match options {
-                [] => Ok(short(&stream)),
-                [full] if args::is(full, "FULL") => Ok(whole(&stream, 10)),
+                [] => Ok(summary(&stream)),
+                [full] if args::is(full, "FULL") => Ok(full_info(&stream, 10)),
                 [full, word, count] if args::is(full, "FULL") && args::is(word, "COUNT") => {
                     let count = usize::try_from(args::need_integer(count)?).unwrap_or(10);
-                    Ok(whole(&stream, if count == 0 { usize::MAX } else { count }))
+                    Ok(full_info(&stream, if count == 0 { usize::MAX } else { count }))
                 }
                 _ => Err(SYNTAX.into()),
             }
         }
-        [_, what, key] if args::is(what, "GROUPS") => {
-            let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
+        [_, subcommand, key] if args::is(subcommand, "GROUPS") => {
+            let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
             let describe = |(name, group): (&Bytes, &Group)| {
                 Frame::map([
                     ("name", Frame::bulk(name)),
@@ -50,8 +50,8 @@ pub(super) fn xinfo(run: &mut Execution, args: &[Bytes]) -> Done {
             };
             Ok(Frame::Array(stream.groups().map(describe).collect()))
         }
-        [_, what, key, name] if args::is(what, "CONSUMERS") => {
-            let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
+        [_, subcommand, key, name] if args::is(subcommand, "CONSUMERS") => {
+            let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
             let group = stream.group(name).ok_or_else(|| {
                 let (name, key) = (args::text(name), args::text(key));
                 format!("NOGROUP No such consumer group '{name}' for key name '{key}'")
@@ -95,7 +95,7 @@ fn lag(stream: &Stream, group: &Group) -> Frame {
 
 /// The fields common to the short and the full reply. The radix tree counts are estimates of what
 /// Redis would report.
-fn head(stream: &Stream) -> Vec<(Frame, Frame)> {
+fn common_fields(stream: &Stream) -> Vec<(Frame, Frame)> {
     let nodes = stream.len().div_ceil(100);
     let first = stream.first().unwrap_or(EntryId::FIRST);
     let Frame::Map(pairs) = Frame::map([
@@ -112,9 +112,9 @@ fn head(stream: &Stream) -> Vec<(Frame, Frame)> {
     pairs
 }
 
-fn short(stream: &Stream) -> Frame {
-    let entry = |entry: Option<_>| entry.map_or(Frame::Nil, shown);
-    let mut pairs = head(stream);
+fn summary(stream: &Stream) -> Frame {
+    let entry = |entry: Option<_>| entry.map_or(Frame::Nil, entry_frame);
+    let mut pairs = common_fields(stream);
     pairs.extend([
         (Frame::text("groups"), Frame::length(stream.groups().len())),
         (Frame::text("first-entry"), entry(stream.range(..).next())),
@@ -123,10 +123,10 @@ fn short(stream: &Stream) -> Frame {
     Frame::Map(pairs)
 }
 
-fn whole(stream: &Stream, most: usize) -> Frame {
+fn full_info(stream: &Stream, max: usize) -> Frame {
     let consumer = |all: &PendingByConsumer<'_>, (name, consumer): (&Bytes, &Consumer)| {
         let own = all.get(name).map_or(&[][..], Vec::as_slice);
-        let pending = own.iter().take(most).map(|(id, pending)| {
+        let pending = own.iter().take(max).map(|(id, pending)| {
             let parts = [
                 Frame::text(id.to_string()),
                 Frame::count(pending.at),
@@ -144,7 +144,7 @@ fn whole(stream: &Stream, most: usize) -> Frame {
     };
     let group = |(name, group): (&Bytes, &Group)| {
         let all = by_consumer(group);
-        let pending = group.pending(..).take(most).map(|(id, pending)| {
+        let pending = group.pending(..).take(max).map(|(id, pending)| {
             Frame::Array(vec![
                 Frame::text(id.to_string()),
                 Frame::bulk(&pending.consumer),
@@ -162,8 +162,8 @@ fn whole(stream: &Stream, most: usize) -> Frame {
             ("consumers", Frame::Array(group.consumers().map(|one| consumer(&all, one)).collect())),
         ])
     };
-    let mut pairs = head(stream);
-    let entries = stream.range(..).take(most).map(shown).collect();
+    let mut pairs = common_fields(stream);
+    let entries = stream.range(..).take(max).map(entry_frame).collect();
     pairs.extend([
         (Frame::text("entries"), Frame::Array(entries)),
         (Frame::text("groups"), Frame::Array(stream.groups().map(group).collect())),

@@ -4,13 +4,13 @@ mod groups;
 mod info;
 mod pending;
 
-use super::{SLOW_READ, SLOW_WRITE, wrong};
+use super::{SLOW_READ, SLOW_WRITE, arity_error};
 use crate::{
-    acl::KeyUse,
+    acl::KeyAccess,
     commands::{
-        execution::{Done, Execution, Stop},
+        execution::{CommandResult, Execution, Stop},
         notifications::Notify,
-        spec::{CommandSpec, How, reader, writer},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, Failure, SYNTAX},
@@ -24,41 +24,41 @@ use bytes::Bytes;
 const GROUP: &str = "stream";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("xadd", -5, xadd).deterministic_if(has_explicit_id).access(KeyUse::WRITES)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("xadd", -5, xadd).deterministic_if(has_explicit_id).access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Adds an entry to a stream."),
-    reader("xlen", 2, xlen).deterministic().access(KeyUse::ASKS)
+    reader("xlen", 2, xlen).deterministic().access(KeyAccess::METADATA)
         .about(GROUP, "5.0.0", "Returns the number of entries."),
-    reader("xrange", -4, |run, args| xrange(run, args, false)).flags(SLOW_READ).deterministic()
+    reader("xrange", -4, |exec, args| xrange(exec, args, false)).flags(SLOW_READ).deterministic()
         .about(GROUP, "5.0.0", "Returns a range of entries."),
-    reader("xrevrange", -4, |run, args| xrange(run, args, true)).flags(SLOW_READ).deterministic()
+    reader("xrevrange", -4, |exec, args| xrange(exec, args, true)).flags(SLOW_READ).deterministic()
         .about(GROUP, "5.0.0", "Returns a range of entries, the last first."),
-    writer("xdel", -3, xdel).never_grows().deterministic().access(KeyUse::WRITES)
+    writer("xdel", -3, xdel).never_grows().deterministic().access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Deletes entries."),
     writer("xtrim", -4, xtrim).flags(SLOW_WRITE).never_grows().deterministic()
-        .access(KeyUse::WRITES).about(GROUP, "5.0.0", "Deletes the oldest entries."),
-    writer("xsetid", -3, xsetid).access(KeyUse::WRITES)
+        .access(KeyAccess::WRITE).about(GROUP, "5.0.0", "Deletes the oldest entries."),
+    writer("xsetid", -3, xsetid).access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Sets the last id of a stream."),
     reader("xread", -4, xread).keys(0, 0, 0).flags(&["readonly", "blocking", "movablekeys"])
         .about(GROUP, "5.0.0", "Returns the entries after an id, and may wait for some."),
     reader("xread|last", 2, last_id)
-        .about(GROUP, "5.0.0", "Returns the last id of a stream: what `$` stands for."),
+        .about(GROUP, "5.0.0", "Returns the last id of a stream for `$`."),
     writer("xreadgroup", -7, groups::xreadgroup).keys(0, 0, 0)
-        .flags(&["write", "blocking", "movablekeys"]).access(KeyUse::READS).notify(Notify::Never)
+        .flags(&["write", "blocking", "movablekeys"]).access(KeyAccess::READ).notify(Notify::Never)
         .about(GROUP, "5.0.0", "Returns entries to a consumer of a group, and may wait for some."),
     reader("xreadgroup|ready", 3, groups::is_ready)
-        .about(GROUP, "5.0.0", "Tells whether a group has entries that nobody was given."),
-    writer("xgroup", -2, groups::xgroup).keys(2, 2, 1).flags(SLOW_WRITE).access(KeyUse::WRITES)
+        .about(GROUP, "5.0.0", "Counts a group's undelivered entries."),
+    writer("xgroup", -2, groups::xgroup).keys(2, 2, 1).flags(SLOW_WRITE).access(KeyAccess::WRITE)
         .notify(Notify::OnChangeWith(groups::xgroup_events))
-        .about(GROUP, "5.0.0", "Makes and removes groups and consumers."),
-    writer("xack", -4, pending::xack).never_grows().access(KeyUse::WRITES).notify(Notify::Never)
-        .about(GROUP, "5.0.0", "Acknowledges entries that a consumer was given."),
+        .about(GROUP, "5.0.0", "Creates and removes groups and consumers."),
+    writer("xack", -4, pending::xack).never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
+        .about(GROUP, "5.0.0", "Acknowledges entries that were delivered to a consumer."),
     reader("xpending", -3, pending::xpending).flags(SLOW_READ)
-        .about(GROUP, "5.0.0", "Returns the entries that were given out and not acknowledged."),
-    writer("xclaim", -6, pending::xclaim).access(KeyUse::WRITES).notify(Notify::Never)
-        .about(GROUP, "5.0.0", "Gives entries that were not acknowledged to another consumer."),
-    writer("xautoclaim", -6, pending::xautoclaim).access(KeyUse::WRITES).notify(Notify::Never)
-        .about(GROUP, "6.2.0", "Gives the oldest entries that were not acknowledged to another consumer."),
+        .about(GROUP, "5.0.0", "Returns the pending entries of a group."),
+    writer("xclaim", -6, pending::xclaim).access(KeyAccess::WRITE).notify(Notify::Never)
+        .about(GROUP, "5.0.0", "Transfers pending entries to another consumer."),
+    writer("xautoclaim", -6, pending::xautoclaim).access(KeyAccess::WRITE).notify(Notify::Never)
+        .about(GROUP, "6.2.0", "Transfers the oldest pending entries to another consumer."),
     reader("xinfo", -2, info::xinfo).keys(2, 2, 1).flags(SLOW_READ)
         .about(GROUP, "5.0.0", "Describes a stream, its groups and their consumers."),
 ];
@@ -67,23 +67,23 @@ const BAD_ID: Failure =
     Failure::Borrowed("ERR Invalid stream ID specified as stream command argument");
 
 /// Parses an id such as `5-1`. `number` is the default sequence number.
-fn id(typed: &[u8], number: u64) -> Result<EntryId, Failure> {
-    let text = std::str::from_utf8(typed).map_err(|_| BAD_ID)?;
+fn id(input: &[u8], number: u64) -> Result<EntryId, Failure> {
+    let text = std::str::from_utf8(input).map_err(|_| BAD_ID)?;
     let (millis, number) = match text.split_once('-') {
-        Some((millis, typed)) => (millis, whole(typed)?),
+        Some((millis, input)) => (millis, parse_u64(input)?),
         None => (text, number),
     };
-    Ok(EntryId { millis: whole(millis)?, number })
+    Ok(EntryId { millis: parse_u64(millis)?, number })
 }
 
-fn whole(typed: &str) -> Result<u64, Failure> {
-    let digits = !typed.is_empty() && typed.bytes().all(|byte| byte.is_ascii_digit());
-    typed.parse().ok().filter(|_| digits).ok_or(BAD_ID)
+fn parse_u64(input: &str) -> Result<u64, Failure> {
+    let digits = !input.is_empty() && input.bytes().all(|byte| byte.is_ascii_digit());
+    input.parse().ok().filter(|_| digits).ok_or(BAD_ID)
 }
 
 /// Parses a range bound: `-`, `+`, an id, or an exclusive id after `(`.
-fn bound(typed: &[u8], is_end: bool) -> Result<EntryId, Failure> {
-    match typed {
+fn bound(input: &[u8], is_end: bool) -> Result<EntryId, Failure> {
+    match input {
         b"-" => Ok(EntryId::FIRST),
         b"+" => Ok(EntryId::LAST),
         [b'(', rest @ ..] => {
@@ -91,11 +91,11 @@ fn bound(typed: &[u8], is_end: bool) -> Result<EntryId, Failure> {
             let (next, what) = if is_end { (id.previous(), "end") } else { (id.next(), "start") };
             next.ok_or_else(|| format!("ERR invalid {what} ID for the interval").into())
         }
-        _ => id(typed, if is_end { u64::MAX } else { 0 }),
+        _ => id(input, if is_end { u64::MAX } else { 0 }),
     }
 }
 
-fn shown((id, fields): StreamEntry<'_>) -> Frame {
+fn entry_frame((id, fields): StreamEntry<'_>) -> Frame {
     let fields = fields.iter().map(|part| Frame::bulk(part)).collect();
     Frame::Array(vec![Frame::text(id.to_string()), Frame::Array(fields)])
 }
@@ -105,7 +105,7 @@ fn shown((id, fields): StreamEntry<'_>) -> Frame {
 struct Trim {
     to: Threshold,
     /// The most entries to delete.
-    most: usize,
+    max: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -117,13 +117,13 @@ enum Threshold {
 impl Trim {
     /// Parses an option such as `MAXLEN ~ 1000 LIMIT 100`. `None` if the next argument is something
     /// else.
-    fn parse(typed: &[Bytes]) -> Result<Option<(Trim, &[Bytes])>, Failure> {
-        let [how, rest @ ..] = typed else { return Ok(None) };
+    fn parse(input: &[Bytes]) -> Result<Option<(Trim, &[Bytes])>, Failure> {
+        let [how, rest @ ..] = input else { return Ok(None) };
         let by_length = args::is(how, "MAXLEN");
         if !by_length && !args::is(how, "MINID") {
             return Ok(None);
         }
-        let (about, rest) = match rest {
+        let (is_approximate, rest) = match rest {
             [mark, rest @ ..] if *mark == "~" => (true, rest),
             [mark, rest @ ..] if *mark == "=" => (false, rest),
             rest => (false, rest),
@@ -135,11 +135,11 @@ impl Trim {
         } else {
             Threshold::Id(id(threshold, 0)?)
         };
-        let (most, rest) = match rest {
+        let (max, rest) = match rest {
             [word, limit, rest @ ..] if args::is(word, "LIMIT") => {
                 let limit = usize::try_from(args::need_integer(limit)?);
                 let limit = limit.map_err(|_| "ERR The LIMIT argument must be >= 0.")?;
-                if !about {
+                if !is_approximate {
                     return Err(
                         "ERR syntax error, LIMIT cannot be used without the special ~ option"
                             .into(),
@@ -149,13 +149,13 @@ impl Trim {
             }
             rest => (usize::MAX, rest),
         };
-        Ok(Some((Trim { to, most }, rest)))
+        Ok(Some((Trim { to, max }, rest)))
     }
 
     /// Trims the stream. Returns the number of deleted entries.
     fn apply(self, stream: &mut Stream) -> usize {
         let mut deleted = 0;
-        while deleted < self.most
+        while deleted < self.max
             && let Some(first) = stream.first()
         {
             let too_much = match self.to {
@@ -173,7 +173,7 @@ impl Trim {
 }
 
 /// The id argument of `XADD`.
-enum WantedId {
+enum IdSpec {
     /// `*`: generated from the clock.
     Time,
     /// `5-*`: the next sequence number of this millisecond.
@@ -181,12 +181,12 @@ enum WantedId {
     Exactly(EntryId),
 }
 
-impl WantedId {
-    fn parse(typed: &[u8]) -> Result<WantedId, Failure> {
-        match typed {
-            b"*" => Ok(WantedId::Time),
-            [millis @ .., b'-', b'*'] => Ok(WantedId::Next(id(millis, 0)?.millis)),
-            _ => id(typed, 0).map(WantedId::Exactly),
+impl IdSpec {
+    fn parse(input: &[u8]) -> Result<IdSpec, Failure> {
+        match input {
+            b"*" => Ok(IdSpec::Time),
+            [millis @ .., b'-', b'*'] => Ok(IdSpec::Next(id(millis, 0)?.millis)),
+            _ => id(input, 0).map(IdSpec::Exactly),
         }
     }
 
@@ -199,25 +199,23 @@ impl WantedId {
         );
         let after = last.next().ok_or(NO_MORE)?;
         match self {
-            WantedId::Time if wall > last.millis => Ok(EntryId { millis: wall, number: 0 }),
-            WantedId::Time => Ok(after),
-            WantedId::Next(millis) if *millis > last.millis => {
+            IdSpec::Time if wall > last.millis => Ok(EntryId { millis: wall, number: 0 }),
+            IdSpec::Time => Ok(after),
+            IdSpec::Next(millis) if *millis > last.millis => {
                 Ok(EntryId { millis: *millis, number: 0 })
             }
-            WantedId::Next(millis) if *millis == after.millis && *millis == last.millis => {
-                Ok(after)
-            }
-            WantedId::Exactly(EntryId::FIRST) => {
+            IdSpec::Next(millis) if *millis == after.millis && *millis == last.millis => Ok(after),
+            IdSpec::Exactly(EntryId::FIRST) => {
                 Err("ERR The ID specified in XADD must be greater than 0-0".into())
             }
-            WantedId::Exactly(id) if *id > last => Ok(*id),
-            WantedId::Next(_) | WantedId::Exactly(_) => Err(SMALLER),
+            IdSpec::Exactly(id) if *id > last => Ok(*id),
+            IdSpec::Next(_) | IdSpec::Exactly(_) => Err(SMALLER),
         }
     }
 }
 
-fn xadd(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (mut make, mut trim, mut rest) = (true, None, options);
     while let [option, after @ ..] = rest {
         if args::is(option, "NOMKSTREAM") {
@@ -232,18 +230,18 @@ fn xadd(run: &mut Execution, args: &[Bytes]) -> Done {
             break;
         }
     }
-    let [typed, fields @ ..] = rest else { return Err(wrong(args).into()) };
-    let wanted = WantedId::parse(typed)?;
+    let [input, fields @ ..] = rest else { return Err(arity_error(args).into()) };
+    let wanted = IdSpec::parse(input)?;
     if fields.is_empty() || fields.len() % 2 != 0 {
-        return Err(wrong(args).into());
+        return Err(arity_error(args).into());
     }
-    let last = match run.read::<Stream>(key)? {
+    let last = match exec.read::<Stream>(key)? {
         Some(stream) => stream.last_id(),
         None if make => EntryId::FIRST,
         None => return Ok(Frame::Nil),
     };
-    let id = wanted.choose(last, run.wall())?;
-    run.write(key, |stream: &mut Stream| {
+    let id = wanted.choose(last, exec.wall())?;
+    exec.write(key, |stream: &mut Stream| {
         stream.append(id, fields.to_vec());
         if let Some(trim) = trim {
             trim.apply(stream);
@@ -252,27 +250,27 @@ fn xadd(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::text(id.to_string()))
 }
 
-fn xlen(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::length(run.read_any::<Stream>(key)?.len()))
+fn xlen(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::length(exec.read_or_empty::<Stream>(key)?.len()))
 }
 
 /// Parses `COUNT`. A negative count is treated as 0.
-fn count_option(typed: &[u8]) -> Result<usize, Failure> {
-    Ok(usize::try_from(args::need_integer(typed)?).unwrap_or(0))
+fn count_option(input: &[u8]) -> Result<usize, Failure> {
+    Ok(usize::try_from(args::need_integer(input)?).unwrap_or(0))
 }
 
-fn xrange(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
-    let [_, key, from, to, options @ ..] = args else { return Err(wrong(args).into()) };
+fn xrange(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult {
+    let [_, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (from, to) = if reverse { (to, from) } else { (from, to) };
     let (from, to) = (bound(from, false)?, bound(to, true)?);
-    let most = match options {
+    let max = match options {
         [] => usize::MAX,
         [word, count] if args::is(word, "COUNT") => count_option(count)?,
         _ => return Err(SYNTAX.into()),
     };
-    let Some(stream) = run.read::<Stream>(key)? else { return Ok(Frame::Array(Vec::new())) };
-    if options.len() == 2 && most == 0 {
+    let Some(stream) = exec.read::<Stream>(key)? else { return Ok(Frame::Array(Vec::new())) };
+    if options.len() == 2 && max == 0 {
         return Ok(Frame::NilArray);
     }
     if from > to {
@@ -280,39 +278,39 @@ fn xrange(run: &mut Execution, args: &[Bytes], reverse: bool) -> Done {
     }
     let range = stream.range(from..=to);
     Ok(Frame::Array(if reverse {
-        range.rev().take(most).map(shown).collect()
+        range.rev().take(max).map(entry_frame).collect()
     } else {
-        range.take(most).map(shown).collect()
+        range.take(max).map(entry_frame).collect()
     }))
 }
 
-fn xdel(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, ids @ ..] = args else { return Err(wrong(args).into()) };
-    let ids = ids.iter().map(|typed| id(typed, 0)).collect::<Result<Vec<_>, _>>()?;
-    if run.read::<Stream>(key)?.is_none() {
+fn xdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, ids @ ..] = args else { return Err(arity_error(args).into()) };
+    let ids = ids.iter().map(|input| id(input, 0)).collect::<Result<Vec<_>, _>>()?;
+    if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    let deleted = run.write(key, |stream: &mut Stream| {
+    let deleted = exec.write(key, |stream: &mut Stream| {
         ids.into_iter().filter(|id| stream.delete(*id)).count()
     })?;
     Ok(Frame::length(deleted))
 }
 
-fn xtrim(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, options @ ..] = args else { return Err(wrong(args).into()) };
+fn xtrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (trim, rest) = Trim::parse(options)?.ok_or(SYNTAX)?;
     if !rest.is_empty() {
         return Err(SYNTAX.into());
     }
-    if run.read::<Stream>(key)?.is_none() {
+    if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }
-    Ok(Frame::length(run.write(key, |stream: &mut Stream| trim.apply(stream))?))
+    Ok(Frame::length(exec.write(key, |stream: &mut Stream| trim.apply(stream))?))
 }
 
-fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, typed, options @ ..] = args else { return Err(wrong(args).into()) };
-    let last = id(typed, 0)?;
+fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, input, options @ ..] = args else { return Err(arity_error(args).into()) };
+    let last = id(input, 0)?;
     let (mut added, mut deleted) = (None, None);
     let (pairs, odd) = options.as_chunks::<2>();
     for [option, given] in pairs {
@@ -332,7 +330,7 @@ fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
     if !odd.is_empty() {
         return Err(SYNTAX.into());
     }
-    let stream = run.read::<Stream>(key)?.ok_or("ERR no such key")?;
+    let stream = exec.read::<Stream>(key)?.ok_or("ERR no such key")?;
     if stream.range(..).next_back().is_some_and(|(top, _)| last < top) {
         return Err(
             "ERR The ID specified in XSETID is smaller than the target stream top item".into()
@@ -352,7 +350,7 @@ fn xsetid(run: &mut Execution, args: &[Bytes]) -> Done {
     let deleted = deleted.unwrap_or(stream.max_deleted_id());
     let added = added.unwrap_or(stream.entries_added());
     drop(stream);
-    run.write(key, |stream: &mut Stream| stream.set_counters(last, deleted, added))?;
+    exec.write(key, |stream: &mut Stream| stream.set_counters(last, deleted, added))?;
     Ok(Frame::Ok)
 }
 
@@ -392,9 +390,9 @@ fn option_positions(args: &[Bytes]) -> impl Iterator<Item = usize> {
 
 impl StreamRead<'_> {
     fn parse(args: &[Bytes]) -> Result<StreamRead<'_>, Failure> {
-        let [name, typed @ ..] = args else { return Err(SYNTAX) };
+        let [name, input @ ..] = args else { return Err(SYNTAX) };
         let in_group = args::is(name, "XREADGROUP");
-        let (mut reading, mut rest) = (StreamRead::default(), typed);
+        let (mut reading, mut rest) = (StreamRead::default(), input);
         while let [option, after @ ..] = rest {
             rest = match after {
                 [count, after @ ..] if args::is(option, "COUNT") => {
@@ -445,25 +443,25 @@ impl StreamRead<'_> {
         Ok(reading)
     }
 
-    fn most(&self) -> usize {
+    fn max(&self) -> usize {
         if self.count == 0 { usize::MAX } else { self.count }
     }
 }
 
 /// One non-blocking attempt of `XREAD`. Returns nil if there are no newer entries.
-fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
+fn xread(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let reading = StreamRead::parse(args)?;
-    super::cost::check_repeats(run, reading.streams.iter().map(|(key, _)| *key))?;
+    super::cost::check_repeats(exec, reading.streams.iter().map(|(key, _)| *key))?;
     let mut found = Vec::new();
-    for (key, typed) in &reading.streams {
-        let stream = run.read_any::<Stream>(key)?;
-        let after = match &typed[..] {
+    for (key, input) in &reading.streams {
+        let stream = exec.read_or_empty::<Stream>(key)?;
+        let after = match &input[..] {
             b"$" => stream.last_id(),
             b">" => return Err("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.".into()),
-            _ => id(typed, 0)?,
+            _ => id(input, 0)?,
         };
         let Some(from) = after.next() else { continue };
-        let entries: Vec<_> = stream.range(from..).take(reading.most()).map(shown).collect();
+        let entries: Vec<_> = stream.range(from..).take(reading.max()).map(entry_frame).collect();
         if !entries.is_empty() {
             found.push((Frame::bulk(key), Frame::Array(entries)));
         }
@@ -471,27 +469,27 @@ fn xread(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
-fn last_id(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key] = args else { return Err(wrong(args).into()) };
-    Ok(Frame::text(run.read_any::<Stream>(key)?.last_id().to_string()))
+fn last_id(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    Ok(Frame::text(exec.read_or_empty::<Stream>(key)?.last_id().to_string()))
 }
 
 /// Fails if this many pending entries cannot fit into a value. Each is stored with its consumer's
 /// name.
-fn check_pending(run: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
-    let most = run.value_bytes_max();
-    if consumer.len().saturating_mul(entries) > most {
+fn check_pending(exec: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
+    let max = exec.value_bytes_max();
+    if consumer.len().saturating_mul(entries) > max {
         return Err(format!(
-            "ERR the pending entries would have more than {most} bytes (limits.value_bytes): use COUNT or a shorter consumer name"
+            "ERR the pending entries would have more than {max} bytes (limits.value_bytes): use COUNT or a shorter consumer name"
         )
         .into());
     }
     Ok(())
 }
 
-fn no_group(key: &[u8], group: &[u8], where_asked: &str) -> Stop {
+fn no_group(key: &[u8], group: &[u8], context: &str) -> Stop {
     let (key, group) = (args::text(key), args::text(group));
-    format!("NOGROUP No such key '{key}' or consumer group '{group}'{where_asked}").into()
+    format!("NOGROUP No such key '{key}' or consumer group '{group}'{context}").into()
 }
 
 /// Whether `XADD` has no `*`, which would take the id from the clock.

@@ -1,10 +1,10 @@
 //! Pending entries: `XACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
-use super::{bound, check_pending, groups::ids, id, no_group, shown, wrong};
+use super::{arity_error, bound, check_pending, entry_frame, groups::ids, id, no_group};
 use crate::{
     commands::{
         cost,
-        execution::{Done, Execution},
+        execution::{CommandResult, Execution},
     },
     common::{
         args::{self, SYNTAX},
@@ -16,14 +16,14 @@ use crate::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-pub(super) fn xack(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, group, typed @ ..] = args else { return Err(wrong(args).into()) };
-    let stream = run.read::<Stream>(key)?;
+pub(super) fn xack(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, group, input @ ..] = args else { return Err(arity_error(args).into()) };
+    let stream = exec.read::<Stream>(key)?;
     if !stream.is_some_and(|stream| stream.group(group).is_some()) {
         return Ok(Frame::Int(0));
     }
-    let ids = ids(typed)?;
-    let count = run.write(key, |stream: &mut Stream| {
+    let ids = ids(input)?;
+    let count = exec.write(key, |stream: &mut Stream| {
         let Some(group) = stream.group_mut(group) else { return 0 };
         ids.into_iter().filter(|id| group.acknowledge(*id)).count()
     })?;
@@ -34,8 +34,8 @@ fn since(now: u64, then: u64) -> Frame {
     Frame::count(now.saturating_sub(then))
 }
 
-pub(super) fn xpending(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, name, options @ ..] = args else { return Err(wrong(args).into()) };
+pub(super) fn xpending(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, name, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (idle, range) = match options {
         [word, idle, rest @ ..] if args::is(word, "IDLE") => {
             (u64::try_from(args::need_integer(idle)?).unwrap_or(0), rest)
@@ -55,8 +55,8 @@ pub(super) fn xpending(run: &mut Execution, args: &[Bytes]) -> Done {
             Some((bound(from, false)?, bound(to, true)?, count, consumer))
         }
     };
-    let now = run.wall();
-    let stream = run.read::<Stream>(key)?;
+    let now = exec.wall();
+    let stream = exec.read::<Stream>(key)?;
     let group = stream.as_ref().and_then(|stream| stream.group(name));
     let group = group.ok_or_else(|| no_group(key, name, ""))?;
     let Some((from, to, count, consumer)) = range else { return Ok(summary(group)) };
@@ -130,19 +130,25 @@ impl Claim<'_> {
         let times = self.times.unwrap_or_else(|| before + u64::from(!self.ids_only));
         group.set_delivery(id, Delivery { consumer: self.consumer.clone(), at: self.at, times });
         group.consumer_mut(self.consumer).active = Some(self.now);
-        Some(if self.ids_only { Frame::text(id.to_string()) } else { shown((id, stream.get(id)?)) })
+        Some(if self.ids_only {
+            Frame::text(id.to_string())
+        } else {
+            entry_frame((id, stream.get(id)?))
+        })
     }
 }
 
-fn idle_time(typed: &[u8], command: &str) -> Result<u64, String> {
-    let idle = number::integer(typed);
+fn idle_time(input: &[u8], command: &str) -> Result<u64, String> {
+    let idle = number::integer(input);
     let idle = idle.ok_or_else(|| format!("ERR Invalid min-idle-time argument for {command}"))?;
     Ok(u64::try_from(idle).unwrap_or(0))
 }
 
-pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
-    let [_, key, name, consumer, idle, rest @ ..] = args else { return Err(wrong(args).into()) };
-    let now = run.wall();
+pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, name, consumer, idle, rest @ ..] = args else {
+        return Err(arity_error(args).into());
+    };
+    let now = exec.wall();
     let mut claim = Claim {
         consumer,
         idle: idle_time(idle, "XCLAIM")?,
@@ -152,14 +158,14 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
         force: false,
         ids_only: false,
     };
-    let stream = run.read::<Stream>(key)?;
+    let stream = exec.read::<Stream>(key)?;
     if !stream.is_some_and(|stream| stream.group(name).is_some()) {
         return Err(no_group(key, name, ""));
     }
     // The options start at the first argument that is not an id.
-    let count = rest.iter().take_while(|typed| id(typed, 0).is_ok()).count();
-    let (typed, mut options) = rest.split_at(count);
-    let ids = ids(typed)?;
+    let count = rest.iter().take_while(|input| id(input, 0).is_ok()).count();
+    let (input, mut options) = rest.split_at(count);
+    let ids = ids(input)?;
     let mut last = None;
     while let [option, after @ ..] = options {
         options = match after {
@@ -199,14 +205,14 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
             }
         };
     }
-    let stream = run.read_any::<Stream>(key)?;
+    let stream = exec.read_or_empty::<Stream>(key)?;
     let entries = ids.iter().filter_map(|id| stream.get(*id));
-    check_pending(run, consumer, entries.clone().count())?;
+    check_pending(exec, consumer, entries.clone().count())?;
     if !claim.ids_only {
-        cost::check_reply(run, key, entries.flatten().map(Bytes::len))?;
+        cost::check_reply(exec, key, entries.flatten().map(Bytes::len))?;
     }
     drop(stream);
-    let claimed = run.write(key, |stream: &mut Stream| {
+    let claimed = exec.write(key, |stream: &mut Stream| {
         if let Some(group) = stream.group_mut(name) {
             group.set_position(group.last_id().max(last.unwrap_or_default()), group.entries_read());
             group.consumer_mut(consumer).seen = now;
@@ -216,13 +222,13 @@ pub(super) fn xclaim(run: &mut Execution, args: &[Bytes]) -> Done {
     Ok(Frame::Array(claimed))
 }
 
-pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
+pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, name, consumer, idle, start, options @ ..] = args else {
-        return Err(wrong(args).into());
+        return Err(arity_error(args).into());
     };
     /// Entries to scan per requested entry, as in Redis.
-    const LOOKS: usize = 10;
-    let now = run.wall();
+    const SCANS_PER_ENTRY: usize = 10;
+    let now = exec.wall();
     let idle = idle_time(idle, "XAUTOCLAIM")?;
     let start = bound(start, false)?;
     let (mut count, mut ids_only, mut rest) = (100, false, options);
@@ -242,25 +248,25 @@ pub(super) fn xautoclaim(run: &mut Execution, args: &[Bytes]) -> Done {
             _ => return Err(SYNTAX.into()),
         };
     }
-    let pending = run.read::<Stream>(key)?.and_then(|it| Some(it.group(name)?.pending_count()));
-    check_pending(run, consumer, pending.ok_or_else(|| no_group(key, name, ""))?.min(count))?;
+    let pending = exec.read::<Stream>(key)?.and_then(|it| Some(it.group(name)?.pending_count()));
+    check_pending(exec, consumer, pending.ok_or_else(|| no_group(key, name, ""))?.min(count))?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
-    let (next, claimed, deleted) = run.write(key, |stream: &mut Stream| {
+    let (next, claimed, deleted) = exec.write(key, |stream: &mut Stream| {
         let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
         let Some(group) = stream.group_mut(name) else {
             return (EntryId::FIRST, claimed, deleted);
         };
         group.consumer_mut(consumer).seen = now;
         let ids: Vec<_> = group.pending(start..).map(|(id, _)| id).collect();
-        let mut looks = count.saturating_mul(LOOKS);
+        let mut scans = count.saturating_mul(SCANS_PER_ENTRY);
         let mut ids = ids.into_iter();
         for id in ids.by_ref() {
             if stream.get(id).is_none() {
                 deleted.push(Frame::text(id.to_string()));
             }
             claimed.extend(claim.take(stream, name, id));
-            looks -= 1;
-            if looks == 0 || claimed.len() + deleted.len() >= count {
+            scans -= 1;
+            if scans == 0 || claimed.len() + deleted.len() >= count {
                 break;
             }
         }

@@ -41,7 +41,7 @@ fn sums_have_the_digits_that_redis_prints() {
 }
 
 #[test]
-fn text_that_is_no_decimal_number_is_refused() {
+fn invalid_decimals_are_refused() {
     for text in [
         "", " ", "-", "+", ".", "-.", "e5", "1e", "1e+", "1e1.5", " 1", "1 ", "1,5", "1.2.3",
         "--1", "nan", "-nan", "infin", "abc", "1\0", "0x10", "1_000", "٣",
@@ -63,7 +63,7 @@ fn numbers_out_of_range_are_refused_and_the_outermost_are_not() {
 }
 
 #[test]
-fn an_infinite_sum_is_no_number() {
+fn an_infinite_sum_is_refused() {
     for (left, right) in
         [("1.1e4932", "1.1e4932"), ("inf", "1"), ("1", "-Infinity"), ("INF", "-inf")]
     {
@@ -82,11 +82,11 @@ proptest! {
 
     /// A 64-bit mantissa holds these decimals more precisely than the 17 printed digits.
     #[test]
-    fn short_decimals_come_back_as_typed(whole in -60i64..60, part in 1u64..1_000_000_000) {
+    fn short_decimals_survive_a_round_trip(whole in -60i64..60, part in 1u64..1_000_000_000) {
         let text = format!("{whole}.{part:09}");
         let printed = sum(&text, "0").unwrap();
-        let typed = text.trim_end_matches('0');
-        prop_assert_eq!(printed, typed);
+        let input = text.trim_end_matches('0');
+        prop_assert_eq!(printed, input);
     }
 
     /// `numerator / 2^shift` has at most `shift` decimal places and fits the mantissa.
@@ -108,7 +108,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_upsets_the_reader(bytes: Vec<u8>, text in "[-+.eE0-9inf]{0,12}") {
+    fn arbitrary_text_does_not_panic(bytes: Vec<u8>, text in "[-+.eE0-9inf]{0,12}") {
         let _ = LongDouble::parse(&bytes);
         if let Some(number) = LongDouble::parse(text.as_bytes()) {
             let printed = number.print();

@@ -29,8 +29,8 @@ pub(super) struct TransactionBudget {
 }
 
 impl TransactionBudget {
-    pub(super) fn new(run: &Execution) -> TransactionBudget {
-        let scale = run.value_bytes_max().max(VALUE_BYTES_MIN);
+    pub(super) fn new(exec: &Execution) -> TransactionBudget {
+        let scale = exec.value_bytes_max().max(VALUE_BYTES_MIN);
         TransactionBudget {
             steps: scale.saturating_mul(STEPS_PER_VALUE_BYTE),
             growth: scale.saturating_mul(GROWTH_PER_VALUE_BYTE),
@@ -40,25 +40,25 @@ impl TransactionBudget {
 
     /// Executes one command. As in Redis, a command's error becomes its reply. Exceeding the budget
     /// fails the whole transaction.
-    pub(super) fn execute(&mut self, run: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
+    pub(super) fn execute(&mut self, exec: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
         const TOO_COSTLY: &str = "ERR the transaction would process too much data, and nothing of it has taken effect: split it";
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
         let name = spec.map_or("", |spec| spec.name);
-        self.steps = self.steps.checked_sub(steps(run, name, keys)?).ok_or(TOO_COSTLY)?;
+        self.steps = self.steps.checked_sub(steps(exec, name, keys)?).ok_or(TOO_COSTLY)?;
         // These commands make a long string from short arguments.
         let extended = match name {
             "setrange" | "setbit" | "bitfield" => args.get(1),
             "bitop" => args.get(2),
             _ => None,
         };
-        let length = |run: &mut Execution| extended.map_or(Ok(0), |key| stored_bytes(run, key));
-        let before = length(run)?;
-        let reply = match run.execute(args) {
+        let length = |exec: &mut Execution| extended.map_or(Ok(0), |key| stored_bytes(exec, key));
+        let before = length(exec)?;
+        let reply = match exec.execute(args) {
             Err(Stop::Error(text)) => Frame::Error(text),
             done => done?,
         };
-        let growth = length(run)?.saturating_sub(before);
+        let growth = length(exec)?.saturating_sub(before);
         self.growth = self.growth.checked_sub(growth).ok_or(TOO_COSTLY)?;
         self.reply.take(reply.size())?;
         Ok(reply)
@@ -66,9 +66,9 @@ impl TransactionBudget {
 }
 
 /// The estimated work of a command on its keys.
-fn steps(run: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
+fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
     let mut sizes =
-        || keys().iter().map(|key| stored_bytes(run, key)).collect::<Result<Vec<_>, _>>();
+        || keys().iter().map(|key| stored_bytes(exec, key)).collect::<Result<Vec<_>, _>>();
     let sum = |sizes: Vec<usize>| sizes.into_iter().sum::<usize>();
     Ok(match name {
         "append" | "setrange" | "setbit" | "bitfield" | "bitfield_ro" | "bitcount" | "bitpos"
@@ -76,7 +76,7 @@ fn steps(run: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Resu
         "pfadd" | "pfcount" | "pfmerge" => keys().len() * 32 * 1024,
         "lcs" => sizes()?.into_iter().fold(2, usize::saturating_mul),
         "sort" | "sort_ro" => sum(sizes()?) * 64,
-        "lrem" | "lpos" | "linsert" => match keys().first().map(|key| run.read::<List>(key)) {
+        "lrem" | "lpos" | "linsert" => match keys().first().map(|key| exec.read::<List>(key)) {
             Some(Ok(Some(list))) => list.len() * 4,
             _ => 0,
         },

@@ -4,8 +4,8 @@ mod budget;
 
 use crate::{
     commands::{
-        execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How, reader, writer},
+        execution::{CommandResult, Execution, Stop},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
         args::{self, Failure},
@@ -26,12 +26,11 @@ pub(crate) const EXEC: &str = "exec|all";
 const REFUSED: &str = "exec|refused";
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[CommandSpec<How>] = &[
+pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(REFUSED, 2, refuse).keys(0, 0, 0).about(GROUP, "6.0.0", "Replies with an error."),
     // Only older nodes send it.
-    reader("watch|look", 2, watch)
-        .about(GROUP, "2.2.0", "Returns the version of a key: what WATCH remembers."),
-    writer(EXEC, -2, exec).keys(0, 0, 0).flags(&["write", "movablekeys"])
+    reader("watch|look", 2, watch).about(GROUP, "2.2.0", "Returns the version of a key for WATCH."),
+    writer(EXEC, -2, exec_all).keys(0, 0, 0).flags(&["write", "movablekeys"])
         .about(GROUP, "1.2.0", "Executes the commands of a transaction if no watched key has changed."),
 ];
 
@@ -104,8 +103,8 @@ pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
             continue;
         };
         keys.extend(spec.stored_keys(command, database));
-        if let ("select", Some(typed)) = (spec.name, command.get(1)) {
-            database = Database::parse(typed).unwrap_or(database);
+        if let ("select", Some(input)) = (spec.name, command.get(1)) {
+            database = Database::parse(input).unwrap_or(database);
         }
     }
     keys
@@ -117,28 +116,28 @@ pub fn refused(text: String) -> Vec<Bytes> {
     vec![REFUSED.into(), text.into()]
 }
 
-fn refuse(_: &mut Execution, args: &[Bytes]) -> Done {
+fn refuse(_: &mut Execution, args: &[Bytes]) -> CommandResult {
     Err(Stop::Error(args.get(1).map(|text| args::text(text)).unwrap_or_default().into()))
 }
 
-fn watch(run: &mut Execution, args: &[Bytes]) -> Done {
+fn watch(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let key = args.get(1).map_or(&b""[..], |key| key);
-    Ok(Frame::count(run.version(key)?))
+    Ok(Frame::count(exec.version(key)?))
 }
 
-fn exec(run: &mut Execution, args: &[Bytes]) -> Done {
+fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     const MALFORMED: Failure = Failure::Borrowed("ERR the transaction cannot be read");
     let (watched, commands) = parts(args).ok_or(MALFORMED)?;
     for WatchedKey { database, key, version } in watched {
         let now = match database {
-            Some(database) => run.within(database, |run| run.version(&key))?,
-            None => run.version(&key)?,
+            Some(database) => exec.within(database, |exec| exec.version(&key))?,
+            None => exec.version(&key)?,
         };
         if now != version {
             return Ok(Frame::NilArray);
         }
     }
-    let mut budget = budget::TransactionBudget::new(run);
-    let replies = commands.iter().map(|command| budget.execute(run, command));
+    let mut budget = budget::TransactionBudget::new(exec);
+    let replies = commands.iter().map(|command| budget.execute(exec, command));
     Ok(Frame::Array(replies.collect::<Result<_, _>>()?))
 }

@@ -113,8 +113,8 @@ impl Budget {
     }
 
     /// Ends the script. Returns the error that unwinds it. The first reason counts.
-    pub(super) fn halt(&self, why: Halt) -> Error {
-        self.halt.set(self.halt.get().or(Some(why)));
+    pub(super) fn halt(&self, reason: Halt) -> Error {
+        self.halt.set(self.halt.get().or(Some(reason)));
         Error::runtime("the script has to end")
     }
 

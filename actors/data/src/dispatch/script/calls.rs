@@ -3,14 +3,14 @@
 use super::{
     budget::{Budget, Halt, VALUE_STEPS},
     listing,
-    prefetch::Discovery,
+    prefetch::Prefetch,
     values,
 };
 use crate::{
-    acl::{ScriptUser, Touched},
+    acl::{CommandAccess, ScriptUser},
     commands::{
-        execution::{Done, Execution, KEY_MEMORY_MAX, STEPS_BETWEEN, Stop},
-        spec::{CommandSpec, How},
+        execution::{CommandResult, Execution, KEY_MEMORY_MAX, STEPS_INLINE, Stop},
+        spec::{CommandHandler, CommandSpec},
         streams,
     },
     common::args::Failure,
@@ -29,31 +29,35 @@ const SPECULATION_FACTOR: u64 = 4;
 
 /// Executes the commands of one script.
 pub(super) struct Commands<'a> {
-    run: &'a mut Execution,
+    exec: &'a mut Execution,
     budget: &'a Budget,
     read_only: bool,
     /// Why a command could not be executed.
     stop: Option<Stop>,
-    discovery: Option<Discovery>,
+    prefetch: Option<Prefetch>,
 }
 
 impl<'a> Commands<'a> {
-    pub(super) fn new(run: &'a mut Execution, budget: &'a Budget, read_only: bool) -> Commands<'a> {
-        Commands { run, budget, read_only, stop: None, discovery: None }
+    pub(super) fn new(
+        exec: &'a mut Execution,
+        budget: &'a Budget,
+        read_only: bool,
+    ) -> Commands<'a> {
+        Commands { exec, budget, read_only, stop: None, prefetch: None }
     }
 
     /// Executes a command and returns its reply, which may be an error. Fails if the script must
     /// end.
-    pub(super) fn call(&mut self, typed: MultiValue) -> mlua::Result<Frame> {
+    pub(super) fn call(&mut self, input: MultiValue) -> mlua::Result<Frame> {
         self.budget.spend(COMMAND_STEPS)?;
         let checked =
-            arguments(typed, self.budget)?.and_then(|args| Ok((self.check(&args)?, args)));
+            arguments(input, self.budget)?.and_then(|args| Ok((self.check(&args)?, args)));
         let (spec, args) = match checked {
             Ok(checked) => checked,
             Err(text) => return Ok(Frame::Error(text)),
         };
         if writes(spec)
-            && !self.run.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
+            && !self.exec.count_output(args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum())
         {
             return Err(self.budget.halt(Halt::Output));
         }
@@ -63,7 +67,7 @@ impl<'a> Commands<'a> {
             let in_time = self.budget.poll();
             match done {
                 Ok(reply) => return self.within_limits(in_time, reply),
-                Err(stop @ Stop::Error(_)) if self.run.check_aborted().is_err() => {
+                Err(stop @ Stop::Error(_)) if self.exec.check_aborted().is_err() => {
                     self.stopped(stop)?
                 }
                 Err(Stop::Error(text)) => return self.within_limits(in_time, Frame::Error(text)),
@@ -73,20 +77,20 @@ impl<'a> Commands<'a> {
         }
     }
 
-    fn execute(&mut self, spec: &CommandSpec<How>, args: &[Bytes]) -> Done {
+    fn execute(&mut self, spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> CommandResult {
         let done = match spec.run {
-            How::Function(execute) => execute(self.run, args),
-            How::Alone(..) => self.run.execute(args),
+            CommandHandler::Function(execute) => execute(self.exec, args),
+            CommandHandler::Native(..) => self.exec.execute(args),
         };
         // A command stops at its first missing key. It needs its other keys too.
-        if let Err(Stop::Look(_)) = done {
-            self.run.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
+        if let Err(Stop::Fetch(_)) = done {
+            self.exec.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
         }
         done
     }
 
     fn within_limits(&self, in_time: mlua::Result<()>, reply: Frame) -> mlua::Result<Frame> {
-        if self.run.key_memory() > KEY_MEMORY_MAX {
+        if self.exec.key_memory() > KEY_MEMORY_MAX {
             return Err(self.budget.halt(Halt::KeyMemory));
         }
         in_time.map(|()| reply)
@@ -95,20 +99,20 @@ impl<'a> Commands<'a> {
     /// Handles a command that this execution cannot complete. Succeeds if the script continues
     /// speculatively.
     fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
-        match (stop, &mut self.discovery) {
-            (Stop::Look(keys), Some(discovery)) => {
-                if discovery.guess(self.run, keys) {
+        match (stop, &mut self.prefetch) {
+            (Stop::Fetch(keys), Some(prefetch)) => {
+                if prefetch.guess(self.exec, keys) {
                     return Ok(());
                 }
             }
-            (Stop::Look(keys), None) => match Discovery::start(self.run, keys) {
-                Ok(discovery) => {
-                    self.discovery = Some(discovery);
+            (Stop::Fetch(keys), None) => match Prefetch::start(self.exec, keys) {
+                Ok(prefetch) => {
+                    self.prefetch = Some(prefetch);
                     self.budget
-                        .shrink_to(STEPS_BETWEEN.max(SPECULATION_FACTOR * self.budget.cost()));
+                        .shrink_to(STEPS_INLINE.max(SPECULATION_FACTOR * self.budget.cost()));
                     return Ok(());
                 }
-                Err(keys) => self.stop = Some(Stop::Look(keys)),
+                Err(keys) => self.stop = Some(Stop::Fetch(keys)),
             },
             (stop, _) => self.stop = Some(stop),
         }
@@ -117,11 +121,11 @@ impl<'a> Commands<'a> {
 
     /// The command's stop reason, if one invalidates the script's result.
     pub(super) fn finish(self) -> Option<Stop> {
-        self.discovery.map(|discovery| Stop::Look(discovery.finish(self.run))).or(self.stop)
+        self.prefetch.map(|prefetch| Stop::Fetch(prefetch.finish(self.exec))).or(self.stop)
     }
 
     /// Looks up the command and checks that the script may call it.
-    fn check(&self, args: &[Bytes]) -> Result<&'static CommandSpec<How>, Failure> {
+    fn check(&self, args: &[Bytes]) -> Result<&'static CommandSpec<CommandHandler>, Failure> {
         let name = args.first();
         let name =
             name.ok_or("ERR Please specify at least one argument for this redis lib call")?;
@@ -139,8 +143,8 @@ impl<'a> Commands<'a> {
         if !spec.takes(args.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());
         }
-        if let Some(user) = self.run.user() {
-            user.check(&Touched::of(spec, args))?;
+        if let Some(user) = self.exec.user() {
+            user.check(&CommandAccess::of(spec, args))?;
         }
         if self.read_only && writes(spec) {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
@@ -150,23 +154,23 @@ impl<'a> Commands<'a> {
 }
 
 /// As in Redis, a command that is replicated counts as a write.
-fn writes(spec: &CommandSpec<How>) -> bool {
+fn writes(spec: &CommandSpec<CommandHandler>) -> bool {
     spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish")
 }
 
 /// Looks up a command. Scripts may not call internal commands, whose names contain `|`, because
 /// those skip the ACL checks.
-fn find(name: &[u8]) -> Option<&'static CommandSpec<How>> {
+fn find(name: &[u8]) -> Option<&'static CommandSpec<CommandHandler>> {
     let listing =
         || listing::COMMANDS.iter().find(|spec| name.eq_ignore_ascii_case(spec.name.as_bytes()));
     table::find(name).filter(|spec| !spec.name.contains('|')).or_else(listing)
 }
 
 /// Converts Lua values to command arguments.
-fn arguments(typed: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
+fn arguments(input: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
     const INVALID: &str = "ERR Lua redis lib command arguments must be strings or integers";
-    let (mut args, mut bytes) = (Vec::with_capacity(typed.len()), 0);
-    for value in typed {
+    let (mut args, mut bytes) = (Vec::with_capacity(input.len()), 0);
+    for value in input {
         budget.spend(VALUE_STEPS)?;
         args.push(match value {
             Value::String(text) => {
@@ -176,8 +180,8 @@ fn arguments(typed: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Byte
                 budget.spend_bytes(text.len())?;
                 Bytes::copy_from_slice(&text)
             }
-            Value::Integer(number) => values::printed(number as f64).into(),
-            Value::Number(number) => values::printed(number).into(),
+            Value::Integer(number) => values::format_argument(number as f64).into(),
+            Value::Number(number) => values::format_argument(number).into(),
             _ => return Ok(Err(INVALID.into())),
         });
     }
@@ -187,11 +191,11 @@ fn arguments(typed: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Byte
 /// `redis.acl_check_cmd`: whether the script's user may call this command.
 pub(super) fn may_call(
     user: Option<&ScriptUser>,
-    typed: MultiValue,
+    input: MultiValue,
     budget: &Budget,
 ) -> mlua::Result<bool> {
     const INVALID: &str = "Invalid command passed to redis.acl_check_cmd()";
-    let args = arguments(typed, budget)?.map_err(Error::runtime)?;
+    let args = arguments(input, budget)?.map_err(Error::runtime)?;
     let spec = args.first().and_then(|name| find(name)).ok_or_else(|| Error::runtime(INVALID))?;
-    Ok(user.is_none_or(|user| user.check(&Touched::of(spec, &args)).is_ok()))
+    Ok(user.is_none_or(|user| user.check(&CommandAccess::of(spec, &args)).is_ok()))
 }

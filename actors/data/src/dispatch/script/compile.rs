@@ -57,7 +57,7 @@ impl Compiler {
                 function.set_environment(self.globals.clone())?;
                 Ok(Ok(function))
             }
-            (None, why) => lua.unpack(errors::caught(lua, budget, why, None)?).map(Err),
+            (None, reason) => lua.unpack(errors::caught(lua, budget, reason, None)?).map(Err),
         }
     }
 }

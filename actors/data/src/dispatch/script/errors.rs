@@ -80,7 +80,7 @@ pub(super) fn is_out_of_memory(lua: &Lua, budget: &Budget, error: &Error) -> boo
 }
 
 /// Like [`is_out_of_memory`], for an error message from the interpreter.
-fn says_out_of_memory(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
+fn is_out_of_memory_text(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
     let is_of_stack = |words: &&str| memchr::memmem::find(text, words.as_bytes()).is_some();
     text == OUT_OF_MEMORY
         || (budget.is_tight(lua.used_memory()) && STACK_FULL.iter().any(is_of_stack))
@@ -99,17 +99,17 @@ fn without_prelude(text: &[u8]) -> Option<&[u8]> {
 pub(super) fn caught(
     lua: &Lua,
     budget: &Budget,
-    why: Value,
+    reason: Value,
     line: Option<usize>,
 ) -> mlua::Result<Value> {
     budget.spend(CATCH_STEPS)?;
-    let text = match &why {
+    let text = match &reason {
         Value::String(text) => {
             let text = text.as_bytes();
-            if says_out_of_memory(lua, budget, &text) {
+            if is_out_of_memory_text(lua, budget, &text) {
                 return Err(budget.halt(Halt::Memory));
             }
-            let Some(rest) = without_prelude(&text) else { return Ok(why.clone()) };
+            let Some(rest) = without_prelude(&text) else { return Ok(reason.clone()) };
             let position = line.map(|line| format!("user_script:{line}: ")).unwrap_or_default();
             [position.as_bytes(), rest].concat()
         }
@@ -123,7 +123,7 @@ pub(super) fn caught(
             (None, Error::RuntimeError(text)) => text.clone().into_bytes(),
             (None, other) => other.to_string().into_bytes(),
         },
-        _ => return Ok(why),
+        _ => return Ok(reason),
     };
     lua.create_string(text).map(Value::String)
 }
@@ -131,8 +131,8 @@ pub(super) fn caught(
 /// [`caught`] as a function for the prelude.
 pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> {
     let (budget, garbage) = (Rc::clone(budget), Cell::new(0));
-    lua.create_function(move |lua, why: Value| {
-        if let Value::Error(error) = &why {
+    lua.create_function(move |lua, reason: Value| {
+        if let Value::Error(error) = &reason {
             let (cause, tracebacks) = cause(error);
             garbage.set(garbage.get() + tracebacks + cause.to_string().len());
             if garbage.get() > CAUGHT_BYTES_MAX {
@@ -140,18 +140,18 @@ pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> 
                 lua.gc_collect()?;
             }
         }
-        caught(lua, &budget, why, None)
+        caught(lua, &budget, reason, None)
     })
 }
 
 /// The reply for an error that a script did not catch.
 pub(super) fn reply(
-    why: &Value,
+    reason: &Value,
     line: Option<usize>,
     script: &[u8],
     builder: &mut ReplyBuilder<'_>,
 ) -> mlua::Result<Frame> {
-    let (text, line) = match why {
+    let (text, line) = match reason {
         Value::Table(table) => {
             let Ok(Some(text)) = table.raw_get::<Option<LuaString>>("err") else {
                 return Ok(Frame::error("ERR execution failure"));

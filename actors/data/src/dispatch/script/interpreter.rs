@@ -8,14 +8,14 @@ use super::{
     errors::{self, CommandFailed},
     json, listing, msgpack, name_of,
     random::Random,
-    shebang::ScriptHead,
+    shebang::Shebang,
     strings, structs,
     throttle::{ScriptThrottle, THROTTLED},
     values::{self, ReplyBuilder},
 };
 use crate::{
     acl::ScriptUser,
-    commands::execution::{Done, Execution, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Stop},
+    commands::execution::{CommandResult, Execution, KEY_MEMORY_MAX, OUTPUT_BYTES_MAX, Stop},
     frame::Frame,
 };
 use bytes::Bytes;
@@ -36,31 +36,31 @@ const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
 const MEMORY_BYTES: usize = 64 * 1024 * 1024;
 /// The memory limit of an inline script. It limits the length of strings, and thereby the time of
 /// one instruction.
-const MEMORY_BETWEEN_BYTES: usize = 4 * 1024 * 1024;
+const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 /// The limits of the compiled script cache: the number of scripts, and the bytes of their source
 /// and code.
 const COMPILED: (usize, usize) = (1_000, 16 * 1024 * 1024);
 
 thread_local! {
-    static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
+    static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
 /// Calls `work` with this thread's interpreter. An offloaded execution gets a new interpreter, so
 /// that its memory limit is independent of earlier scripts and idle threads keep no memory.
 pub(super) fn with<T>(
-    alone: bool,
-    work: impl FnOnce(&mut Machine) -> Result<T, Stop>,
+    offloaded: bool,
+    work: impl FnOnce(&mut Interpreter) -> Result<T, Stop>,
 ) -> Result<T, Stop> {
-    let kept = if alone { None } else { MACHINE.take() };
-    let machine = kept.map_or_else(Machine::new, Ok);
-    let mut machine = machine
-        .map_err(|error| format!("ERR the interpreter of scripts cannot be started: {error}"))?;
-    let before = machine.lua.used_memory();
-    let result = work(&mut machine);
+    let cached = if offloaded { None } else { INTERPRETER.take() };
+    let interpreter = cached.map_or_else(Interpreter::new, Ok);
+    let mut interpreter =
+        interpreter.map_err(|error| format!("ERR cannot start the Lua interpreter: {error}"))?;
+    let before = interpreter.lua.used_memory();
+    let result = work(&mut interpreter);
     // Garbage would add to the memory of the next script.
-    let is_small = machine.lua.used_memory() < before + MEMORY_BETWEEN_BYTES / 4;
-    if !alone && (is_small || machine.collect().is_ok()) {
-        MACHINE.set(Some(machine));
+    let is_small = interpreter.lua.used_memory() < before + INLINE_MEMORY_BYTES / 4;
+    if !offloaded && (is_small || interpreter.collect().is_ok()) {
+        INTERPRETER.set(Some(interpreter));
     }
     result
 }
@@ -75,7 +75,7 @@ struct ScriptState {
     user: RefCell<Option<Rc<ScriptUser>>>,
 }
 
-pub(super) struct Machine {
+pub(super) struct Interpreter {
     lua: Lua,
     compiler: Compiler,
     execute: Function,
@@ -92,8 +92,8 @@ pub(super) struct Machine {
     throttle: ScriptThrottle,
 }
 
-impl Machine {
-    fn new() -> mlua::Result<Machine> {
+impl Interpreter {
+    fn new() -> mlua::Result<Interpreter> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let (budget, state) = (Rc::new(Budget::new()), Rc::default());
@@ -116,7 +116,7 @@ impl Machine {
             own.poll().map(|()| VmState::Continue)
         })?;
         let (compiled, compiled_bytes) = (HashMap::new(), 0);
-        Ok(Machine {
+        Ok(Interpreter {
             lua,
             compiler,
             execute,
@@ -138,33 +138,33 @@ impl Machine {
     }
 
     /// Compiles a script without running it.
-    pub(super) fn check(&mut self, run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
-        self.limited(run, |machine, _| Ok(machine.compile(script)?.map(drop)))
+    pub(super) fn check(&mut self, exec: &mut Execution, script: &Bytes) -> Result<(), Stop> {
+        self.limited(exec, |interpreter, _| Ok(interpreter.compile(script)?.map(drop)))
     }
 
     pub(super) fn run(
         &mut self,
-        run: &mut Execution,
+        exec: &mut Execution,
         script: &Bytes,
         arguments: (&[Bytes], &[Bytes]),
         read_only: bool,
-    ) -> Done {
+    ) -> CommandResult {
         let mut stop = None;
-        let done = self.limited(run, |machine, run| {
-            let function = match machine.compile(script)? {
+        let done = self.limited(exec, |interpreter, exec| {
+            let function = match interpreter.compile(script)? {
                 Ok(function) => function,
                 Err(stop) => return Ok(Err(stop)),
             };
-            machine.state.resp3.set(false);
-            machine.state.random.replace(Random::new(run.roll() as u32));
-            machine.state.user.replace(run.user().cloned());
-            let commands = RefCell::new(Commands::new(run, &machine.budget, read_only));
-            let ended = machine.execute(&function, arguments, &commands);
+            interpreter.state.resp3.set(false);
+            interpreter.state.random.replace(Random::new(exec.random() as u32));
+            interpreter.state.user.replace(exec.user().cloned());
+            let commands = RefCell::new(Commands::new(exec, &interpreter.budget, read_only));
+            let ended = interpreter.execute(&function, arguments, &commands);
             stop = commands.into_inner().finish();
             if stop.is_some() {
-                return Err(machine.budget.halt(Halt::Command));
+                return Err(interpreter.budget.halt(Halt::Command));
             }
-            machine.reply(run, script, ended?).map(Ok)
+            interpreter.reply(exec, script, ended?).map(Ok)
         });
         stop.map_or(done, Err)
     }
@@ -172,57 +172,57 @@ impl Machine {
     /// Runs `work` within the execution's budget, and charges the execution for it.
     fn limited<T>(
         &mut self,
-        run: &mut Execution,
-        work: impl FnOnce(&mut Machine, &mut Execution) -> mlua::Result<Result<T, Stop>>,
+        exec: &mut Execution,
+        work: impl FnOnce(&mut Interpreter, &mut Execution) -> mlua::Result<Result<T, Stop>>,
     ) -> Result<T, Stop> {
         let is_throttled = self.throttle.is_active(Instant::now());
-        let (steps, memory) = if run.is_alone() {
-            (run.steps(), MEMORY_BYTES)
+        let (steps, memory) = if exec.is_offloaded() {
+            (exec.steps(), MEMORY_BYTES)
         } else if is_throttled {
-            (run.steps().min(THROTTLED.0), THROTTLED.1)
+            (exec.steps().min(THROTTLED.0), THROTTLED.1)
         } else {
-            (run.steps(), MEMORY_BETWEEN_BYTES)
+            (exec.steps(), INLINE_MEMORY_BYTES)
         };
         let ceiling = self.lua.used_memory() + memory;
         self.budget.reset(steps, memory, ceiling);
         let limit = self.lua.set_memory_limit(ceiling);
-        let result = limit.and_then(|_| work(self, run));
+        let result = limit.and_then(|_| work(self, exec));
         let result = self.lua.set_memory_limit(0).and(result);
         let cost = self.budget.cost();
-        run.spend(cost);
+        exec.spend(cost);
         let halt = match (self.budget.halted(), result) {
             (Some(halt), _) => halt,
             (None, Ok(result)) => return result,
             (None, Err(error)) if errors::is_out_of_memory(&self.lua, &self.budget, &error) => {
                 Halt::Memory
             }
-            (None, Err(error)) => return Err(run.abort(format!("ERR {error}").into())),
+            (None, Err(error)) => return Err(exec.abort(format!("ERR {error}").into())),
         };
         // Ordinary scripts can exceed the throttled budget. They must not prolong the throttling.
         if halt != Halt::Command && !is_throttled {
             self.throttle.waste(budget::time_for(cost), Instant::now());
         }
         let (what, bytes) = match halt {
-            Halt::Work | Halt::Command => return Err(Stop::Alone),
-            _ if !run.is_alone() => return Err(Stop::Alone),
+            Halt::Work | Halt::Command => return Err(Stop::Standalone),
+            _ if !exec.is_offloaded() => return Err(Stop::Standalone),
             Halt::Memory => ("memory", MEMORY_BYTES),
             Halt::KeyMemory => ("memory for its keys", KEY_MEMORY_MAX),
             Halt::Output => ("memory for its writes and its reply", OUTPUT_BYTES_MAX),
         };
-        let most = bytes >> 20;
+        let max = bytes >> 20;
         let text = format!(
-            "ERR the script needs more than {most} MiB of {what}; nothing of it has taken effect"
+            "ERR the script needs more than {max} MiB of {what}; nothing of it has taken effect"
         );
-        Err(run.abort(text.into()))
+        Err(exec.abort(text.into()))
     }
 
     fn compile(&mut self, script: &Bytes) -> mlua::Result<Result<Function, Stop>> {
-        let Machine { lua, budget, .. } = self;
+        let Interpreter { lua, budget, .. } = self;
         budget.spend_bytes(script.len())?;
         if let Some(function) = self.compiled.get(script) {
             return lua.registry_value(function).map(Ok);
         }
-        let text = match ScriptHead::of(script) {
+        let text = match Shebang::of(script) {
             Ok(head) => script.get(head.length..).unwrap_or_default(),
             Err(text) => return Ok(Err(text.into())),
         };
@@ -230,10 +230,10 @@ impl Machine {
         let function =
             match self.compiler.compile(lua, budget, text, errors::SCRIPT_CHUNK.as_bytes())? {
                 Ok(function) => function,
-                Err(why) => {
-                    let why = why.to_string_lossy();
+                Err(reason) => {
+                    let reason = reason.to_string_lossy();
                     return Ok(Err(
-                        format!("ERR Error compiling script (new function): {why}").into()
+                        format!("ERR Error compiling script (new function): {reason}").into()
                     ));
                 }
             };
@@ -262,12 +262,12 @@ impl Machine {
         };
         self.lua.scope(|scope| {
             let call =
-                scope.create_function(|lua, typed| match commands.borrow_mut().call(typed)? {
+                scope.create_function(|lua, input| match commands.borrow_mut().call(input)? {
                     Frame::Error(text) => Err(Error::external(CommandFailed(text))),
                     reply => to_lua(lua, &reply),
                 })?;
             let pcall = scope
-                .create_function(|lua, typed| to_lua(lua, &commands.borrow_mut().call(typed)?))?;
+                .create_function(|lua, input| to_lua(lua, &commands.borrow_mut().call(input)?))?;
             self.redis.raw_set("call", call)?;
             self.redis.raw_set("pcall", pcall)?;
             self.globals.raw_set("KEYS", self.strings(keys)?)?;
@@ -278,7 +278,7 @@ impl Machine {
 
     fn reply(
         &self,
-        run: &mut Execution,
+        exec: &mut Execution,
         script: &[u8],
         (ok, value, line): (bool, Value, Option<usize>),
     ) -> mlua::Result<Frame> {
@@ -286,8 +286,8 @@ impl Machine {
         let reply = if ok {
             builder.frame(&value, 0)?
         } else {
-            let why = errors::caught(&self.lua, &self.budget, value, line)?;
-            errors::reply(&why, line, script, &mut builder)?
+            let reason = errors::caught(&self.lua, &self.budget, value, line)?;
+            errors::reply(&reason, line, script, &mut builder)?
         };
         // The script has taken effect, so its error must not look like a request to execute it
         // again.
@@ -297,7 +297,7 @@ impl Machine {
             }
             reply => reply,
         };
-        if run.count_output(builder.bytes) {
+        if exec.count_output(builder.bytes) {
             Ok(reply)
         } else {
             Err(self.budget.halt(Halt::Output))
@@ -331,7 +331,7 @@ fn add_guards(
     let compile = move |lua: &Lua, (text, name): (LuaString, LuaString)| {
         Ok(match compiler.compile(lua, &own, &text.as_bytes(), &name.as_bytes())? {
             Ok(function) => (Some(function), None),
-            Err(why) => (None, Some(why)),
+            Err(reason) => (None, Some(reason)),
         })
     };
     host.set("compile", lua.create_function(compile)?)
@@ -370,17 +370,17 @@ fn add_redis(
     };
     host.set("setresp", lua.create_function(setresp)?)?;
     let (own, budget) = (Rc::clone(state), Rc::clone(budget));
-    let may = move |_: &Lua, typed| calls::may_call(own.user.borrow().as_deref(), typed, &budget);
+    let may = move |_: &Lua, input| calls::may_call(own.user.borrow().as_deref(), input, &budget);
     host.set("may_call", lua.create_function(may)?)
 }
 
 fn add_random(lua: &Lua, host: &Table, state: &Rc<ScriptState>) -> mlua::Result<()> {
     let own = Rc::clone(state);
-    let roll = move |_: &Lua, (low, high, extra): (Option<f64>, Option<f64>, Option<f64>)| {
+    let random = move |_: &Lua, (low, high, extra): (Option<f64>, Option<f64>, Option<f64>)| {
         let bounds: Vec<f64> = [low, high, extra].into_iter().flatten().collect();
-        own.random.borrow_mut().roll(&bounds)
+        own.random.borrow_mut().random(&bounds)
     };
-    host.set("random", lua.create_function(roll)?)?;
+    host.set("random", lua.create_function(random)?)?;
     let own = Rc::clone(state);
     let seed = move |_: &Lua, seed: f64| {
         // As in C, only the low bits count.
@@ -398,12 +398,12 @@ mod tests {
 
     #[test]
     fn a_throttled_thread_grants_fewer_steps_and_adds_no_debt() {
-        let mut machine = Machine::new().unwrap();
+        let mut interpreter = Interpreter::new().unwrap();
         let later = Instant::now() + Duration::from_secs(3_600);
-        machine.throttle.waste(Duration::from_secs(1), later);
-        let mut run = Execution::new(Context::new(0, 0), 0);
+        interpreter.throttle.waste(Duration::from_secs(1), later);
+        let mut exec = Execution::new(Context::new(0, 0), 0);
         let script = Bytes::from("for _ = 1, 2e5 do end");
-        assert_eq!(machine.run(&mut run, &script, (&[], &[]), true), Err(Stop::Alone));
-        assert!(machine.budget.spent() <= THROTTLED.0 && machine.throttle.is_active(later));
+        assert_eq!(interpreter.run(&mut exec, &script, (&[], &[]), true), Err(Stop::Standalone));
+        assert!(interpreter.budget.spent() <= THROTTLED.0 && interpreter.throttle.is_active(later));
     }
 }

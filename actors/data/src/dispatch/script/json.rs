@@ -5,7 +5,7 @@
 
 use super::{
     budget::{Budget, VALUE_STEPS},
-    values::general,
+    values::format_g,
 };
 use mlua::{Error, Lua, Table, Value};
 use std::rc::Rc;
@@ -31,7 +31,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
         let mut reader = JsonReader { text: &text, at: 0, budget: &own };
         let value = reader.value(lua, 0)?;
         reader.space();
-        if reader.at < text.len() { Err(reader.wrong("the end")) } else { Ok(value) }
+        if reader.at < text.len() { Err(reader.unexpected("the end")) } else { Ok(value) }
     };
     cjson.set("decode", lua.create_function(decode)?)?;
     cjson.set("null", Value::NULL)?;
@@ -62,8 +62,8 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlu
         Value::Nil => out.extend(b"null"),
         Value::LightUserData(data) if data.0.is_null() => out.extend(b"null"),
         Value::Boolean(yes) => out.extend(yes.to_string().as_bytes()),
-        Value::Integer(number) => out.extend(general(*number as f64, 14).as_bytes()),
-        Value::Number(number) if number.is_finite() => out.extend(general(*number, 14).as_bytes()),
+        Value::Integer(number) => out.extend(format_g(*number as f64, 14).as_bytes()),
+        Value::Number(number) if number.is_finite() => out.extend(format_g(*number, 14).as_bytes()),
         Value::Number(_) => {
             return Err(Error::runtime("Cannot serialise number: must not be NaN or Inf"));
         }
@@ -151,7 +151,7 @@ fn write_table(
         match key {
             Value::String(text) => write_text(&text.as_bytes(), out, budget)?,
             Value::Integer(number) => write_text(number.to_string().as_bytes(), out, budget)?,
-            Value::Number(number) => write_text(general(number, 14).as_bytes(), out, budget)?,
+            Value::Number(number) => write_text(format_g(number, 14).as_bytes(), out, budget)?,
             _ => {
                 return Err(Error::runtime(
                     "Cannot serialise table: table key must be a number or string",
@@ -172,10 +172,10 @@ struct JsonReader<'a> {
 }
 
 impl JsonReader<'_> {
-    fn wrong(&self, expected: &str) -> Error {
+    fn unexpected(&self, expected: &str) -> Error {
         let found = if self.at >= self.text.len() { "T_END" } else { "invalid token" };
-        let place = self.at + 1;
-        Error::runtime(format!("Expected {expected} but found {found} at character {place}"))
+        let position = self.at + 1;
+        Error::runtime(format!("Expected {expected} but found {found} at character {position}"))
     }
 
     fn peek(&self) -> Option<u8> {
@@ -216,7 +216,7 @@ impl JsonReader<'_> {
             _ if self.word("true") => Ok(Value::Boolean(true)),
             _ if self.word("false") => Ok(Value::Boolean(false)),
             _ if self.word("null") => Ok(Value::NULL),
-            _ => Err(self.wrong("value")),
+            _ => Err(self.unexpected("value")),
         }
     }
 
@@ -228,7 +228,7 @@ impl JsonReader<'_> {
             .count();
         let number = rest.get(..length).and_then(|text| std::str::from_utf8(text).ok());
         let number: f64 =
-            number.and_then(|text| text.parse().ok()).ok_or_else(|| self.wrong("value"))?;
+            number.and_then(|text| text.parse().ok()).ok_or_else(|| self.unexpected("value"))?;
         self.at += length;
         Ok(Value::Number(number))
     }
@@ -245,7 +245,7 @@ impl JsonReader<'_> {
                 break;
             }
             if !self.takes(b',') {
-                return Err(self.wrong("comma or array end"));
+                return Err(self.unexpected("comma or array end"));
             }
         }
         Ok(array)
@@ -260,18 +260,18 @@ impl JsonReader<'_> {
         loop {
             self.space();
             if self.peek() != Some(b'"') {
-                return Err(self.wrong("object key string"));
+                return Err(self.unexpected("object key string"));
             }
             let key = lua.create_string(self.string()?)?;
             if !self.takes(b':') {
-                return Err(self.wrong("colon"));
+                return Err(self.unexpected("colon"));
             }
             object.raw_set(key, self.value(lua, depth + 1)?)?;
             if self.takes(b'}') {
                 return Ok(object);
             }
             if !self.takes(b',') {
-                return Err(self.wrong("comma or object end"));
+                return Err(self.unexpected("comma or object end"));
             }
         }
     }
@@ -288,12 +288,12 @@ impl JsonReader<'_> {
         self.at += 1;
         let mut out = Vec::new();
         loop {
-            let byte = self.peek().ok_or_else(|| self.wrong("value"))?;
+            let byte = self.peek().ok_or_else(|| self.unexpected("value"))?;
             self.at += 1;
             match byte {
                 b'"' => return Ok(out),
                 b'\\' => {
-                    let escape = self.peek().ok_or_else(|| self.wrong("value"))?;
+                    let escape = self.peek().ok_or_else(|| self.unexpected("value"))?;
                     self.at += 1;
                     out.push(match escape {
                         b'"' | b'\\' | b'/' => escape,
@@ -319,7 +319,7 @@ impl JsonReader<'_> {
                         _ => return Err(Error::runtime("Invalid escape code")),
                     });
                 }
-                0..0x20 => return Err(self.wrong("value")),
+                0..0x20 => return Err(self.unexpected("value")),
                 _ => out.push(byte),
             }
         }

@@ -9,8 +9,8 @@
 
 use crate::{
     commands::{
-        execution::{Done, Execution, KeyListing, Stop},
-        spec::{CommandSpec, How, reader},
+        execution::{CommandResult, Execution, KeyListing, Stop},
+        spec::{CommandHandler, CommandSpec, reader},
     },
     common::{
         args::{self, Failure},
@@ -39,7 +39,7 @@ const CURSOR_SHIFT: u32 = 11;
 
 /// These are not in the command table, because only scripts use this implementation.
 #[rustfmt::skip]
-pub(super) static COMMANDS: [CommandSpec<How>; 2] = [
+pub(super) static COMMANDS: [CommandSpec<CommandHandler>; 2] = [
     reader("keys", 2, keys).keys(0, 0, 0).flags(&["readonly"]).about("generic", "1.0.0", ""),
     reader("scan", -2, scan).keys(0, 0, 0).flags(&["readonly"]).about("generic", "2.8.0", ""),
 ];
@@ -94,14 +94,14 @@ pub fn may_list(script: &[u8]) -> bool {
 }
 
 /// `eval|listed DATABASE PATTERN NAMES`, any number of times, and then the script's command.
-pub(super) fn eval_listed(run: &mut Execution, mut args: &[Bytes]) -> Done {
+pub(super) fn eval_listed(exec: &mut Execution, mut args: &[Bytes]) -> CommandResult {
     while let [name, database, pattern, names, rest @ ..] = args
         && name == EVAL_LISTED
     {
         // A large listing moves the script to its own thread.
-        run.spend(names.len() as u64 * STEPS_PER_BYTE);
+        exec.spend(names.len() as u64 * STEPS_PER_BYTE);
 
-        run.listings.push(Rc::new(KeyListing {
+        exec.listings.push(Rc::new(KeyListing {
             database: Database::parse(database)?,
             pattern: pattern.clone(),
             packed: names.clone(),
@@ -110,9 +110,9 @@ pub(super) fn eval_listed(run: &mut Execution, mut args: &[Bytes]) -> Done {
         args = rest;
     }
     if let Some(spec) = args.first().and_then(|name| crate::dispatch::table::find(name)) {
-        run.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
+        exec.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
     }
-    run.execute(args)
+    exec.execute(args)
 }
 
 fn cursor_of(stored: &[u8]) -> u64 {
@@ -121,16 +121,16 @@ fn cursor_of(stored: &[u8]) -> u64 {
 
 /// Returns the next cursor and about `count` matching names, starting at the cursor `from`.
 fn page(
-    run: &mut Execution,
+    exec: &mut Execution,
     pattern: &Bytes,
     from: u64,
     count: usize,
 ) -> Result<(u64, Vec<Bytes>), Stop> {
     glob::check_length(pattern.len())?;
-    let database = run.database()?;
+    let database = exec.database()?;
     let is_wanted = |it: &&Rc<KeyListing>| it.database == database && it.pattern == pattern;
-    let Some(listing) = run.listings.iter().find(is_wanted).cloned() else {
-        return Err(run.abort(ListingRequest { database, pattern: pattern.clone() }.error()));
+    let Some(listing) = exec.listings.iter().find(is_wanted).cloned() else {
+        return Err(exec.abort(ListingRequest { database, pattern: pattern.clone() }.error()));
     };
     let listed = listing.sorted.get_or_init(|| {
         let names = packed::unpack(&(&listing.packed[..]).into()).unwrap_or_default();
@@ -142,7 +142,7 @@ fn page(
     let next = rest.clone().map(|(cursor, _)| *cursor).find(|cursor| *cursor > last);
     let end = next.unwrap_or(u64::MAX);
     let mut page: BTreeSet<_> = rest.take_while(|(cursor, _)| *cursor < end).cloned().collect();
-    for (key, exists) in run.written_keys() {
+    for (key, exists) in exec.written_keys() {
         let (of, name) = Database::of(key);
         let entry = (cursor_of(key), Bytes::copy_from_slice(name));
         if of != database || !(from..end).contains(&entry.0) {
@@ -161,12 +161,12 @@ fn names(all: &[Bytes]) -> Frame {
     Frame::Array(all.iter().map(|name| Frame::bulk(name)).collect())
 }
 
-fn keys(run: &mut Execution, args: &[Bytes]) -> Done {
-    let (_, found) = page(run, args.get(1).ok_or(args::SYNTAX)?, 0, usize::MAX)?;
+fn keys(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let (_, found) = page(exec, args.get(1).ok_or(args::SYNTAX)?, 0, usize::MAX)?;
     Ok(names(&found))
 }
 
-fn scan(run: &mut Execution, args: &[Bytes]) -> Done {
+fn scan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, cursor, options @ ..] = args else { return Err(args::SYNTAX.into()) };
     let from = args::text(cursor).parse().map_err(|_| "ERR invalid cursor")?;
     let (mut pattern, mut count, mut kind) = (Bytes::from("*"), PAGE_KEYS_MIN, None);
@@ -184,11 +184,11 @@ fn scan(run: &mut Execution, args: &[Bytes]) -> Done {
             return Err(args::SYNTAX.into());
         }
     }
-    let (next, mut found) = page(run, &pattern, from, count)?;
+    let (next, mut found) = page(exec, &pattern, from, count)?;
     if let Some(kind) = kind {
-        run.need(found.iter().map(|name| name.to_vec()))?;
+        exec.need(found.iter().map(|name| name.to_vec()))?;
         for name in std::mem::take(&mut found) {
-            let of_type = run
+            let of_type = exec
                 .get(&name)?
                 .map(|live| live.content.kind().map_or("string", |kind| kind.name()));
             if of_type.is_some_and(|of_type| kind.eq_ignore_ascii_case(of_type.as_bytes())) {

@@ -35,31 +35,31 @@ pub use listing::{ListingRequest, may_list};
 use crate::{
     acl::{Permissions, ScriptUser},
     commands::{
-        execution::{Done, Execution, Stop},
-        spec::{CommandSpec, How, reader, writer},
+        execution::{CommandResult, Execution, Stop},
+        spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::args,
 };
 use bytes::Bytes;
 use sha1::{Digest, Sha1};
-use shebang::ScriptHead;
+use shebang::Shebang;
 use std::rc::Rc;
 
 const GROUP: &str = "scripting";
 
 #[rustfmt::skip]
-pub(crate) const COMMANDS: &[CommandSpec<How>] = &[
-    writer("eval", -3, |run, args| eval(run, args, false)).keys(0, 0, 0).counted(2)
+pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
+    writer("eval", -3, |exec, args| eval(exec, args, false)).keys(0, 0, 0).counted(2)
         .flags(&["write", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script."),
-    reader("eval_ro", -3, |run, args| eval(run, args, true)).keys(0, 0, 0).counted(2)
+    reader("eval_ro", -3, |exec, args| eval(exec, args, true)).keys(0, 0, 0).counted(2)
         .flags(&["readonly", "noscript", "skip_monitor", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads."),
     // Internal variants for a restricted user. The user's name and ACL rules precede the script.
-    writer(EVAL_AS, -5, |run, args| eval_as(run, args, false)).keys(0, 0, 0).counted(4)
+    writer(EVAL_AS, -5, |exec, args| eval_as(exec, args, false)).keys(0, 0, 0).counted(4)
         .flags(&["write", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "2.6.0", "Executes a script for a user."),
-    reader(EVAL_RO_AS, -5, |run, args| eval_as(run, args, true)).keys(0, 0, 0).counted(4)
+    reader(EVAL_RO_AS, -5, |exec, args| eval_as(exec, args, true)).keys(0, 0, 0).counted(4)
         .flags(&["readonly", "noscript", "no_mandatory_keys", "movablekeys"])
         .about(GROUP, "7.0.0", "Executes a script that only reads for a user."),
     writer(listing::EVAL_LISTED, -7, listing::eval_listed).keys(0, 0, 0)
@@ -72,11 +72,11 @@ const EVAL_RO_AS: &str = "eval_ro|as";
 
 /// Rewrites `EVAL` or `EVAL_RO` so that the script runs with this user's permissions.
 #[must_use]
-pub fn for_user(args: &[Bytes], name: &[u8], rights: &Permissions) -> Vec<Bytes> {
+pub fn for_user(args: &[Bytes], name: &[u8], permissions: &Permissions) -> Vec<Bytes> {
     let [command, rest @ ..] = args else { return Vec::new() };
     let reads = args::is(command, "EVAL_RO");
     let command = Bytes::from(if reads { EVAL_RO_AS } else { EVAL_AS });
-    let user = [command, Bytes::copy_from_slice(name), rights.describe().into()];
+    let user = [command, Bytes::copy_from_slice(name), permissions.describe().into()];
     user.into_iter().chain(rest.iter().cloned()).collect()
 }
 
@@ -89,44 +89,44 @@ pub fn name_of(script: &[u8]) -> String {
 
 /// Compiles a script within the execution's budget. Fails with Redis's text for a syntax error, or
 /// with [`Stop::Standalone`] if the budget is too small.
-pub fn check(run: &mut Execution, script: &Bytes) -> Result<(), Stop> {
-    interpreter::with(run.is_alone(), |machine| machine.check(run, script))
+pub fn check(exec: &mut Execution, script: &Bytes) -> Result<(), Stop> {
+    interpreter::with(exec.is_offloaded(), |interpreter| interpreter.check(exec, script))
 }
 
-fn eval(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
-    run.check_aborted()?;
+fn eval(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResult {
+    exec.check_aborted()?;
     let [_, script, count, rest @ ..] = args else {
-        return Err(crate::commands::wrong(args).into());
+        return Err(crate::commands::arity_error(args).into());
     };
     let count = args::need_integer(count)?;
     let count = usize::try_from(count).map_err(|_| "ERR Number of keys can't be negative")?;
     let (keys, values) = rest
         .split_at_checked(count)
         .ok_or("ERR Number of keys can't be greater than number of args")?;
-    let head = ScriptHead::of(script)?;
+    let head = Shebang::of(script)?;
     if read_only && head.may_write == Some(true) {
         return Err("ERR Can not execute a script with write flag using *_ro command.".into());
     }
     let read_only = read_only || head.may_write == Some(false);
-    let before = run.database().ok();
-    let done = interpreter::with(run.is_alone(), |machine| {
-        machine.run(run, script, (keys, values), read_only)
+    let before = exec.database().ok();
+    let done = interpreter::with(exec.is_offloaded(), |interpreter| {
+        interpreter.run(exec, script, (keys, values), read_only)
     });
     // A script's `SELECT` does not outlast the script.
     if let Some(before) = before {
-        run.select(before)?;
+        exec.select(before)?;
     }
     done
 }
 
-fn eval_as(run: &mut Execution, args: &[Bytes], read_only: bool) -> Done {
-    let [_, name, rights, ..] = args else { return Err(args::SYNTAX.into()) };
-    let rights = Permissions::parse(rights);
-    let rights =
-        rights.map_err(|_| "ERR this node does not know all rules of the user's rights")?;
-    let before = run.act_for(Some(Rc::new(ScriptUser { name: args::text(name), rights })));
-    let done = eval(run, args.get(2..).unwrap_or_default(), read_only);
-    run.act_for(before);
+fn eval_as(exec: &mut Execution, args: &[Bytes], read_only: bool) -> CommandResult {
+    let [_, name, permissions, ..] = args else { return Err(args::SYNTAX.into()) };
+    let permissions = Permissions::parse(permissions);
+    let permissions =
+        permissions.map_err(|_| "ERR this node does not know all ACL rules of the user")?;
+    let before = exec.set_user(Some(Rc::new(ScriptUser { name: args::text(name), permissions })));
+    let done = eval(exec, args.get(2..).unwrap_or_default(), read_only);
+    exec.set_user(before);
     done
 }
 

@@ -59,7 +59,13 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
 
 /// Writes the shortest header for `length`. `small` is the tag and the exclusive length limit of
 /// the one-byte form. `eight` and `sixteen` are the tags for lengths of that many bits.
-fn head(out: &mut Vec<u8>, length: usize, small: (u8, usize), eight: Option<u8>, sixteen: u8) {
+fn write_header(
+    out: &mut Vec<u8>,
+    length: usize,
+    small: (u8, usize),
+    eight: Option<u8>,
+    sixteen: u8,
+) {
     let thirty_two = u32::try_from(length).unwrap_or(u32::MAX);
     match (u8::try_from(length), u16::try_from(length)) {
         (Ok(short), _) if length < small.1 => out.push(small.0 | short),
@@ -75,7 +81,7 @@ fn head(out: &mut Vec<u8>, length: usize, small: (u8, usize), eight: Option<u8>,
     }
 }
 
-fn whole(number: i64, out: &mut Vec<u8>) {
+fn write_integer(number: i64, out: &mut Vec<u8>) {
     // The shortest encoding: a fixint, or a tag and one to eight bytes.
     if number >= 0 {
         let number = number.cast_unsigned();
@@ -120,7 +126,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlu
     budget.fit(out.len())?;
     match value {
         Value::Boolean(yes) => out.push(if *yes { 0xc3 } else { 0xc2 }),
-        Value::Integer(number) => whole(*number, out),
+        Value::Integer(number) => write_integer(*number, out),
         Value::Number(number) if f64::from(*number as f32) == *number => {
             out.push(0xca);
             out.extend((*number as f32).to_be_bytes());
@@ -130,7 +136,7 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlu
             out.extend(number.to_be_bytes());
         }
         Value::String(text) => {
-            head(out, text.as_bytes().len(), (0xa0, 32), Some(0xd9), 0xda);
+            write_header(out, text.as_bytes().len(), (0xa0, 32), Some(0xd9), 0xda);
             budget.append(out, &text.as_bytes())?;
         }
         Value::Table(table) if depth <= DEPTH_MAX => {
@@ -144,12 +150,12 @@ fn write(value: &Value, out: &mut Vec<u8>, depth: usize, budget: &Budget) -> mlu
                 budget.spend(VALUE_STEPS)
             })?;
             if is_array && usize::try_from(largest) == Ok(count) {
-                head(out, count, (0x90, 16), None, 0xdc);
+                write_header(out, count, (0x90, 16), None, 0xdc);
                 for at in 1..=largest {
                     write(&table.raw_get(at)?, out, depth + 1, budget)?;
                 }
             } else {
-                head(out, count, (0x80, 16), None, 0xde);
+                write_header(out, count, (0x80, 16), None, 0xde);
                 table.for_each(|key: Value, value: Value| {
                     write(&key, out, depth + 1, budget)?;
                     write(&value, out, depth + 1, budget)
@@ -165,7 +171,7 @@ fn read_all(
     lua: &Lua,
     text: &[u8],
     from: usize,
-    most: usize,
+    max: usize,
     budget: &Budget,
 ) -> mlua::Result<(Vec<Value>, usize)> {
     let mut reader = MsgpackReader {
@@ -175,7 +181,7 @@ fn read_all(
         budget,
     };
     let mut values = Vec::new();
-    while !reader.rest.is_empty() && values.len() < most {
+    while !reader.rest.is_empty() && values.len() < max {
         if values.len() == RESULTS_MAX {
             return Err(Error::runtime(
                 "too many return values at once; use unpack_one or unpack_limit instead.",

@@ -123,11 +123,11 @@ impl ByteSet {
 
 enum PatternItem {
     One(ByteSet),
-    /// Between `min` and `limit` bytes, as many as possible.
+    /// Between `min` and `max` bytes, as many as possible.
     Greedy {
         set: ByteSet,
-        least: usize,
-        most: usize,
+        min: usize,
+        max: usize,
     },
     /// As few bytes as possible.
     Lazy(ByteSet),
@@ -197,7 +197,7 @@ impl<'a> Matcher<'a> {
         while !rest.is_empty() {
             let item;
             (item, rest) =
-                matcher.parse(rest).unwrap_or_else(|why| (PatternItem::Malformed(why), &[]));
+                matcher.parse(rest).unwrap_or_else(|reason| (PatternItem::Malformed(reason), &[]));
             matcher.items.push(item);
         }
         Ok(matcher)
@@ -233,9 +233,9 @@ impl<'a> Matcher<'a> {
             [byte, rest @ ..] => (ByteSet::of(*byte), rest),
         };
         Ok(match rest {
-            [b'?', rest @ ..] => (PatternItem::Greedy { set, least: 0, most: 1 }, rest),
-            [b'*', rest @ ..] => (PatternItem::Greedy { set, least: 0, most: usize::MAX }, rest),
-            [b'+', rest @ ..] => (PatternItem::Greedy { set, least: 1, most: usize::MAX }, rest),
+            [b'?', rest @ ..] => (PatternItem::Greedy { set, min: 0, max: 1 }, rest),
+            [b'*', rest @ ..] => (PatternItem::Greedy { set, min: 0, max: usize::MAX }, rest),
+            [b'+', rest @ ..] => (PatternItem::Greedy { set, min: 1, max: usize::MAX }, rest),
             [b'-', rest @ ..] => (PatternItem::Lazy(set), rest),
             _ => (PatternItem::One(set), rest),
         })
@@ -300,13 +300,13 @@ impl<'a> Matcher<'a> {
         let Some(current) = self.items.get(item) else { return Ok(None) };
         Ok(match current {
             PatternItem::One(set) => rest.first().filter(|byte| set.has(**byte)).map(|_| at + 1),
-            PatternItem::Greedy { set, least, most } => {
-                let count = rest.iter().take(*most).take_while(|byte| set.has(**byte)).count();
+            PatternItem::Greedy { set, min, max } => {
+                let count = rest.iter().take(*max).take_while(|byte| set.has(**byte)).count();
                 self.steps += count / 2;
-                if count > *least {
-                    self.choices.push(ChoicePoint { item, end: at + count, floor: at + least });
+                if count > *min {
+                    self.choices.push(ChoicePoint { item, end: at + count, floor: at + min });
                 }
-                (count >= *least).then_some(at + count)
+                (count >= *min).then_some(at + count)
             }
             PatternItem::Lazy(_) => {
                 self.choices.push(ChoicePoint { item, end: at, floor: at });
@@ -344,7 +344,7 @@ impl<'a> Matcher<'a> {
                 (!has(previous) && has(rest.first())).then_some(at)
             }
             PatternItem::End => rest.is_empty().then_some(at),
-            PatternItem::Malformed(why) => return Err(MatchError::Malformed(why)),
+            PatternItem::Malformed(reason) => return Err(MatchError::Malformed(reason)),
         })
     }
 

@@ -23,7 +23,7 @@ const UNUSED_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 1_024;
 
 /// The keys that an execution lacks.
-pub(super) struct Discovery {
+pub(super) struct Prefetch {
     /// The script needs these.
     missing: Vec<Key>,
     /// The script requested these while it was speculating.
@@ -32,42 +32,42 @@ pub(super) struct Discovery {
     batch: usize,
 }
 
-impl Discovery {
+impl Prefetch {
     /// Starts speculating at the first missing keys. Returns them as the error if the script should
     /// end immediately.
-    pub(super) fn start(run: &mut Execution, missing: Vec<Key>) -> Result<Discovery, Vec<Key>> {
-        let known = run.key_count();
-        if known < KEYS_MIN || run.database().is_err() {
+    pub(super) fn start(exec: &mut Execution, missing: Vec<Key>) -> Result<Prefetch, Vec<Key>> {
+        let known = exec.key_count();
+        if known < KEYS_MIN || exec.database().is_err() {
             return Err(missing);
         }
         // At most double the keys, and leave room for the right ones if all guesses are wrong.
         let batch = known.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(known + missing.len()) / 2);
-        assume_absent(run, &missing);
-        Ok(Discovery { missing, guessed: Vec::new(), batch })
+        assume_absent(exec, &missing);
+        Ok(Prefetch { missing, guessed: Vec::new(), batch })
     }
 
     /// Records more missing keys. False if the script should end.
-    pub(super) fn guess(&mut self, run: &mut Execution, keys: Vec<Key>) -> bool {
+    pub(super) fn guess(&mut self, exec: &mut Execution, keys: Vec<Key>) -> bool {
         let is_valid = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
-        if run.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {
+        if exec.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {
             return false;
         }
-        assume_absent(run, &keys);
+        assume_absent(exec, &keys);
         self.guessed.extend(keys);
         true
     }
 
     /// The keys to fetch.
-    pub(super) fn finish(mut self, run: &Execution) -> Vec<Key> {
-        if run.unused_key_count() <= UNUSED_MAX {
+    pub(super) fn finish(mut self, exec: &Execution) -> Vec<Key> {
+        if exec.unused_key_count() <= UNUSED_MAX {
             self.missing.extend(self.guessed.into_iter().take(self.batch));
         }
         self.missing
     }
 }
 
-fn assume_absent(run: &mut Execution, keys: &[Key]) {
+fn assume_absent(exec: &mut Execution, keys: &[Key]) {
     for key in keys {
-        run.found(key.clone(), None, 0);
+        exec.load(key.clone(), None, 0);
     }
 }

@@ -24,7 +24,7 @@ impl Random {
 
     /// As in Lua, returns a fraction in `[0, 1)` without bounds, and otherwise an integer in
     /// `1..=high` or `low..=high`.
-    pub(super) fn roll(&mut self, bounds: &[f64]) -> mlua::Result<f64> {
+    pub(super) fn random(&mut self, bounds: &[f64]) -> mlua::Result<f64> {
         let share = self.next() % 1.0;
         let (low, high) = match bounds {
             [] => return Ok(share),

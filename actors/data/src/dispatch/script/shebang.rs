@@ -9,17 +9,17 @@ const FLAGS: [&[u8]; 5] =
     [NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ScriptHead {
+pub(super) struct Shebang {
     /// The length of the line. It excludes the newline, so that later line numbers stay correct.
     pub(super) length: usize,
     /// `None` if the script has no shebang.
     pub(super) may_write: Option<bool>,
 }
 
-impl ScriptHead {
-    pub(super) fn of(script: &[u8]) -> Result<ScriptHead, Failure> {
+impl Shebang {
+    pub(super) fn of(script: &[u8]) -> Result<Shebang, Failure> {
         if !script.starts_with(b"#!") {
-            return Ok(ScriptHead::default());
+            return Ok(Shebang::default());
         }
         let length = script.iter().position(|byte| *byte == b'\n');
         let length = length.ok_or("ERR Invalid script shebang")?;
@@ -44,6 +44,6 @@ impl ScriptHead {
                 may_write &= flag != NO_WRITES;
             }
         }
-        Ok(ScriptHead { length, may_write: Some(may_write) })
+        Ok(Shebang { length, may_write: Some(may_write) })
     }
 }

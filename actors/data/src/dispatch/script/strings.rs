@@ -185,15 +185,15 @@ fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arg
 }
 
 /// `gsub` with a string as the replacement.
-fn gsub(call: &StringCall<'_>, (subject, pattern, template, most): Arguments) -> Outcome {
+fn gsub(call: &StringCall<'_>, (subject, pattern, template, max): Arguments) -> Outcome {
     let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
     let template = call.text(3, template)?;
-    let most = usize::try_from(call.integer(4, most, Some(i64::MAX))?).unwrap_or(0);
+    let max = usize::try_from(call.integer(4, max, Some(i64::MAX))?).unwrap_or(0);
     let (anchored, pattern) = anchor(&pattern);
-    let most = if anchored { most.min(1) } else { most };
+    let max = if anchored { max.min(1) } else { max };
     let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
     let (mut out, mut copied, mut from, mut count) = (Vec::new(), 0, 0, 0);
-    while count < most
+    while count < max
         && let Some(span) = matcher.find(from, anchored)?
     {
         call.budget.append(&mut out, matcher.text(copied..span.start))?;

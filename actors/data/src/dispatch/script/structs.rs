@@ -32,7 +32,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
                         return Err(Error::runtime("variable-length format"));
                     }
                     Item::Integer { bytes, .. } | Item::Float(bytes) | Item::Bytes(bytes) => bytes,
-                    Item::Nothing => 1,
+                    Item::Padding => 1,
                 };
         }
         Ok(size)
@@ -52,7 +52,7 @@ enum Item {
     /// A string of this length. 0 means the whole string when packing, and the preceding number
     /// when unpacking.
     Bytes(usize),
-    Nothing,
+    Padding,
 }
 
 struct Items<'a> {
@@ -75,7 +75,7 @@ impl<'a> Items<'a> {
     }
 
     /// Returns the next item, and the padding that aligns it at `offset`.
-    fn next(&mut self, place: usize) -> mlua::Result<Option<(Item, usize)>> {
+    fn next(&mut self, offset: usize) -> mlua::Result<Option<(Item, usize)>> {
         /// The largest integer, bytes.
         const INTEGER_MAX: usize = 32;
         while let Some((option, rest)) = self.rest.split_first() {
@@ -122,7 +122,7 @@ impl<'a> Items<'a> {
                     }
                     Item::Bytes(length)
                 }
-                b'x' => Item::Nothing,
+                b'x' => Item::Padding,
                 other => {
                     let other = char::from(*other);
                     return Err(Error::runtime(format!("invalid format option '{other}'")));
@@ -132,7 +132,7 @@ impl<'a> Items<'a> {
                 Item::Integer { bytes, .. } | Item::Float(bytes) => bytes.min(self.align),
                 _ => 1,
             };
-            let padding = if size > 1 { place.next_multiple_of(size) - place } else { 0 };
+            let padding = if size > 1 { offset.next_multiple_of(size) - offset } else { 0 };
             return Ok(Some((item, padding)));
         }
         Ok(None)
@@ -194,7 +194,7 @@ fn write(format: &[u8], values: &[Value], budget: &Budget) -> mlua::Result<Vec<u
                     out.push(0);
                 }
             }
-            Item::Nothing => out.push(0),
+            Item::Padding => out.push(0),
         }
     }
     Ok(out)
@@ -269,7 +269,7 @@ fn read(
                 values.push(Value::String(lua.create_string(taken(length)?)?));
                 length
             }
-            Item::Nothing => 1,
+            Item::Padding => 1,
         };
     }
     values.push(Value::Integer(i64::try_from(at + 1).unwrap_or(i64::MAX)));

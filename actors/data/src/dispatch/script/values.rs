@@ -8,7 +8,7 @@ use mlua::{Error, Lua, LuaString, Table, Value};
 const DEPTH_MAX: usize = 100;
 
 /// Formats a number as Redis does for a command argument.
-pub(super) fn printed(number: f64) -> String {
+pub(super) fn format_argument(number: f64) -> String {
     /// Integral values up to 2^62 are printed with all their digits.
     const WHOLE_MAX: f64 = 4_611_686_018_427_387_904.0;
     if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
@@ -18,7 +18,7 @@ pub(super) fn printed(number: f64) -> String {
 }
 
 /// C's `%.{digits}g`.
-pub(super) fn general(number: f64, digits: usize) -> String {
+pub(super) fn format_g(number: f64, digits: usize) -> String {
     if !number.is_finite() {
         let text = if number.is_nan() { "nan" } else { "inf" };
         return if number < 0.0 { format!("-{text}") } else { text.to_owned() };
@@ -46,7 +46,7 @@ pub(super) fn general(number: f64, digits: usize) -> String {
 pub(super) fn to_lua(
     lua: &Lua,
     reply: &Frame,
-    three: bool,
+    resp3: bool,
     budget: &Budget,
 ) -> mlua::Result<Value> {
     budget.spend(VALUE_STEPS)?;
@@ -62,7 +62,7 @@ pub(super) fn to_lua(
     let list = |frames: &mut dyn Iterator<Item = &Frame>| -> mlua::Result<Table> {
         let table = lua.create_table()?;
         for (at, frame) in frames.enumerate() {
-            table.raw_seti(at + 1, to_lua(lua, frame, three, budget)?)?;
+            table.raw_seti(at + 1, to_lua(lua, frame, resp3, budget)?)?;
         }
         Ok(table)
     };
@@ -71,14 +71,14 @@ pub(super) fn to_lua(
         Frame::Ok => table("ok", text(b"OK")?)?,
         Frame::Status(status) => table("ok", text(status.as_bytes())?)?,
         Frame::Error(error) => table("err", text(error.as_bytes())?)?,
-        Frame::Nil | Frame::NilArray if three => Value::Nil,
+        Frame::Nil | Frame::NilArray if resp3 => Value::Nil,
         Frame::Nil | Frame::NilArray => Value::Boolean(false),
         Frame::Int(number) => Value::Number(*number as f64),
-        Frame::Double(number) if three => table("double", Value::Number(*number))?,
+        Frame::Double(number) if resp3 => table("double", Value::Number(*number))?,
         Frame::Double(number) => text(number::double(*number).as_bytes())?,
-        Frame::Bool(yes) if three => Value::Boolean(*yes),
+        Frame::Bool(yes) if resp3 => Value::Boolean(*yes),
         Frame::Bool(yes) => Value::Integer(i64::from(*yes)),
-        Frame::BigNumber(digits) if three => table("big_number", text(digits.as_bytes())?)?,
+        Frame::BigNumber(digits) if resp3 => table("big_number", text(digits.as_bytes())?)?,
         Frame::BigNumber(digits) => text(digits.as_bytes())?,
         Frame::Bulk(value) => text(value)?,
         Frame::Text(value) => text(value.as_bytes())?,
@@ -86,23 +86,23 @@ pub(super) fn to_lua(
         Frame::Array(frames) | Frame::Push(frames) | Frame::Several(frames) => {
             Value::Table(list(&mut frames.iter())?)
         }
-        Frame::Set(frames) if three => {
+        Frame::Set(frames) if resp3 => {
             let set = lua.create_table()?;
             for frame in frames {
-                set.raw_set(to_lua(lua, frame, three, budget)?, true)?;
+                set.raw_set(to_lua(lua, frame, resp3, budget)?, true)?;
             }
             table("set", Value::Table(set))?
         }
         Frame::Set(frames) => Value::Table(list(&mut frames.iter())?),
-        Frame::Map(pairs) | Frame::Keyed(pairs) if three => {
+        Frame::Map(pairs) | Frame::Keyed(pairs) if resp3 => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
-                map.raw_set(to_lua(lua, key, three, budget)?, to_lua(lua, value, three, budget)?)?;
+                map.raw_set(to_lua(lua, key, resp3, budget)?, to_lua(lua, value, resp3, budget)?)?;
             }
             table("map", Value::Table(map))?
         }
         Frame::Map(pairs) => Value::Table(flat(pairs)?),
-        Frame::Pairs(pairs) if !three => Value::Table(flat(pairs)?),
+        Frame::Pairs(pairs) if !resp3 => Value::Table(flat(pairs)?),
         Frame::Pairs(pairs) | Frame::Keyed(pairs) => {
             let all = lua.create_table()?;
             for (at, (first, second)) in pairs.iter().enumerate() {

@@ -88,26 +88,26 @@ type Stored = Vec<(Key, Datum)>;
 fn run_on(stored: &Stored, is_read: bool) -> Execution {
     // A router evaluates reads without a limit on values.
     let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
-    let mut run = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
-    KEYS.iter().for_each(|key| run.found(Key::from(*key), None, 0));
-    stored.iter().for_each(|(key, datum)| run.found(key.clone(), Some(datum.clone()), 1));
-    run
+    let mut exec = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
+    KEYS.iter().for_each(|key| exec.load(Key::from(*key), None, 0));
+    stored.iter().for_each(|(key, datum)| exec.load(key.clone(), Some(datum.clone()), 1));
+    exec
 }
 
 fn stored() -> Stored {
-    let mut run = run_on(&Vec::new(), false);
+    let mut exec = run_on(&Vec::new(), false);
     let entries = std::iter::repeat_n("xadd streams * f v", 4_000);
     for line in SETUP.split('|').chain(entries).chain(["xreadgroup GROUP g c STREAMS streams >"]) {
-        run.execute(&expand(line, 4_000)).unwrap();
+        exec.execute(&expand(line, 4_000)).unwrap();
     }
-    run.changes().unwrap()
+    exec.changes().unwrap()
 }
 
 /// Executes a command and checks the property. Returns its error.
 fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
-    let mut run = run_on(stored, table::find(&args[0]).unwrap().has("readonly"));
+    let mut exec = run_on(stored, table::find(&args[0]).unwrap().has("readonly"));
     let before = ALLOCATED.get();
-    let (done, changes) = (run.execute(args), run.changes());
+    let (done, changes) = (exec.execute(args), exec.changes());
     let mut reply = Vec::new();
     if let Ok(frame) = &done {
         frame.encode(Protocol::Resp2, &mut reply);
@@ -184,7 +184,7 @@ fn each_command_is_bounded_with_extreme_arguments() {
             "stream" => &["stream", "streams"],
             _ => &KEYS,
         };
-        let least = usize::try_from(spec.arity.unsigned_abs()).unwrap();
+        let min = usize::try_from(spec.arity.unsigned_abs()).unwrap();
         let (name, key) = (spec.name, pick(keys));
         let mut lines = vec![format!("{name} {key} -{{n}}"), format!("{name} {key} f*")];
         if spec.counted > 0 {
@@ -194,7 +194,7 @@ fn each_command_is_bounded_with_extreme_arguments() {
         }
         for more in 0..4 {
             let mut words = vec![name, pick(keys)];
-            while words.len() < least + if spec.arity < 0 { more } else { 0 } {
+            while words.len() < min + if spec.arity < 0 { more } else { 0 } {
                 let (number, word) = (pick(&NUMBERS), pick(&WORDS));
                 words.push(pick(&[number, number, word]));
             }
@@ -239,10 +239,10 @@ fn a_transaction_that_multiplies_its_keys_is_refused() {
 
 #[test]
 fn restore_accepts_a_payload_longer_than_the_largest_value() {
-    let mut run = Execution::new(Context::new(0, LARGE), 0);
-    run.found("k".into(), None, 0);
+    let mut exec = Execution::new(Context::new(0, LARGE), 0);
+    exec.load("k".into(), None, 0);
     let mut content = crate::types::KeyContent::Text(vec![b'x'; LARGE].into());
     let args = ["RESTORE".into(), "k".into(), "0".into(), crate::rdb::dump(&mut content).into()];
-    assert_eq!(run.execute(&args), Ok(crate::frame::Frame::Ok));
-    assert_eq!(run.changes(), Ok(vec![("k".into(), content.store(None))]));
+    assert_eq!(exec.execute(&args), Ok(crate::frame::Frame::Ok));
+    assert_eq!(exec.changes(), Ok(vec![("k".into(), content.store(None))]));
 }

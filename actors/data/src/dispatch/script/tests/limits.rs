@@ -1,8 +1,8 @@
 //! Script limits: a script that would stall or crash a node is stopped and has no effect.
 
-use super::{eval_as_a_node, eval_in, gives, run};
+use super::{assert_reply, eval_in, eval_with_retry, execution};
 use crate::{
-    commands::execution::{Execution, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     exec_arguments,
     value::Key,
 };
@@ -46,8 +46,8 @@ fn hostile_scripts_exceed_the_budget() {
     for script in HOSTILE {
         // A new thread is not throttled, so the script gets far enough.
         let execute = move || {
-            assert_eq!(eval_in(&mut run(), script, &[]), Err(Stop::Alone), "{script}");
-            gives("return 1", &[], ":1");
+            assert_eq!(eval_in(&mut execution(), script, &[]), Err(Stop::Standalone), "{script}");
+            assert_reply("return 1", &[], ":1");
         };
         std::thread::spawn(execute).join().unwrap();
     }
@@ -56,25 +56,25 @@ fn hostile_scripts_exceed_the_budget() {
 #[test]
 fn an_error_runs_no_code_of_the_script() {
     let script = "error(setmetatable({}, {__index = function() while true do end end}))";
-    gives(script, &[], "-ERR execution failure");
+    assert_reply(script, &[], "-ERR execution failure");
 }
 
 #[test]
 fn the_scripts_of_a_transaction_share_one_budget() {
     let script = ["EVAL", "for _ = 1, 5e5 do end", "0"].map(Bytes::from).to_vec();
-    let mut run = run();
-    assert_eq!(run.execute(&exec_arguments(&[], &vec![script; 5])), Err(Stop::Alone));
-    assert_eq!(run.steps(), 0);
+    let mut exec = execution();
+    assert_eq!(exec.execute(&exec_arguments(&[], &vec![script; 5])), Err(Stop::Standalone));
+    assert_eq!(exec.steps(), 0);
 }
 
 #[track_caller]
-fn needs_too_much_memory(mut run: Execution, script: &str) {
+fn needs_too_much_memory(mut exec: Execution, script: &str) {
     let script =
         format!("redis.call('set', 'k', 'written') local s, t = ('x'):rep(1e6), {{}} {script}");
     let eval = ["EVAL", &script, "0"].map(|arg| Bytes::from(arg.to_owned())).to_vec();
     let set = ["SET", "l", "written"].map(Bytes::from).to_vec();
-    let _ = run.execute(&exec_arguments(&[], &[set, eval]));
-    let changes = run.changes().map(|changes| changes.len());
+    let _ = exec.execute(&exec_arguments(&[], &[set, eval]));
+    let changes = exec.changes().map(|changes| changes.len());
     assert!(
         matches!(&changes, Err(Stop::Error(text)) if text.contains("MiB") && text.ends_with("nothing of it has taken effect")),
         "{script}: {changes:?}"
@@ -97,25 +97,25 @@ fn a_script_that_needs_too_much_memory_has_no_effect() {
         "pcall(string.rep, s, 1e6)".to_owned(),
         "for _ = 1, 100 do redis.pcall('set', 'k', s) end".to_owned(),
     ] {
-        needs_too_much_memory(run().with_steps(STEPS_ALONE), &script);
+        needs_too_much_memory(execution().with_steps(STEPS_OFFLOADED), &script);
     }
 }
 
 #[test]
 fn a_script_stops_as_soon_as_its_keys_are_too_large() {
-    let mut run = run().with_steps(STEPS_ALONE);
-    (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
+    let mut exec = execution().with_steps(STEPS_OFFLOADED);
+    (1..=200).for_each(|key| exec.load(Key::from(&*key.to_string()), None, 0));
     let script = "for i = 1, 200 do redis.call('setrange', i, 1e6, 'x') end";
-    let reply = eval_in(&mut run, script, &[]);
+    let reply = eval_in(&mut exec, script, &[]);
     assert!(matches!(&reply, Err(Stop::Error(text)) if text.contains("its keys")), "{reply:?}");
 }
 
 #[test]
 fn copies_of_a_key_count_toward_the_memory_limit() {
-    let mut run = run().with_steps(STEPS_ALONE);
-    (1..=200).for_each(|key| run.found(Key::from(&*key.to_string()), None, 0));
+    let mut exec = execution().with_steps(STEPS_OFFLOADED);
+    (1..=200).for_each(|key| exec.load(Key::from(&*key.to_string()), None, 0));
     let script = "redis.call('rpush', 1, s) for i = 2, 200 do redis.call('copy', 1, i) end";
-    needs_too_much_memory(run, script);
+    needs_too_much_memory(exec, script);
 }
 
 /// Exceeding the inline budget must never change a script's result.
@@ -126,7 +126,7 @@ fn a_stack_that_cannot_grow_is_a_lack_of_memory() {
         for i = 1, ARGV[1] do fill[i] = s .. i end
         return select('#', unpack(t))";
     for count in (380..420).step_by(4) {
-        assert_eq!(eval_as_a_node(script, &[&format!("={count}")]).as_deref(), Ok(":7000"));
+        assert_eq!(eval_with_retry(script, &[&format!("={count}")]).as_deref(), Ok(":7000"));
     }
 }
 
@@ -145,13 +145,13 @@ fn deep_nesting_is_an_error_and_fits_the_stack_of_a_thread() {
             "local function f() table.sort({1, 2}, f) end return f()",
             "local function f() coroutine.wrap(f)() end return f()",
         ] {
-            let reply = eval_as_a_node(script, &[]);
+            let reply = eval_with_retry(script, &[]);
             assert!(
                 reply.as_ref().is_ok_and(|reply| reply.starts_with("-ERR ")),
                 "{script}: {reply:?}"
             );
         }
-        gives("return ('a'):rep(3e5):find(('a?'):rep(3e5))", &[], ":1");
+        assert_reply("return ('a'):rep(3e5):find(('a?'):rep(3e5))", &[], ":1");
     };
     std::thread::Builder::new().stack_size(2 << 20).spawn(nested).unwrap().join().unwrap();
 }
@@ -166,6 +166,6 @@ fn an_ordinary_heavy_script_is_within_the_limits() {
         table.sort(jobs)
         for _, job in ipairs(jobs) do redis.call('rpush', 'l', cjson.decode(job).id .. job:match('%a+@[%w.]+')) end
         return redis.call('llen', 'l')";
-    let mut run = run().with_steps(STEPS_ALONE);
-    assert_eq!(eval_in(&mut run, script, &[]).as_deref(), Ok(":2000"));
+    let mut exec = execution().with_steps(STEPS_OFFLOADED);
+    assert_eq!(eval_in(&mut exec, script, &[]).as_deref(), Ok(":2000"));
 }

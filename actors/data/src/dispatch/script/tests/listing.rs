@@ -1,8 +1,8 @@
 //! `KEYS` and `SCAN` over a listing.
 
-use super::run;
+use super::execution;
 use crate::{
-    commands::execution::{STEPS_ALONE, Stop},
+    commands::execution::{STEPS_OFFLOADED, Stop},
     dispatch::script::{ListingRequest, may_list},
     frame::Frame,
     value::database::Database,
@@ -16,13 +16,13 @@ fn with_listings(script: &str) -> (Frame, Vec<ListingRequest>) {
     let mut args = ["EVAL", script, "0"].map(|arg| Bytes::from(arg.to_owned())).to_vec();
     let mut requests = Vec::new();
     loop {
-        let mut run = run().in_database(Database::ZERO).with_steps(STEPS_ALONE);
-        let reply = match run.execute(&args) {
+        let mut exec = execution().in_database(Database::ZERO).with_steps(STEPS_OFFLOADED);
+        let reply = match exec.execute(&args) {
             Err(Stop::Error(text)) => Frame::Error(text),
             done => done.unwrap(),
         };
         let Some(request) = ListingRequest::of(&reply) else { return (reply, requests) };
-        assert!(run.changes().is_err(), "a script that is executed again has no effect");
+        assert!(exec.changes().is_err(), "a script that is executed again has no effect");
         args = request.answer(&names, &args);
         requests.push(request);
     }
@@ -65,11 +65,11 @@ fn a_script_cannot_have_itself_executed_twice() {
 }
 
 #[test]
-fn a_transaction_with_a_listing_fails_as_a_whole() {
+fn a_listing_inside_multi_aborts_the_transaction() {
     let script = ["EVAL", "redis.call('publish', 'c', 'm') redis.call('keys', '*')", "0"];
-    let exec = crate::exec_arguments(&[], &[script.map(Bytes::from).to_vec()]);
-    let mut run = run().in_database(Database::ZERO).with_steps(STEPS_ALONE).publishing();
-    assert!(matches!(run.execute(&exec), Err(Stop::Error(text)) if text.contains("MULTI")));
+    let transaction = crate::exec_arguments(&[], &[script.map(Bytes::from).to_vec()]);
+    let mut exec = execution().in_database(Database::ZERO).with_steps(STEPS_OFFLOADED).publishing();
+    assert!(matches!(exec.execute(&transaction), Err(Stop::Error(text)) if text.contains("MULTI")));
 }
 
 #[test]

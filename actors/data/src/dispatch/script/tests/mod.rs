@@ -6,7 +6,7 @@ mod patterns;
 mod prefetch;
 
 use crate::{
-    commands::execution::{Execution, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     frame::{Frame, Protocol},
     operation::Context,
     value::Key,
@@ -14,58 +14,60 @@ use crate::{
 use bytes::Bytes;
 
 /// An inline execution. All inline executions of a test share one interpreter.
-fn run() -> Execution {
-    let mut run = Execution::new(Context::new(1_000, 1 << 20), 7);
+fn execution() -> Execution {
+    let mut exec = Execution::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {
-        run.found(Key::from(key), None, 0);
+        exec.load(Key::from(key), None, 0);
     }
-    run
+    exec
 }
 
-fn eval_in(run: &mut Execution, script: &str, rest: &[&str]) -> Result<String, Stop> {
+fn eval_in(exec: &mut Execution, script: &str, rest: &[&str]) -> Result<String, Stop> {
     let keys = rest.iter().take_while(|key| !key.starts_with('=')).count().to_string();
     let mut args: Vec<Bytes> = vec!["EVAL".into(), script.to_owned().into(), keys.into()];
     args.extend(rest.iter().map(|one| Bytes::from(one.trim_start_matches('=').to_owned())));
-    let frame = run.execute(&args)?;
+    let frame = exec.execute(&args)?;
     let mut out = Vec::new();
     frame.encode(Protocol::Resp2, &mut out);
     Ok(String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned())
 }
 
 /// Executes a script inline, and again with the full budget if necessary.
-fn eval_as_a_node(script: &str, rest: &[&str]) -> Result<String, Stop> {
-    match eval_in(&mut run(), script, rest) {
-        Err(Stop::Alone) => eval_in(&mut run().with_steps(STEPS_ALONE), script, rest),
+fn eval_with_retry(script: &str, rest: &[&str]) -> Result<String, Stop> {
+    match eval_in(&mut execution(), script, rest) {
+        Err(Stop::Standalone) => {
+            eval_in(&mut execution().with_steps(STEPS_OFFLOADED), script, rest)
+        }
         done => done,
     }
 }
 
 #[track_caller]
-fn gives(script: &str, rest: &[&str], reply: &str) {
-    assert_eq!(eval_as_a_node(script, rest).as_deref(), Ok(reply), "{script}");
+fn assert_reply(script: &str, rest: &[&str], reply: &str) {
+    assert_eq!(eval_with_retry(script, rest).as_deref(), Ok(reply), "{script}");
 }
 
 #[test]
-fn values_go_both_ways() {
-    gives(
+fn values_convert_between_lua_and_resp() {
+    assert_reply(
         "return {1, 2.9, 'a', true, {ok='fine'}, false, 3}",
         &[],
         "*7 :1 :2 $1 a :1 +fine $-1 :3",
     );
-    gives("return {KEYS[1], ARGV[1], #KEYS, #ARGV}", &["k", "=v"], "*4 $1 k $1 v :1 :1");
-    gives("return {1, nil, 3}", &[], "*1 :1");
-    gives("return redis.error_reply('MY error')", &[], "-MY error");
-    gives("return redis.call('get', 'k')", &["k"], "$-1");
-    gives("return type(redis.call('get', 'k'))", &["k"], "$7 boolean");
-    gives("return redis.call('set', 'k', 1.5) and redis.call('get', 'k')", &["k"], "$3 1.5");
-    gives("return redis.call('incr', 'k') + 1", &["k"], ":2");
-    gives(
+    assert_reply("return {KEYS[1], ARGV[1], #KEYS, #ARGV}", &["k", "=v"], "*4 $1 k $1 v :1 :1");
+    assert_reply("return {1, nil, 3}", &[], "*1 :1");
+    assert_reply("return redis.error_reply('MY error')", &[], "-MY error");
+    assert_reply("return redis.call('get', 'k')", &["k"], "$-1");
+    assert_reply("return type(redis.call('get', 'k'))", &["k"], "$7 boolean");
+    assert_reply("return redis.call('set', 'k', 1.5) and redis.call('get', 'k')", &["k"], "$3 1.5");
+    assert_reply("return redis.call('incr', 'k') + 1", &["k"], ":2");
+    assert_reply(
         "redis.call('hset', 'k', 'f', 1) return redis.call('hgetall', 'k')",
         &["k"],
         "*2 $1 f $1 1",
     );
-    gives("return {double=3.5}", &[], "$3 3.5");
-    gives(
+    assert_reply("return {double=3.5}", &[], "$3 3.5");
+    assert_reply(
         "redis.setresp(3) redis.call('hset', 'k', 'f', 1) return redis.call('hgetall', 'k').map.f",
         &["k"],
         "$1 1",
@@ -73,32 +75,32 @@ fn values_go_both_ways() {
 }
 
 #[test]
-fn errors_are_told_with_their_line() {
+fn errors_include_the_line_number() {
     let sha = crate::dispatch::script::name_of(b"\nreturn redis.call('incr', 'k', 1)");
-    gives(
+    assert_reply(
         "\nreturn redis.call('incr', 'k', 1)",
         &["k"],
         &format!(
             "-ERR Wrong number of args calling Redis command from script script: {sha}, on @user_script:2."
         ),
     );
-    let reply = eval_in(&mut run(), "return x", &[]).unwrap();
+    let reply = eval_in(&mut execution(), "return x", &[]).unwrap();
     assert!(reply.starts_with("-ERR user_script:1: Script attempted to access nonexistent global variable 'x' script: "), "{reply}");
-    let reply = eval_in(&mut run(), "return {}..1", &[]).unwrap();
+    let reply = eval_in(&mut execution(), "return {}..1", &[]).unwrap();
     assert!(
         reply.starts_with("-ERR user_script:1: attempt to concatenate a table value script: "),
         "{reply}"
     );
-    let stop = eval_in(&mut run(), "return return", &[]).unwrap_err();
+    let stop = eval_in(&mut execution(), "return return", &[]).unwrap_err();
     assert!(
         matches!(stop, Stop::Error(text) if text.starts_with("ERR Error compiling script (new function): user_script:1:"))
     );
-    gives(
+    assert_reply(
         "return redis.pcall('incr', 'k', 1).err",
         &["k"],
         "$58 ERR Wrong number of args calling Redis command from script",
     );
-    gives(
+    assert_reply(
         "local ok, why = pcall(redis.call, 'nosuch') return why.err",
         &[],
         "$44 ERR Unknown Redis command called from script",
@@ -106,11 +108,11 @@ fn errors_are_told_with_their_line() {
 }
 
 #[test]
-fn what_was_stored_before_an_error_stays() {
-    let mut run = run();
-    let reply = eval_in(&mut run, "redis.call('set', 'k', 'v') error('no')", &["k"]).unwrap();
+fn writes_before_an_error_remain() {
+    let mut exec = execution();
+    let reply = eval_in(&mut exec, "redis.call('set', 'k', 'v') error('no')", &["k"]).unwrap();
     assert!(reply.starts_with("-ERR user_script:1: no script: "), "{reply}");
-    assert_eq!(run.changes().unwrap().len(), 1);
+    assert_eq!(exec.changes().unwrap().len(), 1);
 }
 
 #[test]
@@ -131,41 +133,41 @@ fn a_script_leaves_nothing_for_the_next() {
         "select(2, pairs(redis)).x = 1",
         "table.foreach(_G, function(_, value) if type(value) == 'table' and value.call then value.x = 1 end end)",
     ] {
-        let reply = eval_in(&mut run(), change, &[]).unwrap();
+        let reply = eval_in(&mut execution(), change, &[]).unwrap();
         assert!(reply.starts_with("-ERR "), "{change}: {reply}");
     }
     for gone in
         ["os", "io", "debug", "require", "dofile", "loadfile", "print", "setfenv", "getfenv", "x"]
     {
-        let reply = eval_in(&mut run(), &format!("return {gone}"), &[]).unwrap();
+        let reply = eval_in(&mut execution(), &format!("return {gone}"), &[]).unwrap();
         assert!(reply.contains("nonexistent global variable"), "{gone}: {reply}");
     }
-    gives("return ('a'):rep(3)", &[], "$3 aaa");
-    gives("return loadstring(string.dump(function() end)) == nil and 1 or 0", &[], ":1");
+    assert_reply("return ('a'):rep(3)", &[], "$3 aaa");
+    assert_reply("return loadstring(string.dump(function() end)) == nil and 1 or 0", &[], ":1");
 }
 
 #[test]
 fn the_collector_keeps_its_settings() {
     let script = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end return gcinfo() - before < 1000";
     // Compiling restarts the collector, so the script must be cached beforehand.
-    gives(script, &[], ":1");
-    gives(
+    assert_reply(script, &[], ":1");
+    assert_reply(
         "collectgarbage('stop') collectgarbage('setpause', 1e6) collectgarbage('setstepmul', 1)",
         &[],
         "$-1",
     );
 
-    gives(script, &[], ":1");
+    assert_reply(script, &[], ":1");
 }
 
 #[test]
-fn compiled_scripts_leave_room_for_arguments() {
+fn cached_scripts_do_not_use_argument_slots() {
     for number in 0..995 {
-        gives(&format!("return {number}"), &[], &format!(":{number}"));
+        assert_reply(&format!("return {number}"), &[], &format!(":{number}"));
     }
     let push =
         "local t = {} for i = 1, 7900 do t[i] = 'x' end return redis.call('rpush', 'l', unpack(t))";
-    gives(push, &[], ":7900");
+    assert_reply(push, &[], ":7900");
 }
 
 #[test]
@@ -181,7 +183,7 @@ fn numbers_reach_commands_as_in_redis() {
         ("1e30", "1e+30"),
         ("-1/0", "-inf"),
     ] {
-        gives(
+        assert_reply(
             &format!("return redis.call('echo', {number})"),
             &[],
             &format!("${} {text}", text.len()),
@@ -191,14 +193,14 @@ fn numbers_reach_commands_as_in_redis() {
 
 #[test]
 fn read_only_tables_are_read_like_others() {
-    gives(
+    assert_reply(
         "return {rawget(_G, 'nosuch') == nil, rawget(_G, 'redis') == redis, rawget(math, 'pi')}",
         &[],
         "*3 :1 :1 :3",
     );
     let count = "local n = 0 for name, value in pairs(struct) do n = n + (struct[name] == value and 1 or 0) end return n";
-    gives(count, &[], ":3");
-    gives(
+    assert_reply(count, &[], ":3");
+    assert_reply(
         "for name in pairs(_G) do if name == 'KEYS' then return next(bit) ~= nil end end",
         &[],
         ":1",
@@ -240,7 +242,7 @@ fn guarded_functions_keep_their_results() {
         ),
         ("return select(2, loadstring('x x', '=name'))", "$29 name:1: '=' expected near 'x'"),
     ] {
-        gives(script, &[], reply);
+        assert_reply(script, &[], reply);
     }
     for (script, error) in [
         ("string.format('%d', {})", "bad argument #2 to 'format' (number expected, got table)"),
@@ -251,7 +253,7 @@ fn guarded_functions_keep_their_results() {
         ("unpack({}, -2, 2^32 - 2)", "too many results to unpack"),
         ("unpack({}, 0 / 0, 1)", "too many results to unpack"),
     ] {
-        let reply = eval_in(&mut run(), script, &[]).unwrap();
+        let reply = eval_in(&mut execution(), script, &[]).unwrap();
         assert!(
             reply.starts_with(&format!("-ERR user_script:1: {error} script: ")),
             "{script}: {reply}"
@@ -268,51 +270,58 @@ fn a_chunk_keeps_its_name_while_garbage_is_collected() {
         if why:sub(1, #name) ~= name:sub(2) .. ':' then return why end
         collectgarbage('step')
     end";
-    gives(script, &[], "$-1");
+    assert_reply(script, &[], "$-1");
 }
 
 #[test]
-fn a_script_that_needs_another_key_is_stopped_for_good() {
+fn pcall_cannot_catch_a_missing_key() {
     let script = "while true do pcall(redis.call, 'get', 'other') end";
-    assert_eq!(eval_in(&mut run(), script, &["k"]), Err(Stop::Look(vec![Key::from("other")])));
+    assert_eq!(
+        eval_in(&mut execution(), script, &["k"]),
+        Err(Stop::Fetch(vec![Key::from("other")]))
+    );
 }
 
 #[test]
-fn libraries_are_there() {
-    gives("return cjson.encode({1, 'a/b', {x=cjson.null}})", &[], r#"$21 [1,"a\/b",{"x":null}]"#);
-    gives(
+fn libraries_are_available() {
+    assert_reply(
+        "return cjson.encode({1, 'a/b', {x=cjson.null}})",
+        &[],
+        r#"$21 [1,"a\/b",{"x":null}]"#,
+    );
+    assert_reply(
         "local t = cjson.decode('{\"a\": [1, 2.5, \"\\\\u00e9\"], \"b\": null}') return {t.a[1], tostring(t.a[2]), t.a[3], t.b == cjson.null}",
         &[],
         "*4 :1 $3 2.5 $2 é :1",
     );
-    gives(
+    assert_reply(
         "return cjson.encode({}) .. cjson.encode(1e20) .. cjson.encode(0.1)",
         &[],
         "$10 {}1e+200.1",
     );
-    gives(
+    assert_reply(
         "local a, b = cmsgpack.unpack(cmsgpack.pack({1, -5, 'x', {a=1.5}}, 300)) return {a[2], a[3], tostring(a[4].a), b}",
         &[],
         "*4 :-5 $1 x $3 1.5 :300",
     );
-    gives(
+    assert_reply(
         "return {struct.unpack('>I2s', struct.pack('>I2s', 258, 'hi'))}",
         &[],
         "*3 :258 $2 hi :6",
     );
-    gives(
+    assert_reply(
         "return {bit.band(0xff, 0x0f), bit.bnot(0), bit.lshift(1, 31), bit.tohex(255)}",
         &[],
         "*4 :15 :-1 :-2147483648 $8 000000ff",
     );
-    gives("return redis.sha1hex('')", &[], "$40 da39a3ee5e6b4b0d3255bfef95601890afd80709");
-    gives("return math.random(1, 1)", &[], ":1");
+    assert_reply("return redis.sha1hex('')", &[], "$40 da39a3ee5e6b4b0d3255bfef95601890afd80709");
+    assert_reply("return math.random(1, 1)", &[], ":1");
 }
 
 #[test]
-fn a_reader_does_not_write() {
+fn eval_ro_refuses_writes() {
     let args = ["EVAL_RO", "return redis.call('set', 'k', 1)", "1", "k"].map(Bytes::from);
-    let reply = run().execute(&args);
+    let reply = execution().execute(&args);
     assert!(
         matches!(reply, Ok(Frame::Error(text)) if text.starts_with("ERR Write commands are not allowed from read-only scripts."))
     );
@@ -326,15 +335,15 @@ fn a_group_or_consumer_may_be_named_like_an_option() {
             return redis.pcall('xreadgroup', 'group', {names}, {options} 'streams', 'k', '>')"
         )
     };
-    gives(&read("'block', 'block'", ""), &[], "$-1");
+    assert_reply(&read("'block', 'block'", ""), &[], "$-1");
     let refused = "-ERR xreadgroup command is not allowed with BLOCK option from scripts";
-    gives(&read("'streams', 'c'", "'block', 0,"), &[], refused);
+    assert_reply(&read("'streams', 'c'", "'block', 0,"), &[], refused);
 }
 
 #[test]
 fn spublish_publishes_on_a_shard_channel() {
-    let mut run = run().publishing();
-    assert_eq!(eval_in(&mut run, "return redis.call('spublish', 'c', 'm')", &[]).unwrap(), ":0");
-    let published = run.published();
+    let mut exec = execution().publishing();
+    assert_eq!(eval_in(&mut exec, "return redis.call('spublish', 'c', 'm')", &[]).unwrap(), ":0");
+    let published = exec.published();
     assert!(matches!(&published[..], [one] if one.is_sharded), "{published:?}");
 }

@@ -1,6 +1,6 @@
 //! The pattern matcher gives the same results and errors as Lua's own.
 
-use super::{eval_as_a_node, gives};
+use super::{assert_reply, eval_with_retry};
 use mlua::Lua;
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 
@@ -35,10 +35,10 @@ fn literal(bytes: &[u8]) -> String {
     format!("'{}'", bytes.iter().map(|byte| format!("\\{byte:03}")).collect::<String>())
 }
 
-fn pieces(most: usize) -> impl Strategy<Value = Vec<u8>> {
+fn pieces(max: usize) -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        9 => vec(select(PIECES), 0..most).prop_map(|pieces| pieces.concat().into_bytes()),
-        1 => vec(any::<u8>(), 0..most),
+        9 => vec(select(PIECES), 0..max).prop_map(|pieces| pieces.concat().into_bytes()),
+        1 => vec(any::<u8>(), 0..max),
     ]
 }
 
@@ -55,7 +55,7 @@ proptest! {
         let (s, p, r) = (literal(&subject), literal(&pattern), literal(&replacement));
         let script = format!("local s, p, r, n = {s}, {p}, {r}, {number} {ALL_FUNCTIONS}");
         let expected: String = Lua::new().load(&script).eval().unwrap();
-        let reply = eval_as_a_node(&script, &[]).unwrap();
+        let reply = eval_with_retry(&script, &[]).unwrap();
         let text = |codes: &str| codes.split(',').map(|code| code.parse::<u8>().map_or('?', char::from)).collect::<String>();
         prop_assert_eq!(text(reply.split_once(' ').unwrap().1), text(&expected), "{}", pattern.escape_ascii());
     }
@@ -67,5 +67,5 @@ fn classes_have_the_bytes_of_the_c_locale() {
         for class in ('acdlpsuwxzACDLPSUWXZ'):gmatch('.') do out = out .. all:gsub('%' .. class, '') end
         return table.concat({out:byte(1, -1)}, ',')";
     let expected: String = Lua::new().load(script).eval().unwrap();
-    gives(script, &[], &format!("${} {expected}", expected.len()));
+    assert_reply(script, &[], &format!("${} {expected}", expected.len()));
 }

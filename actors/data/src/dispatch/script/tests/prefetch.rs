@@ -2,7 +2,7 @@
 
 use super::eval_in;
 use crate::{
-    commands::execution::{Execution, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     operation::Context,
     value::{Datum, Key, database::Database},
 };
@@ -13,17 +13,17 @@ use std::collections::BTreeSet;
 fn discover(script: &str) -> (String, usize, usize) {
     let mut wanted = BTreeSet::<Key>::new();
     for executions in 1.. {
-        let run = Execution::new(Context::new(1_000, 1 << 20), 7).in_database(Database::ZERO);
-        let mut run = run.with_steps(STEPS_ALONE);
+        let exec = Execution::new(Context::new(1_000, 1 << 20), 7).in_database(Database::ZERO);
+        let mut exec = exec.with_steps(STEPS_OFFLOADED);
         for key in &wanted {
             assert!(!key.is_empty());
             let value = key
                 .strip_prefix(b"job:")
                 .map(|id| Datum::Live { value: id.into(), expires_at: None });
-            run.found(key.clone(), value, 1);
+            exec.load(key.clone(), value, 1);
         }
-        match eval_in(&mut run, script, &[]) {
-            Err(Stop::Look(keys)) => wanted.extend(keys),
+        match eval_in(&mut exec, script, &[]) {
+            Err(Stop::Fetch(keys)) => wanted.extend(keys),
             done => return (done.unwrap(), executions, wanted.len()),
         }
     }
