@@ -101,7 +101,7 @@ impl Categories {
 
     /// Whether the two sets intersect.
     #[must_use]
-    pub fn have(self, others: Categories) -> bool {
+    pub fn intersects(self, others: Categories) -> bool {
         self.0 & others.0 != 0
     }
 

@@ -74,7 +74,7 @@ struct CommandRule {
 impl CommandRule {
     fn matches(&self, call: &CommandAccess) -> bool {
         if let Some(category) = self.category {
-            return call.categories.have(category);
+            return call.categories.intersects(category);
         }
         let Some(rest) = call.name.strip_prefix(&*self.named) else {
             // `select|0`: a command with its first argument.

@@ -29,7 +29,7 @@ pub(crate) const GROUP: &str = "entity";
 pub(crate) const MESSAGE: usize = 2;
 
 /// The limit of outgoing messages plus timers per entity. It stops message loops.
-const WAITING_MAX: usize = 10_000;
+const PENDING_MAX: usize = 10_000;
 /// How long an entity remembers an idempotency key, in milliseconds.
 const IDEMPOTENCY_MILLIS: WallMillis = 3_600_000;
 /// The limit of idempotency keys per entity. Messages with new keys are refused until old ones
@@ -111,9 +111,9 @@ fn handle(
     })?;
     let Some(state) = state else { return Ok(reply) };
     let waiting = stored.map_or(0, |entity| entity.outbox.len() + entity.timers.len());
-    if waiting + outbox.len() + timers.len() > WAITING_MAX {
+    if waiting + outbox.len() + timers.len() > PENDING_MAX {
         let text =
-            format!("REFUSED {type_name}/{name} has {WAITING_MAX} pending messages and timers");
+            format!("REFUSED {type_name}/{name} has {PENDING_MAX} pending messages and timers");
         return Err(text.into());
     }
     let version = exec.version(key)?;

@@ -25,14 +25,15 @@ const SAME_KEY: &str = "ERR source and destination objects are the same";
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
-    writer("del", -2, |exec, args| each(exec, args, &Command::Del)).keys(1, -1, 1).never_grows()
-        .access(KeyAccess::WRITE).notify(Notify::Never).about(GROUP, "1.0.0", "Deletes keys."),
-    writer("unlink", -2, |exec, args| each(exec, args, &Command::Del)).keys(1, -1, 1).never_grows()
-        .access(KeyAccess::WRITE).notify(Notify::Never)
+    writer("del", -2, |exec, args| count_over_keys(exec, args, &Command::Del)).keys(1, -1, 1)
+        .never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
+        .about(GROUP, "1.0.0", "Deletes keys."),
+    writer("unlink", -2, |exec, args| count_over_keys(exec, args, &Command::Del)).keys(1, -1, 1)
+        .never_grows().access(KeyAccess::WRITE).notify(Notify::Never)
         .about(GROUP, "4.0.0", "Deletes keys; the same as DEL."),
-    reader("exists", -2, |exec, args| each(exec, args, &Command::Exists)).keys(1, -1, 1)
+    reader("exists", -2, |exec, args| count_over_keys(exec, args, &Command::Exists)).keys(1, -1, 1)
         .access(KeyAccess::METADATA).about(GROUP, "1.0.0", "Counts the keys that exist."),
-    reader("touch", -2, |exec, args| each(exec, args, &Command::Exists)).keys(1, -1, 1)
+    reader("touch", -2, |exec, args| count_over_keys(exec, args, &Command::Exists)).keys(1, -1, 1)
         .access(KeyAccess::METADATA)
         .about(GROUP, "3.2.1", "Counts the keys that exist; the same as EXISTS."),
     CommandSpec::read("type", 2, native(|_, _| Ok(Command::Type))).access(KeyAccess::METADATA)
@@ -64,7 +65,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .access_with(sort::access).about(GROUP, "7.0.0", "Sorts the elements of a key."),
 ];
 
-fn each(exec: &mut Execution, args: &[Bytes], command: &Command) -> CommandResult {
+fn count_over_keys(exec: &mut Execution, args: &[Bytes], command: &Command) -> CommandResult {
     let mut sum = 0;
     for key in args.iter().skip(1) {
         exec.get(key)?;

@@ -46,23 +46,26 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "1.0.0", "Returns random members."),
     reader("sscan", -3, sscan).flags(SLOW_READ).deterministic()
         .about(GROUP, "2.8.0", "Iterates over the members."),
-    reader("sinter", -2, |exec, args| show(exec, args, SetsCombined::Inter)).keys(1, -1, 1)
-        .flags(SLOW_READ).deterministic()
+    reader("sinter", -2, |exec, args| combine_and_reply(exec, args, SetOperation::Inter))
+        .keys(1, -1, 1).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that all sets have."),
-    reader("sunion", -2, |exec, args| show(exec, args, SetsCombined::Union)).keys(1, -1, 1)
-        .flags(SLOW_READ).deterministic()
+    reader("sunion", -2, |exec, args| combine_and_reply(exec, args, SetOperation::Union))
+        .keys(1, -1, 1).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that any of the sets has."),
-    reader("sdiff", -2, |exec, args| show(exec, args, SetsCombined::Diff)).keys(1, -1, 1)
-        .flags(SLOW_READ).deterministic()
+    reader("sdiff", -2, |exec, args| combine_and_reply(exec, args, SetOperation::Diff))
+        .keys(1, -1, 1).flags(SLOW_READ).deterministic()
         .about(GROUP, "1.0.0", "Returns the members that only the first set has."),
-    writer("sinterstore", -3, |exec, args| store(exec, args, SetsCombined::Inter)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
+    writer("sinterstore", -3, |exec, args| combine_and_store(exec, args, SetOperation::Inter))
+        .keys(1, -1, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that all sets have."),
-    writer("sunionstore", -3, |exec, args| store(exec, args, SetsCombined::Union)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
+    writer("sunionstore", -3, |exec, args| combine_and_store(exec, args, SetOperation::Union))
+        .keys(1, -1, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that any of the sets has."),
-    writer("sdiffstore", -3, |exec, args| store(exec, args, SetsCombined::Diff)).keys(1, -1, 1)
-        .flags(SLOW_WRITE).deterministic().accesses(KeyAccess::WRITE, KeyAccess::READ)
+    writer("sdiffstore", -3, |exec, args| combine_and_store(exec, args, SetOperation::Diff))
+        .keys(1, -1, 1).flags(SLOW_WRITE).deterministic()
+        .accesses(KeyAccess::WRITE, KeyAccess::READ)
         .about(GROUP, "1.0.0", "Stores the members that only the first set has."),
     reader("sintercard", -3, sintercard).keys(0, 0, 0).counted(1).flags(MOVABLE_READ)
         .deterministic().about(GROUP, "7.0.0", "Counts the members that all sets have."),
@@ -172,13 +175,13 @@ fn sscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SetsCombined {
+enum SetOperation {
     Inter,
     Union,
     Diff,
 }
 
-fn combine(exec: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Set, Stop> {
+fn combine(exec: &mut Execution, keys: &[Bytes], how: SetOperation) -> Result<Set, Stop> {
     let mut sets = Vec::new();
     // A repeated key changes nothing, except that the first key may also be subtracted.
     let (first, others) = keys.split_at_checked(1).unwrap_or_default();
@@ -187,12 +190,12 @@ fn combine(exec: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Se
     }
     let [first, others @ ..] = &sets[..] else { return Ok(Set::default()) };
     Ok(match how {
-        SetsCombined::Union => sets.iter().flat_map(|set| set.iter()).cloned().collect(),
-        SetsCombined::Inter => {
+        SetOperation::Union => sets.iter().flat_map(|set| set.iter()).cloned().collect(),
+        SetOperation::Inter => {
             let in_all = |member: &&Bytes| others.iter().all(|set| set.contains(member));
             first.iter().filter(in_all).cloned().collect()
         }
-        SetsCombined::Diff => {
+        SetOperation::Diff => {
             let subtracted = others.iter().flat_map(|set| set.iter());
             let gone: HashSet<_> = subtracted.filter(|member| first.contains(member)).collect();
             first.iter().filter(|member| !gone.contains(member)).cloned().collect()
@@ -200,11 +203,11 @@ fn combine(exec: &mut Execution, keys: &[Bytes], how: SetsCombined) -> Result<Se
     })
 }
 
-fn show(exec: &mut Execution, args: &[Bytes], how: SetsCombined) -> CommandResult {
+fn combine_and_reply(exec: &mut Execution, args: &[Bytes], how: SetOperation) -> CommandResult {
     Ok(frames(&combine(exec, args.get(1..).unwrap_or_default(), how)?))
 }
 
-fn store(exec: &mut Execution, args: &[Bytes], how: SetsCombined) -> CommandResult {
+fn combine_and_store(exec: &mut Execution, args: &[Bytes], how: SetOperation) -> CommandResult {
     let [_, to, keys @ ..] = args else { return Err(arity_error(args).into()) };
     let set = combine(exec, keys, how)?;
     let length = set.len();
@@ -233,7 +236,7 @@ fn sintercard(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
         _ => return Err(SYNTAX.into()),
     };
-    let common = combine(exec, keys, SetsCombined::Inter)?.len();
+    let common = combine(exec, keys, SetOperation::Inter)?.len();
     Ok(Frame::length(if max == 0 { common } else { common.min(max) }))
 }
 

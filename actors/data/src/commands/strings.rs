@@ -59,10 +59,10 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about("string", "1.0.1", "Sets the values of several keys if none of them exists."),
     reader("lcs", -3, lcs).keys(1, 2, 1).flags(&["readonly"])
         .about("string", "7.0.0", "Finds the longest common subsequence of two values."),
-    CommandSpec::write("incr", 2, native(|args, context| step(args, context, 1)))
+    CommandSpec::write("incr", 2, native(|args, context| increment_by(args, context, 1)))
         .notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Adds one to the integer value of a key."),
-    CommandSpec::write("decr", 2, native(|args, context| step(args, context, -1)))
+    CommandSpec::write("decr", 2, native(|args, context| increment_by(args, context, -1)))
         .notify(Notify::Always("incrby"))
         .about("string", "1.0.0", "Subtracts one from the integer value of a key."),
     CommandSpec::write("incrby", 3, native(incrby)).notify(Notify::Always("incrby"))
@@ -250,7 +250,7 @@ fn put_all(exec: &mut Execution, args: &[Bytes], only_new: bool) -> CommandResul
     Ok(if only_new { Frame::Int(1) } else { Frame::Ok })
 }
 
-fn step(_: &[Bytes], _: Context, by: i64) -> Parsed {
+fn increment_by(_: &[Bytes], _: Context, by: i64) -> Parsed {
     Ok(Command::IncrBy(by))
 }
 

@@ -67,7 +67,7 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
             // This counts as no. The reply lets the caller recover the blocking attempt, whose node
             // may be dead.
             let writes = reserves || intent.write.is_some();
-            let conflict = locked.conflict_for(txn, writes).or_else(|| locked.surplus());
+            let conflict = locked.conflict_for(txn, writes).or_else(|| locked.excess_marker());
             if let Some(conflict) = conflict {
                 return unchanged(busy(conflict));
             }

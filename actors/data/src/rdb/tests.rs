@@ -202,8 +202,8 @@ fn an_unsupported_value_is_named_and_the_next_key_is_read() {
         let body = bytes(hex);
         let error = restore(&payload(&body, version)).unwrap_err().to_string();
         assert!(error.contains(word), "{error}");
-        let heading: &[u8] = if version == 80 { b"VALKEY080" } else { b"REDIS0014" };
-        let file = [heading, &body[..1], b"\x01u", &body[1..], b"\x00\x01k\x01v\xff", &[0; 8]];
+        let header: &[u8] = if version == 80 { b"VALKEY080" } else { b"REDIS0014" };
+        let file = [header, &body[..1], b"\x01u", &body[1..], b"\x00\x01k\x01v\xff", &[0; 8]];
         let mut file = File::open(file.concat().into()).unwrap();
         let first = file.next_item().unwrap();
         assert!(matches!(&first, Some(FileItem::Unsupported(key, _)) if key == "u"), "{first:?}");
@@ -256,8 +256,8 @@ proptest! {
     ) {
         let body = [&[kind][..], &rest].concat();
         fuzz(&body);
-        for heading in [b"REDIS0014", b"VALKEY080"] {
-            let mut file = File::open([heading, &body[..], &[0; 8]].concat().into()).unwrap();
+        for header in [b"REDIS0014", b"VALKEY080"] {
+            let mut file = File::open([header, &body[..], &[0; 8]].concat().into()).unwrap();
             while let Ok(Some(_)) = file.next_item() {}
         }
     }

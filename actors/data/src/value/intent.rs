@@ -125,7 +125,7 @@ pub const LOCKED_PRESENT: WallMillis = 1;
 
 impl LockedKey {
     /// The oldest commit marker, if the key has reached [`MARKERS_MAX`].
-    pub(crate) fn surplus(&self) -> Option<&Intent> {
+    pub(crate) fn excess_marker(&self) -> Option<&Intent> {
         let full = self.intents.len() >= MARKERS_MAX;
         self.intents.iter().find(|intent| full && intent.finished)
     }

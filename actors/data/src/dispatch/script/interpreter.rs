@@ -292,7 +292,7 @@ impl Interpreter {
         // The script has taken effect, so its error must not look like a request to execute it
         // again.
         let reply = match reply {
-            Frame::Error(text) if text.starts_with(listing::WANTED) => {
+            Frame::Error(text) if text.starts_with(listing::REQUEST_PREFIX) => {
                 Frame::error(format!("ERR {text}"))
             }
             reply => reply,

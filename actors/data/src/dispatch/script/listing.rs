@@ -28,7 +28,7 @@ use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 pub(super) const EVAL_LISTED: &str = "eval|listed";
 /// The prefix of the error that requests a listing. A client sees it only if no node can provide
 /// one.
-pub(super) const WANTED: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
+pub(super) const REQUEST_PREFIX: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
 /// The minimum page size of `SCAN`, regardless of `COUNT`, because each execution of the script
 /// lists all keys again.
 const PAGE_KEYS_MIN: usize = 100;
@@ -56,7 +56,7 @@ impl ListingRequest {
     #[must_use]
     pub fn of(reply: &Frame) -> Option<ListingRequest> {
         let Frame::Error(text) = reply else { return None };
-        let (database, hex) = text.strip_prefix(WANTED)?.split_once(' ')?;
+        let (database, hex) = text.strip_prefix(REQUEST_PREFIX)?.split_once(' ')?;
         let byte = |at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
         let pattern = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
         Some(ListingRequest { database: Database::parse(database.as_bytes()).ok()?, pattern })
@@ -64,7 +64,7 @@ impl ListingRequest {
 
     fn error(&self) -> Failure {
         let hex: String = self.pattern.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{WANTED}{} {hex}", self.database.number()).into()
+        format!("{REQUEST_PREFIX}{} {hex}", self.database.number()).into()
     }
 
     /// Adds a listing to a script's command, which may already have others. `names` have no

@@ -58,7 +58,7 @@ fn a_scan_returns_each_key_once_from_one_listing() {
 
 #[test]
 fn a_script_cannot_have_itself_executed_twice() {
-    let wanted = crate::dispatch::script::listing::WANTED;
+    let wanted = crate::dispatch::script::listing::REQUEST_PREFIX;
     let (_, requests) =
         with_listings(&format!("redis.call('incr', 'k') return {{err = '{wanted}0 2a'}}"));
     assert_eq!(requests, []);
@@ -83,7 +83,7 @@ proptest! {
 
     #[test]
     fn any_error_text_is_a_request_or_none(tail in "[0-9]{0,2} ?([0-9a-f]|\\PC){0,9}") {
-        let reply = Frame::error(format!("{}{tail}", crate::dispatch::script::listing::WANTED));
+        let reply = Frame::error(format!("{}{tail}", crate::dispatch::script::listing::REQUEST_PREFIX));
         if let Some(request) = ListingRequest::of(&reply) {
             prop_assert_eq!(request.pattern.len() * 2, tail.split_once(' ').unwrap().1.len());
         }
