@@ -1,11 +1,14 @@
 //! Bitmap commands: `SETBIT`, `BITCOUNT`, `BITOP`, `BITFIELD` and others.
 
-use super::{SLOW_READ, SLOW_WRITE, arity_error};
+use super::{
+    SLOW_READ, SLOW_WRITE, arity_error,
+    bitfield::{bitfield, bitfield_access, bitfield_events},
+};
 use crate::{
-    acl::{CommandAccess, KeyAccess},
+    acl::KeyAccess,
     commands::{
         execution::{CommandResult, Execution},
-        notifications::{EventBuilder, Notify},
+        notifications::Notify,
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
     common::{
@@ -18,7 +21,8 @@ use crate::{
 use bytes::Bytes;
 
 const GROUP: &str = "bitmap";
-const BAD_OFFSET: Failure = Failure::Borrowed("ERR bit offset is not an integer or out of range");
+pub(super) const BAD_OFFSET: Failure =
+    Failure::Borrowed("ERR bit offset is not an integer or out of range");
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
@@ -46,11 +50,11 @@ fn offset(exec: &Execution, input: &[u8]) -> Result<usize, Failure> {
     offset.filter(|offset| offset / 8 < exec.value_bytes_max()).ok_or(BAD_OFFSET)
 }
 
-fn bit(bytes: &[u8], at: usize) -> bool {
+pub(super) fn bit(bytes: &[u8], at: usize) -> bool {
     bytes.get(at / 8).is_some_and(|byte| byte >> (7 - at % 8) & 1 == 1)
 }
 
-fn set(bytes: &mut Vec<u8>, at: usize, on: bool) {
+pub(super) fn set(bytes: &mut Vec<u8>, at: usize, on: bool) {
     if bytes.len() <= at / 8 {
         bytes.resize(at / 8 + 1, 0);
     }
@@ -186,177 +190,4 @@ fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         .then(|| LiveKey { content: KeyContent::Text(result.into()), expires_at: None });
     exec.put(into, next)?;
     Ok(Frame::length(length))
-}
-
-/// The `OVERFLOW` option of `BITFIELD`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Overflow {
-    Wrap,
-    Saturate,
-    Fail,
-}
-
-/// An integer within a string.
-#[derive(Clone, Copy)]
-struct Field {
-    signed: bool,
-    /// 1 to 64 if signed, and 1 to 63 otherwise.
-    bits: u32,
-    at: usize,
-}
-
-impl Field {
-    fn parse(exec: &Execution, input: &[u8], at: &[u8]) -> Result<Field, Failure> {
-        const BAD_TYPE: Failure = Failure::Borrowed(
-            "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
-        );
-        let (signed, digits) = match input {
-            [b'i', digits @ ..] => (true, digits),
-            [b'u', digits @ ..] => (false, digits),
-            _ => return Err(BAD_TYPE),
-        };
-        let bits = number::integer(digits).and_then(|bits| u32::try_from(bits).ok());
-        let max = if signed { 64 } else { 63 };
-        let bits = bits.filter(|bits| (1..=max).contains(bits)).ok_or(BAD_TYPE)?;
-        let at = match at {
-            [b'#', index @ ..] => {
-                let index = number::integer(index).and_then(|index| usize::try_from(index).ok());
-                index.and_then(|index| index.checked_mul(bits as usize)).ok_or(BAD_OFFSET)?
-            }
-            _ => number::integer(at).and_then(|at| usize::try_from(at).ok()).ok_or(BAD_OFFSET)?,
-        };
-        let end = at.checked_add(bits as usize).ok_or(BAD_OFFSET)?;
-        if end > exec.value_bytes_max().saturating_mul(8) {
-            return Err(BAD_OFFSET);
-        }
-        Ok(Field { signed, bits, at })
-    }
-
-    fn read(self, bytes: &[u8]) -> i64 {
-        let raw = (0..self.bits as usize)
-            .fold(0_u64, |raw, offset| raw << 1 | u64::from(bit(bytes, self.at + offset)));
-        self.wrap(i128::from(raw))
-    }
-
-    fn write(self, bytes: &mut Vec<u8>, number: i64) {
-        for offset in 0..self.bits {
-            let on = number >> (self.bits - 1 - offset) & 1 == 1;
-            set(bytes, self.at + offset as usize, on);
-        }
-    }
-
-    fn range(self) -> (i128, i128) {
-        if self.signed {
-            (-(1_i128 << (self.bits - 1)), (1_i128 << (self.bits - 1)) - 1)
-        } else {
-            (0, (1_i128 << self.bits) - 1)
-        }
-    }
-
-    fn wrap(self, number: i128) -> i64 {
-        let low = number & ((1_i128 << self.bits) - 1);
-        let negative = self.signed && low >> (self.bits - 1) & 1 == 1;
-        let number = if negative { low - (1_i128 << self.bits) } else { low };
-        i64::try_from(number).unwrap_or(0)
-    }
-
-    /// Applies the overflow rule. `None` if the operation must fail.
-    fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
-        let (low, high) = self.range();
-        if (low..=high).contains(&number) {
-            return i64::try_from(number).ok();
-        }
-        match overflow {
-            Overflow::Wrap => Some(self.wrap(number)),
-            Overflow::Saturate => i64::try_from(number.clamp(low, high)).ok(),
-            Overflow::Fail => None,
-        }
-    }
-}
-
-enum FieldOperation {
-    Get(Field),
-    Set(Field, i64, Overflow),
-    Add(Field, i64, Overflow),
-}
-
-fn bitfield(exec: &mut Execution, args: &[Bytes], may_write: bool) -> CommandResult {
-    let [_, key, input @ ..] = args else { return Err(arity_error(args).into()) };
-    let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, input);
-    while let [word, after @ ..] = rest {
-        rest = match after {
-            [kind, at, after @ ..] if args::is(word, "GET") => {
-                operations.push(FieldOperation::Get(Field::parse(exec, kind, at)?));
-                after
-            }
-            [kind, at, number, after @ ..] if args::is(word, "SET") => {
-                let field = Field::parse(exec, kind, at)?;
-                operations.push(FieldOperation::Set(field, args::need_integer(number)?, overflow));
-                after
-            }
-            [kind, at, number, after @ ..] if args::is(word, "INCRBY") => {
-                let field = Field::parse(exec, kind, at)?;
-                operations.push(FieldOperation::Add(field, args::need_integer(number)?, overflow));
-                after
-            }
-            [how, after @ ..] if args::is(word, "OVERFLOW") => {
-                let all = [
-                    ("WRAP", Overflow::Wrap),
-                    ("SAT", Overflow::Saturate),
-                    ("FAIL", Overflow::Fail),
-                ];
-                let found = all.into_iter().find(|(name, _)| args::is(how, name));
-                overflow = found.ok_or("ERR Invalid OVERFLOW type specified")?.1;
-                after
-            }
-            _ => return Err(SYNTAX.into()),
-        };
-    }
-    let writes = operations.iter().any(|operation| !matches!(operation, FieldOperation::Get(_)));
-    if writes && !may_write {
-        return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
-    }
-    let mut bytes = exec.text(key)?.map_or_else(Vec::new, |value| value.to_vec());
-    let (mut replies, mut changed) = (Vec::new(), false);
-    for operation in operations {
-        let (field, next, show_old) = match operation {
-            FieldOperation::Get(field) => {
-                replies.push(Frame::Int(field.read(&bytes)));
-                continue;
-            }
-            FieldOperation::Set(field, number, overflow) => {
-                (field, field.fit(i128::from(number), overflow), true)
-            }
-            FieldOperation::Add(field, by, overflow) => {
-                let sum = i128::from(field.read(&bytes)) + i128::from(by);
-                (field, field.fit(sum, overflow), false)
-            }
-        };
-        let old = field.read(&bytes);
-        replies.push(match next {
-            None => Frame::Nil,
-            Some(next) => {
-                field.write(&mut bytes, next);
-                changed = true;
-                Frame::Int(if show_old { old } else { next })
-            }
-        });
-    }
-    if changed {
-        exec.set_text(key, bytes)?;
-    }
-    Ok(Frame::Array(replies))
-}
-
-/// A `BITFIELD` that consists only of `GET` operations needs no write permission.
-fn bitfield_access(args: &[Bytes], access: &mut CommandAccess) {
-    let (gets, odd) = args.get(2..).unwrap_or_default().as_chunks::<3>();
-    let only_reads = odd.is_empty() && gets.iter().all(|[word, ..]| args::is(word, "GET"));
-    access.keys.iter_mut().for_each(|(_, needs)| needs.writes = !only_reads);
-}
-
-fn bitfield_events(events: &mut EventBuilder<'_>) {
-    if events.has("SET") || events.has("INCRBY") {
-        events.emit("setbit", 1);
-    }
 }

@@ -1,5 +1,6 @@
 //! Redis commands on keys, one file per command group, and the argument parsers that they share.
 
+mod bitfield;
 pub(crate) mod bitmaps;
 pub(crate) mod cost;
 pub(crate) mod entities;
@@ -11,6 +12,7 @@ pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
 pub(crate) mod keyless;
 pub(crate) mod keys;
+mod lcs;
 pub(crate) mod lists;
 pub mod notifications;
 mod scan;

@@ -12,9 +12,11 @@ mod file;
 mod source;
 mod stream;
 mod unsupported;
+mod writer;
 
-pub use file::{File, FileChecksum, FileEntry, FileItem, FragmentWriter, put_auxiliary};
+pub use file::{File, FileEntry, FileItem};
 pub use unsupported::UnsupportedValue;
+pub use writer::{FileChecksum, FragmentWriter, put_auxiliary};
 
 use crate::{
     common::number,

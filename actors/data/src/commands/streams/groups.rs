@@ -1,6 +1,8 @@
 //! Consumer groups: `XGROUP` and `XREADGROUP`.
 
-use super::{BAD_ID, StreamRead, arity_error, bound, check_pending, entry_frame, id, no_group};
+use super::{
+    BAD_ID, arity_error, bound, check_pending, entry_frame, id, no_group, read::StreamRead,
+};
 use crate::{
     commands::{
         cost,

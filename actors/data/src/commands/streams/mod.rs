@@ -3,6 +3,10 @@
 mod groups;
 mod info;
 mod pending;
+mod read;
+
+pub(crate) use read::has_block_option;
+pub use read::keys_at;
 
 use super::{SLOW_READ, SLOW_WRITE, arity_error};
 use crate::{
@@ -39,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .access(KeyAccess::WRITE).about(GROUP, "5.0.0", "Deletes the oldest entries."),
     writer("xsetid", -3, xsetid).access(KeyAccess::WRITE)
         .about(GROUP, "5.0.0", "Sets the last id of a stream."),
-    reader("xread", -4, xread).keys(0, 0, 0).flags(&["readonly", "blocking", "movablekeys"])
+    reader("xread", -4, read::xread).keys(0, 0, 0).flags(&["readonly", "blocking", "movablekeys"])
         .about(GROUP, "5.0.0", "Returns the entries after an id, and may wait for some."),
     reader("xread|last", 2, last_id)
         .about(GROUP, "5.0.0", "Returns the last id of a stream for `$`."),
@@ -352,121 +356,6 @@ fn xsetid(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     drop(stream);
     exec.write(key, |stream: &mut Stream| stream.set_counters(last, deleted, added))?;
     Ok(Frame::Ok)
-}
-
-/// The parsed arguments of `XREAD` or `XREADGROUP`.
-#[derive(Default)]
-struct StreamRead<'a> {
-    /// 0 means no limit.
-    count: usize,
-    no_ack: bool,
-    /// Group and consumer.
-    group: Option<(&'a Bytes, &'a Bytes)>,
-    /// Each key with its id argument.
-    streams: Vec<(&'a Bytes, &'a Bytes)>,
-}
-
-/// The index of the first key of `XREAD` or `XREADGROUP`. `None` if the options are invalid. A
-/// group may be named `STREAMS`.
-#[must_use]
-pub fn keys_at(args: &[Bytes]) -> Option<usize> {
-    let at = option_positions(args).last()?;
-    args::is(args.get(at)?, "STREAMS").then_some(at + 1)
-}
-
-/// Whether `XREAD` or `XREADGROUP` has the option `BLOCK`. A group or consumer may have that name.
-pub(crate) fn has_block_option(args: &[Bytes]) -> bool {
-    option_positions(args).filter_map(|at| args.get(at)).any(|option| args::is(option, "BLOCK"))
-}
-
-/// The indexes of the option names, up to and including `STREAMS` or the first unknown one.
-fn option_positions(args: &[Bytes]) -> impl Iterator<Item = usize> {
-    std::iter::successors(Some(1), |at| {
-        let widths = [("COUNT", 2), ("BLOCK", 2), ("GROUP", 3), ("NOACK", 1)];
-        let option = args.get(*at)?;
-        widths.into_iter().find(|(name, _)| args::is(option, name)).map(|(_, width)| at + width)
-    })
-}
-
-impl StreamRead<'_> {
-    fn parse(args: &[Bytes]) -> Result<StreamRead<'_>, Failure> {
-        let [name, input @ ..] = args else { return Err(SYNTAX) };
-        let in_group = args::is(name, "XREADGROUP");
-        let (mut reading, mut rest) = (StreamRead::default(), input);
-        while let [option, after @ ..] = rest {
-            rest = match after {
-                [count, after @ ..] if args::is(option, "COUNT") => {
-                    reading.count = count_option(count)?;
-                    after
-                }
-                [span, after @ ..] if args::is(option, "BLOCK") => {
-                    let span = args::integer(span);
-                    let span = span.ok_or("ERR timeout is not an integer or out of range")?;
-                    if span < 0 {
-                        return Err("ERR timeout is negative".into());
-                    }
-                    after
-                }
-                [group, consumer, after @ ..] if args::is(option, "GROUP") => {
-                    if !in_group {
-                        return Err("ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.".into());
-                    }
-                    reading.group = Some((group, consumer));
-                    after
-                }
-                after if args::is(option, "NOACK") => {
-                    if !in_group {
-                        return Err("ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.".into());
-                    }
-                    reading.no_ack = true;
-                    after
-                }
-                streams if args::is(option, "STREAMS") && !streams.is_empty() => {
-                    if streams.len() % 2 != 0 {
-                        let (name, mark) =
-                            if in_group { ("xreadgroup", '>') } else { ("xread", '$') };
-                        return Err(format!("ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{mark}' must be specified.").into());
-                    }
-                    let (keys, ids) = streams.split_at(streams.len() / 2);
-                    reading.streams = keys.iter().zip(ids).collect();
-                    &[]
-                }
-                _ => return Err(SYNTAX),
-            };
-        }
-        if reading.streams.is_empty() {
-            return Err(SYNTAX);
-        }
-        if in_group && reading.group.is_none() {
-            return Err("ERR Missing GROUP option for XREADGROUP".into());
-        }
-        Ok(reading)
-    }
-
-    fn max(&self) -> usize {
-        if self.count == 0 { usize::MAX } else { self.count }
-    }
-}
-
-/// One non-blocking attempt of `XREAD`. Returns nil if there are no newer entries.
-fn xread(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let reading = StreamRead::parse(args)?;
-    super::cost::check_repeats(exec, reading.streams.iter().map(|(key, _)| *key))?;
-    let mut found = Vec::new();
-    for (key, input) in &reading.streams {
-        let stream = exec.read_or_empty::<Stream>(key)?;
-        let after = match &input[..] {
-            b"$" => stream.last_id(),
-            b">" => return Err("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.".into()),
-            _ => id(input, 0)?,
-        };
-        let Some(from) = after.next() else { continue };
-        let entries: Vec<_> = stream.range(from..).take(reading.max()).map(entry_frame).collect();
-        if !entries.is_empty() {
-            found.push((Frame::bulk(key), Frame::Array(entries)));
-        }
-    }
-    Ok(if found.is_empty() { Frame::NilArray } else { Frame::Keyed(found) })
 }
 
 fn last_id(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

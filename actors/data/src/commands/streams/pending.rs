@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 pub(super) fn xack(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, group, input @ ..] = args else { return Err(arity_error(args).into()) };
     let stream = exec.read::<Stream>(key)?;
-    if !stream.is_some_and(|stream| stream.group(group).is_some()) {
+    if stream.is_none_or(|stream| stream.group(group).is_none()) {
         return Ok(Frame::Int(0));
     }
     let ids = ids(input)?;
@@ -159,7 +159,7 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         ids_only: false,
     };
     let stream = exec.read::<Stream>(key)?;
-    if !stream.is_some_and(|stream| stream.group(name).is_some()) {
+    if stream.is_none_or(|stream| stream.group(name).is_none()) {
         return Err(no_group(key, name, ""));
     }
     // The options start at the first argument that is not an id.

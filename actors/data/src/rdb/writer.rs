@@ -1,0 +1,101 @@
+//! Writing RDB files: key fragments, auxiliary fields and the checksum.
+
+use super::{
+    CHECKSUM, ENTITY,
+    file::{AUXILIARY, DATABASE, ENTITY_FIELD, MILLISECONDS},
+    put_length, put_text, write,
+};
+use crate::{types::LiveKey, value::database::Database};
+use crc::Digest;
+
+/// Appends an auxiliary (metadata) field.
+pub fn put_auxiliary(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+    out.push(AUXILIARY);
+    put_text(out, name);
+    put_text(out, value);
+}
+
+/// Writes a fragment of an RDB file. Each fragment selects its own databases, so fragments can be
+/// concatenated in any order.
+#[derive(Debug, Default)]
+pub struct FragmentWriter {
+    bytes: Vec<u8>,
+    keys: u64,
+    database: Option<Database>,
+    /// A reusable buffer for the type and value of one key.
+    body: Vec<u8>,
+}
+
+impl FragmentWriter {
+    pub fn add(&mut self, database: Database, name: &[u8], live: &mut LiveKey) {
+        let mut body = std::mem::take(&mut self.body);
+        body.clear();
+        write(&mut live.content, &mut body);
+        self.put(database, name, live.expires_at, &body);
+        self.body = body;
+    }
+
+    /// Appends a key from its `DUMP` payload. Returns false if the payload is too short.
+    pub fn add_dumped(
+        &mut self,
+        database: Database,
+        name: &[u8],
+        expires_at: Option<u64>,
+        dumped: &[u8],
+    ) -> bool {
+        let body = dumped.split_last_chunk::<10>().map(|(body, _)| body);
+        body.is_some_and(|body| self.put(database, name, expires_at, body))
+    }
+
+    fn put(&mut self, of: Database, name: &[u8], expires_at: Option<u64>, body: &[u8]) -> bool {
+        let Some((kind, value)) = body.split_first() else { return false };
+        let out = &mut self.bytes;
+        if self.database != Some(of) {
+            self.database = Some(of);
+            out.push(DATABASE);
+            put_length(out, of.number() as u64);
+        }
+        self.keys += 1;
+        if *kind == ENTITY {
+            let mut field = expires_at.unwrap_or(0).to_le_bytes().to_vec();
+            put_text(&mut field, name);
+            field.extend(value);
+            put_auxiliary(out, ENTITY_FIELD, &field);
+            return true;
+        }
+        if let Some(at) = expires_at {
+            out.push(MILLISECONDS);
+            out.extend(at.to_le_bytes());
+        }
+        out.push(*kind);
+        put_text(out, name);
+        out.extend(value);
+        true
+    }
+
+    /// Returns the fragment and its number of keys.
+    #[must_use]
+    pub fn end(self) -> (Vec<u8>, u64) {
+        (self.bytes, self.keys)
+    }
+}
+
+/// The incremental CRC-64 that ends an RDB file.
+pub struct FileChecksum(Digest<'static, u64>);
+
+impl Default for FileChecksum {
+    fn default() -> FileChecksum {
+        FileChecksum(CHECKSUM.digest())
+    }
+}
+
+impl FileChecksum {
+    pub fn add(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    #[must_use]
+    pub fn end(self) -> u64 {
+        self.0.finalize()
+    }
+}
