@@ -287,3 +287,25 @@ impl Sweep {
         out.push(Step::Send { to: to_node, message });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_data::value::intent::ASK_ABSENT;
+
+    #[test]
+    fn keys_with_transaction_state_are_handed_to_recovery() {
+        let (me, key) = (NodeId(5554), Key::from("k"));
+        let now = Now { wall: 1_000, ..Now::default() };
+        for marker in [ASK_ABSENT, ASK_PRESENT] {
+            let mut sweep = Sweep::new(me, Ring::new([me], 1), Default::default(), Ask::default());
+            let (sweep, mut out) = (sweep.as_mut().unwrap(), Vec::new());
+            sweep.wake(now, &mut Vec::new());
+            let (stamp, expires_at) = (Stamp::default(), Some(marker));
+            let rows = vec![Row { key: key.clone(), stamp, expires_at, deleted_at: None }];
+            let listed = Listed { ask: sweep.ask, rows, next: None, votes: true, absent_floor: 0 };
+            sweep.message(now, me, listed, &mut out);
+            assert_eq!(out, [Step::Recover { key: key.clone() }]);
+        }
+    }
+}

@@ -508,3 +508,111 @@ fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
         .map(|(one, _)| one)
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::Time;
+    use simpledynamo_data::{WatchedKey, commands::execution::STEPS_ALONE, exec_arguments};
+    use std::{cell::Cell, task};
+
+    const TOMBSTONE: Datum = Datum::Tombstone { at: 5 };
+    const PAUSE_MILLIS: u64 = READS_VALID.as_secs() * 1_000;
+
+    /// Keys `a` and `b` at version 2. They vote yes only after they have been reserved.
+    #[derive(Default)]
+    struct FakeKeys {
+        /// Both hold [`TOMBSTONE`] for this many rounds of requests, and then a string.
+        deleted_rounds: u32,
+        /// Milliseconds that a round of requests, and a reservation of one key, take.
+        round_millis: u64,
+        reserve_millis: u64,
+        rounds: Cell<u32>,
+        clock: Cell<u64>,
+        reserved: Cell<bool>,
+    }
+
+    impl FakeKeys {
+        fn reply(&self, command: &Command) -> TxnReply {
+            let Command::Step(step) = command else { panic!("{command}") };
+            if let TxnStep::Vote { seen: ANY_VERSION, .. } = **step {
+                self.reserved.set(true);
+                self.clock.update(|now| now + self.reserve_millis);
+            }
+            let string = Datum::Live { value: "1".into(), expires_at: None };
+            let datum = if self.rounds.get() < self.deleted_rounds { TOMBSTONE } else { string };
+            match **step {
+                TxnStep::Look => TxnReply::Found { datum: Some(datum), version: 2 },
+                _ if self.reserved.get() => TxnReply::Yes { keys: Vec::new(), finished: false },
+                _ => TxnReply::No,
+            }
+        }
+
+        fn transact(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+            let (keys, context) = ([Key::from("a"), Key::from("b")], Context::new(0, 100));
+            let future = std::pin::pin!(execute(self, args, Database::ZERO, keys, context, 0));
+            let polled = future.poll(&mut task::Context::from_waker(task::Waker::noop()));
+            let task::Poll::Ready(result) = polled else { panic!("nothing here waits") };
+            result.map(|result| result.reply)
+        }
+    }
+
+    impl Registers for FakeKeys {
+        async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+            let answers = asks.iter().map(|(_, it)| KeyAnswer::Word(self.reply(it))).collect();
+            self.rounds.update(|rounds| rounds + 1);
+            self.clock.update(|now| now + self.round_millis);
+            answers
+        }
+        async fn compute(&self, work: TxnWork) -> Done {
+            work.carry_out(STEPS_ALONE)
+        }
+        fn name(&self) -> TxnId {
+            TxnId(0, self.rounds.get().into())
+        }
+        async fn pause(&self, tries: u32) -> bool {
+            tries <= UNRESERVED
+        }
+        fn now(&self) -> Now {
+            Now { mono: Time(0), wall: 0, steady: self.clock.get() }
+        }
+        fn forget_later(&self, _: TxnId, _: Vec<Key>) {}
+        fn forget_soon(&self, _: TxnId, _: &[Key]) {}
+    }
+
+    fn command(args: &[&'static str]) -> Vec<Bytes> {
+        args.iter().map(|arg| Bytes::from(*arg)).collect()
+    }
+
+    #[test]
+    fn a_read_only_transaction_retries_if_a_tombstones_version_is_reused() {
+        let keys = FakeKeys { deleted_rounds: 1, ..FakeKeys::default() };
+        assert_eq!(keys.transact(&command(&["EXISTS", "a", "b"])), Ok(Frame::Int(2)));
+    }
+
+    #[test]
+    fn a_read_only_transaction_rejects_expired_reads() {
+        for (round_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIME_IS_UP))] {
+            let keys = FakeKeys { round_millis, ..FakeKeys::default() };
+            assert_eq!(keys.transact(&command(&["EXISTS", "a", "b"])), result);
+        }
+    }
+
+    #[test]
+    fn the_age_of_reads_includes_the_reservation() {
+        for (reserve_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIME_IS_UP))] {
+            let keys = FakeKeys { reserve_millis, ..FakeKeys::default() };
+            assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), result);
+        }
+    }
+
+    #[test]
+    fn watch_distinguishes_a_tombstone_from_a_value_with_the_same_version() {
+        for (version, executes) in [(fingerprint(Some(&TOMBSTONE), 2), true), (2, false)] {
+            let keys = FakeKeys { deleted_rounds: u32::MAX, ..FakeKeys::default() };
+            let watched = WatchedKey { database: None, key: "a".into(), version };
+            let reply = keys.transact(&exec_arguments(&[watched], &[command(&["EXISTS", "b"])]));
+            assert_eq!(reply == Ok(Frame::Array(vec![Frame::Int(0)])), executes, "{reply:?}");
+        }
+    }
+}
