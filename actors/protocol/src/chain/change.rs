@@ -17,7 +17,7 @@ use crate::{
         Ask,
         chain::{Fitness, Present},
     },
-    ring::{NodeId, chain_config::Config},
+    ring::{NodeId, chain_config::Config, quorum::Quorum},
     time::Time,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -150,7 +150,7 @@ impl Range {
     }
 
     fn is_majority(&self, present: &BTreeMap<NodeId, Fitness>) -> bool {
-        present.len() * 2 > self.replicas.len()
+        Quorum::majority(&self.replicas).is_met_by(present.keys().copied())
     }
 
     fn conclude(&mut self, core: &mut Core, step: &mut Step<'_>) {

@@ -14,7 +14,7 @@ use crate::{
     },
     record::{Key, Record, ballot::Ballot, dedup::OpId},
     register::proposer::{self, Known, Proposer},
-    ring::{NodeId, RangeId, chain_config::Config},
+    ring::{NodeId, RangeId, chain_config::Config, quorum::Quorum},
     time::Time,
 };
 use simpledynamo_data::entity::EntityTypes;
@@ -51,7 +51,7 @@ impl Register {
         row: Option<Record>,
     ) -> Register {
         let key = Key::from(format!("chain {}", id.0).as_str());
-        let majority = replicas.len() / 2 + 1;
+        let majority = Quorum::majority(replicas).size();
         let config = proposer::Config {
             me: core.me,
             replicas: replicas.to_vec(),

@@ -2,7 +2,7 @@
 //!
 //! Caveat: this is for people and load balancers. Nothing that decides a request rests on it.
 
-use crate::ring::{NodeId, Ring};
+use super::{NodeId, Ring, quorum::Quorum};
 
 /// A range with too few voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +23,10 @@ pub fn unserved(
 ) -> Vec<Unserved> {
     let lacks = |range| {
         let replicas = ring.preference_list(range);
-        let (owner, all) = (*replicas.first()?, replicas.len());
-        let without: Vec<_> = replicas.into_iter().filter(|replica| !votes(*replica)).collect();
-        (all - without.len() < quorum).then_some(Unserved { owner, without })
+        let owner = *replicas.first()?;
+        let without: Vec<_> = replicas.iter().copied().filter(|replica| !votes(*replica)).collect();
+        let served = Quorum::new(&replicas, quorum).is_met_without(|node| without.contains(&node));
+        (!served).then_some(Unserved { owner, without })
     };
     ring.ranges_of(node).into_iter().filter_map(lacks).collect()
 }

@@ -8,6 +8,7 @@
 
 pub mod availability;
 pub mod chain_config;
+pub mod quorum;
 
 use crate::record::Key;
 use serde::{Deserialize, Serialize};

@@ -21,7 +21,7 @@ use crate::{
     message::{Ask, Held, Message, NoVote, Query, Round, State, askers},
     record::{Record, ballot::Stamp, stamp_of},
     register::proposer::LAST_REPLICA_WAIT,
-    ring::NodeId,
+    ring::{NodeId, quorum::Quorum},
     time::{Now, Time},
 };
 use std::time::Duration;
@@ -67,24 +67,20 @@ impl Reading {
         self.asked.iter_mut().find(open).map(|(_, word)| *word = said).is_some()
     }
 
-    /// How many hold this.
-    fn agree_on(&self, stamp: Option<Stamp>) -> usize {
-        self.asked.iter().filter(|(_, word)| *word == Word::Holds(stamp)).count()
+    /// The queried replicas whose response passes `test`.
+    fn nodes(&self, test: impl Fn(Word) -> bool) -> impl Iterator<Item = NodeId> {
+        self.asked.iter().filter(move |(_, word)| test(*word)).map(|(node, _)| *node)
     }
 
-    /// Whether those that were asked at first do.
-    fn first_agree_on(&self, stamp: Option<Stamp>, quorum: usize) -> bool {
-        self.asked.iter().take(quorum).all(|(_, word)| *word == Word::Holds(stamp))
+    /// Whether the replicas that were queried first are a quorum that holds `stamp`.
+    fn first_agree_on(&self, stamp: Option<Stamp>, quorum: Quorum<'_>) -> bool {
+        let first = self.asked.iter().take_while(|(_, word)| *word == Word::Holds(stamp));
+        quorum.is_met_by(first.map(|(node, _)| *node))
     }
 
-    /// How many have said what they hold.
-    fn said(&self) -> usize {
-        self.asked.iter().filter(|(_, word)| matches!(word, Word::Holds(_))).count()
-    }
-
-    /// How many have said what they hold, or may yet.
-    fn hopes(&self) -> usize {
-        self.asked.iter().filter(|(_, word)| *word != Word::None).count()
+    /// Whether a quorum has reported its stamps, equal or not.
+    fn has_responses(&self, quorum: Quorum<'_>) -> bool {
+        quorum.is_met_by(self.nodes(|word| matches!(word, Word::Holds(_))))
     }
 
     fn is_open(&self) -> bool {
@@ -92,8 +88,8 @@ impl Reading {
     }
 
     /// Why those asked so far cannot agree any more; none while they may.
-    fn stuck(&self, quorum: usize) -> Option<&'static str> {
-        if self.hopes() < quorum {
+    fn stuck(&self, quorum: Quorum<'_>) -> Option<&'static str> {
+        if !quorum.is_met_by(self.nodes(|word| word != Word::None)) {
             Some("too few replicas to ask")
         } else if self.is_open() {
             None
@@ -130,23 +126,23 @@ impl Routing {
         suspected: &impl Fn(NodeId) -> bool,
         out: &mut Vec<Step>,
     ) -> bool {
-        let (Some(quorum), Some(pending)) = (self.config.reads, self.pending.get_mut(seq)) else {
+        let (Some(size), Some(pending)) = (self.config.reads, self.pending.get_mut(seq)) else {
             return false;
         };
         // The newest operation is the eldest on its key only if it is alone there.
         if !pending.command.is_read() || super::eldest(&self.by_key, &pending.key) != Some(seq) {
             return false;
         }
-        let me = self.me;
+        let (me, quorum) = (self.me, Quorum::new(&pending.replicas, size));
         let trusted = || pending.replicas.iter().copied().filter(|node| !suspected(*node));
         let own = trusted().find(|node| *node == me);
-        if trusted().count() < quorum {
+        if !quorum.is_met_by(trusted()) {
             return false;
         }
         // The own replica answers at once, and what it holds need not come from another one too.
         let asked: Vec<_> = match own {
             Some(own) => vec![own],
-            None => trusted().take(quorum).collect(),
+            None => quorum.pick(trusted()).collect(),
         };
         let words = asked.iter().map(|node| (*node, Word::Open)).collect();
         pending.reading = Some(Reading { sent: now, asked: words, own: None });
@@ -210,7 +206,7 @@ impl Routing {
         out: &mut Vec<Step>,
     ) {
         self.heard(now.mono, from);
-        let Some(quorum) = self.config.reads else { return };
+        let Some(size) = self.config.reads else { return };
         let seq = got.ask.n;
         let asked = self.question(seq) == got.ask;
         let Some(pending) = self.pending.get_mut(seq).filter(|it| asked && it.key == got.key)
@@ -227,7 +223,8 @@ impl Routing {
         {
             reading.own = Some(record.clone());
         }
-        if reading.agree_on(stamp) < quorum {
+        let quorum = Quorum::new(&pending.replicas, size);
+        if !quorum.is_met_by(reading.nodes(|word| word == Word::Holds(stamp))) {
             return self.judge_reading(now.mono, seq, suspected, out);
         }
         // How long those take that are asked at first: what one more answered instead of a dead one has
@@ -288,14 +285,13 @@ impl Routing {
         suspected: impl Fn(NodeId) -> bool,
         out: &mut Vec<Step>,
     ) {
-        let Some(quorum) = self.config.reads else { return };
+        let Some(size) = self.config.reads else { return };
         loop {
-            let reading = self.pending.get(seq).filter(|pending| pending.is_reading());
-            let Some(reading) = reading.and_then(|pending| pending.reading.as_ref()) else {
-                return;
-            };
+            let Some(pending) = self.pending.get(seq).filter(|it| it.is_reading()) else { return };
+            let Some(reading) = &pending.reading else { return };
+            let quorum = Quorum::new(&pending.replicas, size);
             let Some(why) = reading.stuck(quorum) else {
-                if reading.said() >= quorum {
+                if reading.has_responses(quorum) {
                     self.reschedule(seq, now + LAST_REPLICA_WAIT);
                 }
                 return;
@@ -317,7 +313,8 @@ impl Routing {
         let Some(pending) = self.pending.get_mut(seq) else { return false };
         let Some(reading) = &mut pending.reading else { return false };
         let Some(to) = reading.untried(&pending.replicas, suspected) else { return false };
-        let differ = self.config.reads.is_some_and(|quorum| reading.said() >= quorum);
+        let quorum = self.config.reads.map(|size| Quorum::new(&pending.replicas, size));
+        let differ = quorum.is_some_and(|quorum| reading.has_responses(quorum));
         reading.asked.push((to, Word::Open));
         self.query(now, seq, to, false, out);
         let wait = if differ { LAST_REPLICA_WAIT } else { self.usual_wait() };
@@ -354,12 +351,13 @@ impl Routing {
         out: &mut Vec<Step>,
     ) {
         let Some(pending) = self.pending.get(seq) else { return };
-        let (Some(reading), Some(quorum)) = (&pending.reading, self.config.reads) else { return };
+        let (Some(reading), Some(size)) = (&pending.reading, self.config.reads) else { return };
+        let quorum = Quorum::new(&pending.replicas, size);
         let timeout = reading.sent + self.config.request_timeout;
         if reading.stuck(quorum).is_some() {
             return self.judge_reading(now, seq, suspected, out);
         }
-        if reading.said() >= quorum {
+        if reading.has_responses(quorum) {
             // They differ, and the last does not decide it: a coordinator knows what to do.
             return self.leave_to_coordinator(now, seq, DIFFER, suspected, out);
         }

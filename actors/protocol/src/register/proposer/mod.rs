@@ -40,7 +40,7 @@ use crate::{
         ballot::{Ballot, Stamp},
         dedup::Watermarks,
     },
-    ring::NodeId,
+    ring::{NodeId, quorum::Quorum},
     time::{Now, Time},
 };
 use simpledynamo_data::entity::EntityTypes;
@@ -88,6 +88,16 @@ pub struct Config {
     /// True if several nodes usually propose at the same time: then a coordinator that is refused
     /// pauses. Otherwise a first refusal only means that the key was taken over once.
     pub contended: bool,
+}
+
+impl Config {
+    fn read_quorum(&self) -> Quorum<'_> {
+        Quorum::new(&self.replicas, self.read_quorum)
+    }
+
+    fn write_quorum(&self) -> Quorum<'_> {
+        Quorum::new(&self.replicas, self.write_quorum)
+    }
 }
 
 /// What a coordinator knows of its key, worth keeping after it has ended.

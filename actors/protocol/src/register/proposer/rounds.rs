@@ -82,7 +82,7 @@ impl Proposer {
         }
         promises.insert(from, got.record);
         tally.vote(from);
-        if promises.len() >= self.config.read_quorum {
+        if self.config.read_quorum().is_met_by(promises.keys().copied()) {
             self.own(now, out);
         }
     }
@@ -109,8 +109,8 @@ impl Proposer {
         let stamp = Stamp { ballot, version: stamp_of(state.as_ref()).map_or(0, |at| at.version) };
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Prepare, stamp }));
         let same =
-            promises.values().filter(|held| stamp_of(held.as_ref()) == stamp_of(state.as_ref()));
-        self.known.chosen = same.count() >= self.config.write_quorum;
+            promises.iter().filter(|(_, held)| stamp_of(held.as_ref()) == stamp_of(state.as_ref()));
+        self.known.chosen = self.config.write_quorum().is_met_by(same.map(|(node, _)| *node));
         self.known.record = state;
         self.known.owned = Some(ballot);
         self.advance(now, out);
@@ -165,7 +165,7 @@ impl Proposer {
             return;
         }
         tally.vote(from);
-        if tally.votes() < self.config.write_quorum {
+        if !self.config.write_quorum().is_met_by(tally.voters()) {
             return;
         }
         let Phase::Accepting { served, lost, .. } = std::mem::replace(&mut self.phase, Phase::Idle)
@@ -202,7 +202,8 @@ impl Proposer {
         if self.thrifty {
             // The replica of this node is the nearest.
             asked.sort_by_key(|node| *node != self.config.me);
-            (spared, wait) = (asked.split_off(self.config.write_quorum), LAST_REPLICA_WAIT);
+            let first = self.config.write_quorum().pick(asked.iter().copied()).count();
+            (spared, wait) = (asked.split_off(first), LAST_REPLICA_WAIT);
         }
         for to in asked {
             let query = Query { key: self.key.clone(), ask, have: stamp_of(have.as_ref()) };
@@ -218,7 +219,7 @@ impl Proposer {
     fn ask_spared(&mut self, now: Now, out: &mut Effects) {
         let Phase::Querying { ask, have, spared, answers, .. } = &mut self.phase else { return };
         let (ask, have, spared) = (*ask, stamp_of(have.as_ref()), std::mem::take(spared));
-        let enough = answers.len() >= self.config.write_quorum;
+        let enough = self.config.write_quorum().is_met_by(answers.keys().copied());
         for to in spared {
             self.send(to, Query { key: self.key.clone(), ask, have }, out);
         }
@@ -235,8 +236,8 @@ impl Proposer {
         tally.vote(from);
         answers.insert(from, got.held.stamp());
         let stamp = got.held.stamp();
-        let same = answers.values().filter(|held| **held == stamp).count();
-        if same >= self.config.write_quorum {
+        let same = answers.iter().filter(|(_, held)| **held == stamp);
+        if self.config.write_quorum().is_met_by(same.map(|(node, _)| *node)) {
             let record = match got.held {
                 Held::Nothing => None,
                 Held::Same(_) => have.take(),
@@ -287,12 +288,12 @@ impl Proposer {
                 self.ask_spared(now, out);
             }
         } else if tally.complete_but(0) {
-            if answers.len() >= self.config.read_quorum {
+            if self.config.read_quorum().is_met_by(answers.keys().copied()) {
                 self.write_back(now, out);
             } else {
                 self.give_up(now, out);
             }
-        } else if answers.len() >= self.config.write_quorum {
+        } else if self.config.write_quorum().is_met_by(answers.keys().copied()) {
             self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
         }
     }
@@ -348,12 +349,12 @@ impl Proposer {
         match &mut self.phase {
             Phase::Preparing { ballot, tally, .. } if *ballot == got.asked => {
                 tally.refuse(from);
-                self.lost_vote(now, self.config.read_quorum, out);
+                self.lost_vote(now, out);
             }
             Phase::Accepting { record, tally, lost, .. } if record.stamp.ballot == got.asked => {
                 tally.refuse(from);
                 *lost = true;
-                self.lost_vote(now, self.config.write_quorum, out);
+                self.lost_vote(now, out);
             }
             // Only a new ballot is above all that were met. A refusal of an older one comes late.
             Phase::Beginning if from == self.config.me && got.asked.round > met => {
@@ -373,13 +374,13 @@ impl Proposer {
             (Phase::Beginning, Round::Begin) if from == self.config.me => self.give_up(now, out),
             (Phase::Preparing { ballot, tally, .. }, Round::Ballot(asked)) if *ballot == asked => {
                 tally.refuse(from);
-                self.judge_votes(now, self.config.read_quorum, out);
+                self.judge_votes(now, out);
             }
             (Phase::Accepting { record, tally, .. }, Round::Ballot(asked))
                 if record.stamp.ballot == asked =>
             {
                 tally.refuse(from);
-                self.judge_votes(now, self.config.write_quorum, out);
+                self.judge_votes(now, out);
             }
             (Phase::Querying { ask, tally, .. }, Round::Query(asked)) if *ask == asked => {
                 tally.refuse(from);
@@ -391,18 +392,20 @@ impl Proposer {
 
     /// The ballot was refused, so it is probably lost. The other replicas get a moment to
     /// contradict.
-    fn lost_vote(&mut self, now: Now, quorum: usize, out: &mut Effects) {
+    fn lost_vote(&mut self, now: Now, out: &mut Effects) {
         self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
-        self.judge_votes(now, quorum, out);
+        self.judge_votes(now, out);
     }
 
     /// A replica does not vote. If a quorum is out of reach, the round ends. Otherwise the others
     /// keep their full time, because now each of them is needed.
-    fn judge_votes(&mut self, now: Now, quorum: usize, out: &mut Effects) {
-        let (Phase::Preparing { tally, .. } | Phase::Accepting { tally, .. }) = &self.phase else {
-            return;
+    fn judge_votes(&mut self, now: Now, out: &mut Effects) {
+        let (tally, quorum) = match &self.phase {
+            Phase::Preparing { tally, .. } => (tally, self.config.read_quorum()),
+            Phase::Accepting { tally, .. } => (tally, self.config.write_quorum()),
+            _ => return,
         };
-        if tally.possible() < quorum {
+        if !quorum.is_met_without(|node| tally.has_refused(node)) {
             self.give_up(now, out);
         }
     }
@@ -455,7 +458,9 @@ impl Proposer {
                 // In case patience has ended, too.
                 self.wake(now, out);
             }
-            Phase::Querying { answers, .. } if answers.len() >= self.config.read_quorum => {
+            Phase::Querying { answers, .. }
+                if self.config.read_quorum().is_met_by(answers.keys().copied()) =>
+            {
                 self.write_back(now, out);
             }
             Phase::Idle

@@ -43,14 +43,14 @@ impl Tally {
         self.answers.iter().any(|(node, _)| *node == from)
     }
 
-    /// How many votes there are.
-    pub(super) fn votes(&self) -> usize {
-        self.answers.iter().filter(|(_, votes)| *votes).count()
+    /// The replicas that have voted.
+    pub(super) fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.answers.iter().filter(|(_, votes)| *votes).map(|(node, _)| *node)
     }
 
-    /// How many votes there could be at most.
-    pub(super) fn possible(&self) -> usize {
-        self.replicas + self.votes() - self.answers.len()
+    /// Whether `node` has answered without voting.
+    pub(super) fn has_refused(&self, node: NodeId) -> bool {
+        self.answers.contains(&(node, false))
     }
 
     /// Whether every replica has answered, except `spared` of them.
