@@ -30,9 +30,9 @@ pub mod chain;
 #[doc(hidden)]
 pub mod checker;
 #[doc(hidden)]
-pub mod effect;
+pub mod codec;
 #[doc(hidden)]
-pub mod encoding;
+pub mod effect;
 pub mod message;
 #[doc(hidden)]
 pub mod names;
@@ -51,3 +51,12 @@ pub mod time;
 pub mod transaction;
 
 pub use simpledynamo_data::operation as command;
+
+// TEMPORARY
+#[doc(hidden)]
+pub mod encoding {
+    pub use crate::{
+        codec::{Encoded, Sink},
+        message::encoding::fuzz,
+    };
+}

@@ -7,13 +7,14 @@
 //! Caveat: the derived `Serialize` of a type defines its bytes. [`fuzz`] holds this module to that.
 
 use crate::{
+    codec::{Encoded, Sink},
     command::{Command, Reply},
     message::{
         Accept, Accepted, Answer, Ask, Held, Kind, Message, Outcome, Promise, Query, Request,
         State, chain::Forward,
     },
     record::{
-        Datum, Key, Record, Value,
+        Datum, Record,
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
@@ -21,149 +22,6 @@ use crate::{
 };
 use postcard::ser_flavors::Flavor;
 use serde::{Serialize, Serializer, de::DeserializeOwned};
-
-/// Where bytes are written.
-pub trait Sink {
-    /// Appends the bytes.
-    fn append(&mut self, bytes: &[u8]);
-
-    /// Appends the first `count` of the bytes. Copying all eight and taking some back is quicker than a call.
-    fn append_first(&mut self, bytes: [u8; 8], count: usize);
-}
-
-impl Sink for Vec<u8> {
-    #[inline]
-    fn append(&mut self, bytes: &[u8]) {
-        self.extend_from_slice(bytes);
-    }
-
-    #[inline]
-    fn append_first(&mut self, bytes: [u8; 8], count: usize) {
-        let end = self.len() + count;
-        self.extend_from_slice(&bytes);
-        self.truncate(end);
-    }
-}
-
-/// What has bytes.
-pub trait Encoded: Sized {
-    /// Appends its bytes.
-    fn put(&self, out: &mut impl Sink);
-
-    /// Takes it off the front of `input`. `None`: the bytes are no such thing, and `input` is of no further use.
-    fn take(input: &mut &[u8]) -> Option<Self>;
-}
-
-/// The bit of each byte of a number that says that another byte follows.
-const MORE: u64 = 0x8080_8080_8080_8080;
-
-impl Encoded for u64 {
-    #[inline(always)]
-    fn put(&self, out: &mut impl Sink) {
-        let [low, high, ..] = self.to_le_bytes();
-        match *self {
-            ..0x80 => out.append(&[low]),
-            0x80..0x4000 => out.append(&[low | 0x80, high << 1 | low >> 7]),
-            _ => put_long(*self, out),
-        }
-    }
-
-    #[inline]
-    fn take(input: &mut &[u8]) -> Option<u64> {
-        take_number::<64>(input)
-    }
-}
-
-/// Appends a number of more than two bytes.
-#[inline(never)]
-fn put_long(number: u64, out: &mut impl Sink) {
-    // The lower 56 bits move apart: into halves, quarters and bytes.
-    let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
-    let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
-    let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
-    let [.., highest] = number.to_le_bytes();
-    if highest > 0 {
-        out.append(&(word | MORE).to_le_bytes());
-        return out.append_first([highest, 1, 0, 0, 0, 0, 0, 0], 1 + usize::from(highest >> 7));
-    }
-    let last = (word | 1).ilog2() / 8;
-    let more = MORE & ((1 << (8 * last)) - 1);
-    out.append_first((word | more).to_le_bytes(), last as usize + 1);
-}
-
-/// Takes a number of up to `BITS` bits.
-#[inline]
-fn take_number<const BITS: u32>(input: &mut &[u8]) -> Option<u64> {
-    let (mut rest, mut number) = (*input, 0);
-    for place in 0..BITS.div_ceil(7) {
-        let byte = *rest.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << (7 * place);
-        if byte < 0x80 {
-            *input = rest;
-            return (place < BITS / 7 || byte >> (BITS % 7) == 0).then_some(number);
-        }
-    }
-    None
-}
-
-impl Encoded for u32 {
-    #[inline]
-    fn put(&self, out: &mut impl Sink) {
-        u64::from(*self).put(out);
-    }
-
-    #[inline]
-    fn take(input: &mut &[u8]) -> Option<u32> {
-        take_number::<32>(input)?.try_into().ok()
-    }
-}
-
-impl Encoded for bool {
-    #[inline]
-    fn put(&self, out: &mut impl Sink) {
-        out.append(&[u8::from(*self)]);
-    }
-
-    #[inline]
-    fn take(input: &mut &[u8]) -> Option<bool> {
-        input.split_off_first().filter(|byte| **byte < 2).map(|byte| *byte == 1)
-    }
-}
-
-impl<T: Encoded> Encoded for Option<T> {
-    #[inline]
-    fn put(&self, out: &mut impl Sink) {
-        self.is_some().put(out);
-        if let Some(some) = self {
-            some.put(out);
-        }
-    }
-
-    #[inline]
-    fn take(input: &mut &[u8]) -> Option<Option<T>> {
-        if bool::take(input)? { T::take(input).map(Some) } else { Some(None) }
-    }
-}
-
-/// A length, and so many bytes.
-macro_rules! byte_strings {
-    ($($name:ident),+) => {$(
-        impl Encoded for $name {
-            fn put(&self, out: &mut impl Sink) {
-                (self.len() as u64).put(out);
-                out.append(self);
-            }
-
-            #[inline]
-            fn take(input: &mut &[u8]) -> Option<$name> {
-                let length = usize::try_from(u64::take(input)?).ok()?;
-                input.split_off(..length).map($name::from)
-            }
-        }
-    )+};
-}
-
-byte_strings!(Key, Value);
 
 /// All fields, in the order of their declaration.
 macro_rules! structs {
@@ -326,25 +184,5 @@ pub fn fuzz(tag: u16, body: &[u8]) {
         let mut written = Vec::new();
         message.put_body(&mut written);
         assert_eq!(Some(written), by_serde(&message), "{message}");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use simpledynamo_data::common::splitmix;
-
-    #[test]
-    fn numbers_of_every_length_are_postcards() {
-        let edges = (0..64).flat_map(|bit| [1 << bit, u64::MAX >> bit, (1 << bit) - 1]);
-        for number in edges.chain((0..6_400).map(|n| splitmix::nth(7, n) >> (n % 64))) {
-            let mut bytes = Vec::new();
-            number.put(&mut bytes);
-            assert_eq!(bytes, postcard::to_allocvec(&number).unwrap());
-            assert_eq!(u64::take(&mut &bytes[..]), Some(number));
-            assert_eq!(u32::take(&mut &bytes[..]), u32::try_from(number).ok());
-            assert_eq!(u64::take(&mut &bytes[..bytes.len() - 1]), None);
-        }
-        assert_eq!(u64::take(&mut &[&[0xff; 9][..], &[2]].concat()[..]), None, "65 bits");
     }
 }

@@ -8,6 +8,8 @@
 mod actor;
 pub mod chain;
 mod copying;
+#[doc(hidden)]
+pub mod encoding;
 mod peers;
 mod request;
 mod rounds;
@@ -15,6 +17,7 @@ mod shown;
 pub mod status;
 mod table;
 
+pub use crate::record::dedup::Finished;
 pub use actor::{Actor, askers};
 pub use copying::*;
 pub use peers::*;

@@ -30,17 +30,6 @@ pub struct Request {
     pub expires: WallMillis,
 }
 
-/// How far a router has finished its operations, on all keys. Their results are needed no more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Finished {
-    /// The life of the router's node.
-    pub incarnation: u64,
-    /// How many routers the node has. This router's numbers leave the same remainder as `below`.
-    pub routers: u32,
-    /// All operations of this router with a smaller seq are over.
-    pub below: u64,
-}
-
 /// What became of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Answer {

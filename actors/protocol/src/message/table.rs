@@ -1,7 +1,7 @@
 //! The table of messages: one line each. Everything that is asked of a message's type is looked up here.
 
 use super::{
-    Ask,
+    Ask, Finished,
     actor::{Actor, askers},
     copying::*,
     peers::*,

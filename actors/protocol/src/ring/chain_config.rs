@@ -7,8 +7,9 @@
 //! A member is named with the epoch since which it belongs to the chain, so that a node that was
 //! shut out and let in again while it slept does not take the new membership for its old one.
 
-use crate::{record::Value, ring::NodeId};
+use super::NodeId;
 use serde::{Deserialize, Serialize};
+use simpledynamo_data::value::Value;
 use std::fmt;
 
 /// In place of the epoch since which a node is level: it has lost something, and a person has decided

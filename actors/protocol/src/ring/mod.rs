@@ -10,9 +10,9 @@ pub mod availability;
 pub mod chain_config;
 pub mod quorum;
 
-use crate::record::Key;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
+use simpledynamo_data::value::Key;
 use std::{fmt, str::FromStr, sync::Arc};
 
 /// A node's id; its ring position is the SHA-1 of its decimal text.

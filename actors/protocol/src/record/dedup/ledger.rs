@@ -2,8 +2,8 @@
 
 use super::{OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Seen, Watermarks};
 use crate::{
+    codec::{Encoded, Sink},
     command::Reply,
-    encoding::{Encoded, Sink},
     ring::NodeId,
 };
 use serde::{Deserialize, Deserializer, Serialize};

@@ -14,11 +14,11 @@ mod ledger;
 mod watermarks;
 
 pub(crate) use ledger::Ledger;
-pub use watermarks::Watermarks;
+pub use watermarks::{Finished, Watermarks};
 
 use crate::{
+    codec::{Encoded, Sink},
     command::Reply,
-    encoding::{Encoded, Sink},
     ring::NodeId,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -165,7 +165,7 @@ impl fmt::Debug for DedupTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{message::Finished, record::Value};
+    use crate::record::Value;
 
     fn op(router: u32, incarnation: u64, seq: u64) -> OpId {
         OpId { router: NodeId(router), incarnation, seq }

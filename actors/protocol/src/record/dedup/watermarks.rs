@@ -7,11 +7,23 @@
 //! of one life on one key have the same router.
 
 use super::OpId;
-use crate::{message::Finished, ring::NodeId};
+use crate::ring::NodeId;
+use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// More routers than any node has.
 const ROUTERS_MAX: u32 = 1_024;
+
+/// How far a router has finished its operations, on all keys. Their results are needed no more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Finished {
+    /// The life of the router's node.
+    pub incarnation: u64,
+    /// How many routers the node has. This router's numbers leave the same remainder as `below`.
+    pub routers: u32,
+    /// All operations of this router with a smaller seq are over.
+    pub below: u64,
+}
 
 /// What routers have told. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
