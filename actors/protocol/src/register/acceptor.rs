@@ -21,6 +21,7 @@
 //! The caller hands in the stored record and executes the effects in order. It lets no message out
 //! before the writes are durable.
 
+use super::promises::PromiseTable;
 use crate::{
     effect::{Effect, Effects, Write},
     message::{
@@ -31,18 +32,8 @@ use crate::{
     record::{Key, Record, ballot::Ballot},
     ring::NodeId,
 };
-use std::collections::BTreeMap;
 
-/// How far the ceiling is raised at once, in rounds: one durable write for a million prepares.
-pub const CEILING_STEP: u64 = 1 << 20;
-
-/// Promises that are remembered, about 100 bytes each and the key. Beyond it the floor is raised to
-/// the largest round among them, which keeps them all, and the map is emptied.
-pub const PROMISES_MAX: usize = 1 << 16;
-
-/// Bytes of the keys of remembered promises, with the same effect. A key may be long, even where
-/// nothing is stored.
-pub const PROMISED_KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub use super::promises::{CEILING_STEP, PROMISES_MAX}; // TEMPORARY
 
 /// What the acceptor may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -69,12 +60,8 @@ pub struct Durable {
 pub struct Acceptor {
     me: NodeId,
     standing: VoterState,
-    ceiling: u64,
-    floor: u64,
+    promises: PromiseTable,
     absent_floor: u64,
-    used: u64,
-    promises: BTreeMap<Key, Ballot>,
-    promised_keys_bytes: usize,
     headroom: Headroom,
 }
 
@@ -85,12 +72,8 @@ impl Acceptor {
         Acceptor {
             me,
             standing,
-            ceiling: durable.ceiling,
-            floor: durable.ceiling,
+            promises: PromiseTable::new(durable.ceiling),
             absent_floor: durable.absent_floor,
-            used: durable.ceiling,
-            promises: BTreeMap::new(),
-            promised_keys_bytes: 0,
             headroom: Headroom::default(),
         }
     }
@@ -109,7 +92,7 @@ impl Acceptor {
     /// The ceiling. It is durable once the effects so far have been executed.
     #[must_use]
     pub fn ceiling(&self) -> u64 {
-        self.ceiling
+        self.promises.ceiling()
     }
 
     /// The largest round of a collected tombstone.
@@ -122,9 +105,7 @@ impl Acceptor {
     /// promise that this node has forgotten is above the floor.
     pub fn learn(&mut self, peers_ceiling: u64, out: &mut Effects) {
         self.standing = VoterState::Learner;
-        self.floor = self.floor.max(peers_ceiling);
-        self.used = self.used.max(self.floor);
-        self.raise_ceiling(self.floor, out);
+        self.promises.raise_floor(peers_ceiling, out);
     }
 
     /// Votes from now on. The node is new to all peers, or has caught up with both others of each
@@ -139,8 +120,7 @@ impl Acceptor {
         if self.standing != VoterState::Voter {
             return self.no_vote(self.me, key, Round::Begin, out);
         }
-        let round = above.max(self.used).max(self.promised(key, stored).round).saturating_add(1);
-        self.used = round;
+        let round = self.promises.next_round(above.max(self.promised(key, stored).round));
         self.promise(self.me, key, Ballot { round, node: self.me }, stored, out);
     }
 
@@ -157,7 +137,7 @@ impl Acceptor {
             return self.no_vote(from, key, Round::Ballot(*ballot), out);
         }
         let promised = self.promised(key, stored);
-        let repeated = promised == *ballot && self.promises.get(key) == Some(ballot);
+        let repeated = promised == *ballot && self.promises.get(key) == Some(*ballot);
         if *ballot > promised || repeated {
             self.promise(from, key, *ballot, stored, out);
         } else {
@@ -189,7 +169,7 @@ impl Acceptor {
                 let message = NoVote { key, round, reason }.into();
                 return out.push(Effect::Send { to: from, message });
             }
-            self.forget_promise(&key, stamp.ballot);
+            self.promises.release(&key, stamp.ballot);
             out.push(Effect::Persist(Write::Put(key.clone(), record)));
         }
         if self.standing == VoterState::Learner {
@@ -232,7 +212,7 @@ impl Acceptor {
             return;
         }
         if stored.is_none_or(|stored| stored.stamp < record.stamp) {
-            self.forget_promise(&key, record.stamp.ballot);
+            self.promises.release(&key, record.stamp.ballot);
             out.push(Effect::Persist(Write::Put(key, record)));
         }
     }
@@ -254,12 +234,12 @@ impl Acceptor {
     /// The promise in force for a key.
     #[must_use]
     pub fn promised(&self, key: &Key, stored: Option<&Record>) -> Ballot {
-        let remembered = self.promises.get(key).copied().unwrap_or(Ballot::ZERO);
+        let remembered = self.promises.get(key).unwrap_or(Ballot::ZERO);
         let held = match stored {
             Some(record) => record.stamp.ballot,
             None => Ballot::last_of(self.absent_floor),
         };
-        remembered.max(held).max(Ballot::last_of(self.floor))
+        remembered.max(held).max(self.promises.floor())
     }
 
     /// Whether this is a tombstone that was, or may have been, removed here. If nothing is stored,
@@ -276,39 +256,11 @@ impl Acceptor {
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        self.raise_ceiling(ballot.round, out);
-        if self.promises_are_full() && !self.promises.contains_key(key) {
-            self.floor =
-                self.promises.values().map(|ballot| ballot.round).fold(self.floor, u64::max);
-            self.promises.clear();
-            self.promised_keys_bytes = 0;
-        }
-        if ballot < Ballot::last_of(self.floor) {
-            return Self::refuse(to, key, ballot, Ballot::last_of(self.floor), out);
-        }
-        if self.promises.insert(key.clone(), ballot).is_none() {
-            self.promised_keys_bytes += key.len();
+        if !self.promises.insert(key, ballot, out) {
+            return Self::refuse(to, key, ballot, self.promises.floor(), out);
         }
         let message = Promise { key: key.clone(), ballot, record: stored.cloned() }.into();
         out.push(Effect::Send { to, message });
-    }
-
-    fn raise_ceiling(&mut self, round: u64, out: &mut Effects) {
-        if round > self.ceiling {
-            self.ceiling = round.saturating_add(CEILING_STEP);
-            out.push(Effect::Persist(Write::Ceiling(self.ceiling)));
-        }
-    }
-
-    fn forget_promise(&mut self, key: &Key, ballot: Ballot) {
-        if self.promises.get(key).is_some_and(|promised| *promised <= ballot) {
-            self.promises.remove(key);
-            self.promised_keys_bytes -= key.len();
-        }
-    }
-
-    fn promises_are_full(&self) -> bool {
-        self.promises.len() >= PROMISES_MAX || self.promised_keys_bytes >= PROMISED_KEYS_BYTES_MAX
     }
 
     fn refuse(to: NodeId, key: &Key, asked: Ballot, promised: Ballot, out: &mut Effects) {

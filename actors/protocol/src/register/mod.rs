@@ -27,5 +27,6 @@ pub mod acceptor;
 pub mod catchup;
 pub mod counts;
 pub mod digest;
+pub mod promises;
 pub mod proposer;
 pub mod sweep;
