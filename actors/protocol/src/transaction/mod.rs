@@ -524,6 +524,8 @@ mod tests {
     struct FakeKeys {
         /// Both hold [`TOMBSTONE`] for this many rounds of requests, and then a string.
         deleted_rounds: u32,
+        /// No key has a row.
+        absent: bool,
         /// Milliseconds that a round of requests, and a reservation of one key, take.
         round_millis: u64,
         reserve_millis: u64,
@@ -542,6 +544,7 @@ mod tests {
             let string = Datum::Live { value: "1".into(), expires_at: None };
             let datum = if self.rounds.get() < self.deleted_rounds { TOMBSTONE } else { string };
             match **step {
+                TxnStep::Look if self.absent => TxnReply::Found { datum: None, version: 0 },
                 TxnStep::Look => TxnReply::Found { datum: Some(datum), version: 2 },
                 _ if self.reserved.get() => TxnReply::Yes { keys: Vec::new(), finished: false },
                 _ => TxnReply::No,
@@ -574,7 +577,7 @@ mod tests {
             tries <= UNRESERVED
         }
         fn now(&self) -> Now {
-            Now { mono: Time(0), wall: 0, steady: self.clock.get() }
+            Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
         }
         fn forget_later(&self, _: TxnId, _: Vec<Key>) {}
         fn forget_soon(&self, _: TxnId, _: &[Key]) {}
@@ -604,6 +607,14 @@ mod tests {
             let keys = FakeKeys { reserve_millis, ..FakeKeys::default() };
             assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), result);
         }
+    }
+
+    #[test]
+    fn reading_an_absent_key_keeps_the_scripts_time() {
+        let keys = FakeKeys { absent: true, round_millis: 250, ..FakeKeys::default() };
+        let script = "local t = redis.call('TIME')[2]; redis.call('GET', t); return t";
+        assert_eq!(keys.transact(&command(&["EVAL", script, "0"])), Ok(Frame::text("250000")));
+        assert_eq!(keys.rounds.get(), 3, "declared keys, the derived key, validation");
     }
 
     #[test]
