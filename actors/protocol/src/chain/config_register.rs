@@ -1,10 +1,10 @@
-//! The register that holds a range's configuration: the acceptor and the proposer of the quorum
-//! register, on a key of their own that travels wrapped, so that no client can name it.
+//! Configuration register: the quorum register that stores a range's chain configuration.
 //!
-//! Whoever wants to know what is chosen where it fears that a change is half done has the register
-//! written once more (`Settle`), and then reads it.
+//! It runs the ordinary acceptor and proposer on a private key. Its messages are wrapped in
+//! [`ConfigRound`], so no client can address that key. A node that suspects a half-finished
+//! reconfiguration rewrites the register (`Settle`), and then reads what was chosen.
 
-use super::{Core, Range, Step};
+use super::{ChainIo, Core, RangeChain};
 use crate::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects, Write},
@@ -19,37 +19,34 @@ use crate::{
 };
 use simpledynamo_data::entity::EntityTypes;
 
-/// How long an operation on the configuration may take, in request time-outs.
-const PATIENCE: u32 = 5;
+/// How long an operation on the configuration may take, in request timeouts.
+const OPERATION_TIMEOUTS: u32 = 5;
 
-/// A range's configuration register at one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Register {
+pub(super) struct ConfigRegister {
     key: Key,
-    /// What the own acceptor has accepted.
+    /// The record that the local acceptor has accepted.
     row: Option<Record>,
     proposer: Proposer,
-    under_way: Option<(OpId, Purpose)>,
+    in_progress: Option<(OpId, RegisterOp)>,
 }
 
-/// What an operation on the register is for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Purpose {
-    /// To learn what is chosen.
+pub(super) enum RegisterOp {
     Read,
-    /// To end a change that may be half done.
+    /// Rewrites the register, which completes or discards a half-finished reconfiguration.
     Settle,
-    /// To make this the chain that follows.
+    /// Replaces the current configuration with this one, by compare-and-set.
     Change(Config),
 }
 
-impl Register {
+impl ConfigRegister {
     pub(super) fn new(
         core: &mut Core,
         id: RangeId,
         replicas: &[NodeId],
         row: Option<Record>,
-    ) -> Register {
+    ) -> ConfigRegister {
         let key = Key::from(format!("chain {}", id.0).as_str());
         let majority = Quorum::majority(replicas).size();
         let config = proposer::Config {
@@ -60,23 +57,22 @@ impl Register {
             round_timeout: core.settings.request_timeout,
             value_bytes_max: usize::MAX,
             entities: EntityTypes::NONE,
-            // All members of a chain miss a dead one at the same moment.
+            // All surviving members notice a failure at about the same time.
             contended: true,
         };
-        let ask = Ask { n: u64::from(id.0) << 32, ..core.ask() };
+        let ask = Ask { n: u64::from(id.0) << 32, ..core.next_rpc() };
         let seed = core.incarnation << 32 ^ u64::from(core.me.0) << 8 ^ u64::from(id.0);
         let proposer = Proposer::new(key.clone(), config, Known::default(), ask, seed);
-        Register { key, row, proposer, under_way: None }
+        ConfigRegister { key, row, proposer, in_progress: None }
     }
 
-    /// The epoch of the configuration that the own acceptor has accepted.
     pub(super) fn accepted(&self) -> Option<Config> {
         let value = self.row.as_ref().and_then(|row| row.datum.value())?;
         Config::parse(value)
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.under_way.is_some()
+        self.in_progress.is_some()
     }
 
     pub(super) fn next_wake(&self) -> Option<Time> {
@@ -87,7 +83,6 @@ impl Register {
         core.acceptor.promised(&self.key, self.row.as_ref())
     }
 
-    /// What `node` has said in its former life is no vote any more.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.proposer.forget(node);
     }
@@ -101,35 +96,40 @@ impl Register {
     }
 }
 
-impl Range {
-    /// Whether the own acceptor has accepted a change that is not known to be chosen. It may be: as
-    /// far as this node can tell, the epoch does not stand any more.
+impl RangeChain {
+    /// Whether the local acceptor has accepted a later configuration than the current one. That
+    /// configuration may be chosen, so this node can no longer confirm the current epoch.
     pub(super) fn is_sealed(&self) -> bool {
-        self.register.accepted().is_some_and(|config| config.epoch > self.seat.config.epoch)
+        self.register.accepted().is_some_and(|config| config.epoch > self.state.config.epoch)
     }
 
-    /// Starts an operation on the register, unless one is under way.
-    pub(super) fn ask_register(&mut self, core: &mut Core, purpose: Purpose, step: &mut Step<'_>) {
+    /// Starts an operation on the register, unless one is in progress.
+    pub(super) fn start_register_op(
+        &mut self,
+        core: &mut Core,
+        purpose: RegisterOp,
+        io: &mut ChainIo<'_>,
+    ) {
         if self.register.is_busy() || !core.votes() {
             return;
         }
-        core.ops += 1;
-        let op = OpId { router: core.me, incarnation: core.incarnation, seq: core.ops };
+        core.last_op += 1;
+        let op = OpId { router: core.me, incarnation: core.incarnation, seq: core.last_op };
         let command = match &purpose {
-            Purpose::Read => Command::Get,
-            Purpose::Settle => Command::Rewrite,
-            Purpose::Change(next) => Command::Set {
+            RegisterOp::Read => Command::Get,
+            RegisterOp::Settle => Command::Rewrite,
+            RegisterOp::Change(next) => Command::Set {
                 value: next.to_value(),
-                // Epoch 1 need not have been written.
-                condition: match self.seat.config.epoch {
+                // The configuration of epoch 1 is implicit, and never written.
+                condition: match self.state.config.epoch {
                     1 => Condition::IfAbsent,
-                    _ => Condition::IfEquals(self.seat.config.to_value()),
+                    _ => Condition::IfEquals(self.state.config.to_value()),
                 },
                 expiry: Expiry::Clear,
                 get: false,
             },
         };
-        let patience = core.settings.request_timeout * PATIENCE;
+        let patience = core.settings.request_timeout * OPERATION_TIMEOUTS;
         let request = Request {
             op,
             attempt: 1,
@@ -140,86 +140,90 @@ impl Range {
             patience: u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
             expires: u64::MAX,
         };
-        self.register.under_way = Some((op, purpose));
+        self.register.in_progress = Some((op, purpose));
         let mut effects = Effects::new();
-        self.register.proposer.request(step.now, request, &mut effects);
-        self.carry_out(core, effects, step);
+        self.register.proposer.request(io.now, request, &mut effects);
+        self.apply_effects(core, effects, io);
     }
 
-    /// A message of the register.
     pub(super) fn register_message(
         &mut self,
         core: &mut Core,
         from: NodeId,
         body: RegisterMessage,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
         if let RegisterMessage::State(state) = &body
             && self.is_learning(state.ask)
         {
-            return self.learned(core, from, state.held.clone(), step);
+            return self.on_learner_response(core, from, state.held.clone(), io);
         }
         let mut effects = Effects::new();
         let row = self.register.row.as_ref();
         let proposer = &mut self.register.proposer;
         let mut to_proposer = |message: Message, effects: &mut Effects| {
-            proposer.message(step.now, from, message, effects);
+            proposer.message(io.now, from, message, effects);
         };
         match body {
-            RegisterMessage::Prepare(ask) => core.acceptor.prepare(from, &ask, row, &mut effects),
-            RegisterMessage::Accept(ask) => core.acceptor.accept(from, ask, row, &mut effects),
-            RegisterMessage::Query(ask) => core.acceptor.query(from, &ask, row, &mut effects),
+            RegisterMessage::Prepare(body) => core.acceptor.prepare(from, &body, row, &mut effects),
+            RegisterMessage::Accept(body) => core.acceptor.accept(from, body, row, &mut effects),
+            RegisterMessage::Query(body) => core.acceptor.query(from, &body, row, &mut effects),
             RegisterMessage::State(body) => to_proposer(body.into(), &mut effects),
             RegisterMessage::Promise(body) => to_proposer(body.into(), &mut effects),
             RegisterMessage::Accepted(body) => to_proposer(body.into(), &mut effects),
             RegisterMessage::Refused(body) => to_proposer(body.into(), &mut effects),
             RegisterMessage::NoVote(body) => to_proposer(body.into(), &mut effects),
-            RegisterMessage::Settle => return self.ask_register(core, Purpose::Settle, step),
+            RegisterMessage::Settle => return self.start_register_op(core, RegisterOp::Settle, io),
         }
-        self.carry_out(core, effects, step);
+        self.apply_effects(core, effects, io);
     }
 
-    /// The connection with `node` is new.
-    pub(super) fn repeat_round(&mut self, core: &mut Core, node: NodeId, step: &mut Step<'_>) {
+    /// Resends the current round's request after a reconnect to `node`.
+    pub(super) fn resend_round(&mut self, core: &mut Core, node: NodeId, io: &mut ChainIo<'_>) {
         let mut effects = Effects::new();
         self.register.proposer.repeat(node, &mut effects);
-        self.carry_out(core, effects, step);
+        self.apply_effects(core, effects, io);
     }
 
-    pub(super) fn wake_register(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        if self.register.proposer.next_wake().is_some_and(|at| at <= step.now.mono) {
+    pub(super) fn wake_register(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        if self.register.proposer.next_wake().is_some_and(|at| at <= io.now.mono) {
             let mut effects = Effects::new();
-            self.register.proposer.wake(step.now, &mut effects);
-            self.carry_out(core, effects, step);
+            self.register.proposer.wake(io.now, &mut effects);
+            self.apply_effects(core, effects, io);
         }
     }
 
-    /// The register's effects, wrapped; its answers stay here.
-    pub(super) fn carry_out(&mut self, core: &mut Core, effects: Effects, step: &mut Step<'_>) {
+    /// Translates the register's effects: wraps its messages, and handles its answers locally.
+    pub(super) fn apply_effects(
+        &mut self,
+        core: &mut Core,
+        effects: Effects,
+        io: &mut ChainIo<'_>,
+    ) {
         for effect in effects {
             match effect {
                 Effect::Persist(Write::Put(_, record)) => {
                     self.register.row = Some(record.clone());
-                    step.persist(Write::Config(self.id, record));
+                    io.persist(Write::Config(self.id, record));
                 }
-                Effect::Persist(write) => step.persist(write),
+                Effect::Persist(write) => io.persist(write),
                 Effect::Send { message: Message::Answer(answer), .. } => {
-                    let under_way = self.register.under_way.take_if(|(op, _)| *op == answer.op);
-                    if let Some((_, purpose)) = under_way {
-                        self.register_answer(core, purpose, answer.outcome, step);
+                    let in_progress = self.register.in_progress.take_if(|(op, _)| *op == answer.op);
+                    if let Some((_, purpose)) = in_progress {
+                        self.register_answer(core, purpose, answer.outcome, io);
                     }
                 }
                 Effect::Send { to, message } => {
                     if let Some(body) = RegisterMessage::wrap(message) {
-                        step.send(to, ConfigRound { range: self.id, body });
+                        io.send(to, ConfigRound { range: self.id, body });
                     }
                 }
                 Effect::Begin { key, above } => {
                     let mut effects = Effects::new();
                     core.acceptor.begin(&key, above, self.register.row.as_ref(), &mut effects);
-                    self.carry_out(core, effects, step);
+                    self.apply_effects(core, effects, io);
                 }
-                // Of the configuration, not of a client's request.
+                // Flow records cover client requests only.
                 Effect::List { .. } | Effect::Note(_) => {}
             }
         }
@@ -228,38 +232,38 @@ impl Range {
     fn register_answer(
         &mut self,
         core: &mut Core,
-        purpose: Purpose,
+        purpose: RegisterOp,
         outcome: Outcome,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
         match (purpose, outcome) {
-            (Purpose::Change(next), Outcome::Done { reply: Reply::Ok, .. }) => {
-                // First of all, so that what is released reaches members that know.
+            (RegisterOp::Change(next), Outcome::Done { reply: Reply::Ok, .. }) => {
+                // Announce first, so that members know the epoch before requests reach them.
                 for node in core.settings.ring.nodes() {
-                    step.send(node, Announce { range: self.id, config: next.clone() });
+                    io.send(node, Announce { range: self.id, config: next.clone() });
                 }
-                self.adopt(core, next, step);
+                self.adopt(core, next, io);
             }
-            (Purpose::Change(_), outcome) => {
-                self.change_failed(core, step);
-                // Another change came first, or nobody knows.
+            (RegisterOp::Change(_), outcome) => {
+                self.change_failed(core, io);
+                // Another change won, or the outcome is unknown.
                 if matches!(outcome, Outcome::Done { .. } | Outcome::Unknown) {
-                    self.ask_register(core, Purpose::Read, step);
+                    self.start_register_op(core, RegisterOp::Read, io);
                 }
             }
-            (Purpose::Settle, Outcome::Done { .. }) => {
-                self.ask_register(core, Purpose::Read, step);
+            (RegisterOp::Settle, Outcome::Done { .. }) => {
+                self.start_register_op(core, RegisterOp::Read, io);
             }
-            (Purpose::Read, Outcome::Done { reply, .. }) => {
+            (RegisterOp::Read, Outcome::Done { reply, .. }) => {
                 let chosen = match &reply {
                     Reply::Bulk(value) => Config::parse(value),
                     _ => Some(Config::first(&self.replicas)),
                 };
                 if let Some(chosen) = chosen {
-                    self.adopt(core, chosen, step);
+                    self.adopt(core, chosen, io);
                 }
             }
-            (Purpose::Settle | Purpose::Read, _) => {}
+            (RegisterOp::Settle | RegisterOp::Read, _) => {}
         }
     }
 }

@@ -1,12 +1,13 @@
-//! A node that has lost its store, or may have lost part of it, must not vote on configurations: with
-//! its forgotten vote one was chosen. For each of its ranges it asks both other replicas what they
-//! hold. Where both hold the same, that is chosen, and it takes it over; where they differ, it has
-//! one of them write what is chosen once more. Then it votes. This is the learner's rule of
-//! [`crate::register::catchup`], for one key a range.
+//! Chain learner: how a node that lost its store regains its vote on configurations.
 //!
-//! Its rows prove nothing either: it is no member of any chain until it has joined anew.
+//! A configuration may have been chosen with a vote that the node has forgotten, so the node must
+//! not vote yet. For each range it queries both other replicas. If they hold the same record, that
+//! record is chosen, and the node installs it. If they differ, it asks one of them to rewrite the
+//! register, and queries again. This is the learner rule of [`crate::register::catchup`].
+//!
+//! The node's rows cannot be trusted either, so it serves in no chain until it has rejoined.
 
-use super::{Chain, Core, Range, Step};
+use super::{Chain, ChainIo, Core, RangeChain};
 use crate::{
     effect::{Effect, Effects, Write},
     message::{
@@ -23,7 +24,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// What the others hold of a range's configuration.
+/// The other replicas' records of a range's configuration register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Learning {
     ask: Ask,
@@ -38,25 +39,27 @@ impl Learning {
 }
 
 impl Chain {
-    /// The peers know another store of this node, or its own may be incomplete: it has no part in
-    /// its chains until it has learned the configurations. `peers_ceiling` is the largest ceiling of
-    /// **all** peers. `again`: a later life goes on with what an earlier one began. Then its seats
-    /// are of after the loss: where it has joined anew it may be the only level member left.
-    pub fn learn(&mut self, now: Time, peers_ceiling: u64, again: bool, out: &mut Effects) {
+    /// Makes this node a learner, because its store is or may be incomplete. It takes no part in
+    /// its chains until it has learned their configurations.
+    ///
+    /// `peers_ceiling` is the largest ceiling of **all** peers. `resume` means that an earlier
+    /// incarnation already began to learn. Its member states date from after the loss and are kept:
+    /// in a chain that it has rejoined, it may be the only member still in sync.
+    pub fn learn(&mut self, now: Time, peers_ceiling: u64, resume: bool, out: &mut Effects) {
         self.core.acceptor.learn(peers_ceiling, out);
         for range in self.ranges.values_mut() {
-            if !again {
-                range.seat = MemberState::lost();
+            if !resume {
+                range.state = MemberState::lost();
                 out.push(Effect::Persist(Write::MemberState(range.id, MemberState::lost())));
             }
-            let ask = self.core.ask();
+            let ask = self.core.next_rpc();
             range.learning = Some(Learning { ask, answers: BTreeMap::new(), until: now });
         }
         self.vote_if_learned();
     }
 
-    /// To be called when `node` is found to have lost its store, **before it is welcomed**; nothing
-    /// it said before may be handed in afterwards.
+    /// Discards all responses of `node`, which has lost its store. Call this **before the node is
+    /// welcomed**, and deliver none of its earlier messages afterwards.
     pub fn forget(&mut self, node: NodeId) {
         for range in self.ranges.values_mut() {
             range.register.forget(node);
@@ -76,14 +79,15 @@ impl Chain {
     }
 }
 
-impl Range {
+impl RangeChain {
     pub(super) fn is_learning(&self, ask: Ask) -> bool {
         self.learning.as_ref().is_some_and(|learning| learning.ask == ask)
     }
 
-    /// Asks those that have not answered; where both have and differ, has one of them settle it.
-    pub(super) fn wake_learning(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
+    /// Queries the replicas that have not responded. If all have responded and they differ, asks
+    /// one of them to rewrite the register.
+    pub(super) fn wake_learning(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
         let others: Vec<_> = self.replicas.iter().filter(|node| **node != core.me).collect();
         let Some(learning) = self.learning.as_mut().filter(|learning| learning.until <= now) else {
             return;
@@ -91,26 +95,26 @@ impl Range {
         learning.until = now + core.settings.request_timeout;
         if learning.answers.len() == others.len() {
             learning.answers.clear();
-            learning.ask = core.ask();
+            learning.ask = core.next_rpc();
             let at = usize::try_from(learning.ask.n).unwrap_or(0) % others.len().max(1);
             if let Some(to) = others.get(at) {
                 let body = RegisterMessage::Settle;
-                return step.send(**to, ConfigRound { range: self.id, body });
+                return io.send(**to, ConfigRound { range: self.id, body });
             }
         }
         for to in others.into_iter().filter(|node| !learning.answers.contains_key(node)) {
             let query = Query { key: self.register.key().clone(), ask: learning.ask, have: None };
             let body = RegisterMessage::Query(query);
-            step.send(*to, ConfigRound { range: self.id, body });
+            io.send(*to, ConfigRound { range: self.id, body });
         }
     }
 
-    pub(super) fn learned(
+    pub(super) fn on_learner_response(
         &mut self,
         core: &mut Core,
         from: NodeId,
         held: Held,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
         let others = self.replicas.len().saturating_sub(1);
         let Some(learning) = &mut self.learning else { return };
@@ -132,8 +136,8 @@ impl Range {
             let (mut effects, row) = (Effects::new(), self.register.row().cloned());
             let key = self.register.key().clone();
             core.acceptor.install(key, record, row.as_ref(), &mut effects);
-            self.carry_out(core, effects, step);
+            self.apply_effects(core, effects, io);
         }
-        self.adopt(core, config.unwrap_or_else(|| Config::first(&self.replicas)), step);
+        self.adopt(core, config.unwrap_or_else(|| Config::first(&self.replicas)), io);
     }
 }

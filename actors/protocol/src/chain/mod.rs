@@ -1,44 +1,41 @@
-//! Chain replication (van Renesse & Schneider, OSDI '04): writes enter at the head of a chain of the
-//! range's nodes and pass each member in order, the tail answers; reads go to the tail.
+//! Chain replication (van Renesse & Schneider, OSDI '04). Writes enter at the head of a range's
+//! chain, pass through each member in order, and are answered by the tail. Reads go to the tail.
 //!
-//! The paper has failures detected without error and a master that decides. Here a time-out may be
-//! wrong, and a quorum register decides: the chain's configuration ([`config`]) is the value of a
-//! register ([`crate::register`]) on the range's nodes, and only a compare-and-set changes a chain.
+//! The paper assumes a master and perfect failure detection. Here a timeout may be wrong, so the
+//! [configuration](Config) is stored in a [quorum register](crate::register) on the range's
+//! replicas, and only a compare-and-set changes it.
 //!
-//! | module | part |
+//! | module | subject |
 //! |---|---|
-//! | [`config`] | a chain in one epoch, and a node's durable seat in it |
-//! | [`wire`] | the messages |
-//! | `write` | the head's decisions, what is passed on, what is acknowledged |
-//! | `read` | the tail's reads, answered once the epoch was confirmed |
-//! | `change` | the survey of the members, the change of the chain, its adoption |
-//! | `register` | the register of the configuration |
-//! | `copy` | what a member pulls from its predecessor, and how a node joins as the new tail |
-//! | `learn` | how a node that has lost its store may vote on configurations again |
+//! | `write` | applying, forwarding and acknowledging writes |
+//! | `read` | reads at the tail, after a confirmation of the epoch |
+//! | `reconfigure` | surveys of the members; proposing and adopting a new chain |
+//! | `config_register` | the register that stores the configuration |
+//! | `state_transfer` | copying data to join a chain or to catch up |
+//! | `learner` | regaining the vote after the loss of a store |
 //!
-//! Invariants, each with a test that fails when the rule behind it is taken out:
-//! 1. One epoch of a range names one chain, and a node never goes back to an earlier one.
-//! 2. Of each key a member holds, durably, at least what its successor holds.
-//! 3. What the tail has told anyone is part of every later state of the key.
-//! 4. A read returns a state no older than any that was told before it began.
-//! 5. An operation is applied once, however often it is tried.
+//! Invariants, each with a negative control (`docs/protocol.md` has the full argument):
+//! 1. A range has one chain per epoch, and a node never returns to an earlier epoch.
+//! 2. For each key, a member durably holds a state at least as new as its successor's.
+//! 3. A write that the tail has answered is part of every later state of the key.
+//! 4. A read returns a state at least as new as any that was returned before the read began.
+//! 5. An operation is applied once, however often it is retried.
 //!
-//! Records, exactly-once results, tombstones and expiry are those of the register; a record's ballot
-//! is (epoch, head). The whole argument is in `docs/protocol.md`.
+//! Records, deduplication, tombstones and expiry work as in the quorum register. A record's ballot
+//! is (epoch, head). A record is a complete state and the larger stamp wins, so the order of
+//! messages does not matter.
 //!
-//! The caller hands in a way to read the stored records, carries out the effects in order, and lets
-//! nothing out before what stands in front of it is durable. [`Chain::flush`] ends each batch of
-//! messages; [`Chain::wake`] runs time-outs.
+//! The caller supplies a function that reads stored records, and executes the effects in order. It
+//! calls [`Chain::flush`] after each batch of messages, and [`Chain::wake`] for timeouts.
 //!
-//! Caveats: a key's row may be collected as a tombstone while a frame that carries an older state of
-//! it is still under way; frames must not live as long as the grace period. A frame's effects on one
-//! key never depend on the order of frames: records are whole states, the larger stamp wins.
+//! Caveat: no message may stay in flight for the tombstone grace period. An older state that
+//! arrives after the key's tombstone was collected would bring the value back.
 
-mod change;
-mod copy;
-mod learn;
+mod config_register;
+mod learner;
 mod read;
-mod register;
+mod reconfigure;
+mod state_transfer;
 mod write;
 
 use crate::{
@@ -60,70 +57,62 @@ use std::{
     time::Duration,
 };
 
-/// What a node's chains go by.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Settings {
-    /// The node.
     pub me: NodeId,
-    /// The ring.
     pub ring: Ring,
-    /// Silence after which something is wrong.
+    /// How long a node waits for a response before it suspects a failure.
     pub request_timeout: Duration,
-    /// The largest value a command may make, bytes.
+    /// The largest value that a command may produce.
     pub value_bytes_max: usize,
-    /// The types of entities that the node knows.
     pub entities: EntityTypes,
 }
 
 impl Settings {
-    /// What a command may know at this time.
     fn context(&self, now: Now) -> Context {
         Context { entities: self.entities, ..Context::new(now.wall, self.value_bytes_max) }
     }
 }
 
-/// What a node has kept durably of its chains; nothing for a new one.
+/// A node's persistent chain state. Empty for a new node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Kept {
-    /// What its acceptor accepted as configurations.
+    /// The record that the local acceptor has accepted in each configuration register.
     pub configs: BTreeMap<RangeId, Record>,
-    /// Its seats.
     pub seats: BTreeMap<RangeId, MemberState>,
 }
 
 impl Kept {
-    /// What a new node of a new ring keeps: it is a member of its ranges' first chains.
+    /// The state of a node in a new cluster: a member of the first chain of each of its ranges.
     #[must_use]
     pub fn first(ring: &Ring, me: NodeId) -> Kept {
-        let seat = |range| (range, MemberState::first(&ring.preference_list(range)));
-        let seats = ring.ranges_of(me).into_iter().map(seat).collect();
+        let state = |range| (range, MemberState::first(&ring.preference_list(range)));
+        let seats = ring.ranges_of(me).into_iter().map(state).collect();
         Kept { configs: BTreeMap::new(), seats }
     }
 }
 
-/// Reads a stored record, as it is with all that was written so far.
+/// Reads a key's stored record, including all writes of earlier calls.
 pub type Rows<'a> = &'a mut dyn FnMut(&Key) -> Option<Record>;
 
-/// All chains that one node has a place in.
+/// Chain replication for all ranges of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Chain {
     core: Core,
-    ranges: BTreeMap<RangeId, Range>,
+    ranges: BTreeMap<RangeId, RangeChain>,
 }
 
-/// What a node's ranges share.
+/// State that all ranges of a node share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Core {
     me: NodeId,
     settings: Settings,
     acceptor: Acceptor,
-    /// The largest version of a collected tombstone: a key without a row begins above it.
+    /// The largest version of a collected tombstone. A key without a row starts above it.
     absent_floor: u64,
     incarnation: u64,
-    /// Counts questions.
-    asks: u64,
-    /// Counts operations on configurations.
-    ops: u64,
+    last_rpc: u64,
+    last_op: u64,
     headroom: Headroom,
 }
 
@@ -132,66 +121,65 @@ impl Core {
         self.acceptor.standing() == VoterState::Voter
     }
 
-    fn ask(&mut self) -> Ask {
-        self.asks += 1;
-        Ask { incarnation: self.incarnation, asker: askers::CHAIN, n: self.asks }
+    fn next_rpc(&mut self) -> Ask {
+        self.last_rpc += 1;
+        Ask { incarnation: self.incarnation, asker: askers::CHAIN, n: self.last_rpc }
     }
 }
 
-/// One range: the chain as this node knows it, and the node's part in it.
+/// The chain of one range, as this node knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Range {
+struct RangeChain {
     id: RangeId,
     replicas: Vec<NodeId>,
-    seat: MemberState,
-    register: register::Register,
-    /// Requests that cannot be served here and now, in order.
+    state: MemberState,
+    register: config_register::ConfigRegister,
+    /// Requests that this node cannot serve yet, in order of arrival.
     parked: VecDeque<write::Parked>,
-    /// Passed on and not yet known to be at the tail.
+    /// Writes that were forwarded, and that the tail has not acknowledged.
     unacked: BTreeMap<Key, write::Unacked>,
-    /// When to look at `unacked`.
+    /// When to check `unacked` for timeouts.
     unacked_check: Option<Time>,
-    /// For the predecessor.
     acks: Vec<(Key, Option<Stamp>)>,
     acks_due: Option<Time>,
     reads: read::Reads,
-    survey: change::Survey,
-    /// No survey before.
+    survey: reconfigure::SurveyState,
+    /// The earliest time for the next survey.
     survey_after: Time,
-    /// The last survey found a break that is not mended.
+    /// The last survey found a failed member, and the chain has not changed since.
     broken: bool,
-    /// No other node has answered since this one started with what it had kept.
-    unheard: bool,
-    /// When those who are not in the chain are told of it again.
-    call_at: Time,
-    copy: copy::Copy,
-    learning: Option<learn::Learning>,
+    /// No other node has answered a survey since this node restarted.
+    awaiting_peer: bool,
+    /// When to announce the chain again to the replicas outside it.
+    announce_at: Time,
+    copy: state_transfer::Transfer,
+    learning: Option<learner::Learning>,
 }
 
-/// One call: its time, what is stored, and what comes out.
-struct Step<'a> {
+/// The time, the store and the effects of one call into [`Chain`].
+struct ChainIo<'a> {
     now: Now,
     rows: Rows<'a>,
-    /// Written in this call.
-    fresh: BTreeMap<Key, Option<Record>>,
+    /// Rows written during this call, which `rows` does not return yet.
+    written: BTreeMap<Key, Option<Record>>,
     out: &'a mut Effects,
 }
 
-impl Step<'_> {
+impl ChainIo<'_> {
     fn row(&mut self, key: &Key) -> Option<Record> {
-        match self.fresh.get(key) {
+        match self.written.get(key) {
             Some(row) => row.clone(),
             None => (self.rows)(key),
         }
     }
 
     fn put(&mut self, key: &Key, record: Record) {
-        self.fresh.insert(key.clone(), Some(record.clone()));
+        self.written.insert(key.clone(), Some(record.clone()));
         self.persist(Write::Put(key.clone(), record));
     }
 
     fn remove(&mut self, key: &Key) {
-        self.fresh.insert(key.clone(), None);
+        self.written.insert(key.clone(), None);
         self.persist(Write::Remove(key.clone()));
     }
 
@@ -205,8 +193,7 @@ impl Step<'_> {
 }
 
 impl Chain {
-    /// The chains of a node after a start, from what it has `kept`. `incarnation` was never used
-    /// before by this node.
+    /// Restores a node's chains at startup. The node must never have used `incarnation` before.
     #[must_use]
     pub fn new(
         settings: Settings,
@@ -220,63 +207,61 @@ impl Chain {
         let register = Durable { ceiling: durable.ceiling, absent_floor: 0 };
         let acceptor = Acceptor::new(me, register, standing);
         let absent_floor = durable.absent_floor;
-        let (asks, ops, headroom) = Default::default();
+        let (last_rpc, last_op, headroom) = Default::default();
         let mut core =
-            Core { me, settings, acceptor, absent_floor, incarnation, asks, ops, headroom };
+            Core { me, settings, acceptor, absent_floor, incarnation, last_rpc, last_op, headroom };
         let ids = core.settings.ring.ranges_of(me);
-        let ranges = ids.into_iter().map(|id| (id, Range::new(&mut core, id, kept, now))).collect();
+        let ranges =
+            ids.into_iter().map(|id| (id, RangeChain::new(&mut core, id, kept, now))).collect();
         Chain { core, ranges }
     }
 
-    /// The node.
     #[must_use]
     pub fn me(&self) -> NodeId {
         self.core.me
     }
 
-    /// How much headroom the disk has from now on. While it is nearly full the node joins no chain that it is not in:
-    /// it would have to copy what is there. What a member is sent it stores, whatever there is: the chain rests on it.
+    /// Updates the disk's headroom. While the disk is nearly full the node joins no chain, because
+    /// it would have to copy data. A member still stores every forwarded write (invariant 2).
     pub fn set_headroom(&mut self, headroom: Headroom) {
         let before = std::mem::replace(&mut self.core.headroom, headroom);
         if before.is_short() && !headroom.is_short() {
-            self.ranges.values_mut().for_each(Range::copy_what_was_spared);
+            self.ranges.values_mut().for_each(RangeChain::resume_skipped_copy);
         }
     }
 
-    /// Whether the node votes on configurations; only then has it a part in chains.
+    /// Whether the node votes on configurations. Only a voter serves in chains.
     #[must_use]
     pub fn standing(&self) -> VoterState {
         self.core.acceptor.standing()
     }
 
-    /// The durable ceiling of the configurations' register.
+    /// The durable ceiling of the configuration registers.
     #[must_use]
     pub fn ceiling(&self) -> u64 {
         self.core.acceptor.ceiling()
     }
 
-    /// The largest version of a collected tombstone.
     #[must_use]
     pub fn absent_floor(&self) -> u64 {
         self.core.absent_floor
     }
 
-    /// The node's seat in a range; none where it is no replica of it.
+    /// Returns `None` if this node is not a replica of the range.
     #[must_use]
     pub fn seat(&self, range: RangeId) -> Option<&MemberState> {
-        self.ranges.get(&range).map(|range| &range.seat)
+        self.ranges.get(&range).map(|range| &range.state)
     }
 
-    /// Whether the node votes and holds all that is committed in every range that it is a replica of.
-    /// A learner never is: where a later life goes on with seats of an earlier one, they may be level
-    /// before it has learned what the chains are by now.
+    /// Whether the node votes and holds every committed write of all its ranges. A learner is never
+    /// in sync, because its member states may be left over from an earlier incarnation.
     #[must_use]
     pub fn is_level(&self) -> bool {
         let votes = self.standing() == VoterState::Voter;
-        votes && self.ranges.values().all(|range| range.seat.is_level(self.core.me))
+        votes && self.ranges.values().all(|range| range.state.is_level(self.core.me))
     }
 
-    /// The promise in force on a range's configuration.
+    /// The ballot promised in a range's configuration register.
     #[must_use]
     pub fn promised(&self, range: RangeId) -> crate::record::ballot::Ballot {
         let range = self.ranges.get(&range);
@@ -285,49 +270,49 @@ impl Chain {
         })
     }
 
-    /// The peers have welcomed the node as new: it votes, and is a member of its ranges' first
-    /// chains. Nothing changes for one that votes already, nor for a learner: it votes by itself,
-    /// when it has learned.
+    /// Makes a node that its peers have welcomed as new a voter, and a member of the first chain of
+    /// each of its ranges. Has no effect on a voter or a learner.
     pub fn vote(&mut self, out: &mut Effects) {
         if self.standing() != VoterState::Outside {
             return;
         }
         self.core.acceptor.vote();
         let first = Kept::first(&self.core.settings.ring, self.core.me);
-        for (id, seat) in first.seats {
-            // Where it had one already an earlier life came so far, and may have gone on since.
-            let new = |range: &&mut Range| range.seat.config.epoch < seat.config.epoch;
+        for (id, state) in first.seats {
+            // An earlier incarnation may already have stored this epoch or a later one.
+            let new = |range: &&mut RangeChain| range.state.config.epoch < state.config.epoch;
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
-                range.seat = seat.clone();
-                out.push(Effect::Persist(Write::MemberState(id, seat)));
+                range.state = state.clone();
+                out.push(Effect::Persist(Write::MemberState(id, state)));
             }
         }
     }
 
-    /// To be called once after a restart with what was kept, before all else: tells the other replicas
-    /// that this one does not know any more what it has not passed on. It decides nothing before one of
-    /// them has answered. What was kept may be an older copy of the store, as it then learns, and would
-    /// have the head give out versions a second time, for other contents.
+    /// Call once after a restart, before anything else. Announces the chains, which makes each
+    /// successor copy the writes that this node may not have forwarded.
+    ///
+    /// As head, the node applies no write until another replica has responded. If its store is an
+    /// older copy, it finds out by then. Otherwise it could reuse versions for different states.
     pub fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if self.standing() != VoterState::Voter {
             return;
         }
-        let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut() {
-            range.unheard = range.replicas.len() > 1;
+            range.awaiting_peer = range.replicas.len() > 1;
             let others = range.replicas.iter().filter(|node| **node != self.core.me);
-            others.for_each(|node| range.tell(*node, step));
+            others.for_each(|node| range.announce_to(*node, io));
         }
     }
 
-    /// Whether this node may be about to change a chain of the range.
+    /// Whether a survey or an operation on the range's configuration is in progress.
     #[must_use]
     pub fn is_changing(&self, range: RangeId) -> bool {
         self.ranges.get(&range).is_some_and(|it| it.register.is_busy() || it.survey.is_open())
     }
 
-    /// Takes a message. Of questions about rows it takes those that no copy asks: what a client sees
-    /// of them rests on the epoch as reads do.
+    /// Handles a message. Pass requests for digests and listings only if they come from a scan:
+    /// like reads, their results reach clients, and so need a confirmed epoch.
     pub fn message(
         &mut self,
         now: Now,
@@ -336,38 +321,37 @@ impl Chain {
         rows: Rows<'_>,
         out: &mut Effects,
     ) {
-        // A request is refused: its router waits.
+        // A request must still be refused, because its router waits for an answer.
         if self.standing() == VoterState::Outside && !matches!(message, Message::Request(_)) {
             return;
         }
-        let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         match message {
             Message::Request(mut request) => {
                 request.key.place();
                 let id = self.core.settings.ring.range_of_key(&request.key);
                 if let Some(range) = self.ranges.get_mut(&id) {
-                    range.request(&mut self.core, from, request, step);
+                    range.on_request(&mut self.core, from, request, io);
                 }
             }
             Message::Digests(_) | Message::Listed(_) | Message::Records(_) => {
                 for range in self.ranges.values_mut() {
-                    range.copy_message(&mut self.core, from, &message, step);
+                    range.copy_message(&mut self.core, from, &message, io);
                 }
             }
-            Message::Collect(collect) => self.core.collect(&collect, step),
+            Message::Collect(collect) => self.core.collect(&collect, io),
             Message::AskDigests(message::AskDigests { range, ask })
             | Message::AskList(message::AskList { range, ask, .. }) => {
                 if let Some(range) = self.ranges.get_mut(&range) {
-                    range.listing(&mut self.core, from, (ask, message), step);
+                    range.on_listing(&mut self.core, from, (ask, message), io);
                 }
             }
-            message => self.of_range(from, message, step),
+            message => self.dispatch(from, message, io),
         }
         self.vote_if_learned();
     }
 
-    /// A message that names its range.
-    fn of_range(&mut self, from: NodeId, message: Message, step: &mut Step<'_>) {
+    fn dispatch(&mut self, from: NodeId, message: Message, io: &mut ChainIo<'_>) {
         let id = match &message {
             Message::ConfigRound(m) => m.range,
             Message::Forward(m) => m.range,
@@ -383,58 +367,56 @@ impl Chain {
         };
         let (core, Some(range)) = (&mut self.core, self.ranges.get_mut(&id)) else { return };
         match message {
-            Message::ConfigRound(m) => range.register_message(core, from, m.body, step),
-            Message::Forward(m) => range.forward(core, from, m, step),
-            Message::Acked(m) => range.acked(core, from, m, step),
-            Message::Confirm(m) => range.confirm(core, from, &m, step),
-            Message::Confirmed(m) => range.confirmed(core, from, &m, step),
-            Message::Survey(m) => range.surveyed(core, from, &m, step),
-            Message::Present(m) => range.present(core, from, &m, step),
-            Message::Announce(m) => range.announced(core, from, m.config, step),
-            Message::Attach(m) => range.attach(core, from, &m, step),
-            Message::Attached(m) => range.attached(core, from, &m, step),
+            Message::ConfigRound(m) => range.register_message(core, from, m.body, io),
+            Message::Forward(m) => range.on_forward(core, from, m, io),
+            Message::Acked(m) => range.on_acked(core, from, m, io),
+            Message::Confirm(m) => range.on_confirm(core, from, &m, io),
+            Message::Confirmed(m) => range.on_confirmed(core, from, &m, io),
+            Message::Survey(m) => range.on_survey(core, from, &m, io),
+            Message::Present(m) => range.on_present(core, from, &m, io),
+            Message::Announce(m) => range.on_announce(core, from, m.config, io),
+            Message::Attach(m) => range.on_attach(core, from, &m, io),
+            Message::Attached(m) => range.on_attached(core, from, &m, io),
             _ => {}
         }
     }
 
-    /// To be called when a connection with `node` came about: what it was told or asked, or its answer,
-    /// may have gone with the one before. It is told and asked the same once more, and has no more time
-    /// for it. Nothing is judged by it, and calling this at other times does no harm.
+    /// Resends the unanswered messages to `node` after a reconnect, which may have lost them or
+    /// their responses. Timeouts are not extended, and extra calls are harmless.
     pub fn repeat(&mut self, now: Now, node: NodeId, rows: Rows<'_>, out: &mut Effects) {
         if self.standing() == VoterState::Outside {
             return;
         }
-        let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut().filter(|range| range.replicas.contains(&node)) {
-            range.repeat_writes(&self.core, node, step);
-            range.repeat_question(&self.core, node, step);
-            range.repeat_survey(node, step);
-            range.repeat_round(&mut self.core, node, step);
-            range.repeat_copy(node, step.now.mono);
+            range.resend_writes(&self.core, node, io);
+            range.resend_confirm(&self.core, node, io);
+            range.resend_survey(node, io);
+            range.resend_round(&mut self.core, node, io);
+            range.restart_copy(node, io.now.mono);
         }
     }
 
-    /// Ends a batch of messages: asks once for the confirmation of all reads that came with it.
+    /// Ends a batch of messages: requests one confirmation per range for all reads of the batch.
     pub fn flush(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
-        let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut() {
-            range.flush_reads(&mut self.core, step);
+            range.flush_reads(&mut self.core, io);
         }
     }
 
-    /// To be called at or after [`Chain::next_wake`].
+    /// Handles timeouts. Call at or after [`Chain::next_wake`].
     pub fn wake(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if self.standing() == VoterState::Outside {
             return;
         }
-        let step = &mut Step { now, rows, fresh: BTreeMap::new(), out };
+        let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         for range in self.ranges.values_mut() {
-            range.wake(&mut self.core, step);
+            range.wake(&mut self.core, io);
         }
         self.vote_if_learned();
     }
 
-    /// When to call [`Chain::wake`]; none while nothing waits for time.
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
         if self.standing() == VoterState::Outside {
@@ -445,71 +427,71 @@ impl Chain {
 }
 
 impl Core {
-    /// Forgets a tombstone that all replicas were seen to hold. From then on keys without a row
-    /// begin above its version: a member that still holds it takes the new state for newer.
-    fn collect(&mut self, ask: &Collect, step: &mut Step<'_>) {
-        let stored = step.row(&ask.key);
-        let Some(record) = stored.filter(|record| record.stamp == ask.stamp) else { return };
+    /// Removes a tombstone that all replicas hold. Keys without a row then start above its version,
+    /// so a member that still has the tombstone treats the next write as newer.
+    fn collect(&mut self, request: &Collect, io: &mut ChainIo<'_>) {
+        let stored = io.row(&request.key);
+        let Some(record) = stored.filter(|record| record.stamp == request.stamp) else { return };
         if record.datum.deleted_at().is_none() {
             return;
         }
         if record.stamp.version > self.absent_floor {
             self.absent_floor = record.stamp.version;
-            step.persist(Write::AbsentFloor(self.absent_floor));
+            io.persist(Write::AbsentFloor(self.absent_floor));
         }
-        step.remove(&ask.key);
+        io.remove(&request.key);
     }
 }
 
-impl Range {
-    fn new(core: &mut Core, id: RangeId, kept: &Kept, now: Time) -> Range {
+impl RangeChain {
+    fn new(core: &mut Core, id: RangeId, kept: &Kept, now: Time) -> RangeChain {
         let replicas = core.settings.ring.preference_list(id);
-        // A node that was welcomed has written its seats. One without has lost what it held.
-        let seat = kept.seats.get(&id).cloned().unwrap_or_else(MemberState::lost);
+        // A welcomed node has stored its member states, so a missing one means lost data.
+        let state = kept.seats.get(&id).cloned().unwrap_or_else(MemberState::lost);
         let row = kept.configs.get(&id).cloned();
-        Range {
+        RangeChain {
             id,
-            register: register::Register::new(core, id, &replicas, row),
+            register: config_register::ConfigRegister::new(core, id, &replicas, row),
             replicas,
-            seat,
+            state,
             parked: VecDeque::new(),
             unacked: BTreeMap::new(),
             unacked_check: None,
             acks: Vec::new(),
             acks_due: None,
             reads: read::Reads::default(),
-            survey: change::Survey::Rest,
+            survey: reconfigure::SurveyState::Idle,
             survey_after: Time::default(),
             broken: false,
-            unheard: false,
-            call_at: now,
-            copy: copy::Copy::new(now),
+            awaiting_peer: false,
+            announce_at: now,
+            copy: state_transfer::Transfer::new(now),
             learning: None,
         }
     }
 
-    fn wake(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        self.wake_register(core, step);
-        self.wake_learning(core, step);
-        self.wake_reads(core, step);
-        self.wake_writes(core, step);
-        self.wake_survey(core, step);
-        self.wake_call(core, step);
-        self.wake_copy(core, step);
-        self.flush_reads(core, step);
+    fn wake(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        self.wake_register(core, io);
+        self.wake_learning(core, io);
+        self.wake_reads(core, io);
+        self.wake_writes(core, io);
+        self.wake_survey(core, io);
+        self.wake_announce(core, io);
+        self.wake_copy(core, io);
+        self.flush_reads(core, io);
     }
 
     fn next_wake(&self, core: &Core) -> Option<Time> {
         let parked = self.parked.iter().map(|parked| parked.deadline).min();
         [
             self.register.next_wake(),
-            self.learning.as_ref().map(learn::Learning::next_wake),
+            self.learning.as_ref().map(learner::Learning::next_wake),
             self.reads.next_wake(),
             parked,
             self.acks_due,
             self.unacked_check,
             self.next_survey(core),
-            self.calls(core).then_some(self.call_at),
+            self.must_announce(core).then_some(self.announce_at),
             self.next_copy(core),
         ]
         .into_iter()
@@ -517,28 +499,27 @@ impl Range {
         .min()
     }
 
-    /// Whether a message of this epoch may be taken in: a newer one is learned first, an older one
-    /// is answered with the chain known here.
-    fn meets(
+    /// Returns whether the sender's `config` is of the current epoch, after adopting it if it is
+    /// newer. A sender with an older epoch is sent the current configuration.
+    fn check_epoch(
         &mut self,
         core: &mut Core,
         from: NodeId,
         config: &Config,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) -> bool {
-        if config.epoch > self.seat.config.epoch {
-            self.adopt(core, config.clone(), step);
+        if config.epoch > self.state.config.epoch {
+            self.adopt(core, config.clone(), io);
         }
-        let same = config.epoch == self.seat.config.epoch;
+        let same = config.epoch == self.state.config.epoch;
         if !same {
-            self.tell(from, step);
+            self.announce_to(from, io);
         }
         same
     }
 
-    /// Tells somebody what the chain is.
-    fn tell(&self, to: NodeId, step: &mut Step<'_>) {
-        let config = self.seat.config.clone();
-        step.send(to, crate::message::chain::Announce { range: self.id, config });
+    fn announce_to(&self, to: NodeId, io: &mut ChainIo<'_>) {
+        let config = self.state.config.clone();
+        io.send(to, crate::message::chain::Announce { range: self.id, config });
     }
 }

@@ -1,26 +1,23 @@
-//! Reads: answered by the tail, after another replica has confirmed the epoch.
+//! Chain reads: the tail answers after another replica has confirmed its epoch.
 //!
-//! A tail that was paused, or cut off, does not know that the chain has gone on without it. A change
-//! is chosen once two of the range's three nodes have accepted it. So the tail asks one other node:
-//! if that one had accepted no later configuration when it answered, and the tail's own acceptor has
-//! accepted none either, then at that moment no later one was chosen, nothing was written or read in
-//! one, and what the tail holds is the newest state that anyone can have seen. The question is sent
-//! after the read has arrived, so the answer is as fresh as the read needs; one question serves all
-//! reads that wait when it is sent.
+//! A tail that was paused or partitioned may have been replaced without knowing it. A
+//! reconfiguration is chosen once two of the range's three replicas have accepted it. So the tail
+//! asks one other replica. If neither that replica nor the tail's own acceptor has accepted a later
+//! configuration, none was chosen at that moment, and the tail holds the newest state that any
+//! client can have seen. The request is sent after the read arrives, and one request covers all
+//! reads that are waiting.
 //!
-//! Where no answer comes soon the next node is asked the same, and any answer to either question
-//! will do: links may be slower than [`ASK_AGAIN`], and a late answer is as good as an early one.
+//! If the response is late, the tail also asks the next replica. Either response counts, because a
+//! link may be slower than the retry interval.
 //!
-//! No promise is asked for: a restarted replica counts as having promised every round up to its
-//! ceiling, so it could confirm nothing until the configuration was written once more, and a promise
-//! without an accept chooses nothing.
+//! The confirmation ignores promises. A promise without an accept chooses nothing, and a restarted
+//! replica counts as having promised every round up to its ceiling.
 //!
-//! Listings of the range's rows are asked of all its nodes, and let out by the tail by the same rule.
-//! A repeated question tells the other nodes that the tail has not answered, and they survey the chain.
-//!
-//! A tail that is the only member lets answers to writes out by the same rule.
+//! The same confirmation guards scans, and the answers to writes in a chain of one member. A scan
+//! asks all replicas, and only the tail responds. If the scan repeats its request, the other
+//! replicas conclude that the tail is silent, and survey the chain.
 
-use super::{Core, Range, Step, register::Purpose, write::Parked};
+use super::{ChainIo, Core, RangeChain, config_register::RegisterOp, write::Parked};
 use crate::{
     command::{Context, apply},
     effect::Effect,
@@ -33,85 +30,86 @@ use crate::{
 };
 use std::collections::VecDeque;
 
-/// How long an answer to a write waits for a confirmation, in request time-outs; then its router has
-/// given up.
-const ANSWER_WAITS: u32 = 20;
+/// How long the answer to a write waits for a confirmation, in request timeouts.
+const ANSWER_TIMEOUTS: u32 = 20;
 
-/// How long a question about rows waits for a confirmation, in request time-outs; it is asked again.
-const LISTING_WAITS: u32 = 5;
+/// How long a scan's request waits for a confirmation, in request timeouts. The scan then retries.
+const LISTING_TIMEOUTS: u32 = 5;
 
-/// Questions about rows that wait at one range; who asks more must ask again.
+/// Limit on waiting scan requests per range. Further ones are dropped, and the scan retries.
 const LISTINGS_MAX: usize = 256;
 
-/// A node that was asked is silent for a request time-out over this: the next is asked as well.
-const ASK_AGAIN: u32 = 2;
+/// The tail asks the next replica after the request timeout divided by this.
+const RETRY_DIVISOR: u32 = 2;
 
-/// Reads that wait for a confirmation, and their one question.
+/// Reads that wait for a confirmation of the epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Reads {
-    waiting: VecDeque<Waiting>,
-    asked: Option<Asked>,
-    /// Which of the others is asked.
+    waiting: VecDeque<Unconfirmed>,
+    confirmation: Option<Confirmation>,
+    /// Selects the replica to ask: an index into the other replicas, modulo their number.
     candidate: usize,
-    /// Questions since the last answer.
+    /// Confirmation requests that timed out since the last response.
     failed: usize,
-    /// No question before.
+    /// The earliest time for the next confirmation request.
     not_before: Time,
-    /// The latest questions about rows that this node has left to the tail.
+    /// Recent scan requests that this node ignored because it is not the tail.
     left_to_tail: VecDeque<(NodeId, Ask)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Waiting {
+enum Unconfirmed {
     Read(Parked),
     Answer { answer: Answer, deadline: Time },
-    Listing { from: NodeId, question: Message, deadline: Time },
+    Listing { from: NodeId, request: Message, deadline: Time },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Asked {
+struct Confirmation {
     ask: Ask,
-    /// When the next node is asked the same.
+    /// When to ask the next replica.
     until: Time,
-    covers: VecDeque<Waiting>,
+    covers: VecDeque<Unconfirmed>,
 }
 
-impl Waiting {
+impl Unconfirmed {
     fn deadline(&self) -> Time {
         match self {
-            Waiting::Read(parked) => parked.deadline,
-            Waiting::Answer { deadline, .. } | Waiting::Listing { deadline, .. } => *deadline,
+            Unconfirmed::Read(parked) => parked.deadline,
+            Unconfirmed::Answer { deadline, .. } | Unconfirmed::Listing { deadline, .. } => {
+                *deadline
+            }
         }
     }
 }
 
 impl Reads {
     pub(super) fn push(&mut self, read: Parked) {
-        self.waiting.push_back(Waiting::Read(read));
+        self.waiting.push_back(Unconfirmed::Read(read));
     }
 
     pub(super) fn push_answer(&mut self, core: &Core, answer: Answer, now: Time) {
-        let deadline = now + core.settings.request_timeout * ANSWER_WAITS;
-        self.waiting.push_back(Waiting::Answer { answer, deadline });
+        let deadline = now + core.settings.request_timeout * ANSWER_TIMEOUTS;
+        self.waiting.push_back(Unconfirmed::Answer { answer, deadline });
     }
 
-    /// A listing that is asked for again while it waits is asked for once.
-    fn push_listing(&mut self, from: NodeId, question: Message, deadline: Time) {
-        let same = |it: &Waiting| {
-            matches!(it, Waiting::Listing { from: asker, question: asked, .. }
-            if *asker == from && *asked == question)
+    /// Queues a scan's request, unless the same request is already waiting.
+    fn push_listing(&mut self, from: NodeId, request: Message, deadline: Time) {
+        let same = |it: &Unconfirmed| {
+            matches!(it, Unconfirmed::Listing { from: sender, request: queued, .. }
+            if *sender == from && *queued == request)
         };
-        let covers = self.asked.iter().flat_map(|asked| &asked.covers);
-        let listing = |it: &&Waiting| matches!(it, Waiting::Listing { .. });
+        let covers = self.confirmation.iter().flat_map(|confirmation| &confirmation.covers);
+        let listing = |it: &&Unconfirmed| matches!(it, Unconfirmed::Listing { .. });
         if self.waiting.iter().chain(covers.clone()).any(same)
             || self.waiting.iter().chain(covers).filter(listing).count() >= LISTINGS_MAX
         {
             return;
         }
-        self.waiting.push_back(Waiting::Listing { from, question, deadline });
+        self.waiting.push_back(Unconfirmed::Listing { from, request, deadline });
     }
 
-    /// Notes a question about rows that is left to the tail. Returns whether it was asked before.
+    /// Records a scan request that the tail must answer. Returns whether it was seen before.
     fn is_repeated(&mut self, from: NodeId, ask: Ask) -> bool {
         if self.left_to_tail.contains(&(from, ask)) {
             return true;
@@ -123,57 +121,59 @@ impl Reads {
         false
     }
 
-    /// Whether none of the others has answered lately.
+    /// Whether each of the other replicas has failed to confirm since the last response.
     pub(super) fn is_failing(&self, replicas: usize) -> bool {
         self.failed + 1 >= replicas.max(2)
     }
 
-    /// Every read that waits; the answers to writes are given up, listings are asked for again.
+    /// Takes all waiting reads. Drops answers to writes and scan requests, whose senders retry.
     pub(super) fn take(&mut self) -> Vec<Parked> {
-        let asked = self.asked.take().into_iter().flat_map(|asked| asked.covers);
-        let all = asked.chain(std::mem::take(&mut self.waiting));
+        let confirmation =
+            self.confirmation.take().into_iter().flat_map(|confirmation| confirmation.covers);
+        let all = confirmation.chain(std::mem::take(&mut self.waiting));
         all.filter_map(|waiting| match waiting {
-            Waiting::Read(parked) => Some(parked),
-            Waiting::Answer { .. } | Waiting::Listing { .. } => None,
+            Unconfirmed::Read(parked) => Some(parked),
+            Unconfirmed::Answer { .. } | Unconfirmed::Listing { .. } => None,
         })
         .collect()
     }
 
     pub(super) fn next_wake(&self) -> Option<Time> {
-        let question = match &self.asked {
-            Some(asked) => Some(asked.until),
+        let request = match &self.confirmation {
+            Some(confirmation) => Some(confirmation.until),
             None if self.waiting.is_empty() => None,
             None => Some(self.not_before),
         };
-        let deadline = self.waiting.iter().map(Waiting::deadline).min();
-        question.into_iter().chain(deadline).min()
+        let deadline = self.waiting.iter().map(Unconfirmed::deadline).min();
+        request.into_iter().chain(deadline).min()
     }
 }
 
-impl Range {
-    /// Somebody wants to know the range's rows. Only the tail's are all of them and no more.
-    pub(super) fn listing(
+impl RangeChain {
+    /// Handles a scan's request. Only the tail holds exactly the committed rows.
+    pub(super) fn on_listing(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        (ask, question): (Ask, Message),
-        step: &mut Step<'_>,
+        (ask, request): (Ask, Message),
+        io: &mut ChainIo<'_>,
     ) {
-        if self.serves(core) && self.seat.config.tail() == Some(core.me) {
-            let deadline = step.now.mono + core.settings.request_timeout * LISTING_WAITS;
-            self.reads.push_listing(from, question, deadline);
+        if self.serves(core) && self.state.config.tail() == Some(core.me) {
+            let deadline = io.now.mono + core.settings.request_timeout * LISTING_TIMEOUTS;
+            self.reads.push_listing(from, request, deadline);
         } else if self.reads.is_repeated(from, ask) {
-            self.start_survey(core, step);
+            self.start_survey(core, io);
         }
     }
 
-    /// Asks for the confirmation of everything that waits, unless a question is under way.
-    pub(super) fn flush_reads(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
-        if self.reads.asked.is_some() || self.reads.waiting.is_empty() && !self.is_deaf() {
+    /// Requests a confirmation for all waiting reads, unless a request is already in flight.
+    pub(super) fn flush_reads(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
+        if self.reads.confirmation.is_some() || self.reads.waiting.is_empty() && !self.is_isolated()
+        {
             return;
         }
-        if self.seat.config.tail() != Some(core.me)
+        if self.state.config.tail() != Some(core.me)
             || now < self.reads.not_before
             || !self.serves(core)
         {
@@ -181,153 +181,155 @@ impl Range {
         }
         if self.is_sealed() {
             self.reads.not_before = now + core.settings.request_timeout / 2;
-            return self.ask_register(core, Purpose::Settle, step);
+            return self.start_register_op(core, RegisterOp::Settle, io);
         }
         if self.replicas.len() == 1 {
             let all = std::mem::take(&mut self.reads.waiting);
-            return all.into_iter().for_each(|waiting| self.answer(core, waiting, step));
+            return all.into_iter().for_each(|waiting| self.answer(core, waiting, io));
         }
         let covers = std::mem::take(&mut self.reads.waiting);
-        self.reads.asked = Some(Asked { ask: core.ask(), until: now, covers });
-        self.ask_to_confirm(core, step);
+        self.reads.confirmation = Some(Confirmation { ask: core.next_rpc(), until: now, covers });
+        self.send_confirm(core, io);
     }
 
-    /// Alone and unheard, the head takes no writes: somebody must find out when that is over.
-    fn is_deaf(&self) -> bool {
+    /// Whether requests are parked and no replica confirms. A head in a chain of one then accepts
+    /// no writes, and must keep asking to notice when a replica is back.
+    fn is_isolated(&self) -> bool {
         !self.parked.is_empty() && self.reads.is_failing(self.replicas.len())
     }
 
-    /// Asks the next of the others what was asked already, or asks for the first time.
-    fn ask_to_confirm(&mut self, core: &Core, step: &mut Step<'_>) {
-        let Some(asked) = &mut self.reads.asked else { return };
-        asked.until = step.now.mono + core.settings.request_timeout / ASK_AGAIN;
-        let (config, ask) = (self.seat.config.clone(), asked.ask);
+    /// Sends the pending confirmation request to the selected replica.
+    fn send_confirm(&mut self, core: &Core, io: &mut ChainIo<'_>) {
+        let Some(confirmation) = &mut self.reads.confirmation else { return };
+        confirmation.until = io.now.mono + core.settings.request_timeout / RETRY_DIVISOR;
+        let (config, ask) = (self.state.config.clone(), confirmation.ask);
         if let Some(to) = self.confirmer(core) {
-            step.send(to, Confirm { range: self.id, config, ask });
+            io.send(to, Confirm { range: self.id, config, ask });
         }
     }
 
-    /// Which of the others is asked.
     fn confirmer(&self, core: &Core) -> Option<NodeId> {
         let others: Vec<_> = self.replicas.iter().filter(|node| **node != core.me).collect();
         others.get(self.reads.candidate % others.len().max(1)).map(|node| **node)
     }
 
-    /// The connection with `node` is new.
-    pub(super) fn repeat_question(&self, core: &Core, node: NodeId, step: &mut Step<'_>) {
-        let asked = self.reads.asked.as_ref().filter(|_| self.confirmer(core) == Some(node));
-        if let Some(Asked { ask, .. }) = asked {
-            let (config, ask) = (self.seat.config.clone(), *ask);
-            step.send(node, Confirm { range: self.id, config, ask });
+    /// Resends the confirmation request after a reconnect to `node`.
+    pub(super) fn resend_confirm(&self, core: &Core, node: NodeId, io: &mut ChainIo<'_>) {
+        let confirmation =
+            self.reads.confirmation.as_ref().filter(|_| self.confirmer(core) == Some(node));
+        if let Some(Confirmation { ask, .. }) = confirmation {
+            let (config, ask) = (self.state.config.clone(), *ask);
+            io.send(node, Confirm { range: self.id, config, ask });
         }
     }
 
-    /// A tail asks whether its epoch stands.
-    pub(super) fn confirm(
+    /// Confirms a tail's epoch, unless this node has accepted a later configuration.
+    pub(super) fn on_confirm(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        ask: &Confirm,
-        step: &mut Step<'_>,
+        request: &Confirm,
+        io: &mut ChainIo<'_>,
     ) {
-        if !core.votes() || !self.meets(core, from, &ask.config, step) {
+        if !core.votes() || !self.check_epoch(core, from, &request.config, io) {
             return;
         }
         if self.is_sealed() {
-            return self.ask_register(core, Purpose::Settle, step);
+            return self.start_register_op(core, RegisterOp::Settle, io);
         }
-        let epoch = self.seat.config.epoch;
-        step.send(from, Confirmed { range: self.id, epoch, ask: ask.ask });
+        let epoch = self.state.config.epoch;
+        io.send(from, Confirmed { range: self.id, epoch, ask: request.ask });
     }
 
-    /// It stood.
-    pub(super) fn confirmed(
+    pub(super) fn on_confirmed(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        got: &Confirmed,
-        step: &mut Step<'_>,
+        body: &Confirmed,
+        io: &mut ChainIo<'_>,
     ) {
         let other = from != core.me && self.replicas.contains(&from);
-        let fits = |asked: &mut Asked| other && asked.ask == got.ask;
-        let Some(asked) = self.reads.asked.take_if(fits) else { return };
-        let deaf = self.reads.is_failing(self.replicas.len());
+        let matches = |confirmation: &mut Confirmation| other && confirmation.ask == body.ask;
+        let Some(confirmation) = self.reads.confirmation.take_if(matches) else { return };
+        let isolated = self.reads.is_failing(self.replicas.len());
         self.reads.failed = 0;
-        let stands = self.serves(core)
-            && got.epoch == self.seat.config.epoch
-            && self.seat.config.tail() == Some(core.me)
+        let is_current = self.serves(core)
+            && body.epoch == self.state.config.epoch
+            && self.state.config.tail() == Some(core.me)
             && !self.is_sealed();
-        if stands {
-            asked.covers.into_iter().for_each(|waiting| self.answer(core, waiting, step));
+        if is_current {
+            confirmation.covers.into_iter().for_each(|waiting| self.answer(core, waiting, io));
         } else {
-            self.wait_again(asked.covers);
+            self.requeue(confirmation.covers);
         }
-        if deaf {
-            self.release(core, step);
+        if isolated {
+            self.release(core, io);
         }
     }
 
-    fn wait_again(&mut self, mut covers: VecDeque<Waiting>) {
+    fn requeue(&mut self, mut covers: VecDeque<Unconfirmed>) {
         covers.append(&mut self.reads.waiting);
         self.reads.waiting = covers;
     }
 
-    /// The epoch stands: answers from what is held here.
-    fn answer(&mut self, core: &mut Core, waiting: Waiting, step: &mut Step<'_>) {
+    /// Answers from the local rows. The epoch must have been confirmed.
+    fn answer(&mut self, core: &mut Core, waiting: Unconfirmed, io: &mut ChainIo<'_>) {
         let parked = match waiting {
-            Waiting::Answer { answer, .. } => return step.send(answer.op.router, answer),
-            Waiting::Listing { from: to, question, .. } => {
-                return step.out.push(Effect::List { to, question });
+            Unconfirmed::Answer { answer, .. } => return io.send(answer.op.router, answer),
+            Unconfirmed::Listing { from: to, request, .. } => {
+                return io.out.push(Effect::List { to, question: request });
             }
-            Waiting::Read(parked) => parked,
+            Unconfirmed::Read(parked) => parked,
         };
         let request = &parked.request;
-        let stored = step.row(&request.key);
+        let stored = io.row(&request.key);
         let version = stored.as_ref().map_or(0, |record| record.stamp.version);
-        let context = Context { version, ..core.settings.context(step.now) };
+        let context = Context { version, ..core.settings.context(io.now) };
         let datum = stored.as_ref().map(|record| &record.datum);
         let applied = apply(&request.command, datum, context);
         if applied.reply.is_unsupported() {
-            return parked.refuse(Reason::Unsupported, step);
+            return parked.refuse(Reason::Unsupported, io);
         }
         if applied.next.is_none() {
             let outcome = Outcome::Done { reply: applied.reply, recorded: false };
             let (op, attempt) = (request.op, request.attempt);
-            return step.send(op.router, Answer { op, attempt, outcome });
+            return io.send(op.router, Answer { op, attempt, outcome });
         }
-        // The value has expired: its tombstone is written before anyone is told.
-        match self.seat.config.head() {
-            Some(head) if head != core.me => step.send(head, parked.passed_on(step.now.mono)),
-            _ => self.decide(core, parked, step),
+        // The value has expired. Its tombstone must be written before the client gets a reply.
+        match self.state.config.head() {
+            Some(head) if head != core.me => io.send(head, parked.forwarded(io.now.mono)),
+            _ => self.apply_at_head(core, parked, io),
         }
     }
 
-    pub(super) fn wake_reads(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
-        let mut over = VecDeque::new();
-        let covers = self.reads.asked.as_mut().map(|asked| &mut asked.covers);
+    pub(super) fn wake_reads(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
+        let mut expired = VecDeque::new();
+        let covers = self.reads.confirmation.as_mut().map(|confirmation| &mut confirmation.covers);
         for waiting in covers.into_iter().chain([&mut self.reads.waiting]) {
             let (late, rest): (VecDeque<_>, _) =
                 std::mem::take(waiting).into_iter().partition(|it| it.deadline() <= now);
             *waiting = rest;
-            over.extend(late);
+            expired.extend(late);
         }
-        for waiting in over {
-            if let Waiting::Read(parked) = waiting {
-                parked.refuse(Reason::NoQuorum, step);
+        for waiting in expired {
+            if let Unconfirmed::Read(parked) = waiting {
+                parked.refuse(Reason::NoQuorum, io);
             }
         }
-        if let Some(asked) = self.reads.asked.take_if(|asked| asked.until <= now) {
+        if let Some(confirmation) =
+            self.reads.confirmation.take_if(|confirmation| confirmation.until <= now)
+        {
             self.reads.candidate += 1;
             self.reads.failed += 1;
-            if self.is_sealed() || asked.covers.is_empty() && !self.is_deaf() {
-                // No answer to it is of use.
-                self.wait_again(asked.covers);
+            if self.is_sealed() || confirmation.covers.is_empty() && !self.is_isolated() {
+                // A response to this request would be useless now.
+                self.requeue(confirmation.covers);
             } else {
-                self.reads.asked = Some(asked);
-                self.ask_to_confirm(core, step);
+                self.reads.confirmation = Some(confirmation);
+                self.send_confirm(core, io);
             }
         }
-        self.flush_reads(core, step);
+        self.flush_reads(core, io);
     }
 }

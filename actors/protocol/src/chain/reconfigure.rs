@@ -1,16 +1,17 @@
-//! Changes of the chain: who fears a break asks all nodes of the range, and proposes a chain of the
-//! members that answer.
+//! Chain reconfiguration: a node that suspects a failure surveys the range's replicas, and proposes
+//! a chain of the members that respond.
 //!
-//! A time-out is no failure: nothing follows from it but a survey, and nothing follows from the
-//! survey but a proposal. Only the register's compare-and-set changes the chain, and it can succeed
-//! only from the chain that was surveyed. Its accept is the seal of the old epoch: once a majority of
-//! the range's nodes has accepted it durably, no tail of the old epoch gets a confirmation any more.
+//! A timeout only starts a survey, and a survey only leads to a proposal. The chain changes by a
+//! compare-and-set of the configuration register, which succeeds only if the surveyed configuration
+//! is still current. Its accept phase *seals* the old epoch: once a majority of the replicas has
+//! durably accepted the change, no tail of the old epoch gets a confirmation.
 //!
-//! Who hears no majority proposes nothing: it may be deaf, and a deaf node's proposals are heard. The
-//! new chain keeps the order, drops who was silent and who has lost its data, and begins with a
-//! member that is level. So every member holds all that was ever committed, whoever is left.
+//! A node that hears from no majority proposes nothing, because its own inbound links may be the
+//! fault, while its proposals would still arrive. The new chain keeps the order of the old one,
+//! drops members that were silent or lost their data, and starts with a member that is in sync. So
+//! its head holds every committed write.
 
-use super::{Core, Range, Step, register::Purpose};
+use super::{ChainIo, Core, RangeChain, config_register::RegisterOp};
 use crate::{
     effect::Write,
     message::{
@@ -22,130 +23,130 @@ use crate::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long members may be silent, in request time-outs: each of the three that go by, the router's,
-/// this one and the rounds of the register, is part of what a client waits.
-const SURVEY_WAITS: u32 = 2;
+/// How long a survey waits for responses, in request timeouts. During a failover a client waits for
+/// the router's timeout, this one, and the rounds of the register.
+const SURVEY_TIMEOUTS: u32 = 2;
 
-/// Pause after a survey.
+/// Minimum pause between surveys.
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often the head of a shortened chain tells the others that they are not in it: one that was
-/// only paused does not know.
-const CALL_EVERY: Duration = Duration::from_millis(500);
+/// How often the head announces the chain to replicas that are not in it. A replica that was only
+/// paused does not know that it was removed.
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 
-/// The look at the members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Survey {
-    /// None.
-    Rest,
-    /// These have answered.
-    Asking { ask: Ask, until: Time, present: BTreeMap<NodeId, Fitness> },
-    /// A chain without some is being proposed.
+pub(super) enum SurveyState {
+    Idle,
+    /// Waiting for responses. `present` holds those received so far.
+    Collecting {
+        ask: Ask,
+        until: Time,
+        present: BTreeMap<NodeId, Fitness>,
+    },
+    /// A new chain has been proposed to the register.
     Changing,
 }
 
-impl Survey {
+impl SurveyState {
     pub(super) fn is_open(&self) -> bool {
-        !matches!(self, Survey::Rest)
+        !matches!(self, SurveyState::Idle)
     }
 }
 
-impl Range {
-    /// What the chain may expect of this node.
+impl RangeChain {
+    /// This node's response to a survey.
     fn fitness(&self, core: &Core) -> Fitness {
-        let head = self.seat.config.head() == Some(core.me);
+        let head = self.state.config.head() == Some(core.me);
         match () {
-            () if self.serves(core) => Fitness::Level,
-            () if core.votes() && self.seat.is_loss_accepted() => Fitness::LossAccepted,
-            () if core.votes() && self.seat.pure && !head => Fitness::Copying,
+            () if self.serves(core) => Fitness::InSync,
+            () if core.votes() && self.state.is_loss_accepted() => Fitness::LossAccepted,
+            () if core.votes() && self.state.clean && !head => Fitness::Copying,
             () => Fitness::Lost,
         }
     }
 
-    /// Asks all nodes of the range whether they are there, unless that was done just now.
-    pub(super) fn start_survey(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
+    /// Surveys all replicas of the range, unless a survey is in progress or has just ended.
+    pub(super) fn start_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
         if self.survey.is_open() || now < self.survey_after || !core.votes() {
             return;
         }
-        if self.seat.config.epoch == 0 || self.is_sealed() {
+        if self.state.config.epoch == 0 || self.is_sealed() {
             self.survey_after = now + SURVEY_PAUSE;
-            return self.ask_register(core, Purpose::Settle, step);
+            return self.start_register_op(core, RegisterOp::Settle, io);
         }
-        let ask = core.ask();
-        let until = now + core.settings.request_timeout * SURVEY_WAITS;
+        let ask = core.next_rpc();
+        let until = now + core.settings.request_timeout * SURVEY_TIMEOUTS;
         let mut present = BTreeMap::new();
         for node in &self.replicas {
             if *node == core.me {
                 present.insert(core.me, self.fitness(core));
             } else {
-                let config = self.seat.config.clone();
-                step.send(*node, crate::message::chain::Survey { range: self.id, config, ask });
+                let config = self.state.config.clone();
+                io.send(*node, crate::message::chain::Survey { range: self.id, config, ask });
             }
         }
-        self.survey = Survey::Asking { ask, until, present };
-        self.judge_survey(core, step);
+        self.survey = SurveyState::Collecting { ask, until, present };
+        self.check_survey(core, io);
     }
 
-    /// Somebody surveys.
-    pub(super) fn surveyed(
+    pub(super) fn on_survey(
         &mut self,
         core: &mut Core,
         from: NodeId,
         survey: &crate::message::chain::Survey,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
-        if !core.votes() || !self.meets(core, from, &survey.config, step) {
+        if !core.votes() || !self.check_epoch(core, from, &survey.config, io) {
             return;
         }
-        let (epoch, fitness) = (self.seat.config.epoch, self.fitness(core));
-        step.send(from, Present { range: self.id, epoch, ask: survey.ask, fitness });
+        let (epoch, fitness) = (self.state.config.epoch, self.fitness(core));
+        io.send(from, Present { range: self.id, epoch, ask: survey.ask, fitness });
     }
 
-    /// A member has answered.
-    pub(super) fn present(
+    pub(super) fn on_present(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        got: &Present,
-        step: &mut Step<'_>,
+        body: &Present,
+        io: &mut ChainIo<'_>,
     ) {
-        if let Survey::Asking { ask, present, .. } = &mut self.survey
-            && *ask == got.ask
-            && got.epoch == self.seat.config.epoch
+        if let SurveyState::Collecting { ask, present, .. } = &mut self.survey
+            && *ask == body.ask
+            && body.epoch == self.state.config.epoch
         {
-            present.insert(from, got.fitness);
-            self.unheard = false;
-            self.judge_survey(core, step);
+            present.insert(from, body.fitness);
+            self.awaiting_peer = false;
+            self.check_survey(core, io);
         }
     }
 
-    /// The connection with `node` is new.
-    pub(super) fn repeat_survey(&self, node: NodeId, step: &mut Step<'_>) {
-        if let Survey::Asking { ask, present, .. } = &self.survey
+    /// Resends the survey after a reconnect to `node`.
+    pub(super) fn resend_survey(&self, node: NodeId, io: &mut ChainIo<'_>) {
+        if let SurveyState::Collecting { ask, present, .. } = &self.survey
             && !present.contains_key(&node)
         {
-            let (config, ask) = (self.seat.config.clone(), *ask);
-            step.send(node, crate::message::chain::Survey { range: self.id, config, ask });
+            let (config, ask) = (self.state.config.clone(), *ask);
+            io.send(node, crate::message::chain::Survey { range: self.id, config, ask });
         }
     }
 
-    /// `node` has lost its store: it is not fit as it said.
+    /// Discards the response of `node`, which has since lost its store.
     pub(super) fn forget_present(&mut self, node: NodeId) {
-        if let Survey::Asking { present, .. } = &mut self.survey {
+        if let SurveyState::Collecting { present, .. } = &mut self.survey {
             present.remove(&node);
         }
     }
 
-    /// Ends the survey once all members have answered, and enough of the range's nodes to go on from
-    /// there.
-    fn judge_survey(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let Survey::Asking { present, .. } = &self.survey else { return };
-        let members = &self.seat.config.members;
+    /// Ends the survey early if all members have responded, and either the chain needs no change or
+    /// a majority of the replicas has responded.
+    fn check_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let SurveyState::Collecting { present, .. } = &self.survey else { return };
+        let members = &self.state.config.members;
         let all = members.iter().all(|member| present.contains_key(&member.node));
-        let whole = survivors(&self.seat.config, present).members == *members;
-        if all && !self.unheard && (whole || self.is_majority(present)) {
-            self.conclude(core, step);
+        let intact = survivors(&self.state.config, present).members == *members;
+        if all && !self.awaiting_peer && (intact || self.is_majority(present)) {
+            self.finish_survey(core, io);
         }
     }
 
@@ -153,136 +154,140 @@ impl Range {
         Quorum::majority(&self.replicas).is_met_by(present.keys().copied())
     }
 
-    fn conclude(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let Survey::Asking { present, .. } = std::mem::replace(&mut self.survey, Survey::Rest)
+    fn finish_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let SurveyState::Collecting { present, .. } =
+            std::mem::replace(&mut self.survey, SurveyState::Idle)
         else {
             return;
         };
-        let now = step.now.mono;
+        let now = io.now.mono;
         self.survey_after = now + SURVEY_PAUSE;
-        let (next, heard) = (survivors(&self.seat.config, &present), self.is_majority(&present));
-        self.broken = next.members != self.seat.config.members;
+        let (next, has_majority) =
+            (survivors(&self.state.config, &present), self.is_majority(&present));
+        self.broken = next.members != self.state.config.members;
         if !self.broken {
-            self.has_betters(core, step);
+            self.revoke_accepted_loss(core, io);
             let lost = now.0.saturating_sub(core.settings.request_timeout.as_micros() as u64);
-            self.resend(core, Time(lost), step);
-            self.release(core, step);
-        } else if heard && !next.members.is_empty() {
-            self.change(core, next, step);
+            self.resend(core, Time(lost), io);
+            self.release(core, io);
+        } else if has_majority && !next.members.is_empty() {
+            self.change(core, next, io);
         }
     }
 
-    /// The chain works: nothing is to begin with what this node has.
-    fn has_betters(&mut self, core: &Core, step: &mut Step<'_>) {
-        if self.seat.is_loss_accepted() && self.seat.config.since(core.me).is_none() {
-            self.seat.level = 0;
-            step.persist(Write::MemberState(self.id, self.seat.clone()));
+    /// Withdraws an accepted loss if the chain works without this node, and so has better data.
+    fn revoke_accepted_loss(&mut self, core: &Core, io: &mut ChainIo<'_>) {
+        if self.state.is_loss_accepted() && self.state.config.since(core.me).is_none() {
+            self.state.level = 0;
+            io.persist(Write::MemberState(self.id, self.state.clone()));
         }
     }
 
-    /// Proposes the chain that follows.
-    pub(super) fn change(&mut self, core: &mut Core, next: Config, step: &mut Step<'_>) {
+    /// Proposes `next` as the chain of the next epoch.
+    pub(super) fn change(&mut self, core: &mut Core, next: Config, io: &mut ChainIo<'_>) {
         if !self.register.is_busy() {
-            self.survey = Survey::Changing;
-            self.ask_register(core, Purpose::Change(next), step);
+            self.survey = SurveyState::Changing;
+            self.start_register_op(core, RegisterOp::Change(next), io);
         }
     }
 
-    pub(super) fn change_failed(&mut self, _: &Core, step: &Step<'_>) {
-        self.survey = Survey::Rest;
-        self.survey_after = step.now.mono + SURVEY_PAUSE;
+    pub(super) fn change_failed(&mut self, _: &Core, io: &ChainIo<'_>) {
+        self.survey = SurveyState::Idle;
+        self.survey_after = io.now.mono + SURVEY_PAUSE;
     }
 
-    pub(super) fn wake_survey(&mut self, core: &mut Core, step: &mut Step<'_>) {
+    pub(super) fn wake_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         match &self.survey {
-            Survey::Asking { until, .. } if *until <= step.now.mono => self.conclude(core, step),
-            Survey::Rest if self.wants_survey(core) => self.start_survey(core, step),
-            Survey::Rest | Survey::Asking { .. } | Survey::Changing => {}
+            SurveyState::Collecting { until, .. } if *until <= io.now.mono => {
+                self.finish_survey(core, io)
+            }
+            SurveyState::Idle if self.wants_survey(core) => self.start_survey(core, io),
+            SurveyState::Idle | SurveyState::Collecting { .. } | SurveyState::Changing => {}
         }
     }
 
     fn wants_survey(&self, core: &Core) -> bool {
         let lost = self.fitness(core) == Fitness::Lost;
-        let must_leave = core.votes() && lost && self.seat.config.since(core.me).is_some();
-        let knows_none = core.votes() && self.seat.config.epoch == 0;
-        let may_begin = core.votes() && self.seat.is_loss_accepted();
+        let must_leave = core.votes() && lost && self.state.config.since(core.me).is_some();
+        let knows_none = core.votes() && self.state.config.epoch == 0;
+        let may_begin = core.votes() && self.state.is_loss_accepted();
         !self.parked.is_empty() || self.broken || must_leave || knows_none || may_begin
     }
 
     pub(super) fn next_survey(&self, core: &Core) -> Option<Time> {
         match &self.survey {
-            Survey::Asking { until, .. } => Some(*until),
-            Survey::Rest if self.wants_survey(core) => Some(self.survey_after),
-            Survey::Rest | Survey::Changing => None,
+            SurveyState::Collecting { until, .. } => Some(*until),
+            SurveyState::Idle if self.wants_survey(core) => Some(self.survey_after),
+            SurveyState::Idle | SurveyState::Changing => None,
         }
     }
 
-    /// Whether it is for this node to call those who are missing.
-    pub(super) fn calls(&self, core: &Core) -> bool {
-        let config = &self.seat.config;
+    /// Whether this node is the head of a chain that lacks some replicas.
+    pub(super) fn must_announce(&self, core: &Core) -> bool {
+        let config = &self.state.config;
         config.head() == Some(core.me) && config.members.len() < self.replicas.len()
     }
 
-    pub(super) fn wake_call(&mut self, core: &Core, step: &mut Step<'_>) {
-        if !self.calls(core) || step.now.mono < self.call_at {
+    pub(super) fn wake_announce(&mut self, core: &Core, io: &mut ChainIo<'_>) {
+        if !self.must_announce(core) || io.now.mono < self.announce_at {
             return;
         }
-        self.call_at = step.now.mono + CALL_EVERY;
-        for node in self.replicas.iter().filter(|node| self.seat.config.since(**node).is_none()) {
-            self.tell(*node, step);
+        self.announce_at = io.now.mono + ANNOUNCE_EVERY;
+        for node in self.replicas.iter().filter(|node| self.state.config.since(**node).is_none()) {
+            self.announce_to(*node, io);
         }
     }
 
-    /// A later chain is known to be chosen: the old one ends here, durably, before anything is done
-    /// or said in the new one.
-    pub(super) fn adopt(&mut self, core: &mut Core, config: Config, step: &mut Step<'_>) {
-        if config.epoch <= self.seat.config.epoch {
+    /// Switches to a newer configuration that is known to be chosen. The switch is persisted before
+    /// anything is sent in the new epoch.
+    pub(super) fn adopt(&mut self, core: &mut Core, config: Config, io: &mut ChainIo<'_>) {
+        if config.epoch <= self.state.config.epoch {
             return;
         }
-        let source = self.seat.config.before(core.me);
-        self.seat = self.seat.moved_to(config, core.me);
-        step.persist(Write::MemberState(self.id, self.seat.clone()));
-        self.survey = Survey::Rest;
+        let source = self.state.config.before(core.me);
+        self.state = self.state.moved_to(config, core.me);
+        io.persist(Write::MemberState(self.id, self.state.clone()));
+        self.survey = SurveyState::Idle;
         self.broken = false;
         for read in self.reads.take() {
             self.parked.push_back(read);
         }
-        self.settle_unacked(core, step);
-        let stays = source.is_some() && self.seat.config.before(core.me) == source;
-        self.plan_copy(core, !stays, step.now.mono);
-        self.release(core, step);
+        self.settle_unacked(core, io);
+        let stays = source.is_some() && self.state.config.before(core.me) == source;
+        self.plan_copy(core, !stays, io.now.mono);
+        self.release(core, io);
     }
 
-    /// Somebody says what the chain is.
-    pub(super) fn announced(
+    pub(super) fn on_announce(
         &mut self,
         core: &mut Core,
         from: NodeId,
         config: Config,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
-        if config.epoch < self.seat.config.epoch {
-            return self.tell(from, step);
+        if config.epoch < self.state.config.epoch {
+            return self.announce_to(from, io);
         }
-        let known = config == self.seat.config;
-        self.adopt(core, config, step);
-        if known && self.seat.config.before(core.me) == Some(from) {
-            // The predecessor was started anew: it does not know what it has not passed on.
-            self.plan_copy(core, true, step.now.mono);
+        let known = config == self.state.config;
+        self.adopt(core, config, io);
+        if known && self.state.config.before(core.me) == Some(from) {
+            // The predecessor has restarted, and no longer knows which writes it has not forwarded.
+            self.plan_copy(core, true, io.now.mono);
         }
     }
 }
 
-/// The chain of those that answered, from the first that is level on. Where none is, it begins anew
-/// with one whose loss was accepted: the first in the chain, which held most.
+/// The next chain: the members that responded, starting at the first that is in sync. If none is in
+/// sync, the chain restarts from a node whose loss was accepted. The one nearest the old head is
+/// preferred, because it had the most data.
 fn survivors(config: &Config, present: &BTreeMap<NodeId, Fitness>) -> Config {
-    let level = |node| present.get(&node) == Some(&Fitness::Level);
-    let first = config.members.iter().position(|member| level(member.node));
+    let in_sync = |node| present.get(&node) == Some(&Fitness::InSync);
+    let first = config.members.iter().position(|member| in_sync(member.node));
     if first.is_none() {
         let members = config.members.iter().map(|member| member.node);
         let accepted = |node: &NodeId| present.get(node) == Some(&Fitness::LossAccepted);
         if let Some(node) = members.chain(present.keys().copied()).find(accepted) {
-            return config.begun_by(node);
+            return config.restarted_from(node);
         }
     }
     let behind = |node| {
@@ -290,6 +295,6 @@ fn survivors(config: &Config, present: &BTreeMap<NodeId, Fitness>) -> Config {
         first.is_some() && at >= first
     };
     config.keeping(|node| {
-        level(node) || present.get(&node) == Some(&Fitness::Copying) && behind(node)
+        in_sync(node) || present.get(&node) == Some(&Fitness::Copying) && behind(node)
     })
 }

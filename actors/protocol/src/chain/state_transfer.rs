@@ -1,23 +1,25 @@
-//! Copying: how a node comes to hold what the chain holds.
+//! State transfer: how a replica copies the chain's data in order to join it or to catch up.
 //!
-//! A replica that is not in the chain first makes its rows those of the tail, whatever it holds
-//! (`Purge`): a former member may have the rest of a write that the chain has gone on without. What
-//! a tail holds is committed, so afterwards nothing is left here that is not. Then it joins as the
-//! new tail by a change of the chain, and pulls what is newer at its predecessor (`Level`): after a
-//! handshake in the new epoch, so that all that was committed in earlier ones is there. Writes go on
-//! meanwhile; those of the new epoch reach it as the chain's last. It answers no read before it is
-//! level.
+//! A replica outside the chain joins in three steps:
 //!
-//! Members pull again where their predecessor may not know what they miss: after its restart, after
-//! their own, with a new predecessor, and now and then.
+//! 1. `Mirror`: it makes its rows identical to the tail's, even where its own are newer. A former
+//!    member may hold uncommitted writes that the chain has dropped. Everything at the tail is
+//!    committed, so the replica is then *clean*.
+//! 2. It appends itself as the new tail by a reconfiguration.
+//! 3. `CatchUp`: it copies newer records from its predecessor. A handshake in the new epoch ensures
+//!    that the predecessor holds all commits of earlier epochs. Writes of the new epoch arrive
+//!    through the chain meanwhile. The new tail serves no reads until it is *in sync*.
 //!
-//! While the disk of a joining node is nearly full the node takes over deletions only, and does not join.
+//! A member also catches up whenever its predecessor may not know what it lacks: after a restart of
+//! either, when the predecessor changes, and periodically.
 //!
-//! Differences are found by digests, as in [`crate::register::catchup`]. Every listing must come from a
-//! source that is level when it lists, and every record must be as new as listed: a source may lose
-//! its store in between.
+//! A replica whose disk is nearly full mirrors only tombstones, and does not join.
+//!
+//! Digests locate the differences, as in [`crate::register::catchup`]. The source may lose its
+//! store during a pass. So every listing must come from a source that is still in sync, and every
+//! fetched record must be at least as new as it was listed.
 
-use super::{Core, Range, Step};
+use super::{ChainIo, Core, RangeChain};
 use crate::{
     effect::Write,
     message::{
@@ -26,7 +28,7 @@ use crate::{
     },
     record::{Key, Record, ballot::Stamp, stamp_of},
     register::{
-        catchup::{ASK_TIMEOUT, LIST_ROWS, SPARING_RETRY_EVERY},
+        catchup::{ASK_TIMEOUT, DISK_FULL_RETRY_EVERY, LIST_ROWS},
         digest,
     },
     ring::NodeId,
@@ -37,251 +39,257 @@ use std::{
     time::Duration,
 };
 
-/// Pause before a copy that could not be completed is tried again, and before who was shut out comes
-/// back.
+/// Pause before a failed pass is retried, and before a removed member starts to rejoin.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// A level member compares itself with its predecessor so often.
+/// How often a member that is in sync compares its rows with its predecessor's.
 const PASS_EVERY: Duration = Duration::from_secs(30);
 
-/// A pass that changed no more rows than this is the last before joining: what is missing then is
-/// copied while reads wait. So is one that changed more than half as many as the one before: where
-/// more rows than this are written all the time, no pass comes closer.
-const FEW: u64 = 64;
+/// A replica joins after a pass that changed at most this many rows. Reads wait for the rest.
+const CONVERGED_ROWS: u64 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Purpose {
-    Purge,
-    Level,
+enum TransferKind {
+    Mirror,
+    CatchUp,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Stage {
-    Resting,
+enum TransferStage {
+    Idle,
     Attaching,
     Digests { mine: Option<Digests>, theirs: Option<Digests> },
     Listing { to: u64, mine: Option<Listed>, theirs: Option<Listed> },
     Fetching { next: Option<u64>, to: u64 },
 }
 
-/// The copying of one range.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Copy {
-    stage: Stage,
-    purpose: Purpose,
+pub(super) struct Transfer {
+    stage: TransferStage,
+    kind: TransferKind,
     source: NodeId,
     ask: Ask,
-    /// When the stage is given up; at rest, when to begin.
+    /// When the current stage times out or, while idle, when the next pass starts.
     until: Time,
     intervals: VecDeque<(u64, u64)>,
     wanted: BTreeMap<Key, Stamp>,
-    /// Rows that this pass has changed.
     changed: u64,
-    /// Rows that the pass before has changed, where it was for the same purpose.
-    before: Option<u64>,
-    /// This pass has left values out, for want of room.
-    spared: bool,
+    /// Rows changed by the previous `Mirror` pass.
+    previously_changed: Option<u64>,
+    /// This pass skipped values because the disk is nearly full.
+    skipped_values: bool,
 }
 
-impl Copy {
-    pub(super) fn new(now: Time) -> Copy {
-        Copy {
-            stage: Stage::Resting,
-            purpose: Purpose::Level,
+impl Transfer {
+    pub(super) fn new(now: Time) -> Transfer {
+        Transfer {
+            stage: TransferStage::Idle,
+            kind: TransferKind::CatchUp,
             source: NodeId(0),
             ask: Ask::default(),
             until: now,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
             changed: 0,
-            before: None,
-            spared: false,
+            previously_changed: None,
+            skipped_values: false,
         }
     }
 
-    /// Whether one more pass over the same rows would come no closer.
-    fn is_close(&self) -> bool {
-        self.changed <= FEW || self.before.is_some_and(|before| self.changed > before / 2)
+    /// Whether another pass would gain little. Under steady writes the number of changed rows may
+    /// never fall to [`CONVERGED_ROWS`], so a pass that fails to halve it also counts.
+    fn has_converged(&self) -> bool {
+        self.changed <= CONVERGED_ROWS
+            || self.previously_changed.is_some_and(|before| self.changed > before / 2)
     }
 
-    fn rest(&mut self, until: Time) {
-        self.stage = Stage::Resting;
+    fn schedule(&mut self, until: Time) {
+        self.stage = TransferStage::Idle;
         self.until = until;
         self.intervals.clear();
         self.wanted.clear();
     }
 }
 
-impl Range {
-    /// A copy under way is of no use any more; another begins `soon`, or when it is time.
+impl RangeChain {
+    /// Abandons the current pass and schedules the next. With `soon`, a member starts immediately.
     pub(super) fn plan_copy(&mut self, core: &Core, soon: bool, now: Time) {
-        let member = self.seat.config.since(core.me).is_some();
-        let pause = match (member, soon || !self.seat.is_level(core.me)) {
+        let member = self.state.config.since(core.me).is_some();
+        let pause = match (member, soon || !self.state.is_level(core.me)) {
             (true, true) => Duration::ZERO,
             (true, false) => PASS_EVERY,
             (false, _) => RETRY_EVERY,
         };
-        self.copy.before = None;
-        self.copy.rest(now + pause);
+        self.copy.previously_changed = None;
+        self.copy.schedule(now + pause);
     }
 
-    /// There is room again: what was left out is copied without a pause.
-    pub(super) fn copy_what_was_spared(&mut self) {
-        if self.copy.spared && self.copy.stage == Stage::Resting {
+    /// Starts the next pass immediately if the last one skipped values for lack of disk space.
+    pub(super) fn resume_skipped_copy(&mut self) {
+        if self.copy.skipped_values && self.copy.stage == TransferStage::Idle {
             self.copy.until = Time::default();
         }
     }
 
     pub(super) fn next_copy(&self, core: &Core) -> Option<Time> {
-        let under_way = self.copy.stage != Stage::Resting;
-        (under_way || self.what_to_copy(core).is_some()).then_some(self.copy.until)
+        let in_progress = self.copy.stage != TransferStage::Idle;
+        (in_progress || self.next_transfer(core).is_some()).then_some(self.copy.until)
     }
 
-    /// What is to be copied, and from whom; none where nothing is or can be.
-    fn what_to_copy(&self, core: &Core) -> Option<(Purpose, NodeId)> {
-        let config = &self.seat.config;
+    /// The kind and source of the next pass, or `None` if no pass is needed or possible.
+    fn next_transfer(&self, core: &Core) -> Option<(TransferKind, NodeId)> {
+        let config = &self.state.config;
         if !core.votes() || config.epoch == 0 {
             return None;
         }
         match config.since(core.me) {
             None if config.members.len() < self.replicas.len() => {
-                Some((Purpose::Purge, config.tail()?))
+                Some((TransferKind::Mirror, config.tail()?))
             }
             None => None,
-            Some(_) if !self.seat.pure => None,
-            Some(_) => Some((Purpose::Level, config.before(core.me)?)),
+            Some(_) if !self.state.clean => None,
+            Some(_) => Some((TransferKind::CatchUp, config.before(core.me)?)),
         }
     }
 
-    pub(super) fn wake_copy(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
+    pub(super) fn wake_copy(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
         if now < self.copy.until {
             return;
         }
-        if self.copy.stage != Stage::Resting {
-            return self.copy.rest(now + RETRY_EVERY);
+        if self.copy.stage != TransferStage::Idle {
+            return self.copy.schedule(now + RETRY_EVERY);
         }
         self.copy.until = now + RETRY_EVERY;
-        let Some((purpose, source)) = self.what_to_copy(core) else { return };
-        let ask = core.ask();
-        (self.copy.purpose, self.copy.source, self.copy.ask) = (purpose, source, ask);
-        (self.copy.changed, self.copy.spared) = (0, false);
-        self.copy.stage = Stage::Attaching;
-        step.send(source, Attach { range: self.id, config: self.seat.config.clone(), ask });
+        let Some((kind, source)) = self.next_transfer(core) else { return };
+        let ask = core.next_rpc();
+        (self.copy.kind, self.copy.source, self.copy.ask) = (kind, source, ask);
+        (self.copy.changed, self.copy.skipped_values) = (0, false);
+        self.copy.stage = TransferStage::Attaching;
+        io.send(source, Attach { range: self.id, config: self.state.config.clone(), ask });
     }
 
-    /// Somebody wants to copy from here.
-    pub(super) fn attach(
+    /// Grants a replica's request to copy, if this node is in sync and is its proper source.
+    pub(super) fn on_attach(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        ask: &Attach,
-        step: &mut Step<'_>,
+        request: &Attach,
+        io: &mut ChainIo<'_>,
     ) {
-        if !self.meets(core, from, &ask.config, step) || !self.serves(core) {
+        if !self.check_epoch(core, from, &request.config, io) || !self.serves(core) {
             return;
         }
-        let config = &self.seat.config;
+        let config = &self.state.config;
         let source = match config.since(from) {
             Some(_) => config.before(from),
             None => config.tail(),
         };
         if source == Some(core.me) {
-            step.send(from, Attached { range: self.id, epoch: config.epoch, ask: ask.ask });
+            io.send(from, Attached { range: self.id, epoch: config.epoch, ask: request.ask });
         }
     }
 
-    pub(super) fn attached(
+    pub(super) fn on_attached(
         &mut self,
         core: &mut Core,
         from: NodeId,
-        got: &Attached,
-        step: &mut Step<'_>,
+        body: &Attached,
+        io: &mut ChainIo<'_>,
     ) {
-        let fits = self.copy.stage == Stage::Attaching && self.copy.ask == got.ask;
-        if !fits || self.copy.source != from || got.epoch != self.seat.config.epoch {
+        let matches = self.copy.stage == TransferStage::Attaching && self.copy.ask == body.ask;
+        if !matches || self.copy.source != from || body.epoch != self.state.config.epoch {
             return;
         }
-        self.copy.stage = Stage::Digests { mine: None, theirs: None };
-        let (ask, range) = (self.next_ask(core, step.now.mono), self.id);
+        self.copy.stage = TransferStage::Digests { mine: None, theirs: None };
+        let (ask, range) = (self.start_rpc(core, io.now.mono), self.id);
         for to in [core.me, from] {
-            step.send(to, AskDigests { ask, range });
+            io.send(to, AskDigests { ask, range });
         }
     }
 
-    fn next_ask(&mut self, core: &mut Core, now: Time) -> Ask {
-        self.copy.ask = core.ask();
+    fn start_rpc(&mut self, core: &mut Core, now: Time) -> Ask {
+        self.copy.ask = core.next_rpc();
         self.copy.until = now + ASK_TIMEOUT;
         self.copy.ask
     }
 
-    /// An answer to what a copy asked.
+    /// Handles digests, a listing or records that the current pass requested.
     pub(super) fn copy_message(
         &mut self,
         core: &mut Core,
         from: NodeId,
         message: &Message,
-        step: &mut Step<'_>,
+        io: &mut ChainIo<'_>,
     ) {
         let (ask, me, source) = (self.copy.ask, core.me, self.copy.source);
         match (&mut self.copy.stage, message) {
-            (Stage::Digests { mine, theirs }, Message::Digests(got)) if got.ask == ask => {
-                let place = if from == me { mine } else { theirs };
-                *place = Some(got.clone());
-                self.compare(core, step);
+            (TransferStage::Digests { mine, theirs }, Message::Digests(body))
+                if body.ask == ask =>
+            {
+                let slot = if from == me { mine } else { theirs };
+                *slot = Some(body.clone());
+                self.compare(core, io);
             }
-            (Stage::Listing { mine, theirs, .. }, Message::Listed(got)) if got.ask == ask => {
-                let place = if from == me { mine } else { theirs };
-                *place = Some(got.clone());
-                self.merge(core, step);
+            (TransferStage::Listing { mine, theirs, .. }, Message::Listed(body))
+                if body.ask == ask =>
+            {
+                let slot = if from == me { mine } else { theirs };
+                *slot = Some(body.clone());
+                self.merge(core, io);
             }
-            (Stage::Fetching { .. }, Message::Records(got)) if got.ask == ask && from == source => {
-                self.fetched(core, got, step);
+            (TransferStage::Fetching { .. }, Message::Records(body))
+                if body.ask == ask && from == source =>
+            {
+                self.on_records(core, body, io);
             }
             _ => {}
         }
     }
 
-    fn compare(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let Stage::Digests { mine: Some(mine), theirs: Some(theirs) } = &self.copy.stage else {
+    fn compare(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let TransferStage::Digests { mine: Some(mine), theirs: Some(theirs) } = &self.copy.stage
+        else {
             return;
         };
         if !theirs.votes {
-            return self.give_up(step.now.mono);
+            return self.give_up(io.now.mono);
         }
         let differ = |bucket: &usize| mine.buckets.get(*bucket) != theirs.buckets.get(*bucket);
-        // Where rows are few, one listing shows them all: reads may wait for the end.
+        // With few rows, one listing covers many buckets. That saves round trips while reads wait.
         let rows = mine.live.max(theirs.live).max(1);
         let reach = u64::from(LIST_ROWS) * digest::BUCKETS as u64 / rows;
         let reach = usize::try_from(reach).unwrap_or(digest::BUCKETS);
         let differing = (0..digest::BUCKETS).filter(differ);
         let intervals = digest::intervals(&core.settings.ring, self.id, differing, reach);
         self.copy.intervals = intervals.into();
-        self.next_interval(core, step);
+        self.next_interval(core, io);
     }
 
-    fn next_interval(&mut self, core: &mut Core, step: &mut Step<'_>) {
+    fn next_interval(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         match self.copy.intervals.pop_front() {
-            Some((from, to)) => self.list(core, from, to, step),
-            None => self.copied(core, step),
+            Some((from, to)) => self.list(core, from, to, io),
+            None => self.finish_pass(core, io),
         }
     }
 
-    fn list(&mut self, core: &mut Core, from: u64, to: u64, step: &mut Step<'_>) {
-        self.copy.stage = Stage::Listing { to, mine: None, theirs: None };
-        let (ask, range) = (self.next_ask(core, step.now.mono), self.id);
+    fn list(&mut self, core: &mut Core, from: u64, to: u64, io: &mut ChainIo<'_>) {
+        self.copy.stage = TransferStage::Listing { to, mine: None, theirs: None };
+        let (ask, range) = (self.start_rpc(core, io.now.mono), self.id);
         for node in [core.me, self.copy.source] {
-            step.send(node, AskList { ask, range, from, to, rows: LIST_ROWS });
+            io.send(node, AskList { ask, range, from, to, rows: LIST_ROWS });
         }
     }
 
-    /// Both listings are in. What lies behind the end of the shorter one is left to the next.
-    fn merge(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let Stage::Listing { to, mine: Some(mine), theirs: Some(theirs) } = &self.copy.stage else {
+    /// Compares the two listings up to the end of the shorter one. The next page covers the rest.
+    fn merge(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let TransferStage::Listing { to, mine: Some(mine), theirs: Some(theirs) } =
+            &self.copy.stage
+        else {
             return;
         };
         if !theirs.votes {
-            return self.give_up(step.now.mono);
+            return self.give_up(io.now.mono);
         }
         let to = *to;
         let next = [mine.next, theirs.next].into_iter().flatten().min();
@@ -291,116 +299,118 @@ impl Range {
             rows.map(|row| (row.key.clone(), (row.stamp, row.deleted_at.is_some()))).collect()
         };
         let (mine, theirs) = (rows(mine), rows(theirs));
-        let purge = self.copy.purpose == Purpose::Purge;
-        let sparing = purge && core.headroom.is_short();
+        let mirror = self.copy.kind == TransferKind::Mirror;
+        let disk_full = mirror && core.headroom.is_short();
         for (key, (stamp, deleted)) in &theirs {
             let own = mine.get(key).map(|(stamp, _)| stamp);
-            if own < Some(stamp) || purge && own != Some(stamp) {
-                if sparing && !deleted {
-                    self.copy.spared = true;
+            if own < Some(stamp) || mirror && own != Some(stamp) {
+                if disk_full && !deleted {
+                    self.copy.skipped_values = true;
                 } else {
                     self.copy.wanted.insert(key.clone(), *stamp);
                 }
             }
         }
-        if purge {
+        if mirror {
             for key in mine.keys().filter(|key| !theirs.contains_key(*key)) {
                 self.copy.changed += 1;
-                step.remove(key);
+                io.remove(key);
             }
         }
-        self.copy.stage = Stage::Fetching { next, to };
-        self.fetch(core, step);
+        self.copy.stage = TransferStage::Fetching { next, to };
+        self.fetch(core, io);
     }
 
-    fn fetch(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let Stage::Fetching { next, to } = &self.copy.stage else { return };
+    fn fetch(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let TransferStage::Fetching { next, to } = &self.copy.stage else { return };
         let (next, to) = (*next, *to);
         if !self.copy.wanted.is_empty() {
             let keys = self.copy.wanted.keys().cloned().collect();
-            let ask = self.next_ask(core, step.now.mono);
-            return step.send(self.copy.source, Fetch { ask, keys });
+            let ask = self.start_rpc(core, io.now.mono);
+            return io.send(self.copy.source, Fetch { ask, keys });
         }
         match next {
-            Some(next) if next <= to => self.list(core, next, to, step),
-            _ => self.next_interval(core, step),
+            Some(next) if next <= to => self.list(core, next, to, io),
+            _ => self.next_interval(core, io),
         }
     }
 
-    fn fetched(&mut self, core: &mut Core, got: &Records, step: &mut Step<'_>) {
-        let fits = |(key, record): &&(Key, Record)| {
+    fn on_records(&mut self, core: &mut Core, body: &Records, io: &mut ChainIo<'_>) {
+        let matches = |(key, record): &&(Key, Record)| {
             self.copy.wanted.get(key).is_some_and(|listed| record.stamp >= *listed)
         };
-        let news: Vec<_> = got.records.iter().filter(fits).collect();
-        if news.is_empty() {
-            // Collected in the meantime, or the source has lost what it had listed.
-            return self.give_up(step.now.mono);
+        let records: Vec<_> = body.records.iter().filter(matches).collect();
+        if records.is_empty() {
+            // The records were collected meanwhile, or the source has lost its store.
+            return self.give_up(io.now.mono);
         }
-        for (key, record) in news {
+        for (key, record) in records {
             self.copy.wanted.remove(key);
             self.copy.changed += 1;
-            self.take_over(core, key, record, step);
+            self.store_copy(core, key, record, io);
         }
-        self.fetch(core, step);
+        self.fetch(core, io);
     }
 
     fn give_up(&mut self, now: Time) {
-        self.copy.rest(now + RETRY_EVERY);
+        self.copy.schedule(now + RETRY_EVERY);
     }
 
-    /// `node` has lost its store: what it showed before is no part of a copy any more.
+    /// Abandons a pass that copies from `node`, which has lost its store.
     pub(super) fn forget_source(&mut self, node: NodeId) {
-        if self.copy.stage != Stage::Resting && self.copy.source == node {
-            self.copy.rest(self.copy.until);
+        if self.copy.stage != TransferStage::Idle && self.copy.source == node {
+            self.copy.schedule(self.copy.until);
         }
     }
 
-    /// The connection with `node` is new: what was asked of it may be lost, and reads may wait for it. What
-    /// was copied already does not differ any more, so to begin anew costs little.
-    pub(super) fn repeat_copy(&mut self, node: NodeId, now: Time) {
-        if self.copy.stage != Stage::Resting && self.copy.source == node {
-            self.copy.rest(now);
+    /// Restarts a pass from `node` after a reconnect, which may have lost a request. A restart is
+    /// cheap, because the rows that were already copied no longer differ.
+    pub(super) fn restart_copy(&mut self, node: NodeId, now: Time) {
+        if self.copy.stage != TransferStage::Idle && self.copy.source == node {
+            self.copy.schedule(now);
         }
     }
 
-    fn take_over(&mut self, core: &mut Core, key: &Key, record: &Record, step: &mut Step<'_>) {
-        match self.copy.purpose {
-            Purpose::Purge if stamp_of(step.row(key).as_ref()) != Some(record.stamp) => {
-                step.put(key, record.clone());
+    fn store_copy(&mut self, core: &mut Core, key: &Key, record: &Record, io: &mut ChainIo<'_>) {
+        match self.copy.kind {
+            TransferKind::Mirror if stamp_of(io.row(key).as_ref()) != Some(record.stamp) => {
+                io.put(key, record.clone());
             }
-            Purpose::Purge => {}
-            Purpose::Level => {
-                if self.store_newer(key, record, step) {
-                    self.pass_on(core, key.clone(), Some(record.clone()), Vec::new(), step);
+            TransferKind::Mirror => {}
+            TransferKind::CatchUp => {
+                if self.store_newer(key, record, io) {
+                    self.forward(core, key.clone(), Some(record.clone()), Vec::new(), io);
                 }
             }
         }
     }
 
-    /// The range was gone through.
-    fn copied(&mut self, core: &mut Core, step: &mut Step<'_>) {
-        let now = step.now.mono;
-        match self.copy.purpose {
-            Purpose::Level => {
-                self.copy.rest(now + PASS_EVERY);
-                if !self.seat.is_level(core.me) {
-                    self.seat.level = self.seat.config.since(core.me).unwrap_or(0);
-                    step.persist(Write::MemberState(self.id, self.seat.clone()));
-                    self.release(core, step);
+    /// Ends a pass that has covered the whole range.
+    fn finish_pass(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let now = io.now.mono;
+        match self.copy.kind {
+            TransferKind::CatchUp => {
+                self.copy.schedule(now + PASS_EVERY);
+                if !self.state.is_level(core.me) {
+                    self.state.level = self.state.config.since(core.me).unwrap_or(0);
+                    io.persist(Write::MemberState(self.id, self.state.clone()));
+                    self.release(core, io);
                 }
             }
-            // Nothing is said of the rows, and another pass follows when there may be room.
-            Purpose::Purge if self.copy.spared => self.copy.rest(now + SPARING_RETRY_EVERY),
-            Purpose::Purge => {
-                let close = self.copy.is_close();
-                self.copy.before = Some(self.copy.changed);
-                self.copy.rest(if close { now + RETRY_EVERY } else { now });
-                if !self.seat.pure {
-                    self.seat.pure = true;
-                    step.persist(Write::MemberState(self.id, self.seat.clone()));
+            // The rows are not clean yet. Retry later, when the disk may have free space.
+            TransferKind::Mirror if self.copy.skipped_values => {
+                self.copy.schedule(now + DISK_FULL_RETRY_EVERY)
+            }
+            TransferKind::Mirror => {
+                let converged = self.copy.has_converged();
+                self.copy.previously_changed = Some(self.copy.changed);
+                self.copy.schedule(if converged { now + RETRY_EVERY } else { now });
+                if !self.state.clean {
+                    self.state.clean = true;
+                    io.persist(Write::MemberState(self.id, self.state.clone()));
                 }
-                if close && !self.survey.is_open() {
-                    self.change(core, self.seat.config.joined_by(core.me), step);
+                if converged && !self.survey.is_open() {
+                    self.change(core, self.state.config.joined_by(core.me), io);
                 }
             }
         }
