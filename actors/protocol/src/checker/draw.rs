@@ -1,4 +1,4 @@
-//! Operations as a time line of text, one row a client, at most 100 columns wide.
+//! Timeline: draws operations as text, one row per client, at most 100 columns wide.
 //!
 //! ```text
 //! client 1  ├1──────────────┤       ├3┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄┄▷
@@ -10,40 +10,37 @@
 //!   4  client 12           55 –         70 µs  GET → "a"
 //! ```
 //!
-//! Columns are in order of time, not to scale: each call and each return gets the same room. An
-//! operation whose outcome is not known stays open to the right. A client with an operation that
-//! stayed open goes on in a further row.
-//!
-//! Caveat: with more operations than fit, several share a column; the legend has the exact times.
+//! Calls and returns are in time order and evenly spaced, not to scale. If there are too many,
+//! several share a column. An operation with an unknown outcome stays open to the right, and its
+//! client continues in a new row.
 
 use crate::checker::history::{Operation, Outcome};
 use std::fmt::Write;
 
-/// Columns of the widest line.
 pub const COLUMNS_MAX: usize = 100;
 
-/// Columns between two times, at most: more would only stretch the picture.
+/// Maximum distance between two consecutive events, in columns.
 const STEP_MAX: usize = 8;
 
-/// A row of the picture: what is drawn, and where it is free again.
-struct Row {
+/// One row of the timeline. `free` is its first unused column.
+struct TimelineRow {
     client: u32,
     cells: Vec<char>,
     free: usize,
 }
 
-/// The time line and its legend, with a line feed at the end. Operations by time of call.
+/// Draws the timeline and its legend. `operations` must be sorted by call time.
 #[must_use]
 pub fn time_line(operations: &[Operation]) -> String {
     let scale = Scale::of(operations);
-    let mut rows: Vec<Row> = Vec::new();
+    let mut rows: Vec<TimelineRow> = Vec::new();
     for (index, operation) in operations.iter().enumerate() {
         let (from, to) = scale.span(operation);
         let end = if ended(operation).is_some() { '┤' } else { '▷' };
         let found = rows.iter().position(|row| row.client == operation.client && row.free <= from);
         let at = found.unwrap_or_else(|| {
             let cells = vec![' '; scale.width];
-            rows.push(Row { client: operation.client, cells, free: 0 });
+            rows.push(TimelineRow { client: operation.client, cells, free: 0 });
             rows.len() - 1
         });
         if let Some(row) = rows.get_mut(at) {
@@ -56,7 +53,6 @@ pub fn time_line(operations: &[Operation]) -> String {
     for row in &rows {
         let cells: String = row.cells.iter().collect();
         let name = format!("client {}", row.client);
-        // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<label$} {}", cells.trim_end(), label = scale.label);
     }
     for (index, operation) in operations.iter().enumerate() {
@@ -65,7 +61,7 @@ pub fn time_line(operations: &[Operation]) -> String {
     text
 }
 
-/// When an operation must have taken place, if it must.
+/// The operation's return time, or `None` if it stays open.
 fn ended(operation: &Operation) -> Option<u64> {
     match operation.outcome {
         Outcome::Reply(_) | Outcome::NotApplied => operation.returned,
@@ -73,9 +69,8 @@ fn ended(operation: &Operation) -> Option<u64> {
     }
 }
 
-/// Times to columns.
 struct Scale {
-    /// (time, is a return), in order, each once.
+    /// Sorted, distinct pairs of (time, whether it is a return).
     times: Vec<(u64, bool)>,
     label: usize,
     width: usize,
@@ -94,12 +89,11 @@ impl Scale {
         times.dedup();
         let name = |operation: &Operation| format!("client {}", operation.client).len();
         let label = operations.iter().map(name).max().unwrap_or(0);
-        let room = COLUMNS_MAX.saturating_sub(label + 1);
-        let width = room.min(times.len() * STEP_MAX + 1).max(1);
+        let available = COLUMNS_MAX.saturating_sub(label + 1);
+        let width = available.min(times.len() * STEP_MAX + 1).max(1);
         Scale { times, label, width }
     }
 
-    /// First and last column.
     fn span(&self, operation: &Operation) -> (usize, usize) {
         let column = |time: (u64, bool)| {
             let at = self.times.partition_point(|other| *other < time);
@@ -123,7 +117,7 @@ fn bar(cells: &mut [char], from: usize, to: usize, number: usize, end: char) {
     }
 }
 
-/// Adds the line of one operation to the legend, cut to the width.
+/// Appends an operation's line of the legend, truncated to [`COLUMNS_MAX`].
 fn legend(text: &mut String, number: usize, operation: &Operation) {
     let end = ended(operation).map_or_else(|| String::from("open"), |end| end.to_string());
     let line = format!(

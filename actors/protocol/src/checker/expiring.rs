@@ -1,13 +1,15 @@
-//! Linearizability of a key whose values expire: no history tells what the coordinator's clock
-//! showed, so the state is the set of all contents possible, each operation with every time that
-//! its coordinator may have seen between call and return, clock skew included.
+//! Linearizability check for a key whose values expire.
 //!
-//! Caveat: a set of contents allows none of the search's short cuts, so this is for some hundred
-//! operations a key; [`super::check`] leaves such keys unchecked.
+//! A history does not record the coordinator's clock. So the model's state is the set of all
+//! possible contents, and each operation is tried at every time that its coordinator's clock may
+//! have shown between call and return, including skew.
+//!
+//! Caveat: a set of contents defeats the search's pruning rules, so this scales only to a few
+//! hundred operations per key. [`super::check`] reports such keys as unchecked.
 
 use super::{
     VALUE_BYTES_MAX,
-    search::{Answer, End, Makes, Model, Timed, search},
+    search::{End, Model, Produces, SearchResult, Timed, search},
 };
 use crate::{
     checker::history::{Operation, Outcome},
@@ -17,14 +19,13 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Configurations after which a search gives up.
 const LIMIT: usize = 1_000_000;
 
 #[derive(PartialEq)]
-struct Asked {
+struct ClockedOp {
     command: Command,
     reply: Option<Reply>,
-    /// What clocks may have shown, milliseconds.
+    /// The earliest and latest possible wall-clock time, in milliseconds.
     from: u64,
     to: u64,
 }
@@ -34,14 +35,14 @@ type Content = Option<(Value, Option<u64>)>;
 struct Expiring;
 
 impl Model for Expiring {
-    type Op = Asked;
+    type Op = ClockedOp;
     type State = BTreeSet<Content>;
 
     fn initial(&self) -> Self::State {
         BTreeSet::from([None])
     }
 
-    fn step(&self, state: &Self::State, op: &Asked) -> Option<Self::State> {
+    fn step(&self, state: &Self::State, op: &ClockedOp) -> Option<Self::State> {
         let mut next = BTreeSet::new();
         for content in state {
             let stamp = content.as_ref().and_then(|(_, at)| *at);
@@ -49,7 +50,7 @@ impl Model for Expiring {
                 Command::Set { expiry: Expiry::At(at), .. } => Some(at),
                 _ => None,
             };
-            // Only whether a stamp has passed matters: one time on each side of each.
+            // Only whether an expiry has passed matters, so try one time on each side of it.
             let edges = [stamp, own].into_iter().flatten().flat_map(|at| [at - 1, at]);
             let walls = edges.chain([op.from, op.to]).filter(|at| (op.from..=op.to).contains(at));
             next.extend(walls.filter_map(|wall| content_after(content, op, wall)));
@@ -57,30 +58,30 @@ impl Model for Expiring {
         (!next.is_empty()).then_some(next)
     }
 
-    // A set of contents allows none of the search's short cuts: these are the safe answers.
+    // These conservative answers disable the search's pruning rules.
 
-    fn is_pure(&self, _: &Asked) -> bool {
+    fn is_pure(&self, _: &ClockedOp) -> bool {
         false
     }
 
-    fn needs(&self, _: &Asked) -> Option<Self::State> {
+    fn needs(&self, _: &ClockedOp) -> Option<Self::State> {
         None
     }
 
-    fn is_blind(&self, _: &Asked) -> bool {
+    fn is_blind(&self, _: &ClockedOp) -> bool {
         false
     }
 
-    fn makes(&self, _: &Asked) -> Makes<Self::State> {
-        Makes::Some
+    fn produces(&self, _: &ClockedOp) -> Produces<Self::State> {
+        Produces::Some
     }
 
-    fn may_make(&self, _: &Asked, _: &Self::State) -> bool {
+    fn may_produce(&self, _: &ClockedOp, _: &Self::State) -> bool {
         true
     }
 }
 
-fn content_after(content: &Content, op: &Asked, wall: u64) -> Option<Content> {
+fn content_after(content: &Content, op: &ClockedOp, wall: u64) -> Option<Content> {
     let datum = content
         .as_ref()
         .map(|(value, expires_at)| Datum::Live { value: value.clone(), expires_at: *expires_at });
@@ -91,18 +92,18 @@ fn content_after(content: &Content, op: &Asked, wall: u64) -> Option<Content> {
     }
     Some(match applied.next {
         Some(Datum::Live { value, expires_at }) => Some((value, expires_at)),
-        // No history of these has collections.
+        // These histories contain no collections or transactions.
         Some(Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Held(_)) => None,
         None => content.clone(),
     })
 }
 
-/// Whether an order explains the operations of one key; none where the search passed its limit.
-/// `shown` gives, for a time of the history, the earliest and the latest time that any node's wall
+/// Whether the operations of one key are linearizable, or `None` if the search reached its limit.
+/// `wall_range` maps a time of the history to the earliest and latest time that any node's wall
 /// clock may have shown then.
 pub fn explains<'a>(
     operations: impl Iterator<Item = &'a Operation>,
-    shown: impl Fn(u64) -> (WallMillis, WallMillis),
+    wall_range: impl Fn(u64) -> (WallMillis, WallMillis),
 ) -> Option<bool> {
     let timed: Vec<_> = operations
         .filter_map(|operation| {
@@ -113,17 +114,17 @@ pub fn explains<'a>(
                 Outcome::Reply(reply) => (Some(reply.clone()), End::By(operation.returned?)),
             };
             let to = match end {
-                End::By(at) => shown(at).1,
+                End::By(at) => wall_range(at).1,
                 End::Optional => WallMillis::MAX,
             };
             let command = operation.command.clone();
-            let op = Asked { command, reply, from: shown(operation.call).0, to };
+            let op = ClockedOp { command, reply, from: wall_range(operation.call).0, to };
             Some(Timed { op, call: operation.call, end })
         })
         .collect();
     match search(&Expiring, &timed, LIMIT) {
-        Answer::Order(_) => Some(true),
-        Answer::Impossible => Some(false),
-        Answer::GaveUp => None,
+        SearchResult::Order(_) => Some(true),
+        SearchResult::Impossible => Some(false),
+        SearchResult::GaveUp => None,
     }
 }

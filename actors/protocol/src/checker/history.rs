@@ -1,16 +1,16 @@
-//! Histories: what clients did, when, and what they were told.
+//! Histories: the operations that clients issued, with their times and outcomes.
 //!
-//! A history is all that a checker may know of a run. Each [`Operation`] is an interval on one
-//! clock, from the call to the answer; two operations are ordered only where one had ended before
-//! the other was called (Herlihy & Wing, TOPLAS '90, §2). The types are plain data: one operation a
-//! line of JSON is the exchange format, with keys and values as escaped ASCII text:
+//! A history is the checker's only input. Each [`Operation`] is an interval from call to return.
+//! One operation precedes another only if it returned before the other was called (Herlihy & Wing,
+//! TOPLAS '90, §2). The exchange format is one JSON object per line, with keys and values as
+//! escaped ASCII:
 //!
 //! ```json
 //! {"client":3,"key":"x","command":{"IncrBy":1},"call":120,"returned":412,"outcome":{"Reply":{"Int":7}}}
 //! ```
 //!
-//! Caveat: all times must come from one clock. Times that are equal count as overlapping, so a
-//! coarse clock makes a checker more lenient, never unjust.
+//! All times must come from one clock. Equal times count as overlapping, so a coarse clock can hide
+//! a violation, but cannot cause a false one.
 
 use crate::{
     command::{Command, Reply},
@@ -20,32 +20,28 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::EntityTypes;
 use std::fmt;
 
-/// One operation of one client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Who asked; a client has one operation in flight at a time, save those it gave up.
+    /// A client has one operation in flight at a time, apart from those it has abandoned.
     pub client: u32,
-    /// On which key.
     pub key: Key,
-    /// What was asked.
     pub command: Command,
-    /// When, microseconds since the history's start. It cannot have taken effect earlier.
+    /// Call time, in microseconds since the start of the history.
     pub call: u64,
-    /// When the answer came, microseconds. None: never, it may take effect at any later time. With
-    /// an unknown outcome it is when the client gave up, and says nothing about the effect.
+    /// Return time, in microseconds, or `None` if no answer came. For an unknown outcome it is the
+    /// time at which the client gave up: the operation may still take effect later.
     pub returned: Option<u64>,
-    /// What the client was told.
     pub outcome: Outcome,
 }
 
-/// What a client was told: exactly one of three.
+/// The result of an operation, as its client saw it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It took place between call and return, with this reply.
+    /// The operation took effect between call and return, with this reply.
     Reply(Reply),
-    /// It certainly had no effect, and never will.
+    /// The operation had no effect, and never will.
     NotApplied,
-    /// It may have taken effect, or may yet, or never.
+    /// The operation may have taken effect, may take effect later, or may never.
     Unknown,
 }
 
@@ -74,15 +70,13 @@ impl fmt::Display for Outcome {
 /// Operations of many clients on many keys, in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The operations.
     pub operations: Vec<Operation>,
-    /// The types of the entities that were asked.
     #[serde(skip)]
     pub entities: EntityTypes,
 }
 
 impl History {
-    /// How many operations had each outcome: replies, not applied, unknown.
+    /// The number of operations with each outcome: (reply, not applied, unknown).
     #[must_use]
     pub fn outcomes(&self) -> (usize, usize, usize) {
         let count = |wanted: fn(&Outcome) -> bool| {

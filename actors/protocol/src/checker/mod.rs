@@ -1,28 +1,27 @@
-//! The checker: could one register a key have shown the clients what they saw?
+//! Linearizability checker: decides whether one register per key explains a history.
 //!
-//! A history is linearizable if all operations can be put in one order such that each sees what
-//! those before it did, and no operation comes after one that was called only once it had ended
-//! (Herlihy & Wing, TOPLAS '90). That is a local property (§3.2 there), so each key is checked by
-//! itself. What clients were told decides how an operation counts:
+//! A history is linearizable if its operations have a total order that respects real time, and in
+//! which each operation sees the effects of those before it (Herlihy & Wing, TOPLAS '90).
+//! Linearizability is local (§3.2), so each key is checked separately.
 //!
-//! | outcome | meaning for the order |
+//! | outcome | role in the order |
 //! |---|---|
-//! | reply | must be there, between call and return, with this reply |
-//! | not applied | left out |
-//! | unknown | may be there, anywhere after the call, or not; a read says nothing and is left out |
+//! | reply | required, between call and return, with this reply |
+//! | not applied | omitted |
+//! | unknown | optional, at any time after the call; a read is omitted |
 //!
-//! [`check`] looks for an order ([`search`]). Where a key has none, [`Violation`] is the smallest
-//! part of its history that is wrong ([`shrink`]), drawn as a time line ([`draw`]).
+//! [`check`] [searches](search) for such an order. If a key has none, its history is
+//! [shrunk](shrink) to a [`Violation`], which is [drawn](draw) as a timeline.
 //!
-//! Caveats: what depends on a clock (a value that expires, TTL) is not modelled by [`check`]; a key
-//! with such an operation is listed as unchecked ([`expiring`] judges it where the clocks are known).
-//! Deciding is NP-complete: a search stops after [`STEPS_MAX`] and the key is listed as undecided. Neither counts as linearizable.
+//! A key with operations that depend on a clock is reported as unchecked; [`expiring`] can check it
+//! if the clock skew is known. The problem is NP-complete, so a key whose search exceeds
+//! [`STEPS_MAX`] is reported as undecided. Neither counts as linearizable.
 
-mod command_groups;
 pub mod draw;
 pub mod expiring;
 pub mod history;
 mod needs;
+mod prune;
 pub mod register;
 pub mod search;
 pub mod shrink;
@@ -31,43 +30,41 @@ use crate::{
     checker::history::{History, Operation, Outcome},
     record::Key,
 };
-use register::{Asked, Register, has_time};
-use search::{Answer, End, Timed};
+use register::{ObservedOp, Register, depends_on_clock};
+use search::{End, SearchResult, Timed};
 pub use shrink::Violation;
 use std::{collections::BTreeMap, fmt};
 
-/// Steps tried before a key is given up: some ten seconds and a few hundred MB.
+/// Limit on search steps per key: about ten seconds and a few hundred MB.
 pub const STEPS_MAX: usize = 10_000_000;
 
-/// The largest value APPEND and SETRANGE can make, bytes, unless the cluster was told otherwise.
+/// The default limit on values that `APPEND` and `SETRANGE` produce.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// What a check found. `Display`: a few lines, with the time line of a violation.
+/// The result of a check. Displays as a short summary, with the timeline of a violation.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Operations looked at.
     pub operations: usize,
-    /// Keys looked at.
     pub keys: usize,
-    /// What is wrong with the first key that no register explains.
+    /// The minimal counterexample for the first key that is not linearizable.
     pub violation: Option<Violation>,
-    /// Every key that no register explains.
+    /// All keys that are not linearizable.
     pub wrong: Vec<Key>,
     /// Keys with operations that depend on a clock.
     pub unchecked: Vec<Key>,
-    /// Keys whose search passed its limit.
+    /// Keys whose search reached its limit.
     pub undecided: Vec<Key>,
 }
 
 impl Report {
-    /// Whether every key was checked and found right.
+    /// Whether every key was checked and is linearizable.
     #[must_use]
     pub fn is_linearizable(&self) -> bool {
         self.wrong.is_empty() && self.unchecked.is_empty() && self.undecided.is_empty()
     }
 }
 
-/// Checks a history, key by key, with the shipped limits.
+/// Checks a history with the default limits.
 #[must_use]
 pub fn check(history: &History) -> Report {
     let register = Register { value_bytes_max: VALUE_BYTES_MAX, entities: history.entities };
@@ -75,17 +72,17 @@ pub fn check(history: &History) -> Report {
 }
 
 impl History {
-    /// [`check`]s it.
+    /// Runs [`check`] on this history.
     ///
     /// # Errors
-    /// The report of a history that no register explains, or of which nobody can tell.
+    /// Returns the report if a key is not linearizable, unchecked or undecided.
     pub fn assert_linearizable(&self) -> Result<(), Box<Report>> {
         let report = check(self);
         if report.is_linearizable() { Ok(()) } else { Err(Box::new(report)) }
     }
 }
 
-/// Checks a history against `register`, trying at most `limit` steps a key.
+/// Checks a history against `register`, with at most `limit` search steps per key.
 #[must_use]
 pub fn check_with(register: Register, history: &History, limit: usize) -> Report {
     let mut by_key: BTreeMap<&Key, Vec<&Operation>> = BTreeMap::new();
@@ -95,15 +92,15 @@ pub fn check_with(register: Register, history: &History, limit: usize) -> Report
     let mut report =
         Report { operations: history.operations.len(), keys: by_key.len(), ..Report::default() };
     for (key, operations) in by_key {
-        if operations.iter().any(|operation| has_time(&operation.command)) {
+        if operations.iter().any(|operation| depends_on_clock(&operation.command)) {
             report.unchecked.push(key.clone());
             continue;
         }
         let timed: Vec<_> = operations.iter().filter_map(|operation| timed(operation)).collect();
         match search::search(&register, &timed, limit) {
-            Answer::Order(_) => {}
-            Answer::GaveUp => report.undecided.push(key.clone()),
-            Answer::Impossible => {
+            SearchResult::Order(_) => {}
+            SearchResult::GaveUp => report.undecided.push(key.clone()),
+            SearchResult::Impossible => {
                 report.wrong.push(key.clone());
                 if report.violation.is_none() {
                     report.violation = Some(shrink::shrink(register, &operations));
@@ -114,16 +111,16 @@ pub fn check_with(register: Register, history: &History, limit: usize) -> Report
     report
 }
 
-/// An operation as the search takes it; none where it cannot matter.
-fn timed(operation: &Operation) -> Option<Timed<Asked>> {
+/// Converts an operation for the search. Returns `None` if it cannot affect the result.
+fn timed(operation: &Operation) -> Option<Timed<ObservedOp>> {
     let command = operation.command.clone();
     let (op, end) = match &operation.outcome {
         Outcome::NotApplied => return None,
         Outcome::Unknown if command.is_read() => return None,
-        Outcome::Unknown => (Asked { command, reply: None }, End::Optional),
+        Outcome::Unknown => (ObservedOp { command, reply: None }, End::Optional),
         Outcome::Reply(reply) => (
-            Asked { command, reply: Some(reply.clone()) },
-            // A reply whose time is not known came at some time.
+            ObservedOp { command, reply: Some(reply.clone()) },
+            // A reply without a return time is still required, at any time after the call.
             End::By(operation.returned.unwrap_or(u64::MAX)),
         ),
     };
@@ -141,13 +138,13 @@ impl fmt::Display for Report {
         };
         writeln!(f, "{verdict}: {} operations on {} keys", self.operations, self.keys)?;
         list(f, "wrong", &self.wrong)?;
-        list(f, "undecided, the search passed its limit", &self.undecided)?;
-        list(f, "unchecked, they have operations that depend on a clock", &self.unchecked)?;
+        list(f, "undecided (the search reached its limit)", &self.undecided)?;
+        list(f, "unchecked (operations depend on a clock)", &self.unchecked)?;
         self.violation.as_ref().map_or(Ok(()), |violation| write!(f, "\n{violation}"))
     }
 }
 
-/// The first keys of a list, and how many more there are.
+/// Writes the first few keys, and the number of the others.
 fn list(f: &mut fmt::Formatter<'_>, what: &str, keys: &[Key]) -> fmt::Result {
     const SHOWN: usize = 8;
     if keys.is_empty() {

@@ -1,98 +1,97 @@
-//! Bookkeeping for the search's rule "no state left that is still needed": for each state that some
-//! required operation needs, how many of these and how many of its makers are not yet taken.
+//! Reference counts for pruning rule 5 of the search. For each state that a required operation
+//! needs, they count the remaining operations that need it and those that may produce it.
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "indices are made here from the lengths of what they index"
+    reason = "all indices come from the lengths of the indexed vectors"
 )]
 
-use super::search::{End, Makes, Model, Timed};
+use super::search::{End, Model, Produces, Timed};
 use std::collections::BTreeMap;
 
-/// Questions "may this make that" asked before a search; beyond, the answer is taken to be yes.
-const QUESTIONS_MAX: usize = 10_000_000;
+/// Limit on calls of [`Model::may_produce`] before a search. Beyond it, rule 5 is disabled.
+const CHECKS_MAX: usize = 10_000_000;
 
-/// How often each needed state is needed, and can be made.
 pub(super) struct Needs {
-    /// By operation: the state it needs.
-    of: Vec<Option<usize>>,
-    /// By operation: the needed states it may make.
-    made_by: Vec<Vec<usize>>,
-    /// By state: operations not taken that need it.
-    needers: Vec<usize>,
-    /// By state: operations not taken that may make it.
-    makers: Vec<usize>,
+    /// For each operation, the state that it needs.
+    needed_by_op: Vec<Option<usize>>,
+    /// For each operation, the needed states that it may produce.
+    produced_by_op: Vec<Vec<usize>>,
+    /// For each state, the number of remaining operations that need it.
+    consumers: Vec<usize>,
+    /// For each state, the number of remaining operations that may produce it.
+    producers: Vec<usize>,
 }
 
-/// Collects what `ops` need, and numbers the states they need.
+/// Builds the counts for `ops`, and returns them with the index of each needed state.
 pub(super) fn collect<M: Model>(
     model: &M,
     ops: &[Timed<M::Op>],
 ) -> (Needs, BTreeMap<M::State, usize>) {
-    let mut named: BTreeMap<M::State, usize> = BTreeMap::new();
-    let mut of = Vec::with_capacity(ops.len());
+    let mut indices: BTreeMap<M::State, usize> = BTreeMap::new();
+    let mut needed_by_op = Vec::with_capacity(ops.len());
     for op in ops {
         let state = if op.end == End::Optional { None } else { model.needs(&op.op) };
-        of.push(state.map(|state| {
-            let next = named.len();
-            *named.entry(state).or_insert(next)
+        needed_by_op.push(state.map(|state| {
+            let next = indices.len();
+            *indices.entry(state).or_insert(next)
         }));
     }
     let mut needs = Needs {
-        needers: vec![0; named.len()],
-        makers: vec![0; named.len()],
-        made_by: Vec::with_capacity(ops.len()),
-        of,
+        consumers: vec![0; indices.len()],
+        producers: vec![0; indices.len()],
+        produced_by_op: Vec::with_capacity(ops.len()),
+        needed_by_op,
     };
-    let makes: Vec<_> = ops.iter().map(|op| model.makes(&op.op)).collect();
-    let unsure = makes.iter().filter(|makes| **makes == Makes::Some).count();
-    let ask = unsure.saturating_mul(named.len()) <= QUESTIONS_MAX;
-    for (op, makes) in ops.iter().zip(makes) {
-        needs.made_by.push(match makes {
-            Makes::Nothing => Vec::new(),
-            Makes::One(state) => named.get(&state).copied().into_iter().collect(),
-            Makes::Some if ask => {
-                let made = named.iter().filter(|(state, _)| model.may_make(&op.op, state));
+    let produces: Vec<_> = ops.iter().map(|op| model.produces(&op.op)).collect();
+    let unsure = produces.iter().filter(|produces| **produces == Produces::Some).count();
+    let affordable = unsure.saturating_mul(indices.len()) <= CHECKS_MAX;
+    for (op, produces) in ops.iter().zip(produces) {
+        needs.produced_by_op.push(match produces {
+            Produces::Nothing => Vec::new(),
+            Produces::One(state) => indices.get(&state).copied().into_iter().collect(),
+            Produces::Some if affordable => {
+                let made = indices.iter().filter(|(state, _)| model.may_produce(&op.op, state));
                 made.map(|(_, number)| *number).collect()
             }
-            Makes::Some => Vec::new(),
+            Produces::Some => Vec::new(),
         });
     }
     for op in 0..ops.len() {
         needs.put_back(op);
     }
-    if !ask {
-        // One maker that is never taken keeps every state reachable.
-        needs.makers.iter_mut().for_each(|makers| *makers += 1);
+    if !affordable {
+        // A fictitious producer that is never taken keeps every state reachable.
+        needs.producers.iter_mut().for_each(|producers| *producers += 1);
     }
-    (needs, named)
+    (needs, indices)
 }
 
 impl Needs {
-    /// An operation is taken.
     pub(super) fn take(&mut self, op: usize) {
-        if let Some(state) = self.of[op] {
-            self.needers[state] -= 1;
+        if let Some(state) = self.needed_by_op[op] {
+            self.consumers[state] -= 1;
         }
-        for state in &self.made_by[op] {
-            self.makers[*state] -= 1;
+        for state in &self.produced_by_op[op] {
+            self.producers[*state] -= 1;
         }
     }
 
-    /// An operation is not taken any more.
     pub(super) fn put_back(&mut self, op: usize) {
-        if let Some(state) = self.of[op] {
-            self.needers[state] += 1;
+        if let Some(state) = self.needed_by_op[op] {
+            self.consumers[state] += 1;
         }
-        for state in &self.made_by[op] {
-            self.makers[*state] += 1;
+        for state in &self.produced_by_op[op] {
+            self.producers[*state] += 1;
         }
     }
 
-    /// Whether a state is needed and out of reach now that `op`, taken last, went from `left` to
-    /// `now`. Only the state left, and what `op` could have made instead, can have got lost.
+    /// Whether a needed state became unreachable when `op` changed the state from `left` to `now`.
+    /// Only `left` and the other states that `op` could have produced are affected.
     pub(super) fn lost(&self, left: Option<usize>, op: usize, now: Option<usize>) -> bool {
-        let mut states = self.made_by[op].iter().copied().chain(left);
-        states.any(|state| Some(state) != now && self.needers[state] > 0 && self.makers[state] == 0)
+        let mut states = self.produced_by_op[op].iter().copied().chain(left);
+        states.any(|state| {
+            Some(state) != now && self.consumers[state] > 0 && self.producers[state] == 0
+        })
     }
 }

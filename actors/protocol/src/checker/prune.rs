@@ -1,51 +1,52 @@
-//! Leaving out whole families of operations while a wrong history is made smaller.
+//! Pruning: shrinks a non-linearizable history by removing writes together with their dependents.
 //!
-//! To leave out a write is not sound by itself: what it explained would become wrong. But let `F` be
-//! a set of operations such that every other operation either is blind (fits everywhere, always
-//! leaves the same) or fits in no state that an operation of `F` could make. Then an order of the
-//! whole history stays one without `F`: before each operation that is not blind, the last one to
-//! change the state was none of `F`, and made by the same argument the same state as before. So
-//! where the rest has no order, the whole has none. `F` grows from a few operations by all that
-//! might have seen what they made.
+//! Removing a write alone is unsound, because the reads that it explained would become wrong. But
+//! let `F` be a set of operations such that every other operation is either blind (legal in any
+//! state, always with the same result), or illegal in every state that `F` could produce. Then a
+//! linearization of the whole history remains one without `F`: the last change before each
+//! non-blind operation was not made by `F`, and by induction produced the same state. So if the
+//! rest has no linearization, the whole has none. `F` is the closure of a few seed operations under
+//! "could have observed".
 //!
-//! Caveat: an operation that fits almost everywhere (a failed condition, a length) joins most
-//! families. Those that change nothing are left out first, and the reply of a DEL that found
-//! something is forgotten where it is not needed.
+//! Caveat: an operation that is legal in almost any state, such as a failed condition or a length,
+//! joins most closures. So pure operations are removed first, and the reply of a successful `DEL`
+//! is dropped if the violation does not need it.
 
 use super::{
-    register::{Asked, Register},
-    search::{Makes, Model, Timed},
-    shrink::{Item, Judge},
+    register::{ObservedOp, Register},
+    search::{Model, Produces, Timed},
+    shrink::{Item, SearchBudget},
 };
 use crate::command::{Command, Reply};
 
-/// Questions "could this have seen that" asked in all; what is found until then counts.
-const QUESTIONS_MAX: usize = 10_000_000;
+/// Limit on calls of [`could_observe`]. At the limit, the result so far is returned.
+const COMPARISONS_MAX: usize = 10_000_000;
 
-/// `items`, which have no order, without the families that do not matter.
-pub(super) fn leave_out(judge: &Judge, items: Vec<Item>) -> Vec<Item> {
-    let register = judge.register;
+/// Removes the closures that the violation in `items` does not depend on.
+pub(super) fn prune(budget: &SearchBudget, items: Vec<Item>) -> Vec<Item> {
+    let register = budget.register;
     let items = by_groups(items, |items, group| {
         let pure = |item: &Item| register.is_pure(&item.1.op);
         let rest = |(at, item): (usize, &Item)| (!group(at) || !pure(item)).then(|| item.clone());
         let rest: Vec<Item> = items.iter().enumerate().filter_map(rest).collect();
-        (rest.len() < items.len() && judge.impossible(&rest)).then_some(rest)
+        (rest.len() < items.len() && budget.impossible(&rest)).then_some(rest)
     });
-    let forgetful: Vec<Item> = items.iter().map(forget_found).collect();
-    let items = if judge.impossible(&forgetful) { forgetful } else { items };
-    let mut questions = 0;
+    let blinded: Vec<Item> = items.iter().map(drop_del_reply).collect();
+    let items = if budget.impossible(&blinded) { blinded } else { items };
+    let mut comparisons = 0;
     by_groups(items, |items, group| {
-        if questions > QUESTIONS_MAX {
+        if comparisons > COMPARISONS_MAX {
             return None;
         }
-        let family = family(register, items, group, &mut questions);
-        let rest = items.iter().zip(&family).filter(|(_, inside)| !**inside);
+        let closure = closure(register, items, group, &mut comparisons);
+        let rest = items.iter().zip(&closure).filter(|(_, inside)| !**inside);
         let rest: Vec<Item> = rest.map(|(item, _)| item.clone()).collect();
-        judge.impossible(&rest).then_some(rest)
+        budget.impossible(&rest).then_some(rest)
     })
 }
 
-/// Offers ever smaller groups of positions to `smaller`, which gives what is left without a group.
+/// Offers ever smaller groups of indices to `smaller`, which returns the remaining items if the
+/// group can be removed.
 fn by_groups(
     mut items: Vec<Item>,
     mut smaller: impl FnMut(&[Item], &dyn Fn(usize) -> bool) -> Option<Vec<Item>>,
@@ -66,30 +67,30 @@ fn by_groups(
     }
 }
 
-/// DEL that found something, as one that is only known to have taken place.
-fn forget_found((index, op): &Item) -> Item {
+/// Drops the reply of a successful `DEL`, which makes the operation blind.
+fn drop_del_reply((index, op): &Item) -> Item {
     let mut op = op.clone();
-    if let Asked { command: Command::Del, reply: reply @ Some(Reply::Int(1)) } = &mut op.op {
+    if let ObservedOp { command: Command::Del, reply: reply @ Some(Reply::Int(1)) } = &mut op.op {
         *reply = None;
     }
     (*index, op)
 }
 
-/// By item: whether it is of the family of those of which `seed` says so.
-fn family(
+/// For each item, whether it is in the closure of the items that `seed` selects.
+fn closure(
     register: Register,
     items: &[Item],
     seed: impl Fn(usize) -> bool,
-    questions: &mut usize,
+    comparisons: &mut usize,
 ) -> Vec<bool> {
     let mut inside: Vec<bool> = (0..items.len()).map(seed).collect();
     let mut fresh: Vec<&Item> =
         items.iter().zip(&inside).filter(|(_, inside)| **inside).map(|(item, _)| item).collect();
-    while let Some((_, maker)) = fresh.pop() {
-        let makes = register.makes(&maker.op);
+    while let Some((_, producer)) = fresh.pop() {
+        let produces = register.produces(&producer.op);
         for (item, inside) in items.iter().zip(&mut inside).filter(|(_, inside)| !**inside) {
-            *questions += 1;
-            if could_see(register, maker, &makes, &item.1) {
+            *comparisons += 1;
+            if could_observe(register, producer, &produces, &item.1) {
                 *inside = true;
                 fresh.push(item);
             }
@@ -98,21 +99,21 @@ fn family(
     inside
 }
 
-/// Whether `op` could tell a state that `maker` made from others.
-fn could_see(
+/// Whether `op` could have observed a state that `producer` left.
+fn could_observe(
     register: Register,
-    maker: &Timed<Asked>,
-    makes: &Makes<<Register as Model>::State>,
-    op: &Timed<Asked>,
+    producer: &Timed<ObservedOp>,
+    produces: &Produces<<Register as Model>::State>,
+    op: &Timed<ObservedOp>,
 ) -> bool {
     if register.is_blind(&op.op) {
         return false;
     }
-    match makes {
-        Makes::Nothing => false,
-        Makes::One(state) => register.step(state, &op.op).is_some(),
-        Makes::Some => {
-            register.needs(&op.op).is_none_or(|state| register.may_make(&maker.op, &state))
+    match produces {
+        Produces::Nothing => false,
+        Produces::One(state) => register.step(state, &op.op).is_some(),
+        Produces::Some => {
+            register.needs(&op.op).is_none_or(|state| register.may_produce(&producer.op, &state))
         }
     }
 }

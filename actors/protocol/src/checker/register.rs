@@ -1,48 +1,43 @@
-//! One key's register as a [`Model`]: the value, advanced by [`apply`], the
-//! very function that the replicated register runs.
+//! Register model: one key as a [`Model`]. It runs the same [`apply`] as the replicas.
 
-use super::search::{Makes, Model};
+use super::search::{Model, Produces};
 use crate::{
     command::{Command, Condition, Context, Expiry, Reply, apply},
     record::{Datum, Value},
 };
 use simpledynamo_data::{entity::EntityTypes, value::CollectionType};
 
-/// The register of one key.
 #[derive(Clone, Copy, Debug)]
 pub struct Register {
-    /// The largest value APPEND and SETRANGE could make, bytes.
+    /// The largest value that `APPEND` and `SETRANGE` may produce.
     pub value_bytes_max: usize,
-    /// The types of entities: their handlers are the specification.
+    /// The handlers of these entity types serve as their specification.
     pub entities: EntityTypes,
 }
 
-/// What was asked, and the reply where the client saw one.
+/// A command, and its reply if the client received one.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Asked {
-    /// The command.
+pub struct ObservedOp {
     pub command: Command,
-    /// The reply, if it is known.
     pub reply: Option<Reply>,
 }
 
-/// What a key holds, and its type where that is a collection; none where the key does not exist.
+/// A key's value and, for a collection, its type. `None` if the key does not exist.
 pub type Content = Option<(Value, Option<CollectionType>)>;
 
-/// A string as content.
 fn string(value: Value) -> Content {
     Some((value, None))
 }
 
 impl Model for Register {
-    type Op = Asked;
+    type Op = ObservedOp;
     type State = Content;
 
     fn initial(&self) -> Self::State {
         None
     }
 
-    fn step(&self, state: &Self::State, op: &Asked) -> Option<Self::State> {
+    fn step(&self, state: &Self::State, op: &ObservedOp) -> Option<Self::State> {
         let current = state.as_ref().map(|(value, kind)| {
             let (value, expires_at) = (value.clone(), None);
             match *kind {
@@ -50,7 +45,7 @@ impl Model for Register {
                 None => Datum::Live { value, expires_at },
             }
         });
-        // No operation here knows of time, see `has_time`; any clock will do.
+        // `depends_on_clock` has excluded all commands that use the time.
         let context = Context { entities: self.entities, ..Context::new(0, self.value_bytes_max) };
         let applied = apply(&op.command, current.as_ref(), context);
         if op.reply.as_ref().is_some_and(|reply| *reply != applied.reply) {
@@ -63,7 +58,7 @@ impl Model for Register {
         }
     }
 
-    fn is_pure(&self, op: &Asked) -> bool {
+    fn is_pure(&self, op: &ObservedOp) -> bool {
         let Some(reply) = &op.reply else { return op.command.is_read() };
         match (&op.command, reply) {
             (command, _) if command.is_read() => true,
@@ -77,7 +72,7 @@ impl Model for Register {
         }
     }
 
-    fn needs(&self, op: &Asked) -> Option<Self::State> {
+    fn needs(&self, op: &ObservedOp) -> Option<Self::State> {
         match (&op.command, op.reply.as_ref()?) {
             (Command::Get | Command::GetDel | Command::GetEx(_), Reply::Bulk(value))
             | (Command::Set { get: true, .. }, Reply::Bulk(value)) => Some(string(value.clone())),
@@ -87,7 +82,7 @@ impl Model for Register {
             | (Command::Exists | Command::Del, Reply::Int(0)) => Some(None),
             (Command::Set { condition: Condition::IfEquals(old), get: false, .. }, Reply::Ok)
             | (Command::DelIfEq(old), Reply::Int(1)) => Some(string(old.clone())),
-            // From zero it could also have been absent.
+            // A previous value of zero is ambiguous: the key may also have been absent.
             (Command::IncrBy(by), Reply::Int(sum)) => {
                 sum.checked_sub(*by).filter(|old| *old != 0).map(|old| string(text(old)))
             }
@@ -95,7 +90,7 @@ impl Model for Register {
         }
     }
 
-    fn is_blind(&self, op: &Asked) -> bool {
+    fn is_blind(&self, op: &ObservedOp) -> bool {
         matches!(
             (&op.command, &op.reply),
             (Command::Set { condition: Condition::Always, get: false, .. }, None | Some(Reply::Ok))
@@ -103,19 +98,19 @@ impl Model for Register {
         )
     }
 
-    fn makes(&self, op: &Asked) -> Makes<Self::State> {
+    fn produces(&self, op: &ObservedOp) -> Produces<Self::State> {
         if self.is_pure(op) {
-            return Makes::Nothing;
+            return Produces::Nothing;
         }
         match (&op.command, &op.reply) {
-            (Command::Set { value, .. }, _) => Makes::One(string(value.clone())),
-            (Command::GetDel | Command::Del | Command::DelIfEq(_), _) => Makes::One(None),
-            (Command::IncrBy(_), Some(Reply::Int(sum))) => Makes::One(string(text(*sum))),
-            _ => Makes::Some,
+            (Command::Set { value, .. }, _) => Produces::One(string(value.clone())),
+            (Command::GetDel | Command::Del | Command::DelIfEq(_), _) => Produces::One(None),
+            (Command::IncrBy(_), Some(Reply::Int(sum))) => Produces::One(string(text(*sum))),
+            _ => Produces::Some,
         }
     }
 
-    fn may_make(&self, op: &Asked, state: &Self::State) -> bool {
+    fn may_produce(&self, op: &ObservedOp, state: &Self::State) -> bool {
         let Some((value, _)) = state else { return matches!(op.command, Command::Call(_)) };
         match (&op.command, &op.reply) {
             (Command::Append(end), Some(Reply::Int(length))) => {
@@ -130,20 +125,20 @@ impl Model for Register {
     }
 }
 
-/// An integer as INCR stores it.
+/// An integer as `INCR` stores it.
 fn text(number: i64) -> Value {
     number.to_string().as_str().into()
 }
 
 impl Register {
-    /// What `op` is once its reply is not known any more; none where it then says nothing.
-    pub(super) fn forget_reply(&self, op: &Asked) -> Option<Asked> {
-        (!self.is_pure(op)).then(|| Asked { command: op.command.clone(), reply: None })
+    /// `op` without its reply. Returns `None` for a pure operation, which then constrains nothing.
+    pub(super) fn forget_reply(&self, op: &ObservedOp) -> Option<ObservedOp> {
+        (!self.is_pure(op)).then(|| ObservedOp { command: op.command.clone(), reply: None })
     }
 }
 
-/// Whether what a command does depends on a clock, which no history can tell exactly.
-pub(super) fn has_time(command: &Command) -> bool {
+/// Whether a command's effect depends on the coordinator's clock, which a history does not record.
+pub(super) fn depends_on_clock(command: &Command) -> bool {
     match command {
         Command::Set { expiry: Expiry::At(_), .. }
         | Command::GetEx(Expiry::At(_))

@@ -1,162 +1,153 @@
-//! The search for an order: Wing & Gong's algorithm with Lowe's memoisation, over any [`Model`].
+//! Linearization search: Wing & Gong's algorithm with Lowe's memoization, for any [`Model`].
 //!
-//! Depth first: take one of the operations that may come next in real time, if the model allows
-//! what its client saw; go back where none is left. Which may come next is read off a doubly linked
-//! list of calls and returns in time order: all calls before the first return. Taking an operation
-//! lifts both entries out, going back puts them in again (Lowe, "Testing for linearizability",
-//! 2017, §4). A configuration (set of operations taken, state) that was met before is not entered
-//! again. Five rules keep it small; each leaves at least one order standing if there is any.
+//! The search is depth-first. It takes an operation that may come next in real time, if the model
+//! allows its reply, and backtracks when none is left. A doubly linked list holds the calls and
+//! returns in time order, and the candidates are the calls before the first return (Lowe, "Testing
+//! for linearizability", 2017, §4). A *configuration*, the set of operations taken plus the state,
+//! is never visited twice.
 //!
-//! 1. **Pure operations at once.** One that changes no state whatever state it meets, given what
-//!    its client saw (a read, a failed condition), is taken as soon as it fits. In any order it may
-//!    be moved forward to there: nothing else notices.
-//! 2. **Optional operations last.** One with an unknown outcome has no end, so it can always be
-//!    taken later or not at all. It is tried after all others.
-//! 3. **Optional operations that do the same** are interchangeable, and the one called first can
-//!    stand in for every other of them, so of each kind only a number is remembered.
-//! 4. **Fewest optional operations.** A configuration is not entered where one with the same
-//!    required operations, the same state and no more optional ones of any kind was met. Consider
-//!    an order that uses the fewest optional operations of all: none of its configurations can be
-//!    refused so, because what follows in it would follow there too, with fewer. For the same
-//!    reason an optional operation is not taken where leaving out one just before it, or it
-//!    itself, gives the same state, nor where no operation that could come next would notice.
-//! 5. **No state left that is still needed.** Where an operation not yet taken fits in one state
-//!    only (the read of a value), that state must be there or something must be left that could
-//!    make it.
+//! An operation with an unknown outcome is *optional*; the others are *required*. Five rules prune
+//! the search. Each preserves at least one linearization, if there is any.
 //!
-//! Caveats: the set of operations taken is remembered by a 128-bit hash of it (one fixed random word
-//! an operation, combined by exclusive or), so that memory does not grow with the square of the
-//! history. Two sets that share a hash would hide an order: with the ten million configurations of
-//! the largest search, one in 10²⁴. The problem is NP-complete; a search that passes its limit
-//! says so.
+//! 1. **Pure operations first.** A pure operation, such as a read or a failed condition, never
+//!    changes the state. It is taken as soon as it is legal, because moving it earlier affects no
+//!    other operation.
+//! 2. **Optional operations last.** They have no return, so they can be taken later or never.
+//! 3. **Equal optional operations** form a *kind*. The one that was called first can replace any
+//!    other, so the search tracks only a count per kind.
+//! 4. **Fewest optional operations.** A configuration is skipped if one was visited with the same
+//!    required operations, the same state, and no more optional operations of any kind. A
+//!    linearization with the fewest optional operations is never pruned by this rule, or a shorter
+//!    one would exist. For the same reason, an optional operation is skipped if no candidate would
+//!    notice it, or if omitting it or one directly before it gives the same state.
+//! 5. **Needed states stay reachable.** If a remaining operation is legal in only one state, as the
+//!    read of a value is, then that state must be current, or a remaining operation must be able to
+//!    produce it.
+//!
+//! Caveat: the set of operations taken is stored as a 128-bit Zobrist hash, so that memory does not
+//! grow quadratically. A collision could hide a linearization. With the ten million configurations
+//! of the largest search, its probability is 10⁻²⁴.
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "indices are made here from the lengths of what they index"
+    reason = "all indices come from the lengths of the indexed vectors"
 )]
 
 use super::needs::{self, Needs};
 use simpledynamo_data::common::splitmix;
 use std::collections::BTreeMap;
 
-/// What is checked: a deterministic state machine.
+/// The sequential specification: a deterministic state machine.
 pub trait Model {
-    /// An operation together with what its client saw of it (nothing, if it is optional).
+    /// An operation, together with its reply if that is known.
     type Op: PartialEq;
-    /// The state between operations.
     type State: Clone + Ord;
 
-    /// Before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// The state after `op`; none where its client could not have seen there what it saw.
+    /// The state after `op`, or `None` if its reply is impossible in `state`.
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 
-    /// Whether `op`, wherever it fits, leaves the state as it is. `false` is always safe.
+    /// Whether `op` leaves every state in which it is legal unchanged. `false` is always safe.
     fn is_pure(&self, op: &Self::Op) -> bool;
 
-    /// The only state in which `op` fits; none where there are several, or to be safe.
+    /// The only state in which `op` is legal, if there is just one. `None` is always safe.
     fn needs(&self, op: &Self::Op) -> Option<Self::State>;
 
-    /// Whether `op` fits everywhere and always leaves the same. `false` is always safe.
+    /// Whether `op` is legal in every state, and always produces the same one. `false` is safe.
     fn is_blind(&self, op: &Self::Op) -> bool;
 
-    /// What `op` could leave behind where it changes the state.
-    fn makes(&self, op: &Self::Op) -> Makes<Self::State>;
+    /// The states that `op` may produce when it changes the state.
+    fn produces(&self, op: &Self::Op) -> Produces<Self::State>;
 
-    /// Whether `op` could leave `state` behind. Asked for [`Makes::Some`]; `true` is always safe.
-    fn may_make(&self, op: &Self::Op, state: &Self::State) -> bool;
+    /// Whether `op` may produce `state`. Called only for [`Produces::Some`]. `true` is always safe.
+    fn may_produce(&self, op: &Self::Op, state: &Self::State) -> bool;
 }
 
-/// What an operation could leave behind.
+/// The states that an operation may produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Makes<State> {
-    /// It never changes the state.
+pub enum Produces<State> {
+    /// The operation never changes the state.
     Nothing,
-    /// This state only.
     One(State),
-    /// Those of which [`Model::may_make`] says so.
+    /// The states for which [`Model::may_produce`] returns true.
     Some,
 }
 
-/// An operation and its place in time.
+/// An operation and the interval in which it takes effect.
 #[derive(Clone, Debug)]
 pub struct Timed<Op> {
-    /// The operation.
     pub op: Op,
-    /// It takes place after this.
     pub call: u64,
-    /// When it must have taken place.
     pub end: End,
 }
 
-/// When an operation must have taken place.
+/// The end of an operation's interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Up to this time.
+    /// The operation takes effect by this time.
     By(u64),
-    /// At some time, or never.
+    /// The operation takes effect at any time after its call, or never.
     Optional,
 }
 
-/// What a search found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// This order of operations (indices) explains everything; optional ones may be missing.
+pub enum SearchResult {
+    /// A linearization, as indices of operations. It may omit optional ones.
     Order(Vec<usize>),
-    /// There is none.
+    /// No linearization exists.
     Impossible,
-    /// Not decided within the limit of steps.
+    /// The search reached its limit of steps.
     GaveUp,
 }
 
-/// Looks for an order of `ops` that `model` allows, trying at most `limit` steps.
-pub fn search<M: Model>(model: &M, ops: &[Timed<M::Op>], limit: usize) -> Answer {
+/// Searches for a linearization of `ops`, in at most `limit` steps.
+pub fn search<M: Model>(model: &M, ops: &[Timed<M::Op>], limit: usize) -> SearchResult {
     let mut search = Search::new(model, ops);
     let start = search.intern(model.initial());
     search.enter(None, start);
     while let Some(node) = search.path.len().checked_sub(1) {
         if search.list.is_empty() {
-            return Answer::Order(search.order);
+            return SearchResult::Order(search.order);
         }
         if search.tried > limit {
-            return Answer::GaveUp;
+            return SearchResult::GaveUp;
         }
         match search.next_step(node) {
             Some((step, state)) => search.enter(Some(step), state),
             None => search.leave(),
         }
     }
-    Answer::Impossible
+    SearchResult::Impossible
 }
 
-/// One step of the path.
+/// An edge of the search tree.
 #[derive(Clone, Copy, Debug)]
-enum Step {
-    /// The required operation of this index.
+enum SearchStep {
+    /// Takes the required operation with this index.
     Required(usize),
-    /// The next optional operation of this kind.
+    /// Takes the next optional operation of this kind.
     Optional(usize),
 }
 
 /// A configuration on the current path.
-struct Node {
-    /// How it was reached; none at the root.
-    step: Option<Step>,
-    /// Pure operations taken on arrival.
+struct SearchNode {
+    /// `None` at the root.
+    step: Option<SearchStep>,
+    /// Pure operations taken on entry.
     pure: Vec<usize>,
-    /// State, as interned.
+    /// An index into `Search::states`.
     state: usize,
-    /// Required operations that may come next, the one that ends first at the back.
+    /// Required operations still to try. The one that returns first is at the back.
     required: Vec<usize>,
-    /// The next kind of optional operations to try.
+    /// The next kind of optional operation to try.
     kind: usize,
-    /// Steps with optional operations that lead here, with nothing between them.
-    run: usize,
+    /// The number of consecutive optional steps that led here.
+    optional_streak: usize,
 }
 
-/// Optional operations that do the same, by time of call.
-struct Kind {
+/// Equal optional operations, sorted by call time.
+struct OptionalKind {
     ops: Vec<usize>,
 }
 
@@ -165,46 +156,46 @@ struct Search<'a, M: Model> {
     ops: &'a [Timed<M::Op>],
     list: Entries,
     needs: Needs,
-    /// By state, as interned: what `needs` calls it.
+    /// For each interned state, its index in `needs`, if an operation needs it.
     needed: Vec<Option<usize>>,
-    /// States that some operation needs, to their number in `needs`.
-    named: BTreeMap<M::State, usize>,
-    kinds: Vec<Kind>,
+    /// The index in `needs` of each needed state.
+    need_indices: BTreeMap<M::State, usize>,
+    kinds: Vec<OptionalKind>,
     /// Kinds whose effect depends on the state.
-    seeing: Vec<usize>,
+    state_dependent: Vec<usize>,
     states: Vec<M::State>,
     ids: BTreeMap<M::State, usize>,
-    /// For the required operations taken (their hash) and the state: the numbers of optional
-    /// operations with which it was met.
-    met: BTreeMap<(u128, usize), Vec<Used>>,
-    path: Vec<Node>,
+    /// Maps (hash of the required operations taken, state) to the counts of optional operations
+    /// with which that configuration was visited.
+    visited: BTreeMap<(u128, usize), Vec<KindCounts>>,
+    path: Vec<SearchNode>,
     order: Vec<usize>,
     taken: u128,
-    used: Used,
+    used: KindCounts,
     tried: usize,
 }
 
-/// (kind, number), by kind; numbers above zero.
-type Used = Vec<(usize, usize)>;
+/// Pairs of (kind, number taken), sorted by kind, without zero counts.
+type KindCounts = Vec<(usize, usize)>;
 
 impl<'a, M: Model> Search<'a, M> {
     fn new(model: &'a M, ops: &'a [Timed<M::Op>]) -> Self {
-        let (needs, named) = needs::collect(model, ops);
+        let (needs, need_indices) = needs::collect(model, ops);
         let kinds = kinds(ops);
-        let is_seeing = |kind: &usize| !model.is_blind(&ops[kinds[*kind].ops[0]].op);
-        let seeing = (0..kinds.len()).filter(is_seeing).collect();
+        let is_state_dependent = |kind: &usize| !model.is_blind(&ops[kinds[*kind].ops[0]].op);
+        let state_dependent = (0..kinds.len()).filter(is_state_dependent).collect();
         Search {
             model,
             ops,
             list: Entries::new(ops),
             needs,
             needed: Vec::new(),
-            named,
+            need_indices,
             kinds,
-            seeing,
+            state_dependent,
             states: Vec::new(),
             ids: BTreeMap::new(),
-            met: BTreeMap::new(),
+            visited: BTreeMap::new(),
             path: Vec::new(),
             order: Vec::new(),
             taken: 0,
@@ -217,24 +208,24 @@ impl<'a, M: Model> Search<'a, M> {
         if let Some(id) = self.ids.get(&state) {
             return *id;
         }
-        self.needed.push(self.named.get(&state).copied());
+        self.needed.push(self.need_indices.get(&state).copied());
         self.states.push(state.clone());
         self.ids.insert(state, self.states.len() - 1);
         self.states.len() - 1
     }
 
-    /// The next step that the model allows from the node, and the state after it.
-    fn next_step(&mut self, node: usize) -> Option<(Step, usize)> {
+    /// The next legal step from `node`, and the state after it.
+    fn next_step(&mut self, node: usize) -> Option<(SearchStep, usize)> {
         let state = self.path[node].state;
         while let Some(op) = self.path[node].required.pop() {
             self.tried += 1;
             if let Some(next) = self.model.step(&self.states[state], &self.ops[op].op) {
-                return Some((Step::Required(op), self.intern(next)));
+                return Some((SearchStep::Required(op), self.intern(next)));
             }
         }
         let horizon = self.list.horizon();
         while let Some(kind) = self.kinds.get(self.path[node].kind) {
-            // Kinds are ordered by their first call: no later one has begun either.
+            // Kinds are sorted by their first call, so no later kind has been called either.
             if kind.ops.first().is_none_or(|op| self.ops[*op].call > horizon) {
                 return None;
             }
@@ -247,20 +238,20 @@ impl<'a, M: Model> Search<'a, M> {
             let Some(next) = self.model.step(&self.states[state], &self.ops[*op].op) else {
                 continue;
             };
-            let run = self.path[node].run;
-            self.tried += 1 + run * run / 2;
+            let optional_streak = self.path[node].optional_streak;
+            self.tried += 1 + optional_streak * optional_streak / 2;
             if next != self.states[state]
                 && self.is_noticed(id, state, &next)
-                && !self.one_is_idle(node, *op, &next)
+                && !self.has_redundant_step(node, *op, &next)
             {
-                return Some((Step::Optional(id), self.intern(next)));
+                return Some((SearchStep::Optional(id), self.intern(next)));
             }
         }
         None
     }
 
-    /// Whether an operation that could come next would notice that one of this kind had changed
-    /// the state to `next`.
+    /// Whether any candidate operation would behave differently after an operation of `kind`
+    /// changed the state to `next`.
     fn is_noticed(&self, kind: usize, state: usize, next: &M::State) -> bool {
         let state = &self.states[state];
         let notices = |op: usize| {
@@ -273,16 +264,15 @@ impl<'a, M: Model> Search<'a, M> {
         }
         let horizon = self.list.horizon();
         let begun = |op: &&usize| self.ops[**op].call <= horizon;
-        self.seeing.iter().any(|other| {
+        self.state_dependent.iter().any(|other| {
             let number = self.used_of(*other) + usize::from(*other == kind);
             self.kinds[*other].ops.get(number).filter(begun).is_some_and(|op| notices(*op))
         })
     }
 
-    /// Whether `next`, reached by the run of optional operations up to `node` and then `op`, is
-    /// also reached when one of the run is left out.
-    fn one_is_idle(&self, node: usize, op: usize, next: &M::State) -> bool {
-        let first = node - self.path[node].run;
+    /// Whether `next` is also reached without one of the optional operations just before `op`.
+    fn has_redundant_step(&self, node: usize, op: usize, next: &M::State) -> bool {
+        let first = node - self.path[node].optional_streak;
         (first..node).any(|left_out| {
             let from = self.states[self.path[left_out].state].clone();
             let rest = self.order[self.order.len() - (node - left_out) + 1..].iter();
@@ -297,15 +287,14 @@ impl<'a, M: Model> Search<'a, M> {
         self.used.binary_search_by_key(&kind, |used| used.0).map_or(0, |at| self.used[at].1)
     }
 
-    /// Takes a step, and the pure operations that fit after it, unless that leads to where the
-    /// search has been.
-    fn enter(&mut self, step: Option<Step>, state: usize) {
+    /// Takes a step and all pure operations that become legal, unless rule 4 or 5 prunes it.
+    fn enter(&mut self, step: Option<SearchStep>, state: usize) {
         let op = match step {
-            Some(Step::Required(op)) => {
+            Some(SearchStep::Required(op)) => {
                 self.take(op);
                 Some(op)
             }
-            Some(Step::Optional(kind)) => Some(self.take_optional(kind)),
+            Some(SearchStep::Optional(kind)) => Some(self.take_optional(kind)),
             None => None,
         };
         let lost = op.is_some_and(|op| {
@@ -313,18 +302,20 @@ impl<'a, M: Model> Search<'a, M> {
             self.needs.lost(left, op, self.needed[state])
         });
         let mut pure = Vec::new();
-        while !lost && let Some(op) = self.fitting_pure(state) {
+        while !lost && let Some(op) = self.legal_pure(state) {
             self.take(op);
             pure.push(op);
         }
-        let run = match (step, self.path.last()) {
-            (Some(Step::Optional(_)), Some(last)) if pure.is_empty() => last.run + 1,
+        let optional_streak = match (step, self.path.last()) {
+            (Some(SearchStep::Optional(_)), Some(last)) if pure.is_empty() => {
+                last.optional_streak + 1
+            }
             _ => 0,
         };
-        let fresh = !lost && self.note(state);
+        let fresh = !lost && self.visit(state);
         let mut required = if fresh { self.list.next_ops() } else { Vec::new() };
         required.sort_by_key(|op| std::cmp::Reverse(self.list.ends[*op]));
-        self.path.push(Node { step, pure, state, required, kind: 0, run });
+        self.path.push(SearchNode { step, pure, state, required, kind: 0, optional_streak });
         if !fresh {
             self.leave();
         }
@@ -337,13 +328,13 @@ impl<'a, M: Model> Search<'a, M> {
             self.put_back(op);
         }
         match node.step {
-            Some(Step::Required(op)) => self.put_back(op),
-            Some(Step::Optional(kind)) => self.put_back_optional(kind),
+            Some(SearchStep::Required(op)) => self.put_back(op),
+            Some(SearchStep::Optional(kind)) => self.put_back_optional(kind),
             None => {}
         }
     }
 
-    fn fitting_pure(&self, state: usize) -> Option<usize> {
+    fn legal_pure(&self, state: usize) -> Option<usize> {
         let state = &self.states[state];
         self.list.iter().find(|op| {
             let op = &self.ops[*op].op;
@@ -351,27 +342,27 @@ impl<'a, M: Model> Search<'a, M> {
         })
     }
 
-    /// Remembers this configuration; false where one at least as good was met before.
-    fn note(&mut self, state: usize) -> bool {
-        let met = self.met.entry((self.taken, state)).or_default();
-        if met.iter().any(|other| no_more(other, &self.used)) {
+    /// Records the current configuration. Returns false if rule 4 prunes it.
+    fn visit(&mut self, state: usize) -> bool {
+        let visited = self.visited.entry((self.taken, state)).or_default();
+        if visited.iter().any(|other| is_subset(other, &self.used)) {
             return false;
         }
-        met.retain(|other| !no_more(&self.used, other));
-        met.push(self.used.clone());
+        visited.retain(|other| !is_subset(&self.used, other));
+        visited.push(self.used.clone());
         true
     }
 
     fn take(&mut self, op: usize) {
         self.list.lift(op);
         self.needs.take(op);
-        self.taken ^= word(op);
+        self.taken ^= zobrist(op);
         self.order.push(op);
     }
 
     fn put_back(&mut self, op: usize) {
         self.order.pop();
-        self.taken ^= word(op);
+        self.taken ^= zobrist(op);
         self.needs.put_back(op);
         self.list.unlift(op);
     }
@@ -400,8 +391,8 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// Whether `a` uses no more of any kind than `b`.
-fn no_more(a: &Used, b: &Used) -> bool {
+/// Whether `a` has no higher count than `b` for any kind.
+fn is_subset(a: &KindCounts, b: &KindCounts) -> bool {
     let mut b = b.iter();
     a.iter().all(|(kind, number)| {
         b.find(|(other, _)| other >= kind)
@@ -409,35 +400,35 @@ fn no_more(a: &Used, b: &Used) -> bool {
     })
 }
 
-/// Optional operations by what they do; kinds by their first call.
-fn kinds<Op: PartialEq>(ops: &[Timed<Op>]) -> Vec<Kind> {
+/// Groups equal optional operations into kinds, sorted by their first call.
+fn kinds<Op: PartialEq>(ops: &[Timed<Op>]) -> Vec<OptionalKind> {
     let mut optional: Vec<usize> =
         (0..ops.len()).filter(|op| ops[*op].end == End::Optional).collect();
     optional.sort_by_key(|op| ops[*op].call);
-    let mut kinds: Vec<Kind> = Vec::new();
+    let mut kinds: Vec<OptionalKind> = Vec::new();
     for op in optional {
         match kinds.iter_mut().find(|kind| ops[kind.ops[0]].op == ops[op].op) {
             Some(kind) => kind.ops.push(op),
-            None => kinds.push(Kind { ops: vec![op] }),
+            None => kinds.push(OptionalKind { ops: vec![op] }),
         }
     }
     kinds
 }
 
-/// A fixed random word for each operation.
-fn word(op: usize) -> u128 {
+/// The operation's fixed pseudo-random value for the Zobrist hash.
+fn zobrist(op: usize) -> u128 {
     let low = splitmix::nth(op as u64, 1);
     let high = splitmix::nth(low ^ 0x5851_f42d_4c95_7f2d, 1);
     (u128::from(high) << 64) | u128::from(low)
 }
 
-/// Calls and returns of the required operations in time order, as a doubly linked list: entry `i`
-/// is the call of operation `i`, entry `n + i` its return, entry `2n` both ends.
+/// The calls and returns of the required operations in time order, as a doubly linked list. Entry
+/// `i` is the call of operation `i`, entry `n + i` is its return, and entry `2n` is the sentinel.
 struct Entries {
     count: usize,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// By operation; the return's time.
+    /// The return time of each operation.
     ends: Vec<u64>,
 }
 
@@ -453,7 +444,7 @@ impl Entries {
                 entries.push((ends[op], true, count + op));
             }
         }
-        // Equal times overlap: calls come first.
+        // Calls sort before returns, so operations with equal times overlap.
         entries.sort_unstable();
         let mut list =
             Entries { count, next: vec![0; 2 * count + 1], previous: vec![0; 2 * count + 1], ends };
@@ -475,7 +466,7 @@ impl Entries {
         self.next[2 * self.count] == 2 * self.count
     }
 
-    /// Operations whose call comes before the first return.
+    /// The candidates: operations whose call precedes the first return.
     fn iter(&self) -> impl Iterator<Item = usize> + '_ {
         let first = self.next[2 * self.count];
         std::iter::successors(Some(first), |entry| Some(self.next[*entry]))
@@ -498,7 +489,7 @@ impl Entries {
         }
     }
 
-    /// Undoes the lift of `op`; lifts are undone last first.
+    /// Undoes [`Self::lift`]. Calls must be in reverse order of the lifts.
     fn unlift(&mut self, op: usize) {
         for entry in [self.count + op, op] {
             let (before, after) = (self.previous[entry], self.next[entry]);

@@ -1,50 +1,46 @@
-//! The smallest part of a wrong history.
+//! Shrinking: reduces a non-linearizable history to a minimal counterexample.
 //!
-//! Four steps, none of which can make a right history wrong, so what is left is still a proof:
+//! No step can introduce a violation, so the result still proves the original one.
 //!
-//! 1. **Cut** to the shortest prefix in time that is wrong. What was still open there may have
-//!    happened or not.
-//! 2. **Leave out** families of operations that the rest could not have seen (module `families`).
-//! 3. **Set aside** whatever else is not needed: pure operations are dropped, others become optional,
-//!    as if their outcome were unknown, in ever smaller groups (delta debugging; Zeller &
-//!    Hildebrandt, TSE '02), as long as no order fits. In the end every operation that stands is
-//!    needed, and whether one set aside happened, and when, makes no difference.
-//! 4. **Show** of the optional operations those without which one that stands would seem
-//!    superfluous: the write of unknown outcome that explains the first of two contradicting reads.
+//! 1. **Cut** the history to its shortest non-linearizable prefix. Operations that were still in
+//!    flight become optional.
+//! 2. **Prune** groups of operations that the others cannot have observed (module `prune`).
+//! 3. **Relax** unneeded operations by delta debugging (Zeller & Hildebrandt, TSE '02): pure ones
+//!    are dropped, and the others become optional. The violation needs all that stay required.
+//! 4. **Keep** only those optional operations without which a required one would look superfluous,
+//!    such as the unacknowledged write that explains the first of two contradictory reads.
 //!
-//! Caveat: a step that the search cannot decide within its limit is not taken, and shrinking as a
-//! whole has one too, so a very tangled part may come out larger than it could be, or with less of
-//! what explains it. Unknown increments and appends tangle most: they could have made nearly
-//! anything.
+//! Caveat: each search has a limit, and so does their number. An undecided reduction is not made,
+//! so the result may not be minimal. Increments and appends with unknown outcomes are the hardest
+//! case, because they could have produced almost any value.
 
 use super::{
-    command_groups, draw,
-    register::{Asked, Register},
-    search::{Answer, End, Model, Timed, search},
+    draw, prune,
+    register::{ObservedOp, Register},
+    search::{End, Model, SearchResult, Timed, search},
     timed,
 };
 use crate::{checker::history::Operation, record::Key};
 use std::{cell::Cell, fmt};
 
-/// Steps a single question may cost while shrinking: a fraction of a second.
+/// Limit on the steps of one search: a fraction of a second.
 const STEPS_MAX: usize = 20_000;
 
-/// Questions of this kind in all: with the steps of each, some ten seconds.
-const QUESTIONS_MAX: usize = 1_000;
+/// Limit on the number of such searches: about ten seconds in total.
+const SEARCHES_MAX: usize = 1_000;
 
-/// Steps a question about a prefix may cost; there are only a dozen of these.
+/// Limit on the steps of a search of a prefix. Only about a dozen prefixes are searched.
 const PREFIX_STEPS_MAX: usize = 1_000_000;
 
-/// The smallest part of a key's history that no register explains. `Display`: a time line.
+/// A minimal non-linearizable part of a key's history. Displays as a timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The key.
     pub key: Key,
-    /// The part, by time of call.
+    /// The counterexample, sorted by call time.
     pub operations: Vec<Operation>,
-    /// Operations on this key in the whole history.
+    /// The number of operations on this key in the whole history.
     pub of: usize,
-    /// The return up to which there is an order no more, microseconds.
+    /// The end of the shortest non-linearizable prefix, in microseconds.
     pub at: u64,
 }
 
@@ -62,24 +58,24 @@ impl fmt::Display for Violation {
     }
 }
 
-/// An operation while shrinking: which one of the key's, and as the search takes it.
-pub(super) type Item = (usize, Timed<Asked>);
+/// An operation prepared for the search, with its index among the key's operations.
+pub(super) type Item = (usize, Timed<ObservedOp>);
 
-/// The smallest part of one key's `operations`, which have no order.
+/// Shrinks the operations of one key, which must not be linearizable.
 pub(super) fn shrink(register: Register, operations: &[&Operation]) -> Violation {
     let items: Vec<Item> = operations
         .iter()
         .enumerate()
         .filter_map(|(index, operation)| Some((index, timed(operation)?)))
         .collect();
-    let judge = Judge { register, questions: Cell::new(0) };
-    let (at, items) = shortest_prefix(&judge, &items);
-    let items = command_groups::leave_out(&judge, items);
-    let (standing, optional) =
+    let budget = SearchBudget { register, searches: Cell::new(0) };
+    let (at, items) = shortest_prefix(&budget, &items);
+    let items = prune::prune(&budget, items);
+    let (required, optional) =
         items.into_iter().partition::<Vec<Item>, _>(|(_, op)| op.end != End::Optional);
-    let (standing, optional) = set_aside(&judge, standing, optional);
-    let optional = explaining(&judge, &standing, optional);
-    let mut shown: Vec<usize> = standing.iter().chain(&optional).map(|(index, _)| *index).collect();
+    let (required, optional) = relax(&budget, required, optional);
+    let optional = keep_explanatory(&budget, &required, optional);
+    let mut shown: Vec<usize> = required.iter().chain(&optional).map(|(index, _)| *index).collect();
     shown.sort_by_key(|index| operations.get(*index).map(|operation| operation.call));
     let shown = shown.iter().filter_map(|index| operations.get(*index));
     Violation {
@@ -90,32 +86,33 @@ pub(super) fn shrink(register: Register, operations: &[&Operation]) -> Violation
     }
 }
 
-/// Answers whether a part has an order, as long as that does not take too long in all.
-pub(super) struct Judge {
+/// Runs searches within an overall budget.
+pub(super) struct SearchBudget {
     pub(super) register: Register,
-    questions: Cell<usize>,
+    searches: Cell<usize>,
 }
 
-impl Judge {
-    /// Whether there is certainly no order.
+impl SearchBudget {
+    /// Whether a search proves that `items` are not linearizable.
     pub(super) fn impossible<'a>(&self, items: impl IntoIterator<Item = &'a Item>) -> bool {
-        if self.questions.get() >= QUESTIONS_MAX {
+        if self.searches.get() >= SEARCHES_MAX {
             return false;
         }
-        self.questions.set(self.questions.get() + 1);
+        self.searches.set(self.searches.get() + 1);
         let ops: Vec<_> = items.into_iter().map(|(_, op)| op.clone()).collect();
-        search(&self.register, &ops, STEPS_MAX) == Answer::Impossible
+        search(&self.register, &ops, STEPS_MAX) == SearchResult::Impossible
     }
 
-    /// Whether there is certainly no order of a prefix.
+    /// Like [`Self::impossible`], with the larger limit for prefixes and outside the budget.
     fn impossible_prefix(&self, items: &[Item]) -> bool {
         let ops: Vec<_> = items.iter().map(|(_, op)| op.clone()).collect();
-        search(&self.register, &ops, PREFIX_STEPS_MAX) == Answer::Impossible
+        search(&self.register, &ops, PREFIX_STEPS_MAX) == SearchResult::Impossible
     }
 }
 
-/// The shortest prefix that has no order, and its end. Longer prefixes have none either.
-fn shortest_prefix(judge: &Judge, items: &[Item]) -> (u64, Vec<Item>) {
+/// The end time and the items of the shortest non-linearizable prefix. Every longer prefix is
+/// non-linearizable too, which allows a binary search.
+fn shortest_prefix(budget: &SearchBudget, items: &[Item]) -> (u64, Vec<Item>) {
     let mut ends: Vec<u64> = items
         .iter()
         .filter_map(|(_, op)| match op.end {
@@ -125,19 +122,19 @@ fn shortest_prefix(judge: &Judge, items: &[Item]) -> (u64, Vec<Item>) {
         .collect();
     ends.sort_unstable();
     ends.dedup();
-    let first =
-        ends.partition_point(|end| !judge.impossible_prefix(&prefix(judge.register, items, *end)));
-    // The whole history has no order, even where a question about a part could not be decided.
+    let first = ends
+        .partition_point(|end| !budget.impossible_prefix(&prefix(budget.register, items, *end)));
+    // If no prefix could be decided, fall back to the whole history.
     let end = ends.get(first).copied().unwrap_or(u64::MAX);
-    (end, prefix(judge.register, items, end))
+    (end, prefix(budget.register, items, end))
 }
 
-/// What had been called up to `end`; what had not returned by then is optional.
+/// The operations called by `end`. Those that had not returned by then become optional.
 fn prefix(register: Register, items: &[Item], end: u64) -> Vec<Item> {
     let begun = items.iter().filter(|(_, op)| op.call <= end);
     begun
         .filter_map(|item| match item.1.end {
-            // If it has happened by then, it was with the reply that came later.
+            // If the operation has already taken effect, its later reply still applies.
             End::By(by) if by > end => {
                 let (index, op) = item;
                 let open = Timed { op: op.op.clone(), call: op.call, end: End::Optional };
@@ -148,71 +145,75 @@ fn prefix(register: Register, items: &[Item], end: u64) -> Vec<Item> {
         .collect()
 }
 
-/// The operation as if its outcome were unknown; none where it then says nothing.
+/// The operation as if its outcome were unknown, or `None` if it is pure.
 fn optional(register: Register, (index, op): &Item) -> Option<Item> {
     let forgotten = register.forget_reply(&op.op)?;
     Some((*index, Timed { op: forgotten, call: op.call, end: End::Optional }))
 }
 
-/// Sets aside what is not needed. → (what stands, what is optional).
-fn set_aside(
-    judge: &Judge,
-    mut standing: Vec<Item>,
-    mut aside: Vec<Item>,
+/// Step 3 of the module comment. Returns the required and the optional operations.
+fn relax(
+    budget: &SearchBudget,
+    mut required: Vec<Item>,
+    mut relaxed_ops: Vec<Item>,
 ) -> (Vec<Item>, Vec<Item>) {
-    let register = judge.register;
-    // What merely looks is tried first: a write and one read say more than two reads.
-    standing.sort_by_key(|(_, op)| !register.is_pure(&op.op));
-    let mut group = standing.len().div_ceil(2).max(1);
+    let register = budget.register;
+    // Try pure operations first: a write and a read are a clearer example than two reads.
+    required.sort_by_key(|(_, op)| !register.is_pure(&op.op));
+    let mut group = required.len().div_ceil(2).max(1);
     loop {
-        let (mut at, before) = (0, standing.len());
-        while at < standing.len() {
-            let end = (at + group).min(standing.len());
+        let (mut at, before) = (0, required.len());
+        while at < required.len() {
+            let end = (at + group).min(required.len());
             let (out, rest): (Vec<_>, Vec<_>) =
-                standing.iter().enumerate().partition(|(i, _)| (at..end).contains(i));
+                required.iter().enumerate().partition(|(i, _)| (at..end).contains(i));
             let out: Vec<Item> =
                 out.into_iter().filter_map(|(_, item)| optional(register, item)).collect();
             let rest: Vec<Item> = rest.into_iter().map(|(_, item)| item.clone()).collect();
-            if judge.impossible(rest.iter().chain(&out).chain(&aside)) {
-                standing = rest;
-                aside.extend(out);
+            if budget.impossible(rest.iter().chain(&out).chain(&relaxed_ops)) {
+                required = rest;
+                relaxed_ops.extend(out);
             } else {
                 at = end;
             }
         }
-        // Setting one aside can make another superfluous: singles are tried until none goes.
-        if group == 1 && standing.len() == before {
-            return (standing, aside);
+        // Relaxing one operation can make another unneeded, so repeat until nothing changes.
+        if group == 1 && required.len() == before {
+            return (required, relaxed_ops);
         }
         group = group.div_ceil(2);
     }
 }
 
-/// The optional operations that make each standing one necessary.
-fn explaining(judge: &Judge, standing: &[Item], mut aside: Vec<Item>) -> Vec<Item> {
-    let all_needed = |aside: &[Item]| {
-        (0..standing.len()).all(|left_out| {
-            let others = standing.iter().enumerate().filter(|(i, _)| *i != left_out);
-            let relaxed = standing.get(left_out).and_then(|item| optional(judge.register, item));
-            let ops = others.map(|(_, item)| item).chain(&relaxed).chain(aside);
-            !judge.impossible(ops)
+/// Step 4 of the module comment.
+fn keep_explanatory(
+    budget: &SearchBudget,
+    required: &[Item],
+    mut relaxed_ops: Vec<Item>,
+) -> Vec<Item> {
+    let all_needed = |relaxed_ops: &[Item]| {
+        (0..required.len()).all(|left_out| {
+            let others = required.iter().enumerate().filter(|(i, _)| *i != left_out);
+            let relaxed = required.get(left_out).and_then(|item| optional(budget.register, item));
+            let ops = others.map(|(_, item)| item).chain(&relaxed).chain(relaxed_ops);
+            !budget.impossible(ops)
         })
     };
-    let mut group = aside.len().max(1);
+    let mut group = relaxed_ops.len().max(1);
     loop {
         let mut at = 0;
-        while at < aside.len() {
-            let end = (at + group).min(aside.len());
-            let mut rest = aside.clone();
+        while at < relaxed_ops.len() {
+            let end = (at + group).min(relaxed_ops.len());
+            let mut rest = relaxed_ops.clone();
             rest.drain(at..end);
             if all_needed(&rest) {
-                aside = rest;
+                relaxed_ops = rest;
             } else {
                 at = end;
             }
         }
         if group == 1 {
-            return aside;
+            return relaxed_ops;
         }
         group = group.div_ceil(2);
     }
