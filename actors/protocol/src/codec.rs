@@ -3,12 +3,11 @@
 
 use simpledynamo_data::value::{Key, Value};
 
-/// Where bytes are written.
 pub trait Sink {
-    /// Appends the bytes.
     fn append(&mut self, bytes: &[u8]);
 
-    /// Appends the first `count` of the bytes. Copying all eight and taking some back is quicker than a call.
+    /// Appends the first `count` bytes. Copying all eight and truncating is faster than a call to
+    /// `memcpy` with a variable length.
     fn append_first(&mut self, bytes: [u8; 8], count: usize);
 }
 
@@ -26,17 +25,17 @@ impl Sink for Vec<u8> {
     }
 }
 
-/// What has bytes.
+/// A type with a handwritten encoder and decoder for postcard's format.
 pub trait Encoded: Sized {
-    /// Appends its bytes.
     fn put(&self, out: &mut impl Sink);
 
-    /// Takes it off the front of `input`. `None`: the bytes are no such thing, and `input` is of no further use.
+    /// Decodes a value from the front of `input`, and advances it. Returns `None` for invalid
+    /// bytes, and then leaves `input` at an unspecified position.
     fn take(input: &mut &[u8]) -> Option<Self>;
 }
 
-/// The bit of each byte of a number that says that another byte follows.
-const MORE: u64 = 0x8080_8080_8080_8080;
+/// The continuation bit of each byte of a varint.
+const CONTINUATION: u64 = 0x8080_8080_8080_8080;
 
 impl Encoded for u64 {
     #[inline(always)]
@@ -51,37 +50,37 @@ impl Encoded for u64 {
 
     #[inline]
     fn take(input: &mut &[u8]) -> Option<u64> {
-        take_number::<64>(input)
+        take_varint::<64>(input)
     }
 }
 
-/// Appends a number of more than two bytes.
+/// Appends a varint of more than two bytes.
 #[inline(never)]
 fn put_long(number: u64, out: &mut impl Sink) {
-    // The lower 56 bits move apart: into halves, quarters and bytes.
+    // Spread the low 56 bits over eight bytes: first into halves, then quarters, then bytes.
     let word = number & 0x0fff_ffff | (number & 0x00ff_ffff_f000_0000) << 4;
     let word = word & 0x0000_3fff_0000_3fff | (word & 0x0fff_c000_0fff_c000) << 2;
     let word = word & 0x007f_007f_007f_007f | (word & 0x3f80_3f80_3f80_3f80) << 1;
     let [.., highest] = number.to_le_bytes();
     if highest > 0 {
-        out.append(&(word | MORE).to_le_bytes());
+        out.append(&(word | CONTINUATION).to_le_bytes());
         return out.append_first([highest, 1, 0, 0, 0, 0, 0, 0], 1 + usize::from(highest >> 7));
     }
     let last = (word | 1).ilog2() / 8;
-    let more = MORE & ((1 << (8 * last)) - 1);
+    let more = CONTINUATION & ((1 << (8 * last)) - 1);
     out.append_first((word | more).to_le_bytes(), last as usize + 1);
 }
 
-/// Takes a number of up to `BITS` bits.
+/// Decodes a varint of at most `BITS` bits.
 #[inline]
-fn take_number<const BITS: u32>(input: &mut &[u8]) -> Option<u64> {
+fn take_varint<const BITS: u32>(input: &mut &[u8]) -> Option<u64> {
     let (mut rest, mut number) = (*input, 0);
-    for place in 0..BITS.div_ceil(7) {
+    for index in 0..BITS.div_ceil(7) {
         let byte = *rest.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << (7 * place);
+        number |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
             *input = rest;
-            return (place < BITS / 7 || byte >> (BITS % 7) == 0).then_some(number);
+            return (index < BITS / 7 || byte >> (BITS % 7) == 0).then_some(number);
         }
     }
     None
@@ -95,7 +94,7 @@ impl Encoded for u32 {
 
     #[inline]
     fn take(input: &mut &[u8]) -> Option<u32> {
-        take_number::<32>(input)?.try_into().ok()
+        take_varint::<32>(input)?.try_into().ok()
     }
 }
 
@@ -126,7 +125,7 @@ impl<T: Encoded> Encoded for Option<T> {
     }
 }
 
-/// A length, and so many bytes.
+/// Implements [`Encoded`] as a length followed by the bytes.
 macro_rules! byte_strings {
     ($($name:ident),+) => {$(
         impl Encoded for $name {
@@ -152,7 +151,7 @@ mod tests {
     use simpledynamo_data::common::splitmix;
 
     #[test]
-    fn numbers_of_every_length_are_postcards() {
+    fn varints_of_every_length_match_postcard() {
         let edges = (0..64).flat_map(|bit| [1 << bit, u64::MAX >> bit, (1 << bit) - 1]);
         for number in edges.chain((0..6_400).map(|n| splitmix::nth(7, n) >> (n % 64))) {
             let mut bytes = Vec::new();

@@ -1,11 +1,11 @@
-//! The parts of a node between which messages travel, and the numbers of those that ask.
+//! Message endpoints: the actors of a node, and the ids under which they make RPCs.
 
 use crate::names;
 
 names! {
-    /// Which part of a node.
+    /// A component of a node that sends or receives messages.
     Actor {
-        /// Whoever asked through the client port, or the node itself.
+        /// A client connection, or the node itself when it issues a command.
         Client = "client",
         /// The request router.
         Router = "router",
@@ -17,7 +17,7 @@ names! {
         Detector = "detector",
         /// Anti-entropy.
         Sync = "sync",
-        /// Scans.
+        /// Key scans.
         Scan = "scan",
         /// The membership table.
         Membership = "membership",
@@ -26,29 +26,29 @@ names! {
     }
 }
 
-/// The asker numbers of a node, see [`Ask::asker`](super::Ask::asker).
+/// Caller ids, which route the response to an [`Ask`] back to the right actor.
 pub mod askers {
     use super::Actor;
 
     /// The failure detector.
     pub const DETECTOR: u64 = 1;
-    /// Catch-up.
+    /// Anti-entropy.
     pub const CATCH_UP: u64 = 2;
-    /// The sweep.
+    /// The tombstone sweep.
     pub const SWEEP: u64 = 3;
-    /// Scans.
+    /// Key scans.
     pub const SCAN: u64 = 4;
-    /// Chains.
+    /// Chain replication.
     pub const CHAIN: u64 = 5;
-    /// Routers, for reads. All routers of a node share it: the key tells which router is meant, and
-    /// [`Ask::n`](crate::message::Ask::n) which operation.
+    /// Quorum reads. All routers of a node share this id: the key identifies the router, and the
+    /// RPC's number identifies the operation.
     pub const ROUTER: u64 = 6;
-    /// Membership, for conditions.
+    /// The exchange of peer status.
     pub const CONDITION: u64 = 7;
-    /// The first coordinator; the next ones count on.
+    /// The first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
-    /// The actor that has this number.
+    /// The actor that uses a caller id.
     #[must_use]
     #[inline]
     pub fn actor(asker: u64) -> Actor {

@@ -1,4 +1,4 @@
-//! What replicas are asked for by those who compare, copy, list and collect.
+//! Messages of anti-entropy, scans and the tombstone sweep.
 
 use super::Ask;
 use crate::{
@@ -7,98 +7,99 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The digests of a range's buckets?
+/// Requests the digests of a range's buckets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskDigests {
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
-    /// Which range.
+    /// The range.
     pub range: RangeId,
 }
 
-/// A digest a bucket, see [`crate::register::digest`]. A scan, which compares nothing, gets the keys
-/// counted in their place, see [`crate::register::counts`].
+/// The response to [`AskDigests`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Digests {
-    /// Which question.
+    /// The RPC id of the request.
     pub ask: Ask,
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// In bucket order; for a scan its numbers.
+    /// One [digest](crate::register::digest) per bucket. A scan gets [key
+    /// counts](crate::register::counts) instead.
     pub buckets: Vec<u64>,
-    /// Whether the sender votes: a learner's rows prove nothing.
+    /// Whether the sender is a voter. A learner's rows cannot be trusted.
     pub votes: bool,
-    /// Live keys in the range; for a scan without those that have expired.
+    /// The number of live keys in the range. For a scan it excludes expired keys.
     pub live: u64,
 }
 
-/// The rows of a range between two prefixes of positions, in order?
+/// Requests a listing of the rows in an interval of ring positions, given as 64-bit prefixes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskList {
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
-    /// Which range.
+    /// The range.
     pub range: RangeId,
     /// First prefix, inclusive.
     pub from: u64,
     /// Last prefix, inclusive.
     pub to: u64,
-    /// At most so many rows; all rows of one prefix are sent together.
+    /// The page size. A page may exceed it, because rows with equal prefixes are never split.
     pub rows: u32,
 }
 
-/// Rows in order of position.
+/// The response to [`AskList`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Listed {
-    /// Which question.
+    /// The RPC id of the request.
     pub ask: Ask,
-    /// The rows.
+    /// The rows, sorted by ring position.
     pub rows: Vec<Row>,
-    /// Where to go on, none at the end.
+    /// The prefix at which the next page starts, or `None` after the last page.
     pub next: Option<u64>,
-    /// Whether the sender votes.
+    /// Whether the sender is a voter.
     pub votes: bool,
     /// The sender's durable absent floor: tombstones up to this round may have been collected.
     pub absent_floor: u64,
 }
 
-/// A key as a listing shows it.
+/// A key's metadata in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Row {
     /// The key.
     pub key: Key,
-    /// What is held of it.
+    /// The stamp of the stored record.
     pub stamp: Stamp,
-    /// When it expires; none without expiry. [`ASK_ABSENT`](simpledynamo_data::value::intent::ASK_ABSENT) and
-    /// [`ASK_PRESENT`](simpledynamo_data::value::intent::ASK_PRESENT) where a transaction is at the key.
+    /// The expiry time, if any. A key with transaction state has
+    /// [`ASK_ABSENT`](simpledynamo_data::value::intent::ASK_ABSENT) or
+    /// [`ASK_PRESENT`](simpledynamo_data::value::intent::ASK_PRESENT) instead.
     pub expires_at: Option<u64>,
-    /// When it was deleted; none while it lives.
+    /// The time of deletion, if the record is a tombstone.
     pub deleted_at: Option<u64>,
 }
 
-/// The whole records of these keys?
+/// Requests the full records of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fetch {
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
-    /// Which keys; as many records are sent as fit a frame, the others are asked again.
+    /// The response has as many records as fit in a frame. The caller asks again for the rest.
     pub keys: Vec<Key>,
 }
 
-/// Records asked for.
+/// The response to [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Records {
-    /// Which question.
+    /// The RPC id of the request.
     pub ask: Ask,
-    /// What is held of each key.
+    /// The stored records.
     pub records: Vec<(Key, Record)>,
 }
 
-/// All replicas hold this very tombstone: forget it.
+/// Tells a replica to remove a tombstone that all replicas are known to hold.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Collect {
-    /// Which key.
+    /// The key.
     pub key: Key,
-    /// The very tombstone.
+    /// The tombstone's stamp. A record with any other stamp stays.
     pub stamp: Stamp,
 }

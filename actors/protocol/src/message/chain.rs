@@ -1,5 +1,5 @@
-//! What members of a chain, and those who want to be, say to each other. Every message carries the
-//! epoch; those that a node may get before it knows of the epoch carry the whole configuration.
+//! Messages of chain replication. Each carries the sender's epoch. Those that may reach a node
+//! before it knows that epoch carry the whole configuration.
 
 use crate::{
     message::{
@@ -11,41 +11,40 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A message of the register that holds a range's configuration. It is wrapped, so no client's key
-/// can be meant.
+/// A message for a range's configuration register. The wrapper keeps it apart from client keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConfigRound {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The register's message.
+    /// The wrapped message.
     pub body: RegisterMessage,
 }
 
-/// The register's messages, as they travel wrapped.
+/// The messages of a configuration register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RegisterMessage {
-    /// Phase one.
+    /// Phase 1 request.
     Prepare(Prepare),
-    /// Its answer.
+    /// Phase 1 response.
     Promise(Promise),
-    /// Phase two.
+    /// Phase 2 request.
     Accept(Accept),
-    /// Its answer.
+    /// Phase 2 response.
     Accepted(Accepted),
-    /// A higher ballot stands.
+    /// The replica has promised a higher ballot.
     Refused(Refused),
-    /// What do you hold?
+    /// Read request.
     Query(Query),
-    /// This.
+    /// Read response.
     State(State),
-    /// No vote from here for now.
+    /// The replica abstains.
     NoVote(NoVote),
-    /// From a node that has lost its data: the two others differ, write what is chosen once more.
+    /// A learner's request to rewrite the register, because the other two replicas differ.
     Settle,
 }
 
 impl RegisterMessage {
-    /// Wraps one of the register's; none for a message that is not.
+    /// Wraps a register message. Returns `None` for any other message.
     #[must_use]
     pub fn wrap(message: Message) -> Option<RegisterMessage> {
         Some(match message {
@@ -62,121 +61,120 @@ impl RegisterMessage {
     }
 }
 
-/// Predecessor → successor: store this and pass it on; the tail tells these answers.
+/// Predecessor → successor: a write to store and forward.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Forward {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The chain, as the sender knows it.
+    /// The sender's configuration.
     pub config: Config,
-    /// Which key.
+    /// The key.
     pub key: Key,
-    /// The state that the answers rest on; none where nothing was ever written.
+    /// The state that the answers depend on. `None` if the key has no row.
     pub record: Option<Record>,
-    /// For their routers, once the tail has it durably.
+    /// Answers for the tail to send to their routers, once it has stored the record durably.
     pub answers: Vec<Answer>,
 }
 
-/// Successor → predecessor: the tail has these durably, or later states of the same keys.
+/// Successor → predecessor: the tail has durably stored these states, or later ones.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Acked {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// In this epoch.
+    /// The sender's epoch.
     pub epoch: u64,
-    /// What is committed.
+    /// The committed stamp of each key.
     pub entries: Vec<(Key, Option<Stamp>)>,
 }
 
-/// Tail → another replica: does the epoch still stand, as far as you have voted?
+/// Tail → replica: asks for confirmation that the tail's epoch is still current.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Confirm {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The chain.
+    /// The sender's configuration.
     pub config: Config,
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
 }
 
-/// Replica → tail: when this was sent it had accepted no later configuration.
+/// Replica → tail: the sender had accepted no later configuration when it sent this.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Confirmed {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The epoch.
+    /// The confirmed epoch.
     pub epoch: u64,
-    /// Which question.
+    /// The RPC id of the [`Confirm`].
     pub ask: Ask,
 }
 
-/// Who fears that the chain is broken → its members: are you there, and fit?
+/// Replica → all replicas: a health check by a node that suspects a broken chain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Survey {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The chain.
+    /// The sender's configuration.
     pub config: Config,
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
 }
 
-/// Member → who asked.
+/// The response to a [`Survey`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Present {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The epoch.
+    /// The sender's epoch.
     pub epoch: u64,
-    /// Which question.
+    /// The RPC id of the survey.
     pub ask: Ask,
-    /// What the chain may expect of it.
+    /// The state of the sender's data.
     pub fitness: Fitness,
 }
 
-/// What a member is good for.
+/// The state of a replica's data, which decides whether it stays in the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fitness {
-    /// It holds all that is committed: the chain may go on with it alone.
-    Level,
-    /// It is copying from its predecessor: it may stay behind one that is level.
+    /// It holds every committed write, so the chain can continue with it alone.
+    InSync,
+    /// It is copying from its predecessor, so it may stay only behind a member that is in sync.
     Copying,
-    /// It has lost what it held: it must leave and join anew.
+    /// It has lost data, so it must leave the chain and rejoin.
     Lost,
-    /// The same, but a person has decided that the chain may go on from what it has, where nobody has
-    /// more.
+    /// It has lost data, but an operator lets the chain restart from it if no member is in sync.
     LossAccepted,
 }
 
-/// Any replica → anyone: this is the chain. Also the answer to every message of an older epoch.
+/// Replica → any node: the current chain. Also the response to a message of an older epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Announce {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// A configuration that was chosen.
+    /// A chosen configuration.
     pub config: Config,
 }
 
-/// Replica → the member it wants to copy from.
+/// Replica → member: asks to start a state transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Attach {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The chain.
+    /// The sender's configuration.
     pub config: Config,
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
 }
 
-/// Member → replica: I am in this epoch and level; what you ask of me from now on shows all that was
-/// committed before it.
+/// Member → replica: the sender is in sync in this epoch. From now on its responses include every
+/// write that was committed in earlier epochs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Attached {
-    /// Which range.
+    /// The range.
     pub range: RangeId,
-    /// The epoch.
+    /// The sender's epoch.
     pub epoch: u64,
-    /// Which question.
+    /// The RPC id of the [`Attach`].
     pub ask: Ask,
 }
 

@@ -1,8 +1,7 @@
-//! Messages for people: the short form that logs, scripts and flow records show.
-//!
-//! Caveat: values are left out, and with them what two messages that look alike may differ in.
+//! Display of messages: the short form used in logs, test scripts and flow records. It omits some
+//! fields, so different messages can look the same.
 
-use super::{Held, Message, Outcome};
+use super::{Held, Message, Outcome, chain::Fitness};
 use crate::record::Record;
 use std::fmt;
 
@@ -16,7 +15,13 @@ impl fmt::Display for Message {
             Message::Answer(m) => write!(f, " op={} #{} {}", m.op, m.attempt, m.outcome),
             Message::Prepare(m) => write!(f, " key={} ballot={}", m.key, m.ballot),
             Message::Promise(m) => {
-                write!(f, " key={} ballot={} holds {}", m.key, m.ballot, Shown(m.record.as_ref()))
+                write!(
+                    f,
+                    " key={} ballot={} holds {}",
+                    m.key,
+                    m.ballot,
+                    OptionalRecord(m.record.as_ref())
+                )
             }
             Message::Accept(m) => write!(f, " key={} {}", m.key, m.record),
             Message::Accepted(m) => write!(f, " key={} {}", m.key, m.stamp),
@@ -50,19 +55,22 @@ impl fmt::Display for Message {
             Message::Confirm(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
             Message::Confirmed(m) => write!(f, " range={} e{}", m.range, m.epoch),
             Message::Survey(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
+            // Flow records store this text.
+            Message::Present(m) if m.fitness == Fitness::InSync => {
+                write!(f, " range={} e{} Level", m.range, m.epoch)
+            }
             Message::Present(m) => write!(f, " range={} e{} {:?}", m.range, m.epoch, m.fitness),
             Message::Announce(m) => write!(f, " range={} {}", m.range, m.config),
             Message::Attach(m) => write!(f, " range={} e{}", m.range, m.config.epoch),
             Message::Attached(m) => write!(f, " range={} e{}", m.range, m.epoch),
-            // The name says it all.
             _ => Ok(()),
         }
     }
 }
 
-struct Shown<'a>(Option<&'a Record>);
+struct OptionalRecord<'a>(Option<&'a Record>);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for OptionalRecord<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(record) => record.fmt(f),

@@ -1,10 +1,11 @@
-//! The bytes of messages and records, between nodes and on disk.
+//! Encoding of messages and records, on the wire and on disk.
 //!
-//! The format is postcard's: numbers have seven bits a byte, and a struct is its fields in a row. What every write needs is
-//! written and read here directly, because serde has no way to pass on bytes that are encoded already, as those of
-//! [`DedupTable`](crate::record::dedup::DedupTable) are. Everything else goes through serde.
+//! The format is postcard's: integers are varints, and a struct is the sequence of its fields. The
+//! types that every write needs are encoded by hand, because serde cannot pass through bytes that
+//! are already encoded, such as those of a [`DedupTable`](crate::record::dedup::DedupTable). All
+//! other types use serde.
 //!
-//! Caveat: the derived `Serialize` of a type defines its bytes. [`fuzz`] holds this module to that.
+//! A type's derived `Serialize` defines its format. [`fuzz`] checks that this module agrees.
 
 use crate::{
     codec::{Encoded, Sink},
@@ -23,7 +24,7 @@ use crate::{
 use postcard::ser_flavors::Flavor;
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-/// All fields, in the order of their declaration.
+/// Implements [`Encoded`] for structs. List all fields, in the order of their declaration.
 macro_rules! structs {
     ($($name:ident { $($field:tt),+ })+) => {$(
         impl Encoded for $name {
@@ -57,8 +58,9 @@ structs! {
     Forward { range, config, key, record, answers }
 }
 
-/// Through serde, but for the variants that are named with their number and their fields.
-macro_rules! others {
+/// Implements [`Encoded`] by hand for the listed enum variants, each given with its index and
+/// fields, and with serde for everything else.
+macro_rules! enums {
     ($($name:ty { $($number:literal $variant:ident { $($field:tt: $value:ident),* })* })+) => {$(
         impl Encoded for $name {
             #[inline]
@@ -83,7 +85,7 @@ macro_rules! others {
     )+};
 }
 
-others! {
+enums! {
     Datum { 0 Live { value: bytes, expires_at: at } }
     Reply { 0 Ok {} }
     Outcome { 0 Done { reply: result, recorded: is_recorded } }
@@ -97,7 +99,7 @@ others! {
 macro_rules! bodies {
     ($($name:ident),+) => {
         impl Message {
-            /// Appends the body, without the tag.
+            /// Appends the encoded body, without the tag.
             pub fn put_body(&self, out: &mut impl Sink) {
                 match self {
                     $(Message::$name(body) => body.put(out),)+
@@ -105,7 +107,7 @@ macro_rules! bodies {
                 }
             }
 
-            /// The message with this tag and this very body. `None`: this version knows no such message.
+            /// Decodes a message. Returns `None` for an unknown tag or an invalid body.
             #[must_use]
             #[inline]
             pub fn from_body(tag: u16, mut body: &[u8]) -> Option<Message> {
@@ -120,7 +122,7 @@ macro_rules! bodies {
 
 bodies!(Request, Answer, Promise, Accept, Accepted, Query, State, Forward);
 
-/// A message's body alone, for a serializer.
+/// Serializes a message's body without its tag.
 struct Body<'a>(&'a Message);
 
 impl Serialize for Body<'_> {
@@ -145,14 +147,14 @@ fn take_by_serde<T: DeserializeOwned>(input: &mut &[u8]) -> Option<T> {
 
 #[inline(never)]
 fn put_by_serde(value: &impl Serialize, out: &mut impl Sink) {
-    let written = postcard::serialize_with_flavor(value, Appending(out));
-    assert!(written.is_ok(), "a sink takes everything, and every sequence knows its length");
+    let written = postcard::serialize_with_flavor(value, SinkFlavor(out));
+    assert!(written.is_ok(), "a sink cannot fail, and every sequence has a known length");
 }
 
-/// A sink as postcard wants it.
-struct Appending<'a, S>(&'a mut S);
+/// Adapts a [`Sink`] to postcard.
+struct SinkFlavor<'a, S>(&'a mut S);
 
-impl<S: Sink> Flavor for Appending<'_, S> {
+impl<S: Sink> Flavor for SinkFlavor<'_, S> {
     type Output = ();
 
     #[inline]
@@ -171,14 +173,14 @@ impl<S: Sink> Flavor for Appending<'_, S> {
     }
 }
 
-/// Reads any bytes as a body, here and through serde. The body of a fuzz target.
+/// Fuzz target: decodes arbitrary bytes both by hand and with serde.
 ///
 /// # Panics
-/// Where the two read different messages, or write different bytes.
+/// If the two decode different messages, or encode them differently.
 pub fn fuzz(tag: u16, body: &[u8]) {
     let by_serde = |message: &Message| postcard::to_allocvec(&Body(message)).ok();
     let (read, expected) = (Message::from_body(tag, body), body_by_serde(tag, body));
-    // Not the messages themselves: results keep a number that was written with more bytes than it needs.
+    // Compare the re-encoded bytes, because a deduplication table preserves overlong varints.
     assert_eq!(read.as_ref().map(by_serde), expected.as_ref().map(by_serde), "{tag} {body:?}");
     if let Some(message) = expected {
         let mut written = Vec::new();

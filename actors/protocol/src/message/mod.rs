@@ -1,25 +1,25 @@
-//! Every message between nodes.
+//! Messages between nodes.
 //!
-//! One enum, one struct a message, a sentence for each field, and one line in the `table` of what holds for every message of a
-//! type. A message's tag is a number that never changes its meaning: a changed message is a new tag, and a reader skips tags it
-//! does not know (the frame's length tells how far). [`Display`](fmt::Display) is the short form that logs, scripts and pictures
-//! share: `5554 → 5558 Prepare key=x ballot=3.5554`.
+//! Each message is a struct, a variant of [`Message`], and a line in `table.rs`. A message's tag
+//! never changes its meaning: a changed message gets a new tag, and receivers skip frames with
+//! unknown tags. [`Display`](fmt::Display) gives the short form that logs, test scripts and flow
+//! diagrams use.
 
 mod actor;
+mod anti_entropy;
 pub mod chain;
-mod copying;
+mod display;
 #[doc(hidden)]
 pub mod encoding;
 mod peers;
 mod request;
 mod rounds;
-mod shown;
 pub mod status;
 mod table;
 
 pub use crate::record::dedup::Finished;
 pub use actor::{Actor, askers};
-pub use copying::*;
+pub use anti_entropy::*;
 pub use peers::*;
 pub use request::*;
 pub use rounds::*;
@@ -29,28 +29,27 @@ use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The name of one question, never used again: answers to another one are not counted. The
-/// incarnation keeps answers to a node's former life apart.
+/// An RPC id, which matches a response to its request. It is never reused, even after a restart.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ask {
-    /// The asking node's incarnation.
+    /// The incarnation of the calling node.
     pub incarnation: u64,
-    /// Counts askers of that life, see [`askers`].
+    /// The calling actor, one of the [`askers`].
     pub asker: u64,
-    /// Counts that asker's questions.
+    /// The caller's sequence number.
     pub n: u64,
 }
 
-/// A message and its way. `Display`: `5554 → 5558 Prepare key=x ballot=3.5554`.
+/// A message with its sender and receiver. Displays as `5554 → 5558 Prepare key=x ballot=3.5554`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope {
-    /// Sender.
+    /// The sender.
     pub from: NodeId,
-    /// Receiver.
+    /// The receiver.
     pub to: NodeId,
-    /// Content.
+    /// The message.
     pub message: Message,
 }
 

@@ -1,80 +1,80 @@
-//! What nodes tell each other of themselves and for their clients. How a node is, is in
-//! [`condition`](crate::message::status).
+//! Messages for failure detection, membership, flow records and client notifications.
 
 use super::Ask;
 use crate::record::{Key, Value, dedup::OpId};
 use serde::{Deserialize, Serialize};
 
-/// Are you there?
+/// The failure detector's ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Probe {
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
 }
 
-/// Yes.
+/// The response to a [`Probe`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Alive {
-    /// Which question.
+    /// The RPC id of the probe.
     pub ask: Ask,
 }
 
-/// You were away: messages for you were dropped.
+/// Tells a node that messages for it were dropped, so that it starts anti-entropy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
-/// A starting node introduces itself.
+/// A starting node's introduction to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Greet {
-    /// Its store's id: a new one where the data directory was empty.
+    /// The id of the sender's store. An empty data directory gets a new id.
     pub store: u64,
 }
 
-/// What a peer remembers durably of the node that greets it.
+/// The response to [`Greet`]: the peer's durable knowledge of the starting node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The greeted store's id, to match.
+    /// The store id from the greeting.
     pub store: u64,
-    /// The store under which the peer first knew the greeting node; the greeted one if it is new.
+    /// The first store id that the peer saw for this node. Equals `store` if the node is new.
     pub known_store: u64,
-    /// The largest incarnation of the greeting node that the peer has seen.
+    /// The node's largest incarnation that the peer has seen.
     pub incarnation: u64,
-    /// The peer's own ceiling.
+    /// The peer's ceiling.
     pub ceiling: u64,
 }
 
-/// A request that ended slowly, badly, or at a second attempt: who has records of its key in
-/// memory writes those of this time down. For people; no decision rests on it.
+/// Asks a node to save its in-memory flow records for a request that was slow, failed or was
+/// retried. Only diagnostics depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Keep {
-    /// Of which key.
+    /// The request's key.
     pub key: Key,
-    /// Which operation.
+    /// The request's operation id.
     pub op: OpId,
-    /// How long ago it began, milliseconds.
+    /// Milliseconds since the request began.
     pub ago: u32,
 }
 
-/// What a node tells all others for their clients. It arrives at most once, and nothing rests on it.
+/// A notification for the clients of all other nodes. It is delivered at most once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct News {
-    /// What it is about.
+    /// The kind of notification.
     pub topic: Topic,
     /// The channel or the key.
     pub name: Value,
-    /// What was published. For `Awaited`: the sender's wait queue and the age of its oldest waiter, or empty.
+    /// The published message. For `Awaited`: the sender's wait queue and the age of its oldest
+    /// waiter, or empty.
     pub body: Value,
 }
 
-/// What news are about.
+/// The kind of a [`News`] notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Topic {
-    /// Published on a channel.
+    /// A message was published on a channel.
     Channel,
-    /// Published on a shard channel.
+    /// A message was published on a shard channel.
     Shard,
-    /// A client of the sender waits until this key has something.
+    /// A client of the sender is blocked on this key.
     Awaited,
-    /// This key, for which somebody waits, was written.
+    /// This key, on which a client is blocked, was written.
     Written,
 }

@@ -1,4 +1,4 @@
-//! A client's operation on its way from a router to a coordinator, and back.
+//! Client requests from a router to a coordinator, and their answers.
 
 use crate::{
     command::{Command, Reply},
@@ -7,60 +7,62 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A client's operation on its way to a coordinator.
+/// One attempt at a client's operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Request {
-    /// Its name, the same in every attempt.
+    /// The operation id, which all attempts share.
     pub op: OpId,
-    /// Counts attempts from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// All operations of this router on this key with a smaller seq are over.
+    /// The router has finished all its operations on this key with a smaller sequence number.
     pub done_below: u64,
-    /// Write the outcome even where the command changes nothing, because another coordinator may
-    /// still apply it: set from the second attempt of a command that can write.
+    /// Record the result even if the command changes nothing, because another coordinator may still
+    /// apply it. Set on every retry of a command that can write.
     pub record: bool,
-    /// Which key.
+    /// The key.
     pub key: Key,
-    /// What to do.
+    /// The command.
     pub command: Command,
-    /// Milliseconds left until the router gives up; the receiver counts on its own clock.
+    /// Milliseconds within which the coordinator should answer, by its own clock.
     pub patience: u32,
-    /// The time after which no coordinator takes it up: the exactly-once record may have been collected with its tombstone.
-    /// By the steady clock of the node that holds the request; whoever sends it on puts it into the receiver's time.
+    /// The time after which no coordinator may start the request, because its deduplication entry
+    /// may have been collected with a tombstone. It refers to the steady clock of the node that
+    /// holds the request, so a sender converts it to the receiver's clock.
     pub expires: WallMillis,
 }
 
-/// What became of an attempt.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Answer {
-    /// Which operation.
+    /// The operation id.
     pub op: OpId,
-    /// Which attempt.
+    /// The attempt number.
     pub attempt: u32,
-    /// Its end.
+    /// The attempt's outcome.
     pub outcome: Outcome,
 }
 
-/// The end of one attempt at one coordinator.
+/// The outcome of one attempt at one coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It took place, on a chosen state.
+    /// The command was applied to a chosen state.
     Done {
-        /// For the client.
+        /// The reply for the client.
         reply: Reply,
-        /// Whether the register remembers it: then no other attempt can apply it again.
+        /// Whether the result is in the key's deduplication table, so that no other attempt can
+        /// apply the operation again.
         recorded: bool,
     },
-    /// This coordinator never proposed it and never will.
+    /// This coordinator never proposed the operation, and never will.
     NotProposed(Reason),
-    /// This coordinator proposed it and cannot tell whether it was or will be chosen.
+    /// This coordinator proposed the operation, and cannot tell whether it was or will be chosen.
     Unknown,
-    /// Applied before by another attempt; the result was too large to keep.
+    /// An earlier attempt applied the operation, but its result was too large to keep.
     ResultLost,
 }
 
 impl Outcome {
-    /// Its name.
+    /// A short description.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -72,25 +74,25 @@ impl Outcome {
     }
 }
 
-/// Why a coordinator did not propose.
+/// Why a coordinator did not propose an operation, or a replica did not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reason {
     /// No quorum of replicas answered in time.
     NoQuorum,
-    /// Too much waits here already.
+    /// A queue, the key's deduplication table, or the disk is full.
     Overloaded,
-    /// This node lost its data and has not yet copied it back.
+    /// This node lost its data, and has not copied it back yet.
     Learning,
-    /// The register says that the operation's router has finished with it.
+    /// The request has expired, or its router has already finished the operation.
     Stale,
-    /// This node is no replica of the key, by its own configuration.
+    /// According to its own configuration, this node is not a replica of the key.
     NotReplica,
-    /// This node does not know the type of the entity, or the message for it.
+    /// This node does not know the entity type or the entity message.
     Unsupported,
 }
 
 impl Reason {
-    /// In a few words.
+    /// A short description.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

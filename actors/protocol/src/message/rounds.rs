@@ -1,4 +1,4 @@
-//! The rounds of a register: what coordinators and routers ask of replicas, and what they are answered.
+//! Messages of the quorum register: the two phases of Paxos, and reads.
 
 use super::{Ask, Reason};
 use crate::record::{
@@ -7,90 +7,90 @@ use crate::record::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Phase one: promise `ballot` and say what you hold.
+/// Phase 1 request: asks a replica to promise a ballot and to return its record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Prepare {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// Used for this prepare only.
+    /// A ballot that no other prepare has used.
     pub ballot: Ballot,
 }
 
-/// A promise not to accept below `ballot`.
+/// Phase 1 response: the replica will accept no lower ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Promise {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// What was promised.
+    /// The promised ballot.
     pub ballot: Ballot,
-    /// What the replica holds durably.
+    /// The replica's durable record, if any.
     pub record: Option<Record>,
 }
 
-/// Phase two: store `record`.
+/// Phase 2 request: asks a replica to store a record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Accept {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// The state, stamped with the owner's ballot.
+    /// The new state, stamped with the proposer's ballot.
     pub record: Record,
 }
 
-/// The record of this stamp, or a later one of the same owner, is durable at the sender.
+/// Phase 2 response: the replica durably holds the record, or a later one of the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Accepted {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// What was asked to be stored.
+    /// The stamp from the [`Accept`].
     pub stamp: Stamp,
 }
 
-/// No: a ballot at least as high as yours stands here.
+/// Rejects a [`Prepare`] or an [`Accept`], because of a promise that is at least as high.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Refused {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// The ballot of the message refused.
+    /// The rejected ballot.
     pub asked: Ballot,
-    /// The ballot that stands.
+    /// The ballot that the replica has promised.
     pub promised: Ballot,
 }
 
-/// What do you hold durably?
+/// Read request: asks a replica for its durable record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Query {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// Name of the question.
+    /// The RPC id.
     pub ask: Ask,
-    /// What the asker believes to be the state: where it is, the answer need not carry it.
+    /// The stamp of a record that the caller already has, and that the response can omit.
     pub have: Option<Stamp>,
 }
 
-/// A replica's durable record.
+/// The response to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct State {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// Which question.
+    /// The RPC id of the query.
     pub ask: Ask,
-    /// What is held.
+    /// The replica's durable record.
     pub held: Held,
 }
 
-/// What a replica holds of a key.
+/// A replica's record of a key, as reported in a [`State`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Held {
-    /// Nothing.
+    /// The key has no row.
     Nothing,
-    /// Exactly the record of the stamp the asker has.
+    /// The record that the caller already has.
     Same(Stamp),
-    /// This.
+    /// A record that the caller does not have.
     Record(Record),
 }
 
 impl Held {
-    /// The stamp of what is held.
+    /// The record's stamp, if there is a record.
     #[must_use]
     pub fn stamp(&self) -> Option<Stamp> {
         match self {
@@ -101,24 +101,24 @@ impl Held {
     }
 }
 
-/// The sender does not vote in this round: it is overloaded or a learner.
+/// The replica abstains from a round, because it is a learner, is overloaded, or lacks disk space.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NoVote {
-    /// Which register.
+    /// The key.
     pub key: Key,
-    /// Which round.
+    /// The round.
     pub round: Round,
-    /// Why.
+    /// Why the replica abstains.
     pub reason: Reason,
 }
 
-/// What a replica was asked.
+/// Identifies the request that a [`NoVote`] responds to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Round {
-    /// Begin a ballot (asked by the node's own coordinator).
+    /// The local coordinator's request for a new ballot.
     Begin,
-    /// Prepare or accept at this ballot.
+    /// A prepare or an accept with this ballot.
     Ballot(Ballot),
-    /// This query.
+    /// The query with this RPC id.
     Query(Ask),
 }

@@ -1,94 +1,93 @@
-//! What nodes tell each other of themselves, and how far their clocks differ.
+//! Peer status: a node's report of its limits, disk space, last commit and clocks.
 //!
-//! Every node asks every other one once a second, and at once when a connection is new. The answer
-//! says what the others cannot see: limits, room on the disk, the last durable commit, the clocks.
+//! Each node requests the status of every peer once per second, and after each reconnect.
 //!
-//! **Two clocks.** The *wall clock* is what a person sees and may set. The *steady clock* shows the
-//! wall clock's time at the start of the node's process and is carried on by the machine's monotonic
-//! clock: nobody sets it, and it never jumps. Both count milliseconds since the Unix epoch.
+//! A node has two clocks, both in Unix milliseconds. The *wall clock* is the system time, which can
+//! be set. The *steady clock* starts at the wall clock's time when the process starts, and then
+//! advances monotonically.
 //!
-//! Caveat: an answer is true of the moment in which it was given. Nothing that must be right may rest
-//! on it, except for the steady clock: once a node has shown a time, its steady clock is never behind it.
+//! A status may be out of date when it arrives, so safety must not depend on it. The exception is
+//! the steady clock, which never falls behind a time that it has reported.
 
 use crate::{message::Ask, time::WallMillis};
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
-/// The longest round trip from which the difference of two clocks is measured. It is known to half of
-/// this time; a process that was paused, or a frame that was held up, shows a longer one.
+/// The longest round trip that is used to measure a clock offset, whose error is up to half the
+/// round trip. A longer one suggests a paused process or a delayed frame.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
 
-/// How are you?
+/// Requests a peer's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskCondition {
-    /// Name of the question. Its number is the asker's steady clock.
+    /// The RPC id. Its sequence number is the time of the caller's steady clock.
     pub ask: Ask,
 }
 
-/// How a node is, in its own words.
+/// A node's status: the response to [`AskCondition`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Condition {
-    /// Which question.
+    /// The RPC id of the request.
     pub ask: Ask,
-    /// The wall clock, Unix milliseconds.
+    /// The wall clock, in Unix milliseconds.
     pub wall: WallMillis,
-    /// The steady clock, Unix milliseconds.
+    /// The steady clock, in Unix milliseconds.
     pub steady: WallMillis,
     /// The store's id.
     pub store: u64,
-    /// Which life of the node this is.
+    /// The node's incarnation.
     pub incarnation: u64,
-    /// The number of the store's last durable commit, counted through all lives of the store; 0 where
-    /// the store does not number its commits.
+    /// The number of the store's last durable commit, counted across incarnations. 0 if the store
+    /// does not number its commits.
     pub commits: u64,
-    /// Whether the disk has room; `Room` also where it has not been measured.
+    /// The state of the disk. The default if it has not been measured.
     pub disk: Disk,
-    /// Bytes that are free on the disk; 0 where it has not been measured.
+    /// Free bytes on the disk. 0 if it has not been measured.
     pub disk_free: u64,
-    /// The largest value that clients may write there, bytes.
+    /// The node's limit on the size of a value.
     pub value_bytes: u64,
-    /// The largest key that clients may write there, bytes.
+    /// The node's limit on the size of a key.
     pub key_bytes: u64,
-    /// `frame_bytes` of its configuration, bytes.
+    /// The node's `frame_bytes` setting.
     pub frame_bytes: u64,
-    /// `tombstone_grace` of its configuration, milliseconds.
+    /// The node's `tombstone_grace` setting, in milliseconds.
     pub tombstone_grace: u64,
-    /// Whether it serves clients and votes.
+    /// Whether the node serves clients and votes.
     pub ready: bool,
-    /// Whether it has copied all that it had missed.
+    /// Whether the node has copied all writes that it missed.
     pub level: bool,
-    /// The newest form of keys' contents that it reads: [`CONTENTS`] of its version.
+    /// The newest data format that the node can read: [`DATA_FORMAT`] of its version.
     pub contents: u32,
     /// The program's version, such as `0.3.0`.
     pub version: String,
 }
 
-/// The forms of keys' contents that this version reads: strings, [`COLLECTIONS`] and [`ENTITIES`]. A node is never sent
-/// what it cannot read, so a new form is used once every node of the ring reads it.
-pub const CONTENTS: u32 = ENTITIES;
-/// Lists, hashes, sets, sorted sets and streams, and what transactions leave in keys.
-pub const COLLECTIONS: u32 = 1;
-/// Entities.
-pub const ENTITIES: u32 = 2;
+/// The newest data format that this version can read. Each format includes the earlier ones,
+/// starting with strings. A new format is used only once every node has reported support for it.
+pub const DATA_FORMAT: u32 = FORMAT_ENTITIES;
+/// The data format that adds lists, hashes, sets, sorted sets, streams and transaction state.
+pub const FORMAT_COLLECTIONS: u32 = 1;
+/// The data format that adds entities.
+pub const FORMAT_ENTITIES: u32 = 2;
 
-/// Room on a node's disk.
+/// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Disk {
-    /// Enough.
+    /// The disk has enough free space.
     #[default]
-    Room,
-    /// It will be full soon: the node still takes writes.
+    Ample,
+    /// The disk will be full soon, but the node still accepts writes.
     Short,
-    /// The node takes no writes that need room.
+    /// The node refuses writes that need more space.
     Full,
 }
 
 impl Disk {
-    /// In one word.
+    /// The name that status output uses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Disk::Room => "room",
+            Disk::Ample => "room",
             Disk::Short => "short",
             Disk::Full => "full",
         }
@@ -102,30 +101,30 @@ impl fmt::Display for Condition {
     }
 }
 
-/// How far a peer's wall clock is ahead of the own one; negative where it is behind.
+/// How far a peer's wall clock is ahead of the local one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockOffset {
-    /// Milliseconds.
+    /// The offset in milliseconds. Negative if the peer's clock is behind.
     pub millis: i64,
-    /// The truth is at most so many milliseconds away.
+    /// The maximum error, in milliseconds.
     pub within: u64,
 }
 
 impl ClockOffset {
-    /// From one question and its answer: when the question was asked and answered by the own steady
-    /// clock, what the own wall clock shows now, and what the peer's showed when it answered. None
-    /// where the round trip took too long to tell.
+    /// Measures the offset from one status exchange. `sent` and `received` are times of the local
+    /// steady clock, `own` is the local wall clock now, and `theirs` is the peer's wall clock in
+    /// its response. Returns `None` if the round trip exceeded [`ROUND_TRIP_MAX`].
     #[must_use]
     pub fn measure(
-        (asked, answered): (WallMillis, WallMillis),
+        (sent, received): (WallMillis, WallMillis),
         own: WallMillis,
         theirs: WallMillis,
     ) -> Option<ClockOffset> {
-        let trip = answered.checked_sub(asked)?;
+        let trip = received.checked_sub(sent)?;
         if u128::from(trip) > ROUND_TRIP_MAX.as_millis() {
             return None;
         }
-        // The peer looked at its clock at some moment of the round trip: most likely in its middle.
+        // Assume that the peer read its clock in the middle of the round trip.
         let within = trip.div_ceil(2);
         let then = own.saturating_sub(within);
         let millis = i64::try_from(i128::from(theirs) - i128::from(then)).unwrap_or(i64::MAX);
@@ -138,16 +137,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offset_is_right_to_half_of_the_round_trip_and_slow_answers_tell_nothing() {
-        // The peer's clock is an hour ahead, and it answers anywhere within the round trip.
+    fn offset_error_is_half_the_round_trip_and_slow_responses_are_ignored() {
+        // The peer's clock is an hour ahead, and it responds at any point of the round trip.
         const HOUR: u64 = 3_600_000;
         for trip in [0, 1, 7, 200] {
             for at in 0..=trip {
-                let (asked, answered) = (5_000, 5_000 + trip);
-                // The own wall clock was set: it has nothing to do with the steady one.
-                let (own_asked, own) = (90_000, 90_000 + trip);
-                let theirs = own_asked + at + HOUR;
-                let offset = ClockOffset::measure((asked, answered), own, theirs).unwrap();
+                let (sent, received) = (5_000, 5_000 + trip);
+                // The local wall clock was set, so it differs from the steady clock.
+                let (own_sent, own) = (90_000, 90_000 + trip);
+                let theirs = own_sent + at + HOUR;
+                let offset = ClockOffset::measure((sent, received), own, theirs).unwrap();
                 assert!(offset.millis.abs_diff(3_600_000) <= offset.within, "{offset:?}");
                 assert!(offset.within <= 100);
             }

@@ -1,9 +1,9 @@
-//! The table of messages: one line each. Everything that is asked of a message's type is looked up here.
+//! Message table: each message's tag, sender, receiver, metric label and ordering requirement.
 
 use super::{
     Ask, Finished,
     actor::{Actor, askers},
-    copying::*,
+    anti_entropy::*,
     peers::*,
     request::*,
     rounds::*,
@@ -22,35 +22,36 @@ use crate::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 names! {
-    /// What a message counts as in metrics: its part in the protocol.
+    /// The protocol step under which metrics count a message.
     Family {
-        /// Requests and their answers.
+        /// Client requests and their answers.
         Request = "request",
-        /// Phase one of a round.
+        /// Phase 1, and refusals in any round.
         Prepare = "prepare",
-        /// Phase two of a round, and what chains pass on.
+        /// Phase 2, and writes in a chain.
         Accept = "accept",
-        /// Questions about what is stored.
+        /// Queries, and confirmations of a chain's epoch.
         Read = "read",
-        /// All others.
+        /// All other messages.
         Other = "other",
     }
 }
 
-/// The rules of the register and of chains allow such a message to come twice, and before others that were sent earlier.
+/// The protocol tolerates duplication and reordering of the message.
 const ANY_ORDER: bool = true;
-/// Such a message relies on what a TCP stream gives: an operation's request, once taken, must not come again when it is long over.
+/// The message relies on TCP's ordering. For example, a request must not be delivered again long
+/// after its operation has finished.
 const IN_ORDER: bool = false;
 
-/// A struct that is a message's body: names a type of message where there is no message.
+/// A message struct. Lets generic code name a message type without having a message.
 pub trait Kind: Into<Message> {
-    /// Its stable number.
+    /// The message's stable tag.
     const TAG: u16;
 }
 
-/// The actor at one end; `Asker` stands for the one that asks, or has asked.
-macro_rules! end {
-    ($message:ident Asker) => {
+/// A message's sender or receiver. `Caller` stands for the actor that the RPC id names.
+macro_rules! endpoint {
+    ($message:ident Caller) => {
         $message.asker().map_or(Actor::Coordinator, askers::actor)
     };
     ($message:ident $actor:ident) => {
@@ -60,7 +61,7 @@ macro_rules! end {
 
 macro_rules! messages {
     ($($tag:literal $name:ident: $from:ident -> $to:ident, $family:ident, $order:ident;)+) => {
-        /// Every message between nodes.
+        /// Any message between nodes.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub enum Message {
             $(
@@ -70,10 +71,10 @@ macro_rules! messages {
         }
 
         impl Message {
-            /// Every tag with its name, in order.
+            /// All tags with their message names, in ascending order.
             pub const TAGS: &'static [(u16, &'static str)] = &[$(($tag, stringify!($name)),)+];
 
-            /// The stable number of the message's type.
+            /// The stable tag of the message's type.
             #[must_use]
             pub fn tag(&self) -> u16 {
                 match self {
@@ -81,7 +82,7 @@ macro_rules! messages {
                 }
             }
 
-            /// The type's name.
+            /// The name of the message's type.
             #[must_use]
             #[inline]
             pub fn name(&self) -> &'static str {
@@ -90,25 +91,25 @@ macro_rules! messages {
                 }
             }
 
-            /// The actor that sends it.
+            /// The actor that sends the message.
             #[must_use]
             #[inline]
             pub fn sender(&self) -> Actor {
                 match self {
-                    $(Message::$name(_) => end!(self $from),)+
+                    $(Message::$name(_) => endpoint!(self $from),)+
                 }
             }
 
-            /// The actor that takes it in.
+            /// The actor that receives the message.
             #[must_use]
             #[inline]
             pub fn receiver(&self) -> Actor {
                 match self {
-                    $(Message::$name(_) => end!(self $to),)+
+                    $(Message::$name(_) => endpoint!(self $to),)+
                 }
             }
 
-            /// What it counts as.
+            /// The message's metric label.
             #[must_use]
             #[inline]
             pub fn family(&self) -> Family {
@@ -117,7 +118,7 @@ macro_rules! messages {
                 }
             }
 
-            /// Whether it may come twice and before others that were sent earlier. All others rely on the order of a TCP stream.
+            /// Whether the protocol tolerates duplication and reordering of this message.
             #[must_use]
             pub fn bears_disorder(&self) -> bool {
                 match self {
@@ -125,20 +126,20 @@ macro_rules! messages {
                 }
             }
 
-            /// Writes the body, without the tag.
+            /// Serializes the body, without the tag.
             ///
             /// # Errors
-            /// The serializer's.
+            /// Returns the serializer's error.
             pub fn serialize_body<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self {
                     $(Message::$name(body) => body.serialize(serializer),)+
                 }
             }
 
-            /// Reads the body of a `tag`; none where the tag is unknown.
+            /// Deserializes the body of a message. Returns `None` if `tag` is unknown.
             ///
             /// # Errors
-            /// The deserializer's.
+            /// Returns the deserializer's error.
             pub fn deserialize_body<'de, D: Deserializer<'de>>(
                 tag: u16,
                 deserializer: D,
@@ -163,31 +164,31 @@ macro_rules! messages {
 }
 
 messages! {
-    // Requests.
+    // Client requests.
     1  Request:      Router      -> Coordinator, Request, IN_ORDER;
     2  Answer:       Coordinator -> Router,      Request, IN_ORDER;
-    // Rounds of a register.
+    // The quorum register.
     3  Prepare:      Coordinator -> Replica,     Prepare, ANY_ORDER;
     4  Promise:      Replica     -> Coordinator, Prepare, ANY_ORDER;
     5  Accept:       Coordinator -> Replica,     Accept,  ANY_ORDER;
     6  Accepted:     Replica     -> Coordinator, Accept,  ANY_ORDER;
     7  Refused:      Replica     -> Coordinator, Prepare, ANY_ORDER;
-    8  Query:        Asker       -> Replica,     Read,    ANY_ORDER;
-    9  State:        Replica     -> Asker,       Read,    ANY_ORDER;
-    10 NoVote:       Replica     -> Asker,       Prepare, ANY_ORDER;
-    // Signs of life.
+    8  Query:        Caller       -> Replica,     Read,    ANY_ORDER;
+    9  State:        Replica     -> Caller,       Read,    ANY_ORDER;
+    10 NoVote:       Replica     -> Caller,       Prepare, ANY_ORDER;
+    // Failure detection.
     11 Probe:        Detector    -> Detector,    Other,   IN_ORDER;
     12 Alive:        Detector    -> Detector,    Other,   IN_ORDER;
     13 Missed:       Detector    -> Sync,        Other,   IN_ORDER;
-    // Comparing, copying, listing, collecting.
-    14 AskDigests:   Asker       -> Replica,     Other,   IN_ORDER;
-    15 Digests:      Replica     -> Asker,       Other,   IN_ORDER;
-    16 AskList:      Asker       -> Replica,     Other,   IN_ORDER;
-    17 Listed:       Replica     -> Asker,       Other,   IN_ORDER;
-    18 Fetch:        Asker       -> Replica,     Other,   IN_ORDER;
-    19 Records:      Replica     -> Asker,       Other,   IN_ORDER;
+    // Anti-entropy, scans and the sweep.
+    14 AskDigests:   Caller       -> Replica,     Other,   IN_ORDER;
+    15 Digests:      Replica     -> Caller,       Other,   IN_ORDER;
+    16 AskList:      Caller       -> Replica,     Other,   IN_ORDER;
+    17 Listed:       Replica     -> Caller,       Other,   IN_ORDER;
+    18 Fetch:        Caller       -> Replica,     Other,   IN_ORDER;
+    19 Records:      Replica     -> Caller,       Other,   IN_ORDER;
     20 Collect:      Sync        -> Replica,     Other,   IN_ORDER;
-    // What nodes tell of themselves, and for their clients.
+    // Membership, status and notifications.
     21 Greet:        Membership  -> Membership,  Other,   IN_ORDER;
     22 Welcome:      Membership  -> Membership,  Other,   IN_ORDER;
     23 Keep:         Router      -> Flow,        Other,   IN_ORDER;
@@ -195,7 +196,7 @@ messages! {
     25 Condition:    Membership  -> Membership,  Other,   IN_ORDER;
     26 News:         Client      -> Client,      Other,   IN_ORDER;
     27 Finished:     Router      -> Router,      Other,   ANY_ORDER;
-    // Chains.
+    // Chain replication.
     40 ConfigRound:  Replica     -> Replica,     Other,   ANY_ORDER;
     41 Forward:      Replica     -> Replica,     Accept,  ANY_ORDER;
     42 Acked:        Replica     -> Replica,     Accept,  ANY_ORDER;
@@ -209,7 +210,7 @@ messages! {
 }
 
 impl Message {
-    /// Who asks, or has asked, by number: see [`askers`]. Only of questions about what is stored, and of their answers.
+    /// The [caller id](askers) of a request for stored data, or of its response.
     #[must_use]
     #[inline]
     pub fn asker(&self) -> Option<u64> {
@@ -228,7 +229,7 @@ impl Message {
         Some(ask.asker)
     }
 
-    /// The key that it is about; none where it is about several, or none.
+    /// The message's key, if it concerns exactly one.
     #[must_use]
     #[inline]
     pub fn key(&self) -> Option<&Key> {
