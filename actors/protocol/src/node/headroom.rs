@@ -1,159 +1,160 @@
-//! How much headroom a replica's disk has, and what the replica stores while that is short.
+//! Disk headroom: decides what a replica stores, depending on its free disk space.
 //!
-//! The store gives disk back by writing: it merges files into new ones and removes the old ones afterwards. A disk
-//! that is filled to its end can therefore not even be freed by deleting, and a write that fails ends the node. So
-//! a reserve is kept for the store itself ([`DiskFigures::reserve`]), and new values wait until it is free again.
+//! The store frees space by compaction, which writes new files before it removes the old ones. So
+//! deletions cannot free a completely full disk, and a failed write stops the node. A
+//! [reserve](DiskUsage::reserve) is therefore kept for the store's own use.
 //!
-//! | headroom | what the replica stores |
+//! | headroom | the replica stores |
 //! |---|---|
 //! | [`Headroom::Ample`], [`Headroom::Scarce`] | everything |
-//! | [`Headroom::Low`] | deletions, and what makes a value shorter or leaves it as it is |
-//! | [`Headroom::Spent`] | no record of any kind |
+//! | [`Headroom::Low`] | deletions, shorter or unchanged values, and commits of stored intents |
+//! | [`Headroom::Exhausted`] | nothing |
 //!
-//! What a replica does not store it does not vote for, so the rules of the register hold without a word about disks:
-//! a replica without headroom is one more that may be silent.
+//! A replica does not vote for a record that it does not store. To the register it is just an
+//! unresponsive replica, so safety does not depend on disk space.
 //!
-//! Caveat: the figures are of the moment in which they were taken. Other programs write to the same disk.
+//! Caveat: a measurement can be out of date, because other programs write to the same disk.
 
 use crate::{
     message::status::Disk,
     record::{Datum, Record},
 };
 
-/// The most that is kept for the store: its largest merge, of one file of 64 MiB with those below it, a dozen as a
-/// rule, beside another whose old files are still there.
+/// The largest reserve. It covers the largest compaction, of one 64 MiB file with about a dozen
+/// files of the next level, while the input files of another one still exist.
 pub const RESERVE_MAX: u64 = 2 << 30;
 
-/// A store up to this size is merged as a whole in some seconds.
+/// A store up to this size can be fully compacted in a few seconds.
 const SMALL_MAX: u64 = 1 << 30;
 
-/// The least that is kept for the store: the log, which a start after a crash writes anew, and the rows in memory,
-/// which are flushed beside a merge. On a small disk it is one part in [`LEAST_PART`] of the disk.
-pub const RESERVE_LEAST: u64 = 64 << 20;
+/// The smallest reserve. It covers the commit log, which crash recovery rewrites, and a memtable
+/// flush during a compaction.
+pub const RESERVE_MIN: u64 = 64 << 20;
 
-/// See [`RESERVE_LEAST`].
-pub const LEAST_PART: u64 = 8;
+/// On a small disk, the smallest reserve is the disk's size divided by this.
+pub const SMALL_DISK_DIVISOR: u64 = 8;
 
-/// What is written while the rows in memory are flushed, and their index.
+/// Allowance for the index of a flushed memtable, and for writes during the flush.
 const SLACK_BYTES: u64 = 8 << 20;
 
-/// Below one part in so many of the reserve nothing at all is stored.
-const SPENT_PART: u64 = 8;
+/// Nothing is stored if the free space is below the reserve divided by this.
+const EXHAUSTED_DIVISOR: u64 = 8;
 
-/// What was measured of a disk.
+/// A measurement of the disk and the store, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct DiskFigures {
-    /// Its size, bytes.
+pub struct DiskUsage {
     pub size: u64,
-    /// Of these, free for this user.
+    /// Space available to this user.
     pub free: u64,
-    /// What the store's files take beside logs and journals.
+    /// The store's files, excluding logs and journals.
     pub files: u64,
-    /// Rows that are in memory and in a log, and not yet in these files.
+    /// Rows in the memtable, which are logged but not yet flushed.
     pub memory: u64,
 }
 
-impl DiskFigures {
-    /// Bytes that are kept free for the store itself. The rows in memory are flushed, and a merge writes them once more
-    /// with what the files hold, so a small store needs little more than its own size.
+impl DiskUsage {
+    /// Bytes kept free for the store's own use: enough to flush the memtable, and then to rewrite
+    /// it with all files in a compaction.
     #[must_use]
     pub fn reserve(&self) -> u64 {
-        (self.files + 2 * self.memory + self.least()).min(RESERVE_MAX)
+        (self.files + 2 * self.memory + self.min_reserve()).min(RESERVE_MAX)
     }
 
-    fn least(&self) -> u64 {
-        RESERVE_LEAST.min(self.size / LEAST_PART)
+    fn min_reserve(&self) -> u64 {
+        RESERVE_MIN.min(self.size / SMALL_DISK_DIVISOR)
     }
 }
 
-impl DiskFigures {
-    /// Whether a merge of the whole store is worth its while, where so many bytes of values were deleted. While the disk
-    /// is short of room a sixteenth of the files is worth it, else a quarter of a store that is small.
+impl DiskUsage {
+    /// Whether a full compaction is worthwhile after `deleted` bytes of values were deleted. If
+    /// space is low, it must free 1/16 of the files. Otherwise it must free 1/4, and the store must
+    /// be small.
     #[must_use]
-    pub fn is_merge_worth(&self, headroom: Headroom, deleted: u64) -> bool {
+    pub fn is_compaction_worthwhile(&self, headroom: Headroom, deleted: u64) -> bool {
         if headroom.is_short() {
             return deleted >= (self.files / 16).max(1 << 20);
         }
         deleted >= (self.files / 4).max(16 << 20) && self.is_small()
     }
 
-    /// Whether a look at all rows, or a merge of them, takes some seconds and no more.
+    /// Whether a scan or a compaction of all rows takes only a few seconds.
     #[must_use]
     pub fn is_small(&self) -> bool {
         self.files <= SMALL_MAX
     }
 
-    /// Whether there is room for it: it writes what is left before it gives anything back, and must not take the last.
+    /// Whether a full compaction fits. It writes all remaining data before it frees any space, and
+    /// must leave the smallest reserve free.
     #[must_use]
-    pub fn bears_merge(&self, deleted: u64) -> bool {
-        self.memory + self.files.saturating_sub(deleted) + self.least() <= self.free
+    pub fn fits_compaction(&self, deleted: u64) -> bool {
+        self.memory + self.files.saturating_sub(deleted) + self.min_reserve() <= self.free
     }
 
-    /// Whether there is room for the rows that are still in memory.
+    /// Whether a flush of the memtable fits.
     #[must_use]
-    pub fn bears_flush(&self) -> bool {
+    pub fn fits_flush(&self) -> bool {
         self.memory + SLACK_BYTES <= self.free
     }
 }
 
-/// The headroom of a disk, from the best to the worst.
+/// A disk's free space relative to the reserve, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Headroom {
-    /// Nothing to be said; also where nothing was measured.
+    /// At least twice the reserve is free, or the disk has not been measured.
     #[default]
     Ample,
     /// Less than twice the reserve is free.
     Scarce,
     /// Less than the reserve is free.
     Low,
-    /// Next to nothing is free: a write could fail, and a write that fails ends the node.
-    Spent,
+    /// Almost nothing is free. A write could fail, which would stop the node.
+    Exhausted,
 }
 
 impl Headroom {
-    /// What follows from new figures. It becomes worse at once. It becomes better once a fifth of what is free could go
-    /// again: a disk at the very edge would else go back and forth with every merge.
+    /// The headroom after a new measurement. It worsens immediately, but improves only when the
+    /// free space is 25 % above the threshold. Otherwise it could flap with each compaction.
     #[must_use]
-    pub fn after(self, figures: &DiskFigures) -> Headroom {
-        if figures.size == 0 {
+    pub fn after(self, usage: &DiskUsage) -> Headroom {
+        if usage.size == 0 {
             return Headroom::Ample;
         }
-        let reserve = figures.reserve();
+        let reserve = usage.reserve();
         let with = |free: u64| match free {
-            free if free < reserve / SPENT_PART => Headroom::Spent,
+            free if free < reserve / EXHAUSTED_DIVISOR => Headroom::Exhausted,
             free if free < reserve => Headroom::Low,
             free if free < reserve.saturating_mul(2) => Headroom::Scarce,
             _ => Headroom::Ample,
         };
-        with(figures.free).max(with(figures.free - figures.free / 5).min(self))
+        with(usage.free).max(with(usage.free - usage.free / 5).min(self))
     }
 
-    /// Whether new values wait.
+    /// Whether the replica refuses new values.
     #[must_use]
     pub fn is_short(self) -> bool {
         self >= Headroom::Low
     }
 
-    /// What the peers are told.
+    /// The state that is reported to peers.
     #[must_use]
-    pub fn told(self) -> Disk {
+    pub fn disk_state(self) -> Disk {
         match self {
-            Headroom::Ample => Disk::Room,
+            Headroom::Ample => Disk::Ample,
             Headroom::Scarce => Disk::Short,
-            Headroom::Low | Headroom::Spent => Disk::Full,
+            Headroom::Low | Headroom::Exhausted => Disk::Full,
         }
     }
 
-    /// Whether a replica takes `record` in the place of what it has `stored`.
+    /// Whether a replica with this headroom replaces `stored` with `record`.
     #[must_use]
-    pub fn takes(self, record: &Record, stored: Option<&Record>) -> bool {
+    pub fn admits(self, record: &Record, stored: Option<&Record>) -> bool {
         match self {
             Headroom::Ample | Headroom::Scarce => true,
-            Headroom::Spent => false,
+            Headroom::Exhausted => false,
             Headroom::Low => record.datum.value().is_none_or(|new| {
                 let old = stored.and_then(|stored| stored.datum.value());
                 let intends = |stored: &Record| matches!(&stored.datum, Datum::Held(held) if held.intends(new));
-                // What a transaction has begun is finished: its new value lies there already.
+                // A transaction may finish, because its intent already holds the new value.
                 old.is_some_and(|old| new.len() < old.len() || new == old)
                     || stored.is_some_and(intends)
             }),
@@ -168,8 +169,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn disk(size: u64, free: u64, files: u64) -> DiskFigures {
-        DiskFigures { size: size * MIB, free: free * MIB, files: files * MIB, memory: 0 }
+    fn disk(size: u64, free: u64, files: u64) -> DiskUsage {
+        DiskUsage { size: size * MIB, free: free * MIB, files: files * MIB, memory: 0 }
     }
 
     fn record(value: Option<&str>) -> Record {
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn reserve_is_what_a_merge_may_write_within_what_the_disk_bears() {
+    fn reserve_covers_a_compaction_within_its_limits() {
         for (size, files, reserve) in [
             (256, 0, 32),
             (256, 100, 132),
@@ -189,12 +190,12 @@ mod tests {
         ] {
             assert_eq!(disk(size, 0, files).reserve(), reserve * MIB, "{size} MiB, {files} MiB");
         }
-        let with_memory = DiskFigures { memory: 16 * MIB, ..disk(256, 0, 100) };
+        let with_memory = DiskUsage { memory: 16 * MIB, ..disk(256, 0, 100) };
         assert_eq!(with_memory.reserve(), 164 * MIB);
     }
 
     #[test]
-    fn headroom_is_worse_at_once_and_better_with_something_to_spare() {
+    fn headroom_worsens_immediately_and_improves_with_hysteresis() {
         let mut now = Headroom::default();
         for (free, expected) in [
             (500, Headroom::Ample),
@@ -203,8 +204,8 @@ mod tests {
             (101, Headroom::Low),
             (124, Headroom::Low),
             (126, Headroom::Scarce),
-            (11, Headroom::Spent),
-            (13, Headroom::Spent),
+            (11, Headroom::Exhausted),
+            (13, Headroom::Exhausted),
             (90, Headroom::Low),
             (249, Headroom::Scarce),
             (251, Headroom::Ample),
@@ -213,14 +214,14 @@ mod tests {
             now = now.after(&disk(1_000, free, 36));
             assert_eq!(now, expected, "{free} MiB free");
         }
-        assert_eq!(Headroom::Low.after(&DiskFigures::default()), Headroom::Ample, "not measured");
+        assert_eq!(Headroom::Low.after(&DiskUsage::default()), Headroom::Ample, "not measured");
     }
 
     #[test]
-    fn low_headroom_takes_what_gives_room_back() {
+    fn low_headroom_admits_only_records_that_need_no_space() {
         let (long, short) = (record(Some("longer")), record(Some("short")));
         let (other, gone) = (record(Some("again!")), record(None));
-        for (new, stored, takes) in [
+        for (new, stored, admits) in [
             (&long, None, false),
             (&long, Some(&gone), false),
             (&long, Some(&short), false),
@@ -230,13 +231,13 @@ mod tests {
             (&gone, Some(&long), true),
             (&gone, None, true),
         ] {
-            assert_eq!(Headroom::Low.takes(new, stored), takes, "{new} for {stored:?}");
-            assert!(Headroom::Scarce.takes(new, stored));
-            assert!(!Headroom::Spent.takes(new, stored));
+            assert_eq!(Headroom::Low.admits(new, stored), admits, "{new} for {stored:?}");
+            assert!(Headroom::Scarce.admits(new, stored));
+            assert!(!Headroom::Exhausted.admits(new, stored));
         }
     }
     #[test]
-    fn store_is_merged_where_that_gives_much_back_and_there_is_room_for_it() {
+    fn compaction_must_free_enough_space_and_fit() {
         for (files, deleted, headroom, worth) in [
             (100, 6, Headroom::Low, false),
             (100, 7, Headroom::Low, true),
@@ -244,12 +245,12 @@ mod tests {
             (100, 25, Headroom::Ample, true),
             (10, 10, Headroom::Ample, false),
             (2_000, 2_000, Headroom::Ample, false),
-            (2_000, 125, Headroom::Spent, true),
+            (2_000, 125, Headroom::Exhausted, true),
         ] {
-            let worth_it = disk(4_096, 50, files).is_merge_worth(headroom, deleted * MIB);
+            let worth_it = disk(4_096, 50, files).is_compaction_worthwhile(headroom, deleted * MIB);
             assert_eq!(worth_it, worth, "{deleted} of {files} MiB, {headroom:?}");
         }
-        assert!(!disk(256, 78, 100).bears_merge(53 * MIB));
-        assert!(disk(256, 78, 100).bears_merge(54 * MIB));
+        assert!(!disk(256, 78, 100).fits_compaction(53 * MIB));
+        assert!(disk(256, 78, 100).fits_compaction(54 * MIB));
     }
 }

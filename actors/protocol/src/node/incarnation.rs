@@ -1,108 +1,110 @@
-//! The lives of a node: names that do not repeat, and how an older copy of a data directory is found out.
+//! Incarnations: unique ids for a node's starts, and detection of a rolled-back data directory.
 //!
-//! Each start of a node begins a *life*. Its name, the *incarnation*, is larger than that of every earlier life. The
-//! names of operations and questions are made of it, so a name that repeats would let a new write pass for an old one.
+//! Each start of a node gets an *incarnation*, a number larger than that of every earlier start.
+//! Operation ids and RPC ids contain it, so a repeated incarnation would make a new write look like
+//! a duplicate.
 //!
-//! A data directory that comes back from a backup has forgotten what the node promised and acknowledged since. The
-//! directory cannot know that by itself. So a directory remembers the names of its own lives, and each peer remembers
-//! the latest life that it met, with the last commit that this life told of. When a node dials a peer, the peer says
-//! first what it remembers: the [`Past`]. A life that the directory does not remember came after the copy was made.
-//! A commit above the directory's last one was made after the copy, too. In both cases the node must copy before it
-//! votes.
+//! A data directory that was restored from a backup has forgotten later promises and
+//! acknowledgments, and cannot detect that alone. So the directory records its own incarnations,
+//! and each peer records the latest one it has seen, with that incarnation's last reported commit.
+//! A peer sends this [`PeerRecollection`] when the node connects. An unknown incarnation, or a
+//! commit beyond the directory's last, proves a rollback. The node must then catch up to vote.
 //!
-//! Caveats. Peers that met the later life must be there to say so: while none of them answers, an older copy passes.
-//! The last commit is told once a second, so a copy that lacks less than that may pass. A peer that was itself started
-//! since remembers the life, but not its last commit. A store that was started for a moment on an empty directory, as
-//! where a disk was not mounted, replaces the true one: the node then copies what it already has.
+//! Caveats:
+//! - A rollback goes unnoticed while no peer that saw the later incarnation is reachable.
+//! - Commits are reported once per second, so a rollback by less than that may go unnoticed.
+//! - A peer that has restarted remembers the incarnation, but not its last commit.
+//! - A brief start on an empty directory, as when a disk is not mounted, supersedes the real store.
+//!   The node then needlessly copies data that it already has.
 
 use serde::{Deserialize, Serialize};
 
-/// The random part of a name that follows the clock, microseconds: less than any node takes to start again.
-const SPREAD: u64 = 1 << 10;
-/// The random part where the clock was set back by more than `STEP`. Two lives that begin from copies of one directory
-/// get different names by it.
-const SPREAD_SET_BACK: u64 = 1 << 30;
-/// A clock that is behind the last name by less than this, microseconds, was not set back: the node started again fast.
-const STEP: u64 = 1 << 20;
-/// Own lives that a directory remembers: with a start a minute those of a day.
-const LIVES_MAX: usize = 1_440;
-/// Replaced stores of a peer that are remembered; a container on a temporary disk brings a new one with each start.
+/// The range of the random offset added to a new incarnation, in microseconds. No node restarts
+/// faster than this.
+const JITTER: u64 = 1 << 10;
+/// The range of the random offset after the clock was set back. It keeps two starts from copies of
+/// one directory from getting the same incarnation.
+const JITTER_SET_BACK: u64 = 1 << 30;
+/// A clock that is fewer microseconds than this behind the last incarnation indicates a fast
+/// restart, not a clock that was set back.
+const SET_BACK_MIN: u64 = 1 << 20;
+/// Limit on the incarnations that a directory records: a day's worth at one start per minute.
+const INCARNATIONS_MAX: usize = 1_440;
+/// Limit on the replaced stores remembered per peer. A container on an ephemeral disk has a new
+/// store at each start.
 const FORMER_MAX: usize = 64;
 
-/// The name of the life after `last`. `now` is the clock's time, microseconds; `salt` is random.
+/// The incarnation after `last`. `now` is the wall clock in microseconds, and `salt` is random.
 #[must_use]
-pub fn next_name(last: u64, now: u64, salt: u64) -> u64 {
+pub fn next_incarnation(last: u64, now: u64, salt: u64) -> u64 {
     if now > last {
-        now.saturating_add(salt % SPREAD)
+        now.saturating_add(salt % JITTER)
     } else {
-        let spread = if last - now < STEP { SPREAD } else { SPREAD_SET_BACK };
-        last.saturating_add(1 + salt % spread)
+        let jitter = if last - now < SET_BACK_MIN { JITTER } else { JITTER_SET_BACK };
+        last.saturating_add(1 + salt % jitter)
     }
 }
 
-/// What a node remembers of the one that dials it.
+/// What a node remembers about the store of a node that connects to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Past {
-    /// The latest life of this store that it met; 0 where it met none.
+pub struct PeerRecollection {
+    /// The latest incarnation seen with this store, or 0 if none.
     pub incarnation: u64,
-    /// The last commit that this life told of; 0 where that is not remembered.
+    /// The last commit that this incarnation reported, or 0 if unknown.
     pub commits: u64,
-    /// Another store has taken this one's place since.
+    /// Whether another store has replaced this one.
     pub replaced: bool,
 }
 
-/// The lives of one data directory, in order, the present one last.
+/// The incarnations of one data directory, oldest first. The last is the current one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnations(Vec<u64>);
 
 impl Incarnations {
-    /// A life begins.
     pub fn begin(&mut self, incarnation: u64) {
         self.0.push(incarnation);
-        if self.0.len() > LIVES_MAX {
+        if self.0.len() > INCARNATIONS_MAX {
             self.0.remove(0);
         }
     }
 
-    /// Whether nothing is remembered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a peer remembers something that this directory has forgotten. `commits` is the store's last commit when
-    /// the present life began.
+    /// Whether a peer remembers something that this directory has forgotten. `commits` is the
+    /// store's last commit at the start of the current incarnation.
     #[must_use]
-    pub fn have_forgotten(&self, past: Past, commits: u64) -> bool {
-        let (Some(first), Some(present)) = (self.0.first(), self.0.last()) else { return false };
+    pub fn is_rolled_back(&self, past: PeerRecollection, commits: u64) -> bool {
+        let (Some(first), Some(current)) = (self.0.first(), self.0.last()) else { return false };
         if past.replaced {
             return true;
         }
-        // What was before the first remembered life was lost or copied anew since.
-        if past.incarnation < *first || past.incarnation == *present {
+        // Data from before the first recorded incarnation has since been lost or copied again.
+        if past.incarnation < *first || past.incarnation == *current {
             return false;
         }
         !self.0.contains(&past.incarnation) || past.commits > commits
     }
 }
 
-/// The lives of a peer, as this node remembers them.
+/// The stores and incarnations of a peer, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIncarnations {
-    /// The store under which the peer was first met.
+    /// The first store seen.
     pub store: u64,
-    /// The largest incarnation of the peer, under any store.
+    /// The largest incarnation seen, with any store.
     pub incarnation: u64,
-    /// The store under which it was met last.
+    /// The most recently seen store.
     pub latest: u64,
-    /// The latest life of that store.
+    /// The latest incarnation of that store.
     pub life: u64,
-    /// Stores that others have taken the place of.
+    /// Stores that were replaced by others.
     pub former: Vec<u64>,
 }
 
 impl PeerIncarnations {
-    /// A peer that is met for the first time.
     #[must_use]
     pub fn new(store: u64, incarnation: u64) -> PeerIncarnations {
         PeerIncarnations {
@@ -114,7 +116,7 @@ impl PeerIncarnations {
         }
     }
 
-    /// The peer was met in this life.
+    /// Records that the peer was seen with this store and incarnation.
     pub fn meet(&mut self, store: u64, incarnation: u64) {
         if store == self.latest {
             self.life = self.life.max(incarnation);
@@ -129,8 +131,8 @@ impl PeerIncarnations {
         self.incarnation = self.incarnation.max(incarnation);
     }
 
-    /// The incarnation of a later life, where one has been met: then the one that is asked about comes from an older
-    /// copy of the peer's directory.
+    /// A later incarnation that supersedes the given one, if any was seen. The given one then runs
+    /// on an older copy of the peer's directory.
     #[must_use]
     pub fn later_than(&self, store: u64, incarnation: u64) -> Option<u64> {
         if self.former.contains(&store) {
@@ -139,15 +141,16 @@ impl PeerIncarnations {
         (store == self.latest && self.life > incarnation).then_some(self.life)
     }
 
-    /// What the peer is told when it dials under this store. `commits` is what its latest life told of.
+    /// What to tell the peer when it connects with `store`. `commits` is the last commit that its
+    /// latest incarnation reported.
     #[must_use]
-    pub fn past(&self, store: u64, commits: u64) -> Past {
+    pub fn past(&self, store: u64, commits: u64) -> PeerRecollection {
         if self.former.contains(&store) {
-            Past { incarnation: self.incarnation, commits: 0, replaced: true }
+            PeerRecollection { incarnation: self.incarnation, commits: 0, replaced: true }
         } else if store == self.latest {
-            Past { incarnation: self.life, commits, replaced: false }
+            PeerRecollection { incarnation: self.life, commits, replaced: false }
         } else {
-            Past::default()
+            PeerRecollection::default()
         }
     }
 }
@@ -156,88 +159,97 @@ impl PeerIncarnations {
 mod tests {
     use super::*;
 
-    fn lives(names: &[u64]) -> Incarnations {
-        Incarnations(names.to_vec())
+    fn incarnations(ids: &[u64]) -> Incarnations {
+        Incarnations(ids.to_vec())
     }
 
-    fn met(incarnation: u64, commits: u64) -> Past {
-        Past { incarnation, commits, replaced: false }
+    fn recollection(incarnation: u64, commits: u64) -> PeerRecollection {
+        PeerRecollection { incarnation, commits, replaced: false }
     }
 
     #[test]
-    fn names_grow_even_where_the_clock_was_set_back() {
-        assert_eq!(next_name(0, 0, 0), 1);
-        assert_eq!(next_name(7, 1_000, 3), 1_003);
-        assert_eq!(next_name(2_000, 1_000, 3), 2_004);
-        assert_eq!(next_name(2_000, 1_000, SPREAD), 2_001, "a fast start stays near the clock");
+    fn incarnations_grow_even_if_the_clock_was_set_back() {
+        assert_eq!(next_incarnation(0, 0, 0), 1);
+        assert_eq!(next_incarnation(7, 1_000, 3), 1_003);
+        assert_eq!(next_incarnation(2_000, 1_000, 3), 2_004);
+        assert_eq!(
+            next_incarnation(2_000, 1_000, JITTER),
+            2_001,
+            "a fast start stays near the clock"
+        );
         assert_ne!(
-            next_name(2 * STEP, 1_000, SPREAD),
-            next_name(2 * STEP, 1_000, 0),
+            next_incarnation(2 * SET_BACK_MIN, 1_000, JITTER),
+            next_incarnation(2 * SET_BACK_MIN, 1_000, 0),
             "a clock that was set back"
         );
         assert_eq!(
-            next_name(0, 1_000, SPREAD),
+            next_incarnation(0, 1_000, JITTER),
             1_000,
-            "an emptied node is not behind its last life"
+            "a node with an empty directory starts at the clock"
         );
     }
 
     #[test]
-    fn a_directory_knows_its_own_lives() {
-        let own = lives(&[10, 20, 30]);
+    fn a_directorys_own_incarnations_are_no_rollback() {
+        let own = incarnations(&[10, 20, 30]);
         for known in [0, 9, 10, 20, 30] {
-            assert!(!own.have_forgotten(met(known, 5), 5), "{known}");
+            assert!(!own.is_rolled_back(recollection(known, 5), 5), "{known}");
         }
-        assert!(!own.have_forgotten(met(30, 99), 5), "what the present life committed itself");
+        assert!(!own.is_rolled_back(recollection(30, 99), 5), "commits of the current incarnation");
     }
 
     #[test]
-    fn a_life_or_a_commit_after_the_copy_gives_it_away() {
-        let copy = lives(&[10, 20, 31]);
+    fn a_later_incarnation_or_commit_reveals_a_rollback() {
+        let copy = incarnations(&[10, 20, 31]);
         for later in [25, 30, 40] {
-            assert!(copy.have_forgotten(met(later, 0), 5), "{later}");
+            assert!(copy.is_rolled_back(recollection(later, 0), 5), "{later}");
         }
-        assert!(copy.have_forgotten(met(20, 6), 5), "a copy made while that life went on");
-        assert!(copy.have_forgotten(Past { replaced: true, ..Past::default() }, 5));
+        assert!(copy.is_rolled_back(recollection(20, 6), 5), "a copy made during that incarnation");
+        assert!(
+            copy.is_rolled_back(
+                PeerRecollection { replaced: true, ..PeerRecollection::default() },
+                5
+            )
+        );
     }
 
     #[test]
-    fn what_was_lost_and_copied_anew_does_not_count() {
-        let anew = lives(&[50]);
-        assert!(!anew.have_forgotten(met(40, 1_000), 5));
-        assert!(!Incarnations::default().have_forgotten(met(40, 1_000), 5));
+    fn incarnations_before_a_full_recopy_are_ignored() {
+        let recopied = incarnations(&[50]);
+        assert!(!recopied.is_rolled_back(recollection(40, 1_000), 5));
+        assert!(!Incarnations::default().is_rolled_back(recollection(40, 1_000), 5));
     }
 
     #[test]
-    fn only_so_many_lives_are_remembered() {
+    fn recorded_incarnations_are_limited() {
         let mut own = Incarnations::default();
-        for life in 1..=LIVES_MAX as u64 + 5 {
-            own.begin(life);
+        for incarnation in 1..=INCARNATIONS_MAX as u64 + 5 {
+            own.begin(incarnation);
         }
-        assert_eq!((own.0.len(), own.0.first()), (LIVES_MAX, Some(&6)));
+        assert_eq!((own.0.len(), own.0.first()), (INCARNATIONS_MAX, Some(&6)));
     }
 
     #[test]
-    fn a_peer_is_known_by_its_latest_life() {
+    fn a_peers_latest_incarnation_supersedes_earlier_ones() {
         let mut peer = PeerIncarnations::new(1, 10);
         peer.meet(1, 20);
         assert_eq!((peer.later_than(1, 10), peer.later_than(1, 20)), (Some(20), None));
-        assert_eq!(peer.past(1, 7), met(20, 7));
+        assert_eq!(peer.past(1, 7), recollection(20, 7));
         assert_eq!(
             (peer.later_than(2, 5), peer.past(2, 7)),
-            (None, Past::default()),
+            (None, PeerRecollection::default()),
             "a new store"
         );
     }
 
     #[test]
-    fn a_store_that_was_replaced_does_not_come_back() {
+    fn a_replaced_store_counts_as_rolled_back() {
         let mut peer = PeerIncarnations::new(1, 10);
         peer.meet(2, 30);
         assert_eq!(peer.later_than(1, 40), Some(30));
         assert!(peer.past(1, 7).replaced);
         assert_eq!((peer.store, peer.latest, peer.later_than(2, 30)), (1, 2, None));
-        // Even if somebody lets it in.
+        // If the replaced store is admitted anyway, it replaces the other one.
         peer.meet(1, 50);
         assert_eq!((peer.former.as_slice(), peer.later_than(1, 50)), (&[2][..], None));
     }

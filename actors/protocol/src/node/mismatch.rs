@@ -1,30 +1,26 @@
-//! What does not fit together between this node and a peer, in words for a person: their clocks, and the bounds that
-//! they were configured with. Both work on all the same.
+//! Peer mismatches: warnings about clock skew and differing limits between this node and a peer.
+//! Both nodes keep working despite a mismatch.
 
 use crate::{
     message::status::{ClockOffset, Condition},
     ring::NodeId,
 };
 
-/// Clocks that are so far apart, milliseconds, are told of. Those of machines that ask a time server agree by far
-/// better, and expiry is a matter of seconds.
-pub const CLOCKS_APART: u64 = 1_000;
+/// Clock skew above this many milliseconds causes a warning. Hosts that use NTP agree far more
+/// closely, and expiry times are usually in seconds.
+pub const CLOCK_SKEW_MAX: u64 = 1_000;
 
-/// What was configured for a node, and should be the same for all.
+/// Configured limits that should be equal on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeLimits {
-    /// The largest value that clients may write, bytes.
     pub value_bytes: u64,
-    /// The largest key that clients may write, bytes.
     pub key_bytes: u64,
-    /// The largest frame that belongs to an ordinary value, bytes.
     pub frame_bytes: u64,
-    /// For how long deletions are remembered at least, milliseconds.
+    /// In milliseconds.
     pub tombstone_grace: u64,
 }
 
 impl NodeLimits {
-    /// Those that a peer says it has.
     #[must_use]
     pub fn of(condition: &Condition) -> NodeLimits {
         let Condition { value_bytes, key_bytes, frame_bytes, tombstone_grace, .. } = *condition;
@@ -32,30 +28,27 @@ impl NodeLimits {
     }
 }
 
-/// What does not fit together with one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Differences {
-    /// The wall clocks are apart.
+pub struct PeerMismatch {
     pub clocks: Option<String>,
-    /// The configurations have other bounds.
-    pub bounds: Option<String>,
+    pub limits: Option<String>,
 }
 
-impl Differences {
-    /// Between this node, which has the bounds `own`, and a peer that has `theirs` and whose clock is off so far.
+impl PeerMismatch {
     #[must_use]
     pub fn between(
         own: NodeLimits,
         peer: NodeId,
         theirs: NodeLimits,
         clock: Option<ClockOffset>,
-    ) -> Differences {
-        let apart = |clock: &ClockOffset| clock.millis.unsigned_abs() > CLOCKS_APART + clock.within;
+    ) -> PeerMismatch {
+        let apart =
+            |clock: &ClockOffset| clock.millis.unsigned_abs() > CLOCK_SKEW_MAX + clock.within;
         let clocks = clock.filter(apart).map(|ClockOffset { millis, .. }| {
-            let word = if millis < 0 { "behind" } else { "ahead of" };
+            let direction = if millis < 0 { "behind" } else { "ahead of" };
             let span = span(millis.unsigned_abs() / 1_000);
             format!(
-                "the clock of node {peer} is {span} {word} this node's: keys expire at another time there; set the clocks"
+                "the clock of node {peer} is {span} {direction} this node's: keys expire at different times; synchronize the clocks"
             )
         });
         let rows = [
@@ -73,23 +66,22 @@ impl Differences {
             let (theirs, own) = (seconds(theirs.tombstone_grace), seconds(own.tombstone_grace));
             apart.push(format!("tombstone_grace {theirs} there and {own} here"));
         }
-        let bounds = (!apart.is_empty()).then(|| {
+        let limits = (!apart.is_empty()).then(|| {
             let apart = apart.join(", ");
             format!(
-                "node {peer} has other limits: {apart}; what clients may write depends on the node they ask until both \
-                 cluster.toml say the same"
+                "node {peer} has different limits: {apart}; set the same limits in \
+                 cluster.toml on both nodes"
             )
         });
-        Differences { clocks, bounds }
+        PeerMismatch { clocks, limits }
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
-        [&self.clocks, &self.bounds].into_iter().flatten().map(String::as_str)
+        [&self.clocks, &self.limits].into_iter().flatten().map(String::as_str)
     }
 }
 
-/// As a person says it, in the two largest units.
+/// Formats a duration with its two largest units.
 fn span(seconds: u64) -> String {
     let units = [("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)];
     let mut rest = seconds;
@@ -112,23 +104,23 @@ mod tests {
 
     fn with(clock: Option<(i64, u64)>, theirs: NodeLimits) -> Vec<String> {
         let clock = clock.map(|(millis, within)| ClockOffset { millis, within });
-        let found = Differences::between(OWN, NodeId(5558), theirs, clock);
+        let found = PeerMismatch::between(OWN, NodeId(5558), theirs, clock);
         found.iter().map(str::to_owned).collect()
     }
 
     #[test]
-    fn what_is_the_same_or_cannot_be_told_apart_is_not_mentioned() {
+    fn equal_limits_and_small_skew_cause_no_warning() {
         assert!(with(None, OWN).is_empty());
         assert!(with(Some((1_000, 0)), OWN).is_empty());
-        assert!(with(Some((-1_090, 100)), OWN).is_empty(), "the measure is not that sharp");
+        assert!(with(Some((-1_090, 100)), OWN).is_empty(), "within the measurement error");
     }
 
     #[test]
-    fn a_person_reads_which_way_and_how_far() {
+    fn warnings_state_the_direction_and_size_of_a_mismatch() {
         assert_eq!(
             with(Some((-7_260_000, 3)), OWN),
             [
-                "the clock of node 5558 is 2 h 1 min behind this node's: keys expire at another time there; set the clocks"
+                "the clock of node 5558 is 2 h 1 min behind this node's: keys expire at different times; synchronize the clocks"
             ]
         );
         assert!(with(Some((1_500, 3)), OWN)[0].contains("is 1 s ahead of this node's"));
@@ -136,8 +128,8 @@ mod tests {
         assert_eq!(
             with(None, theirs),
             [
-                "node 5558 has other limits: value_bytes 1 there and 8 here, tombstone_grace 1 min 30 s there and 1 h \
-              here; what clients may write depends on the node they ask until both cluster.toml say the same"
+                "node 5558 has different limits: value_bytes 1 there and 8 here, tombstone_grace 1 min 30 s there and 1 h \
+              here; set the same limits in cluster.toml on both nodes"
             ]
         );
     }

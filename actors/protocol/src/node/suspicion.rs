@@ -1,74 +1,67 @@
-//! Which nodes are believed dead. Requests that time out show it, never connections that break.
+//! Failure detection: which peers are suspected to be down. Only timeouts count as evidence, never
+//! broken connections.
 //!
-//! A node is suspected when a request to it timed out and it has answered nothing at all since the
-//! request was sent. It is trusted again when it answers anything. While it is suspected it is
-//! probed, so that it is found again even if nobody needs it. A wrong suspicion costs another
-//! coordinator's ballot and nothing else: safety never rests on it. (Chandra & Toueg, 1996, call
-//! such a detector eventually perfect if time-outs are long enough, and the register needs only
-//! that.)
+//! A node becomes suspected when a request to it times out and it has answered nothing since that
+//! request was sent. Any response makes it trusted again. A suspected node is probed, so that its
+//! recovery is noticed without traffic. A false suspicion costs only a new ballot at another
+//! coordinator, never safety. With long enough timeouts this is an eventually perfect detector
+//! (Chandra & Toueg, 1996), which is all that the register needs.
 
 use crate::{ring::NodeId, time::Time};
 use std::{collections::BTreeMap, time::Duration};
 
-/// How often a suspected node is probed.
 pub const PROBE_EVERY: Duration = Duration::from_millis(100);
 
-/// What is known of one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Peer {
+struct PeerLiveness {
     heard: Option<Time>,
     suspected: Option<Time>,
     probed: Option<Time>,
 }
 
-/// A change of a node's standing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Change {
-    /// It is suspected from now on.
+pub enum LivenessChange {
     Suspected(NodeId),
-    /// It is trusted from now on, after so long.
+    /// The node is trusted again, after being suspected for this long.
     Trusted(NodeId, Duration),
 }
 
-/// The failure detector of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Suspicion {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerLiveness>,
 }
 
 impl Suspicion {
-    /// A detector that trusts all `peers`.
     #[must_use]
     pub fn new(peers: impl IntoIterator<Item = NodeId>) -> Suspicion {
-        Suspicion { peers: peers.into_iter().map(|id| (id, Peer::default())).collect() }
+        Suspicion { peers: peers.into_iter().map(|id| (id, PeerLiveness::default())).collect() }
     }
 
-    /// A request sent to `node` at `sent` was not answered in time.
-    pub fn timed_out(&mut self, now: Time, node: NodeId, sent: Time) -> Option<Change> {
+    /// Records the timeout of a request that was sent to `node` at `sent`.
+    pub fn timed_out(&mut self, now: Time, node: NodeId, sent: Time) -> Option<LivenessChange> {
         let peer = self.peers.get_mut(&node)?;
         if peer.suspected.is_some() || peer.heard.is_some_and(|heard| heard >= sent) {
             return None;
         }
         peer.suspected = Some(now);
-        Some(Change::Suspected(node))
+        Some(LivenessChange::Suspected(node))
     }
 
-    /// Something was received from `node`.
-    pub fn heard(&mut self, now: Time, node: NodeId) -> Option<Change> {
+    /// Records a response from `node`.
+    pub fn heard(&mut self, now: Time, node: NodeId) -> Option<LivenessChange> {
         let peer = self.peers.get_mut(&node)?;
         peer.heard = Some(now);
         let since = peer.suspected.take()?;
         peer.probed = None;
-        Some(Change::Trusted(node, now.since(since)))
+        Some(LivenessChange::Trusted(node, now.since(since)))
     }
 
-    /// Whether `node` is suspected.
     #[must_use]
     pub fn is_suspected(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.suspected.is_some())
     }
 
-    /// The nodes to probe now; each is given out once in [`PROBE_EVERY`].
+    /// The nodes to probe now. Each is returned at most once per [`PROBE_EVERY`].
     pub fn due(&mut self, now: Time) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (id, peer) in &mut self.peers {
@@ -93,15 +86,15 @@ mod tests {
     }
 
     #[test]
-    fn silence_since_the_request_is_a_suspicion() {
+    fn a_timeout_without_any_response_causes_suspicion() {
         let mut detector = Suspicion::new([A]);
-        assert_eq!(detector.timed_out(ms(100), A, ms(0)), Some(Change::Suspected(A)));
+        assert_eq!(detector.timed_out(ms(100), A, ms(0)), Some(LivenessChange::Suspected(A)));
         assert!(detector.is_suspected(A));
         assert_eq!(detector.timed_out(ms(120), A, ms(20)), None, "suspected once");
     }
 
     #[test]
-    fn a_slow_request_to_a_node_that_answers_others_is_none() {
+    fn a_node_that_answers_other_requests_is_not_suspected() {
         let mut detector = Suspicion::new([A]);
         assert_eq!(detector.heard(ms(50), A), None);
         assert_eq!(detector.timed_out(ms(100), A, ms(0)), None);
@@ -109,16 +102,16 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_clears_it_and_says_how_long_it_lasted() {
+    fn a_response_ends_the_suspicion_and_reports_its_duration() {
         let mut detector = Suspicion::new([A]);
         detector.timed_out(ms(100), A, ms(0));
         let change = detector.heard(ms(700), A);
-        assert_eq!(change, Some(Change::Trusted(A, Duration::from_millis(600))));
+        assert_eq!(change, Some(LivenessChange::Trusted(A, Duration::from_millis(600))));
         assert!(!detector.is_suspected(A));
     }
 
     #[test]
-    fn only_suspected_nodes_are_probed_and_at_a_pace() {
+    fn only_suspected_nodes_are_probed_once_per_interval() {
         let mut detector = Suspicion::new([A, NodeId(5556)]);
         assert!(detector.due(ms(0)).is_empty());
         detector.timed_out(ms(100), A, ms(0));
