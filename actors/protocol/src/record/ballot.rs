@@ -1,28 +1,28 @@
-//! Ballots and stamps: the order in which the register's states supersede each other.
+//! Ballots and stamps, which order the states of a register.
 //!
-//! A ballot belongs to one node and is used for one prepare only (CASPaxos, Rystsov 2018, §2.2).
-//! Under it the node numbers the states that it writes.
+//! A ballot belongs to one node, and is used for only one prepare (CASPaxos, Rystsov 2018, §2.2).
+//! That node may then write any number of versions under it.
 
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// `(round, node)`, totally ordered, round first. `Display`: `3.5554`.
+/// A Paxos ballot, ordered by round and then by node. Displays as `3.5554`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// Counts prepares; never used twice by a node, across restarts too.
+    /// A node never uses a round twice, even across restarts.
     pub round: u64,
-    /// Who prepared it, and alone may write under it.
+    /// The node that prepared the ballot. Only that node may write under it.
     pub node: NodeId,
 }
 
 impl Ballot {
-    /// Below every ballot in use.
+    /// Lower than every ballot in use.
     pub const ZERO: Ballot = Ballot { round: 0, node: NodeId(0) };
 
-    /// The largest ballot of a round: a replica that promised it refuses the whole round.
+    /// The largest ballot of a round. A replica that promises it refuses the whole round.
     #[must_use]
     pub fn last_of(round: u64) -> Ballot {
         Ballot { round, node: NodeId(u32::MAX) }
@@ -39,14 +39,14 @@ impl fmt::Display for Ballot {
     }
 }
 
-/// What orders records: ballot first, then the version written under it. `Display`: `v7@3.5554`.
+/// Identifies and orders the records of a key: by ballot, then by version. Displays as `v7@3.5554`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Stamp {
-    /// The owner's ballot.
+    /// The ballot under which the record was written.
     pub ballot: Ballot,
-    /// Writes of the key so far, this one included.
+    /// The number of writes to the key, including this one.
     pub version: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What a replica stores of a key.
+//! Records: the replicated state of a key.
 
 pub mod ballot;
 pub mod dedup;
@@ -9,19 +9,19 @@ use std::fmt;
 
 pub use simpledynamo_data::value::{CollectionType, Datum, Key, Value};
 
-/// One state of one key's register.
+/// One state of a key's register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
-    /// Which state this is; records are ordered by it.
+    /// Identifies the state, and orders it among the key's states.
     pub stamp: Stamp,
-    /// The content.
+    /// The key's contents: a value or a tombstone.
     pub datum: Datum,
-    /// The exactly-once records of the operations that led here.
+    /// The results of recent operations that this state contains.
     pub recent: DedupTable,
 }
 
 impl Record {
-    /// Bytes of its value and its results.
+    /// The size of the value and the deduplication table.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.datum.value().map_or(0, |value| value.len()) + self.recent.bytes()
@@ -46,7 +46,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// The stamp of a record that may not exist; none is below all.
+/// The stamp of a record that may not exist. `None` orders below every stamp.
 #[must_use]
 pub fn stamp_of(record: Option<&Record>) -> Option<Stamp> {
     record.map(|record| record.stamp)

@@ -1,72 +1,76 @@
-//! How far each router has finished its operations, on whichever keys.
+//! Watermarks: for each router, the sequence number below which all its operations are finished.
 //!
-//! A request clears away the results of its own router only. Without watermarks the last result of every other router would
-//! travel with each write of the key, however large the result is.
+//! A request drops only the results of its own router. Without watermarks, the last result of every
+//! other router, however large, would be sent with each write of the key.
 //!
-//! A node with workers has several routers. They share the numbers of operations out by their remainders, and all operations
-//! of one life on one key have the same router.
+//! A node with workers has several routers. Each uses the sequence numbers of one residue class.
+//! Within an incarnation, all operations on a key go through the same router.
 
 use super::OpId;
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// More routers than any node has.
+/// An upper bound on the routers of a node. Reports with more are ignored.
 const ROUTERS_MAX: u32 = 1_024;
 
-/// How far a router has finished its operations, on all keys. Their results are needed no more.
+/// A router's watermark for all keys. Results below it are no longer needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Finished {
-    /// The life of the router's node.
+    /// The incarnation of the router's node.
     pub incarnation: u64,
-    /// How many routers the node has. This router's numbers leave the same remainder as `below`.
+    /// The number of routers on that node. This router's sequence numbers are congruent to `below`
+    /// modulo this number.
     pub routers: u32,
-    /// All operations of this router with a smaller seq are over.
+    /// The router has finished all its operations with a smaller sequence number.
     pub below: u64,
 }
 
-/// What routers have told. Cheap to clone.
+/// The watermarks that routers have reported. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Watermarks(Option<Arc<BTreeMap<NodeId, NodeMarks>>>);
+pub struct Watermarks(Option<Arc<BTreeMap<NodeId, NodeWatermarks>>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct NodeMarks {
+struct NodeWatermarks {
     incarnation: u64,
-    /// [`Finished::below`] of each router, by its remainder.
+    /// The [`Finished::below`] of each router, indexed by its residue class.
     below: Vec<u64>,
 }
 
-impl NodeMarks {
-    fn place(&self, seq: u64) -> Option<usize> {
+impl NodeWatermarks {
+    fn router_index(&self, seq: u64) -> Option<usize> {
         seq.checked_rem(self.below.len() as u64)?.try_into().ok()
     }
 }
 
 impl Watermarks {
-    /// A router of `node` has told this. What was told once stays true, so the order does not matter.
+    /// Records a report from a router of `node`. Reports stay true, so their order does not matter.
     pub fn raise(&mut self, node: NodeId, Finished { incarnation, routers, below }: Finished) {
         if routers > ROUTERS_MAX {
             return;
         }
-        let marks = Arc::make_mut(self.0.get_or_insert_default()).entry(node).or_default();
-        if incarnation < marks.incarnation {
+        let watermarks = Arc::make_mut(self.0.get_or_insert_default()).entry(node).or_default();
+        if incarnation < watermarks.incarnation {
             return;
         }
-        if (marks.incarnation, marks.below.len()) != (incarnation, routers as usize) {
-            *marks = NodeMarks { incarnation, below: vec![0; routers as usize] };
+        if (watermarks.incarnation, watermarks.below.len()) != (incarnation, routers as usize) {
+            *watermarks = NodeWatermarks { incarnation, below: vec![0; routers as usize] };
         }
-        if let Some(mark) = marks.place(below).and_then(|at| marks.below.get_mut(at)) {
-            *mark = below.max(*mark);
+        if let Some(watermark) =
+            watermarks.router_index(below).and_then(|at| watermarks.below.get_mut(at))
+        {
+            *watermark = below.max(*watermark);
         }
     }
 
-    /// Whether the operation is known to be over, with all earlier ones of its router. All of an earlier life are.
+    /// Whether `op` and all earlier operations of its router are known to be finished. That
+    /// includes all operations of earlier incarnations.
     #[must_use]
     pub fn is_over(&self, op: OpId) -> bool {
-        let Some(marks) = self.0.as_ref().and_then(|nodes| nodes.get(&op.router)) else {
+        let Some(watermarks) = self.0.as_ref().and_then(|nodes| nodes.get(&op.router)) else {
             return false;
         };
-        let below = marks.place(op.seq).and_then(|at| marks.below.get(at));
-        below.is_some_and(|below| (op.incarnation, op.seq) < (marks.incarnation, *below))
+        let below = watermarks.router_index(op.seq).and_then(|at| watermarks.below.get(at));
+        below.is_some_and(|below| (op.incarnation, op.seq) < (watermarks.incarnation, *below))
     }
 }
