@@ -1,25 +1,18 @@
-//! The acceptor of CASPaxos: decides for one node which ballots to promise and which states to
-//! store, for all keys.
+//! CASPaxos acceptor: decides which ballots a node promises and which records it stores.
 //!
-//! Promises are not durable. Instead the node keeps a durable *ceiling*: it promises and uses no
-//! round above it. The ceiling is raised in steps of [`CEILING_STEP`], so it is rarely written.
-//! After a restart the ceiling becomes the *floor*, and the node refuses every round up to it. So
-//! it keeps whatever it may have promised before the crash.
+//! The *effective promise* of a key is the largest of its [remembered promise](super::promises),
+//! the floor, the ballot of the stored record and, if there is no record, the absent floor. The
+//! *absent floor* is the largest round of a tombstone that was collected here. An older accept
+//! could bring a deleted value back.
 //!
-//! The promise in force for a key is the largest of the remembered promise, the ballot of the
-//! stored record, the floor and, if nothing is stored, the absent floor. The absent floor is the
-//! largest round of a tombstone that was removed here: below it an old accept could bring a deleted
-//! value back.
+//! A *learner* is a node that has lost acknowledged data. It stores accepts above its floor, but
+//! does not vote until it has caught up. Its floor is the largest ceiling of its peers, which
+//! covers every promise that it has forgotten.
 //!
-//! A **learner** has lost something that it acknowledged. It stores accepts above its floor, but
-//! gives no votes until it has caught up. Its floor is the largest ceiling of its peers, so no
-//! promise that it has forgotten is above it.
+//! While the disk is [nearly full](crate::node::headroom), the acceptor neither stores nor votes
+//! for a record that needs more space.
 //!
-//! While the disk is nearly full ([`crate::node::headroom`]), the acceptor does not store a record that
-//! needs room, and gives no vote for it.
-//!
-//! The caller hands in the stored record and executes the effects in order. It lets no message out
-//! before the writes are durable.
+//! The caller passes in the key's stored record, and executes the effects in order.
 
 use super::promises::PromiseTable;
 use crate::{
@@ -35,27 +28,25 @@ use crate::{
 
 pub use super::promises::{CEILING_STEP, PROMISES_MAX}; // TEMPORARY
 
-/// What the acceptor may do.
+/// The acceptor's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoterState {
-    /// Peers have not yet said whether this store is new or has lost something. Nothing is stored.
+    /// Stores nothing until the peers confirm whether this store is new or has lost data.
     Outside,
-    /// Stores, and does not vote.
+    /// Stores records, but does not vote.
     Learner,
-    /// Votes.
     Voter,
 }
 
-/// What the acceptor kept durably in its last life.
+/// The acceptor's persistent state, apart from the records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Durable {
-    /// No round above it was promised or used.
+    /// No round above this one was promised or used.
     pub ceiling: u64,
     /// The largest round of a collected tombstone.
     pub absent_floor: u64,
 }
 
-/// One node's acceptor, for all keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Acceptor {
     me: NodeId,
@@ -66,7 +57,6 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// The acceptor of `me` after a start.
     #[must_use]
     pub fn new(me: NodeId, durable: Durable, standing: VoterState) -> Acceptor {
         Acceptor {
@@ -78,44 +68,40 @@ impl Acceptor {
         }
     }
 
-    /// How much headroom the disk has from now on.
     pub fn set_headroom(&mut self, headroom: Headroom) {
         self.headroom = headroom;
     }
 
-    /// What it may do.
     #[must_use]
     pub fn standing(&self) -> VoterState {
         self.standing
     }
 
-    /// The ceiling. It is durable once the effects so far have been executed.
+    /// The ceiling, which is durable once the effects returned so far have been executed.
     #[must_use]
     pub fn ceiling(&self) -> u64 {
         self.promises.ceiling()
     }
 
-    /// The largest round of a collected tombstone.
     #[must_use]
     pub fn absent_floor(&self) -> u64 {
         self.absent_floor
     }
 
-    /// Becomes a learner. `peers_ceiling` is the largest ceiling of **all** peers, so that no
-    /// promise that this node has forgotten is above the floor.
+    /// Becomes a learner. `peers_ceiling` must be the largest ceiling of **all** peers, so that the
+    /// floor covers every promise that this node has forgotten.
     pub fn learn(&mut self, peers_ceiling: u64, out: &mut Effects) {
         self.standing = VoterState::Learner;
         self.promises.raise_floor(peers_ceiling, out);
     }
 
-    /// Votes from now on. The node is new to all peers, or has caught up with both others of each
-    /// range.
+    /// Becomes a voter. The node must be new to all peers, or have caught up with the other
+    /// replicas of each of its ranges.
     pub fn vote(&mut self) {
         self.standing = VoterState::Voter;
     }
 
-    /// Gives the coordinator of the same node a new ballot above `above`, with this replica's
-    /// promise of it.
+    /// Allocates a ballot with a round above `above` for the local coordinator, and promises it.
     pub fn begin(&mut self, key: &Key, above: u64, stored: Option<&Record>, out: &mut Effects) {
         if self.standing != VoterState::Voter {
             return self.no_vote(self.me, key, Round::Begin, out);
@@ -124,15 +110,15 @@ impl Acceptor {
         self.promise(self.me, key, Ballot { round, node: self.me }, stored, out);
     }
 
-    /// Phase one: promises the ballot, or refuses it.
+    /// Phase 1: promises the ballot, or refuses it.
     pub fn prepare(
         &mut self,
         from: NodeId,
-        ask: &Prepare,
+        request: &Prepare,
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        let Prepare { key, ballot } = ask;
+        let Prepare { key, ballot } = request;
         if self.standing != VoterState::Voter {
             return self.no_vote(from, key, Round::Ballot(*ballot), out);
         }
@@ -145,15 +131,15 @@ impl Acceptor {
         }
     }
 
-    /// Phase two: stores the record and votes for it, or refuses it.
+    /// Phase 2: stores the record and votes for it, or refuses it.
     pub fn accept(
         &mut self,
         from: NodeId,
-        ask: Accept,
+        request: Accept,
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        let Accept { key, record } = ask;
+        let Accept { key, record } = request;
         let stamp = record.stamp;
         if self.standing == VoterState::Outside {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
@@ -162,9 +148,9 @@ impl Acceptor {
         if stamp.ballot < promised {
             return Self::refuse(from, &key, stamp.ballot, promised, out);
         }
-        // The stored record contains a smaller version of the same owner.
+        // A later version of the same ballot includes this one, so the vote needs no write.
         if stored.is_none_or(|stored| stored.stamp < stamp) {
-            if !self.headroom.takes(&record, stored) {
+            if !self.headroom.admits(&record, stored) {
                 let (round, reason) = (Round::Ballot(stamp.ballot), Reason::Overloaded);
                 let message = NoVote { key, round, reason }.into();
                 return out.push(Effect::Send { to: from, message });
@@ -178,29 +164,28 @@ impl Acceptor {
         out.push(Effect::Send { to: from, message: Accepted { key, stamp }.into() });
     }
 
-    /// Answers what this replica holds durably.
-    pub fn query(&self, from: NodeId, ask: &Query, stored: Option<&Record>, out: &mut Effects) {
+    /// Responds with the durable record.
+    pub fn query(&self, from: NodeId, request: &Query, stored: Option<&Record>, out: &mut Effects) {
         if self.standing != VoterState::Voter {
-            return self.no_vote(from, &ask.key, Round::Query(ask.ask), out);
+            return self.no_vote(from, &request.key, Round::Query(request.ask), out);
         }
-        let message = Self::answer_to(ask, stored).into();
+        let message = Self::answer_to(request, stored).into();
         out.push(Effect::Send { to: from, message });
     }
 
-    /// A voter's answer to a query. It depends on the durable record only, so it need not wait
-    /// behind the writes that are under way.
+    /// A voter's response to a query. It need not wait for pending writes, which are not durable.
     #[must_use]
-    pub fn answer_to(ask: &Query, stored: Option<&Record>) -> State {
+    pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
         let held = match stored {
             None => Held::Nothing,
-            Some(record) if ask.have == Some(record.stamp) => Held::Same(record.stamp),
+            Some(record) if request.have == Some(record.stamp) => Held::Same(record.stamp),
             Some(record) => Held::Record(record.clone()),
         };
-        State { key: ask.key.clone(), ask: ask.ask, held }
+        State { key: request.key.clone(), ask: request.ask, held }
     }
 
-    /// Stores a record that catch-up has **shown to be chosen** ([`super::catchup`]), whatever is
-    /// promised. Every later ballot has already seen this record, so storing it breaks no promise.
+    /// Stores a record that [catch-up](super::catchup) has **proved to be chosen**, regardless of
+    /// promises. Every later ballot builds on a chosen record, so this breaks no promise.
     pub fn install(
         &mut self,
         key: Key,
@@ -208,7 +193,9 @@ impl Acceptor {
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        if self.standing == VoterState::Outside || (stored.is_none() && self.collected(&record)) {
+        if self.standing == VoterState::Outside
+            || (stored.is_none() && self.may_be_collected(&record))
+        {
             return;
         }
         if stored.is_none_or(|stored| stored.stamp < record.stamp) {
@@ -217,10 +204,9 @@ impl Acceptor {
         }
     }
 
-    /// Removes a tombstone that all replicas were seen to hold. From then on, where nothing is
-    /// stored, rounds up to that of the tombstone are refused.
-    pub fn collect(&mut self, ask: &Collect, stored: Option<&Record>, out: &mut Effects) {
-        let Some(record) = stored.filter(|record| record.stamp == ask.stamp) else { return };
+    /// Removes a tombstone that all replicas hold, and raises the absent floor to its round.
+    pub fn collect(&mut self, request: &Collect, stored: Option<&Record>, out: &mut Effects) {
+        let Some(record) = stored.filter(|record| record.stamp == request.stamp) else { return };
         if record.datum.deleted_at().is_none() {
             return;
         }
@@ -228,10 +214,10 @@ impl Acceptor {
             self.absent_floor = record.stamp.ballot.round;
             out.push(Effect::Persist(Write::AbsentFloor(self.absent_floor)));
         }
-        out.push(Effect::Persist(Write::Remove(ask.key.clone())));
+        out.push(Effect::Persist(Write::Remove(request.key.clone())));
     }
 
-    /// The promise in force for a key.
+    /// The key's effective promise.
     #[must_use]
     pub fn promised(&self, key: &Key, stored: Option<&Record>) -> Ballot {
         let remembered = self.promises.get(key).unwrap_or(Ballot::ZERO);
@@ -242,9 +228,9 @@ impl Acceptor {
         remembered.max(held).max(self.promises.floor())
     }
 
-    /// Whether this is a tombstone that was, or may have been, removed here. If nothing is stored,
-    /// storing it again would only lead to another removal.
-    fn collected(&self, record: &Record) -> bool {
+    /// Whether `record` is a tombstone that may already have been collected here. Storing it again
+    /// would only cause another collection.
+    fn may_be_collected(&self, record: &Record) -> bool {
         record.datum.deleted_at().is_some() && record.stamp.ballot.round <= self.absent_floor
     }
 

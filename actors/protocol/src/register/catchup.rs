@@ -1,38 +1,33 @@
-//! Catch-up: what a replica copies from the others, and what it must not copy. The literature calls
-//! it anti-entropy.
+//! Anti-entropy (catch-up): copies the chosen records that a replica lacks from the other replicas.
 //!
-//! After a start, after an absence and from time to time, a node compares its digests of each range
-//! with those of the range's other two replicas. It lists the buckets that differ, and decides for
-//! each key:
+//! A *pass* runs at startup, after missed messages, and periodically. For each of its ranges, the
+//! node compares [digests](digest) with the two other replicas, lists the buckets that differ, and
+//! decides for each key:
 //!
-//! - Both others hold the same stamp: that state is **chosen**. If it is newer than the node's own,
-//!   the node copies it, whatever it has promised ([`super::acceptor::Acceptor::install`]).
-//! - The others differ, and the node's own record is behind one of them. Stamps alone cannot tell
-//!   whether the newest state is chosen. So the key is *repaired*: its coordinator writes the
-//!   present state once more. A read would not be enough. Where the other two agree it leaves the
-//!   third as it is, possibly with the rest of a failed write, and the pass would never end.
+//! - If both others hold the same stamp, that state is **chosen**. The node
+//!   [installs](super::acceptor::Acceptor::install) it if its own is older, regardless of promises.
+//! - If the others differ and the node is behind one of them, stamps cannot tell whether the newest
+//!   state is chosen. The key is *repaired*: its coordinator rewrites the current state. A read
+//!   would not suffice: it changes nothing once two replicas agree, so the third could keep a
+//!   failed write, and the pass would never end.
 //!
-//! Under load many buckets differ only for a moment, by a write that is on its way. So a node that votes compares the digests
-//! of a large range several times, and lists only the buckets that differed **each** time.
+//! Copying any larger stamp would break linearizability. Suppose replicas A and C have promised
+//! ballot 9 to coordinator X, and C then copies (7, v6), which only B holds. A reader finds v6 at B
+//! and C, and returns it. X then uses its promises to choose (9, v6'), which does not contain v6.
 //!
-//! Why not copy whatever is larger? That loses reads. C promises ballot 9 to X, then copies (7,
-//! v6), which only B holds. A reader finds that B and C agree on v6 and returns it. X has the
-//! promises of A and C from before, and chooses (9, v6'), which knows nothing of v6.
+//! Under load many buckets differ only because of writes in flight. So a voter compares the digests
+//! of a large range several times, and lists only the buckets that differed **every** time.
 //!
-//! A **learner** repairs every key on which the others differ, and both others must answer. Then
-//! both hold whatever was chosen with the vote that the learner has forgotten. Only after that may
-//! it vote. It also repairs every key that it alone holds. Such a key may have been deleted while the
-//! learner's store was elsewhere, and its tombstone removed. The repair writes another tombstone, which
-//! the learner takes for newer.
+//! A **learner** needs responses from both others, and repairs every key on which they differ. Both
+//! then hold everything that was chosen with its forgotten votes, so it may vote again. It also
+//! repairs every key that only it holds, because that key may have been deleted and its tombstone
+//! collected. The repair writes a new tombstone, which supersedes the learner's record.
 //!
-//! *Level* means: this node holds everything that the others held when the pass began, or something
-//! newer. A node that votes passes over others that do not vote, because they copy from it. Keys
-//! that were written since reach this node as accepts. If it refuses an owner's ballot, they come
-//! with the owner's next one.
+//! A complete pass leaves the node *in sync*: it holds everything that the others held when the
+//! pass began, or newer states. Later writes reach it as accepts. If it refuses their ballot, the
+//! owner's next ballot delivers them. A voter ignores learners, because they copy from it.
 //!
-//! While the disk is nearly full, only deletions are copied ([`CatchUp::spare_disk`]). A pass that
-//! has left something out is not complete: the node is not level after it, and a learner does not
-//! vote.
+//! While the disk is nearly full, only tombstones are copied. Skipping makes a pass incomplete.
 
 use super::digest;
 use crate::{
@@ -46,112 +41,90 @@ use std::{
     time::Duration,
 };
 
-/// Rows in one listing: some 64 KiB a message.
+/// Rows per listing: about 64 KiB per message.
 pub const LIST_ROWS: u32 = 512;
 
-/// Keys of a range from which its digests are compared again. Below it, a bucket's listing is shorter than the digests.
+/// The number of keys from which a range's digests are compared repeatedly. In a smaller range, a
+/// bucket's listing is shorter than the digests.
 const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
 
-/// Comparisons in a row that find no further bucket equal. After them the other buckets are listed.
-const VAIN_COMPARISONS: u32 = 3;
+/// The differing buckets are listed after this many consecutive comparisons have eliminated none.
+const FRUITLESS_COMPARISONS: u32 = 3;
 
-/// Comparisons in one look at a range, at most.
+/// Limit on digest comparisons per check of a range.
 const COMPARISONS_MAX: u32 = 32;
 
-/// Repairs that run at once. Copying must not crowd out clients.
+/// Limit on concurrent repairs, so that they do not crowd out clients.
 pub const REPAIRS_MAX: usize = 16;
 
-/// Silence after which a question is given up.
+/// Timeout of a request for digests, a listing or records.
 pub const ASK_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Pause before a pass that could not be completed is tried again.
+/// Pause before an incomplete pass is retried.
 pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
 
-/// The same while the disk is nearly full, because each pass finds again what the last one has left
-/// out.
-pub const SPARING_RETRY_EVERY: Duration = Duration::from_secs(30);
+/// The longer pause while the disk is nearly full, because each pass would skip the same values.
+pub const DISK_FULL_RETRY_EVERY: Duration = Duration::from_secs(30);
 
-/// What catch-up wants done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send this message, perhaps to this node's own replica.
-    Send {
-        /// To whom.
-        to: NodeId,
-        /// What.
-        message: Message,
-    },
-    /// Store this chosen record.
-    Install {
-        /// Of this key.
-        key: Key,
-        /// The record.
-        record: Record,
-    },
-    /// Have this key's coordinator write its content again
-    /// ([`Command::Rewrite`](crate::command::Command::Rewrite)), then call [`CatchUp::repaired`].
-    Repair {
-        /// Which.
-        key: Key,
-    },
-    /// All ranges are level with all other replicas that vote. For a learner all of them must vote,
-    /// and it may vote now.
-    Level {
-        /// Records copied in this pass.
-        copied: u64,
-        /// Keys repaired in this pass.
-        repaired: u64,
-    },
+    /// Send a message. `to` may be this node.
+    Send { to: NodeId, message: Message },
+    /// Store a chosen record.
+    Install { key: Key, record: Record },
+    /// Send the key's coordinator a [`Command::Rewrite`](crate::command::Command::Rewrite), and
+    /// then call [`CatchUp::repaired`].
+    Repair { key: Key },
+    /// The pass is complete: the node is in sync, and a learner may now vote.
+    Level { copied: u64, repaired: u64 },
 }
 
 #[derive(Clone, Debug)]
-enum Stage {
-    Resting,
+enum CatchUpStage {
+    Idle,
     Digests { ask: Ask, answers: BTreeMap<NodeId, Digests>, learners: BTreeSet<NodeId> },
     Listing { ask: Ask, to: u64, answers: BTreeMap<NodeId, Listed> },
     Copying { ask: Ask, from: Option<NodeId>, next: Option<u64>, to: u64 },
 }
 
-/// The anti-entropy of one node.
 #[derive(Clone, Debug)]
 pub struct CatchUp {
     me: NodeId,
     ring: Ring,
     learner: bool,
     ask: Ask,
-    /// Ranges still to compare, the current one first.
+    /// Ranges that remain in this pass, starting with the current one.
     ranges: VecDeque<RangeId>,
-    stage: Stage,
+    stage: CatchUpStage,
     until: Time,
-    /// Replicas that take part in the current range, this node included.
-    present: Vec<NodeId>,
-    /// The buckets that have differed in each comparison of the present look.
+    /// Replicas that take part in the current range, including this node.
+    participants: Vec<NodeId>,
+    /// Buckets that differed in every comparison of the current check.
     differing: Vec<usize>,
-    /// Comparisons since one of them was last found equal.
-    vain: u32,
-    /// All comparisons of the present look.
+    /// Comparisons since a bucket was last eliminated.
+    fruitless: u32,
     comparisons: u32,
     intervals: VecDeque<(u64, u64)>,
-    /// What is still to be copied, by source.
+    /// Records still to fetch, by source.
     wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
     to_repair: VecDeque<Key>,
     repairing: BTreeSet<Key>,
-    /// What this node still lacks in the range: keys, with the newest stamp that was seen when they
-    /// were first listed.
-    owed: BTreeMap<Key, Stamp>,
-    /// The same, as found in the present look at the range.
-    still_owed: BTreeMap<Key, Stamp>,
-    looks: u32,
+    /// Keys that the previous check found missing, each with the newest stamp of the first check.
+    /// The target stays fixed, so that continuing writes cannot prolong the pass.
+    missing: BTreeMap<Key, Stamp>,
+    /// The keys that are still missing in the current check.
+    still_missing: BTreeMap<Key, Stamp>,
+    checks: u32,
     complete: bool,
-    again: bool,
+    rerun: bool,
     copied: u64,
     repaired: u64,
-    /// Whether values are left out.
-    sparing: bool,
+    /// Whether values are skipped, because the disk is nearly full.
+    disk_full: bool,
 }
 
 impl CatchUp {
-    /// `ask` names its questions. Its (incarnation, asker) must never have been used before.
+    /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
     #[must_use]
     pub fn new(me: NodeId, ring: Ring, learner: bool, ask: Ask) -> CatchUp {
         CatchUp {
@@ -160,72 +133,69 @@ impl CatchUp {
             learner,
             ask,
             ranges: VecDeque::new(),
-            stage: Stage::Resting,
+            stage: CatchUpStage::Idle,
             until: Time::default(),
-            present: Vec::new(),
+            participants: Vec::new(),
             differing: Vec::new(),
-            vain: 0,
+            fruitless: 0,
             comparisons: 0,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
             to_repair: VecDeque::new(),
             repairing: BTreeSet::new(),
-            owed: BTreeMap::new(),
-            still_owed: BTreeMap::new(),
-            looks: 0,
+            missing: BTreeMap::new(),
+            still_missing: BTreeMap::new(),
+            checks: 0,
             complete: true,
-            again: false,
+            rerun: false,
             copied: 0,
             repaired: 0,
-            sparing: false,
+            disk_full: false,
         }
     }
 
-    /// Whether to leave values out from now on, and copy only deletions: the disk is nearly full.
-    pub fn spare_disk(&mut self, sparing: bool) {
-        self.sparing = sparing;
+    /// Sets whether the disk is nearly full, in which case only tombstones are copied.
+    pub fn spare_disk(&mut self, disk_full: bool) {
+        self.disk_full = disk_full;
     }
 
-    /// Whether this node must ask both others before it is level.
     pub fn set_learner(&mut self, learner: bool) {
         self.learner = learner;
     }
 
-    /// Starts a pass over all ranges. If one is under way, another follows it.
+    /// Starts a pass over all ranges. If one is in progress, another will follow it.
     pub fn start(&mut self, now: Time, out: &mut Vec<Step>) {
-        if !matches!(self.stage, Stage::Resting) || !self.ranges.is_empty() {
-            self.again = true;
+        if !matches!(self.stage, CatchUpStage::Idle) || !self.ranges.is_empty() {
+            self.rerun = true;
             return;
         }
-        self.again = false;
+        self.rerun = false;
         self.complete = true;
         self.ranges = self.ring.ranges_of(self.me).into();
         (self.copied, self.repaired) = (0, 0);
         self.start_range(now, out);
     }
 
-    /// Whether a pass is under way.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         !self.ranges.is_empty()
     }
 
-    /// When to call [`CatchUp::wake`]. `None` while nothing is under way.
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
-        (self.is_busy() || self.again).then_some(self.until)
+        (self.is_busy() || self.rerun).then_some(self.until)
     }
 
-    /// To be called at or after [`CatchUp::next_wake`].
+    /// Handles timeouts. Call at or after [`CatchUp::next_wake`].
     pub fn wake(&mut self, now: Time, out: &mut Vec<Step>) {
         if now < self.until {
             return;
         }
         match &self.stage {
-            Stage::Resting if self.is_busy() => self.start_range(now, out),
-            Stage::Resting if self.again => self.start(now, out),
-            Stage::Resting => {}
-            Stage::Digests { answers, .. } => {
+            CatchUpStage::Idle if self.is_busy() => self.start_range(now, out),
+            CatchUpStage::Idle if self.rerun => self.start(now, out),
+            CatchUpStage::Idle => {}
+            CatchUpStage::Digests { answers, .. } => {
                 let others = answers.keys().filter(|from| **from != self.me).count();
                 if !self.learner && others > 0 && answers.contains_key(&self.me) {
                     self.complete = false;
@@ -234,63 +204,64 @@ impl CatchUp {
                     self.give_up_range(now, out);
                 }
             }
-            Stage::Listing { .. } => self.give_up_range(now, out),
-            // Repairs have deadlines of their own and always end.
-            Stage::Copying { from: None, .. } => self.until = now + ASK_TIMEOUT,
-            Stage::Copying { .. } => self.give_up_range(now, out),
+            CatchUpStage::Listing { .. } => self.give_up_range(now, out),
+            // Repairs have their own deadlines, and always end.
+            CatchUpStage::Copying { from: None, .. } => self.until = now + ASK_TIMEOUT,
+            CatchUpStage::Copying { .. } => self.give_up_range(now, out),
         }
     }
 
-    /// Takes an answer.
     pub fn message(&mut self, now: Time, from: NodeId, message: Message, out: &mut Vec<Step>) {
         match (&mut self.stage, message) {
-            (Stage::Digests { ask, answers, learners }, Message::Digests(got))
-                if *ask == got.ask =>
+            (CatchUpStage::Digests { ask, answers, learners }, Message::Digests(body))
+                if *ask == body.ask =>
             {
-                // What a learner holds proves nothing to other nodes.
-                if got.votes || from == self.me {
-                    answers.insert(from, got);
+                // Another learner's rows cannot be trusted.
+                if body.votes || from == self.me {
+                    answers.insert(from, body);
                 } else {
                     learners.insert(from);
                 }
-                let passed_over = if self.learner { 0 } else { learners.len() };
-                if answers.contains_key(&self.me)
-                    && answers.len() + passed_over == self.ring.replicas()
+                let ignored = if self.learner { 0 } else { learners.len() };
+                if answers.contains_key(&self.me) && answers.len() + ignored == self.ring.replicas()
                 {
                     self.compare(now, out);
                 }
             }
-            (Stage::Listing { ask, answers, .. }, Message::Listed(got)) if *ask == got.ask => {
-                if !got.votes && from != self.me {
+            (CatchUpStage::Listing { ask, answers, .. }, Message::Listed(body))
+                if *ask == body.ask =>
+            {
+                if !body.votes && from != self.me {
                     return self.give_up_range(now, out);
                 }
-                answers.insert(from, got);
-                if answers.len() == self.present.len() {
+                answers.insert(from, body);
+                if answers.len() == self.participants.len() {
                     self.merge(now, out);
                 }
             }
-            (Stage::Copying { ask, from: source, .. }, Message::Records(got))
-                if *ask == got.ask && *source == Some(from) =>
+            (CatchUpStage::Copying { ask, from: source, .. }, Message::Records(body))
+                if *ask == body.ask && *source == Some(from) =>
             {
-                self.copy(now, from, got, out);
+                self.copy(now, from, body, out);
             }
             _ => {}
         }
     }
 
-    /// To be called when `peer` is found to have lost its store, before it is welcomed. Its rows no
-    /// longer prove a vote. Another pass looks at the present range again.
+    /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: its
+    /// rows no longer prove its votes. Call this before the peer is welcomed. A later pass retries
+    /// the range.
     pub fn forget(&mut self, now: Time, peer: NodeId, out: &mut Vec<Step>) {
-        let concerned = self
+        let affected = self
             .ranges
             .front()
             .is_some_and(|range| self.ring.preference_list(*range).contains(&peer));
-        if concerned {
+        if affected {
             self.give_up_range(now, out);
         }
     }
 
-    /// A repair has ended.
+    /// Reports the end of a repair.
     pub fn repaired(&mut self, now: Time, key: &Key, ok: bool, out: &mut Vec<Step>) {
         if !self.repairing.remove(key) {
             return;
@@ -300,10 +271,10 @@ impl CatchUp {
         } else {
             self.complete = false;
         }
-        self.go_on(now, out);
+        self.advance(now, out);
     }
 
-    fn next_ask(&mut self, now: Time) -> Ask {
+    fn start_rpc(&mut self, now: Time) -> Ask {
         self.ask.n += 1;
         self.until = now + ASK_TIMEOUT;
         self.ask
@@ -311,68 +282,69 @@ impl CatchUp {
 
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
-        (self.differing, self.vain, self.comparisons) = ((0..digest::BUCKETS).collect(), 0, 0);
+        (self.differing, self.fruitless, self.comparisons) = ((0..digest::BUCKETS).collect(), 0, 0);
         self.ask_digests(now, range, out);
     }
 
     fn ask_digests(&mut self, now: Time, range: RangeId, out: &mut Vec<Step>) {
-        let ask = self.next_ask(now);
-        self.stage = Stage::Digests { ask, answers: BTreeMap::new(), learners: BTreeSet::new() };
+        let ask = self.start_rpc(now);
+        self.stage =
+            CatchUpStage::Digests { ask, answers: BTreeMap::new(), learners: BTreeSet::new() };
         for to in self.ring.preference_list(range) {
             out.push(Step::Send { to, message: AskDigests { ask, range }.into() });
         }
     }
 
     fn compare(&mut self, now: Time, out: &mut Vec<Step>) {
-        let (Some(range), Stage::Digests { answers, .. }) = (self.ranges.front(), &self.stage)
+        let (Some(range), CatchUpStage::Digests { answers, .. }) =
+            (self.ranges.front(), &self.stage)
         else {
             return;
         };
-        self.present = answers.keys().copied().collect();
+        self.participants = answers.keys().copied().collect();
         let Some(mine) = answers.get(&self.me) else { return };
         let differs = |bucket: &usize| {
             answers.values().any(|other| other.buckets.get(*bucket) != mine.buckets.get(*bucket))
         };
         let before = self.differing.len();
         self.differing.retain(differs);
-        self.vain = if self.differing.len() < before { 0 } else { self.vain + 1 };
+        self.fruitless = if self.differing.len() < before { 0 } else { self.fruitless + 1 };
         self.comparisons += 1;
         let may_shrink = !self.differing.is_empty()
-            && self.vain < VAIN_COMPARISONS
+            && self.fruitless < FRUITLESS_COMPARISONS
             && self.comparisons < COMPARISONS_MAX;
-        // What is equal without one replica says nothing about that replica.
+        // A bucket that is equal at the replicas that responded may still differ at the other.
         let all_answered = answers.len() == self.ring.replicas();
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
         }
         let interval = |bucket: &usize| digest::interval(&self.ring, *range, *bucket);
         self.intervals = self.differing.iter().flat_map(interval).collect();
-        self.still_owed.clear();
+        self.still_missing.clear();
         self.next_interval(now, out);
     }
 
     fn next_interval(&mut self, now: Time, out: &mut Vec<Step>) {
         match self.intervals.pop_front() {
             Some((from, to)) => self.list(now, from, to, out),
-            None => self.end_look(now, out),
+            None => self.end_check(now, out),
         }
     }
 
     fn list(&mut self, now: Time, from: u64, to: u64, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return };
-        let ask = self.next_ask(now);
-        self.stage = Stage::Listing { ask, to, answers: BTreeMap::new() };
-        for to_node in self.present.clone() {
+        let ask = self.start_rpc(now);
+        self.stage = CatchUpStage::Listing { ask, to, answers: BTreeMap::new() };
+        for to_node in self.participants.clone() {
             let message = AskList { ask, range, from, to, rows: LIST_ROWS }.into();
             out.push(Step::Send { to: to_node, message });
         }
     }
 
-    /// All listings are in: decides for each key. The pages end at different places. Keys behind
-    /// the first end are left to the next listing.
+    /// Compares the listings up to the end of the shortest one. The next page covers the rest.
     fn merge(&mut self, now: Time, out: &mut Vec<Step>) {
-        let Stage::Listing { to, answers, ask, .. } =
-            std::mem::replace(&mut self.stage, Stage::Resting)
+        let CatchUpStage::Listing { to, answers, ask, .. } =
+            std::mem::replace(&mut self.stage, CatchUpStage::Idle)
         else {
             return;
         };
@@ -385,20 +357,20 @@ impl CatchUp {
             }
         }
         for (key, rows) in keys {
-            self.judge(key, &rows, &answers);
+            self.reconcile(key, &rows, &answers);
         }
-        self.stage = Stage::Copying { ask, from: None, next, to };
-        self.go_on(now, out);
+        self.stage = CatchUpStage::Copying { ask, from: None, next, to };
+        self.advance(now, out);
     }
 
-    fn judge(
+    fn reconcile(
         &mut self,
         key: Key,
         rows: &BTreeMap<NodeId, &Row>,
         answers: &BTreeMap<NodeId, Listed>,
     ) {
         let newest = rows.values().map(|row| row.stamp).max();
-        // A tombstone that this node may have removed is not missing here.
+        // A tombstone that this node may already have collected does not count as missing.
         let floor = answers.get(&self.me).map_or(0, |listed| listed.absent_floor);
         let collected = |row: &&&Row| {
             row.deleted_at.is_some() && Some(row.stamp) == newest && row.stamp.ballot.round <= floor
@@ -408,7 +380,7 @@ impl CatchUp {
             None => rows.values().find(collected).map(|row| row.stamp),
         };
         let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
-        // Only rows prove a vote. The floor of a removed tombstone may come from another key.
+        // Only a row proves a vote. A replica's absent floor may come from another key.
         let stamps: Vec<_> =
             others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
         let agreed = stamps.len() + 1 == self.ring.replicas()
@@ -419,14 +391,15 @@ impl CatchUp {
             return;
         }
         let deleted = |row: &&Row| Some(row.stamp) == newest && row.deleted_at.is_some();
-        if self.sparing && !rows.values().any(deleted) {
+        if self.disk_full && !rows.values().any(deleted) {
             self.complete = false;
             return;
         }
         if let (true, Some(newest)) = (behind, newest) {
-            let debt = if self.looks == 0 { Some(newest) } else { self.owed.get(&key).copied() };
-            if let Some(debt) = debt.filter(|debt| mine < Some(*debt)) {
-                self.still_owed.insert(key.clone(), debt);
+            let target =
+                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
+            if let Some(target) = target.filter(|target| mine < Some(*target)) {
+                self.still_missing.insert(key.clone(), target);
             }
         }
         let source = others.iter().find(|from| rows.contains_key(**from));
@@ -438,9 +411,9 @@ impl CatchUp {
         }
     }
 
-    /// Copies and repairs what the last listing showed, then lists the next keys.
-    fn go_on(&mut self, now: Time, out: &mut Vec<Step>) {
-        let Stage::Copying { ask, from, next, to } = &mut self.stage else { return };
+    /// Continues the repairs and fetches of the current page, and then lists the next page.
+    fn advance(&mut self, now: Time, out: &mut Vec<Step>) {
+        let CatchUpStage::Copying { ask, from, next, to } = &mut self.stage else { return };
         while self.repairing.len() < REPAIRS_MAX {
             let Some(key) = self.to_repair.pop_front() else { break };
             self.repairing.insert(key.clone());
@@ -469,67 +442,67 @@ impl CatchUp {
         }
     }
 
-    /// Records have come. A record is known to be chosen only if it has exactly the stamp that both
-    /// others held. A newer one is left to the next look.
-    fn copy(&mut self, now: Time, from: NodeId, got: Records, out: &mut Vec<Step>) {
+    /// Installs fetched records. Only the exact stamp that both others listed is known to be
+    /// chosen, so a newer record is left to the next check.
+    fn copy(&mut self, now: Time, from: NodeId, body: Records, out: &mut Vec<Step>) {
         let Some(wanted) = self.wanted.get_mut(&from) else { return };
-        let none = got.records.is_empty();
-        for (key, record) in got.records {
+        let none = body.records.is_empty();
+        for (key, record) in body.records {
             if wanted.remove(&key) == Some(record.stamp) {
                 self.copied += 1;
-                self.still_owed.remove(&key);
+                self.still_missing.remove(&key);
                 out.push(Step::Install { key, record });
             }
         }
         if none {
-            // Removed or changed in the meantime: the next look will tell.
+            // The rows were removed meanwhile. The next check sees their current state.
             wanted.clear();
         }
-        if let Stage::Copying { from, .. } = &mut self.stage {
+        if let CatchUpStage::Copying { from, .. } = &mut self.stage {
             *from = None;
         }
-        self.go_on(now, out);
+        self.advance(now, out);
     }
 
-    /// One look at the range is over. Keys that are still missing get another look.
-    fn end_look(&mut self, now: Time, out: &mut Vec<Step>) {
-        self.stage = Stage::Resting;
-        self.owed = std::mem::take(&mut self.still_owed);
-        self.looks += 1;
-        if self.owed.is_empty() {
-            self.looks = 0;
+    /// Ends one check of the range. The range is checked again while keys are missing.
+    fn end_check(&mut self, now: Time, out: &mut Vec<Step>) {
+        self.stage = CatchUpStage::Idle;
+        self.missing = std::mem::take(&mut self.still_missing);
+        self.checks += 1;
+        if self.missing.is_empty() {
+            self.checks = 0;
             self.ranges.pop_front();
             self.start_range(now, out);
-        } else if self.looks == 1 {
+        } else if self.checks == 1 {
             self.start_range(now, out);
         } else {
-            // Another look right now would find the same. Installs and accepts get a moment.
+            // Give installs and accepts time to arrive before the next check.
             self.until = now + RETRY_EVERY / 10;
         }
     }
 
     fn give_up_range(&mut self, now: Time, out: &mut Vec<Step>) {
         self.complete = false;
-        self.stage = Stage::Resting;
+        self.stage = CatchUpStage::Idle;
         self.intervals.clear();
         self.wanted.clear();
         self.to_repair.clear();
         self.repairing.clear();
-        self.looks = 0;
-        self.owed.clear();
+        self.checks = 0;
+        self.missing.clear();
         self.ranges.pop_front();
         self.start_range(now, out);
     }
 
     fn end_pass(&mut self, now: Time, out: &mut Vec<Step>) {
-        self.stage = Stage::Resting;
+        self.stage = CatchUpStage::Idle;
         if self.complete {
             let (copied, repaired) = (self.copied, self.repaired);
             self.learner = false;
             out.push(Step::Level { copied, repaired });
         } else {
-            self.again = true;
+            self.rerun = true;
         }
-        self.until = now + if self.sparing { SPARING_RETRY_EVERY } else { RETRY_EVERY };
+        self.until = now + if self.disk_full { DISK_FULL_RETRY_EVERY } else { RETRY_EVERY };
     }
 }

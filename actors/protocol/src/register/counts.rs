@@ -1,36 +1,36 @@
-//! How many keys each database has: as a replica counts them, as it tells them, and as a scan puts them together.
+//! Key counts per database: how a replica maintains and encodes them, and how a scan combines them.
 //!
-//! A replica tells how many keys live in a range, and a list of numbers: how many of them expire, and for each numbered
-//! database that has keys its number, its live keys and those that expire.
+//! A replica reports a range's total of live keys, and a list of numbers. The list starts with the
+//! total of keys that have an expiry. Then follows (database, live, expiring) for each nonempty
+//! database except 0.
 
 use crate::time::WallMillis;
 use simpledynamo_data::value::database::DATABASES;
 use std::collections::{BTreeMap, btree_map::Entry};
 
-/// Keys as clients count them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyCount {
     /// Keys that have a value.
     pub live: u64,
-    /// Of these, keys that will expire.
+    /// Live keys that have an expiry.
     pub expiring: u64,
 }
 
-/// The keys of each database, by its number.
+/// Indexed by database number.
 pub type KeyCounts = [KeyCount; DATABASES];
 
-/// Rows of one database that have a value, including expired ones that are not deleted yet.
+/// Counts the rows of one database that have a value, including expired ones not yet deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveRows {
     all: u64,
-    /// Their number by the time at which they expire: some 20 bytes for each time.
+    /// The number of rows for each expiry time, about 20 bytes per entry.
     expiries: BTreeMap<WallMillis, u64>,
     /// The sum of `expiries`.
     expiring: u64,
 }
 
 impl LiveRows {
-    /// A row was old and is new: 1 where it has a value, and when it expires.
+    /// Accounts for a changed row. `old` and `new` are each (1 if it has a value, expiry time).
     pub(super) fn change(
         &mut self,
         old: (u64, Option<WallMillis>),
@@ -50,7 +50,8 @@ impl LiveRows {
         }
     }
 
-    /// Those that clients see at `wall`. Takes time in proportion to what has expired lately and is not deleted yet.
+    /// Counts the keys that clients see at `wall`. The cost grows with the number of expired rows
+    /// that are not yet deleted.
     pub(super) fn count(&self, wall: WallMillis) -> KeyCount {
         let expired = self.expiries.range(..=wall).map(|(_, rows)| *rows).sum();
         KeyCount {
@@ -60,9 +61,9 @@ impl LiveRows {
     }
 }
 
-/// What a replica tells of a range: its live keys, and the list.
+/// Encodes a range's counts as described in the module comment.
 #[must_use]
-pub fn told(counts: &KeyCounts) -> (u64, Vec<u64>) {
+pub fn encode_counts(counts: &KeyCounts) -> (u64, Vec<u64>) {
     let KeyCount { live, expiring } = sum(counts);
     let mut numbers = vec![expiring];
     for (number, count) in (0..).zip(counts).skip(1).filter(|(_, count)| count.live > 0) {
@@ -71,15 +72,14 @@ pub fn told(counts: &KeyCounts) -> (u64, Vec<u64>) {
     (live, numbers)
 }
 
-/// What a replica has told.
+/// The inverse of [`encode_counts`].
 #[must_use]
-pub fn read(live: u64, numbers: &[u64]) -> KeyCounts {
-    /// Numbers of the longest list.
+pub fn decode_counts(live: u64, numbers: &[u64]) -> KeyCounts {
     const NUMBERS_MAX: usize = 1 + 3 * (DATABASES - 1);
     let mut counts = KeyCounts::default();
     let (expiring, numbered) = match numbers {
         [expiring, numbered @ ..] if numbers.len() <= NUMBERS_MAX => (*expiring, numbered),
-        // A node of 0.1.0 sends digests: it does not count what expires.
+        // A 0.1.0 node sends digests instead, and does not count expiring keys.
         _ => (0, &[][..]),
     };
     for [number, live, expiring] in numbered.as_chunks::<3>().0 {
@@ -98,21 +98,20 @@ pub fn read(live: u64, numbers: &[u64]) -> KeyCounts {
     counts
 }
 
-/// The keys of a range, by what its replicas told. One that is behind may miss writes or deletes: the larger count is
-/// taken.
+/// Combines the counts of one range's replicas. A replica that is behind may lack writes or
+/// deletions. The larger count wins.
 #[must_use]
-pub fn merged(told: impl IntoIterator<Item = KeyCounts>) -> KeyCounts {
-    let larger = |one: KeyCounts, other| both(&one, &other, KeyCount::max);
-    told.into_iter().fold(KeyCounts::default(), larger)
+pub fn merge_replicas(reports: impl IntoIterator<Item = KeyCounts>) -> KeyCounts {
+    let larger = |one: KeyCounts, other| zip_with(&one, &other, KeyCount::max);
+    reports.into_iter().fold(KeyCounts::default(), larger)
 }
 
-/// The keys of two ranges.
 #[must_use]
-pub fn added(one: &KeyCounts, other: &KeyCounts) -> KeyCounts {
-    both(one, other, plus)
+pub fn add_counts(one: &KeyCounts, other: &KeyCounts) -> KeyCounts {
+    zip_with(one, other, plus)
 }
 
-fn both(
+fn zip_with(
     one: &KeyCounts,
     other: &KeyCounts,
     of: impl Fn(KeyCount, KeyCount) -> KeyCount,
@@ -137,7 +136,7 @@ fn sum(counts: &KeyCounts) -> KeyCount {
 mod tests {
     use super::*;
 
-    /// Number, live keys and those that expire, of each database that has any.
+    /// (database, live, expiring) for each nonempty database.
     fn rows(counts: KeyCounts) -> Vec<(usize, u64, u64)> {
         let all = counts.into_iter().enumerate();
         let some = all.filter(|(_, count)| *count != KeyCount::default());
@@ -145,28 +144,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_read_again() {
+    fn counts_survive_encoding() {
         for (live, numbers) in [(0, vec![0]), (9, vec![4]), (9, vec![4, 1, 2, 1, 15, 3, 0])] {
-            assert_eq!(told(&read(live, &numbers)), (live, numbers));
+            assert_eq!(encode_counts(&decode_counts(live, &numbers)), (live, numbers));
         }
-        let counts = read(9, &[4, 1, 2, 1, 15, 3, 0]);
+        let counts = decode_counts(9, &[4, 1, 2, 1, 15, 3, 0]);
         assert_eq!(rows(counts), [(0, 4, 3), (1, 2, 1), (15, 3, 0)]);
         let all = [KeyCount { live: 2, expiring: 1 }; DATABASES];
-        let (live, numbers) = told(&all);
-        assert_eq!(read(live, &numbers), all);
+        let (live, numbers) = encode_counts(&all);
+        assert_eq!(decode_counts(live, &numbers), all);
     }
 
     #[test]
     fn the_larger_count_is_taken_for_each_database() {
-        let told = [read(5, &[0, 1, 2, 0]), read(5, &[0, 1, 1, 0, 2, 1, 0])];
-        assert_eq!(rows(merged(told)), [(0, 3, 0), (1, 2, 0), (2, 1, 0)]);
-        assert_eq!(rows(added(&told[0], &told[1])), [(0, 6, 0), (1, 3, 0), (2, 1, 0)]);
+        let reports = [decode_counts(5, &[0, 1, 2, 0]), decode_counts(5, &[0, 1, 1, 0, 2, 1, 0])];
+        assert_eq!(rows(merge_replicas(reports)), [(0, 3, 0), (1, 2, 0), (2, 1, 0)]);
+        assert_eq!(rows(add_counts(&reports[0], &reports[1])), [(0, 6, 0), (1, 3, 0), (2, 1, 0)]);
     }
 
     #[test]
-    fn digests_and_nonsense_count_nothing() {
-        assert_eq!(rows(read(5, &[u64::MAX; 256])), [(0, 5, 0)]);
-        assert_eq!(rows(read(1, &[0, 99, 7, 7, 16, 7, 7, 1])), [(0, 1, 0)]);
-        assert_eq!(rows(read(1, &[0, 1, u64::MAX, 0, 2, 3, 0])), [(1, u64::MAX, 0), (2, 3, 0)]);
+    fn digests_and_invalid_lists_are_tolerated() {
+        assert_eq!(rows(decode_counts(5, &[u64::MAX; 256])), [(0, 5, 0)]);
+        assert_eq!(rows(decode_counts(1, &[0, 99, 7, 7, 16, 7, 7, 1])), [(0, 1, 0)]);
+        assert_eq!(
+            rows(decode_counts(1, &[0, 1, u64::MAX, 0, 2, 3, 0])),
+            [(1, u64::MAX, 0), (2, 3, 0)]
+        );
     }
 }

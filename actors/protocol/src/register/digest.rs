@@ -1,12 +1,11 @@
-//! Digests: short sums by which two replicas find out cheaply where they differ.
+//! Digests: checksums that let two replicas find their differences cheaply.
 //!
-//! A range is cut into [`BUCKETS`] equal intervals of ring positions. The digest of a bucket is a
-//! sum over its rows, of a 64-bit mix of position, ballot and version. Each write updates it in a
-//! few nanoseconds, without a tree or a scan. (Dynamo, §4.7, uses Merkle trees for this.) Rows lie
-//! in order of position, so one short scan reads the rows of a bucket that differs.
+//! A range is divided into [`BUCKETS`] equal intervals of ring positions. A bucket's digest is the
+//! sum, over its rows, of a 64-bit hash of position, ballot and version. A write updates it in a
+//! few nanoseconds, without the Merkle trees of Dynamo (§4.7). Rows are stored in order of
+//! position, so a short scan lists a bucket.
 //!
-//! Caveat: different rows have equal digests with probability 2⁻⁶⁴. Then a copy is not made, but no
-//! read is wrong.
+//! Caveat: different rows have equal digests with probability 2⁻⁶⁴. That only delays a copy.
 
 use super::counts::{KeyCounts, LiveRows};
 use crate::{
@@ -24,100 +23,99 @@ use simpledynamo_data::{
 };
 use std::collections::BTreeMap;
 
-/// Buckets in a range: 2 KiB of digests. If one bucket differs, one in 256 of the range's keys is
-/// listed.
+/// Buckets per range. Their digests take 2 KiB.
 pub const BUCKETS: usize = 256;
 
-/// What a node knows of one range it holds.
+/// The digests and row counts of one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tally {
-    /// A digest a bucket.
+pub struct RangeDigest {
     pub buckets: Vec<u64>,
-    /// Live rows, including expired ones that are not deleted yet.
+    /// Rows with a value, including expired ones not yet deleted.
     pub live: u64,
-    /// All rows.
+    /// All rows, including tombstones.
     pub rows: u64,
     databases: [LiveRows; DATABASES],
 }
 
-impl Tally {
-    /// The keys that clients see at `wall`.
+impl RangeDigest {
+    /// Counts the keys that clients see at `wall`.
     #[must_use]
     pub fn count(&self, wall: WallMillis) -> KeyCounts {
         self.databases.each_ref().map(|rows| rows.count(wall))
     }
 
-    /// The live rows of a key's database.
-    fn rows_beside(&mut self, key: &Key) -> Option<&mut LiveRows> {
+    fn database_rows(&mut self, key: &Key) -> Option<&mut LiveRows> {
         self.databases.get_mut(Database::of(key).0.number())
     }
 }
 
-/// The digests of all ranges. Rows outside the node's ranges count as well.
+/// The digests of all ranges, including those that this node does not replicate.
 #[derive(Clone, Debug)]
 pub struct Digests {
     ring: Ring,
-    ranges: BTreeMap<RangeId, Tally>,
+    ranges: BTreeMap<RangeId, RangeDigest>,
 }
 
 impl Digests {
-    /// Digests of an empty store.
     #[must_use]
     pub fn new(ring: Ring) -> Digests {
-        let empty =
-            Tally { buckets: vec![0; BUCKETS], live: 0, rows: 0, databases: Default::default() };
+        let empty = RangeDigest {
+            buckets: vec![0; BUCKETS],
+            live: 0,
+            rows: 0,
+            databases: Default::default(),
+        };
         let ranges = ring.ranges().map(|range| (range, empty.clone())).collect();
         Digests { ring, ranges }
     }
 
-    /// A row changed from `old` to `new`.
+    /// Accounts for a changed row.
     pub fn change(&mut self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
         let (range, prefix) = (self.ring.range_of_key(key), key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
-        let Some(tally) = self.ranges.get_mut(&range) else { return };
+        let Some(summary) = self.ranges.get_mut(&range) else { return };
         let digest = |record: Option<&Record>| record.map_or(0, |record| row(prefix, record.stamp));
-        if let Some(sum) = tally.buckets.get_mut(bucket) {
+        if let Some(sum) = summary.buckets.get_mut(bucket) {
             *sum = sum.wrapping_add(digest(new)).wrapping_sub(digest(old));
         }
         let count = |record: Option<&Record>| (u64::from(record.is_some()), live(record));
         let ((old_rows, old_live), (rows, live)) = (count(old), count(new));
-        tally.rows = (tally.rows + rows).saturating_sub(old_rows);
-        tally.live = (tally.live + live).saturating_sub(old_live);
-        if let Some(rows) = tally.rows_beside(key) {
+        summary.rows = (summary.rows + rows).saturating_sub(old_rows);
+        summary.live = (summary.live + live).saturating_sub(old_live);
+        if let Some(rows) = summary.database_rows(key) {
             rows.change((old_live, expiry(old)), (live, expiry(new)));
         }
     }
 
-    /// A row that was there at the start.
+    /// Accounts for a row that was found at startup.
     pub fn add_row(&mut self, row: &Row) {
         let (range, prefix) = (self.ring.range_of_key(&row.key), row.key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
-        let Some(tally) = self.ranges.get_mut(&range) else { return };
-        if let Some(sum) = tally.buckets.get_mut(bucket) {
+        let Some(summary) = self.ranges.get_mut(&range) else { return };
+        if let Some(sum) = summary.buckets.get_mut(bucket) {
             *sum = sum.wrapping_add(self::row(prefix, row.stamp));
         }
-        tally.rows += 1;
+        summary.rows += 1;
         let live = row.deleted_at.is_none() && row.expires_at != Some(ASK_ABSENT);
         let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > ASK_PRESENT;
         let new = (u64::from(live), row.expires_at.filter(expires));
-        tally.live += new.0;
-        if let Some(rows) = tally.rows_beside(&row.key) {
+        summary.live += new.0;
+        if let Some(rows) = summary.database_rows(&row.key) {
             rows.change((0, None), new);
         }
     }
 
-    /// What is known of a range.
     #[must_use]
-    pub fn of(&self, range: RangeId) -> Option<&Tally> {
+    pub fn of(&self, range: RangeId) -> Option<&RangeDigest> {
         self.ranges.get(&range)
     }
 
-    /// All rows, and those alive.
+    /// The number of all rows, and of live rows.
     #[must_use]
     pub fn totals(&self) -> (u64, u64) {
         self.ranges
             .values()
-            .fold((0, 0), |(rows, live), tally| (rows + tally.rows, live + tally.live))
+            .fold((0, 0), |(rows, live), summary| (rows + summary.rows, live + summary.live))
     }
 }
 
@@ -129,20 +127,19 @@ fn expiry(record: Option<&Record>) -> Option<WallMillis> {
     record?.datum.expires_at()
 }
 
-/// A row's share of its bucket's digest.
+/// A row's contribution to its bucket's digest.
 fn row(prefix: u64, stamp: Stamp) -> u64 {
     let Stamp { ballot, version } = stamp;
     let mix = |number| splitmix::nth(number, 1);
     mix(prefix ^ mix(ballot.round ^ mix(u64::from(ballot.node.0) ^ mix(version))))
 }
 
-/// Where a range starts on the ring of prefixes, and how many there are.
+/// A range's first prefix, and its number of prefixes.
 fn span(ring: &Ring, range: RangeId) -> (u64, u128) {
     let (low, high) = ring.edges(range);
     (low, u128::from(high.wrapping_sub(low)) + 1)
 }
 
-/// The bucket of a position in its range.
 #[must_use]
 pub fn bucket_of(ring: &Ring, range: RangeId, prefix: u64) -> usize {
     let (start, width) = span(ring, range);
@@ -150,14 +147,14 @@ pub fn bucket_of(ring: &Ring, range: RangeId, prefix: u64) -> usize {
     usize::try_from(offset * BUCKETS as u128 / width).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
 
-/// The positions of a bucket as inclusive intervals, in order: one, or two if it wraps.
+/// A bucket's prefixes as sorted inclusive intervals: one, or two if the bucket wraps around.
 #[must_use]
 pub fn interval(ring: &Ring, range: RangeId, bucket: usize) -> Vec<(u64, u64)> {
-    stretch(ring, range, (bucket, bucket))
+    bucket_span(ring, range, (bucket, bucket))
 }
 
-/// The same for several buckets, given in order. What lies between two of them is included where both
-/// are among `reach` neighbours, so that there are fewer intervals.
+/// Like [`interval`], for sorted `buckets`. To save listings, buckets within a window of `reach`
+/// share an interval, which also covers the buckets between them.
 #[must_use]
 pub fn intervals(
     ring: &Ring,
@@ -165,18 +162,18 @@ pub fn intervals(
     buckets: impl IntoIterator<Item = usize>,
     reach: usize,
 ) -> Vec<(u64, u64)> {
-    let mut stretches: Vec<(usize, usize)> = Vec::new();
+    let mut spans: Vec<(usize, usize)> = Vec::new();
     for bucket in buckets {
-        match stretches.last_mut().filter(|(first, _)| bucket - *first < reach) {
+        match spans.last_mut().filter(|(first, _)| bucket - *first < reach) {
             Some((_, last)) => *last = bucket,
-            None => stretches.push((bucket, bucket)),
+            None => spans.push((bucket, bucket)),
         }
     }
-    stretches.into_iter().flat_map(|ends| stretch(ring, range, ends)).collect()
+    spans.into_iter().flat_map(|ends| bucket_span(ring, range, ends)).collect()
 }
 
-/// From the first of these buckets to the last.
-fn stretch(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u64, u64)> {
+/// The intervals that cover the buckets `first..=last`.
+fn bucket_span(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u64, u64)> {
     let (start, width) = span(ring, range);
     let edge = |bucket: usize| (bucket as u128 * width).div_ceil(BUCKETS as u128);
     let at = |offset: u128| start.wrapping_add(u64::try_from(offset).unwrap_or(u64::MAX));
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_position_lies_in_the_interval_of_its_bucket() {
+    fn every_position_is_in_its_buckets_interval() {
         let ring = ring();
         for i in 0..5_000u32 {
             let key = i.to_be_bytes();
@@ -278,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_expired_is_not_counted() {
+    fn expired_keys_are_not_counted() {
         let mut digests = Digests::new(ring());
         let (key, range) = (Key::from("k"), ring().range_of(b"k"));
         let until = |expires_at| Record {
@@ -309,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn numbered_databases_are_counted_by_themselves() {
+    fn databases_are_counted_separately() {
         let mut digests = Digests::new(ring());
         let three = Database::new(3).unwrap();
         let (key, of_zero) = (three.key(b"k"), Key::from("k"));

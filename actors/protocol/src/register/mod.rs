@@ -1,27 +1,26 @@
-//! The quorum register: how a key's replicas agree on each write. Every key is one linearizable
-//! register on the N nodes of its preference list.
+//! Quorum register: each key is a linearizable register, replicated on its preference list.
 //!
-//! The register is CASPaxos (Rystsov, 2018), where each ballot has one owner. It keeps the
-//! exactly-once records of RIFL (Lee et al., SOSP '15) in the register itself ([`crate::record::dedup`]),
-//! and a durable ceiling of ballots in place of durable promises. Any replica may coordinate any
-//! operation at any time. There is no leader to elect, so nothing pauses when a node dies.
-//! `docs/protocol.md` explains it for newcomers.
+//! The algorithm is CASPaxos (Rystsov, 2018) with three changes. A coordinator keeps its ballot for
+//! many writes. The state includes a [deduplication table](crate::record::dedup). A durable ceiling
+//! replaces durable promises. Any replica may coordinate any operation at any time, so there is no
+//! leader election, and no pause when a node dies. See `docs/protocol.md` for an introduction.
 //!
-//! | module | what it does |
+//! | module | subject |
 //! |---|---|
-//! | [`proposer`] | the coordinator of a key: applies the requests, and proposes the new state to the replicas |
-//! | [`acceptor`] | a replica: promises ballots, accepts new states, answers what it holds |
-//! | [`catchup`] | what a replica copies from the others after an absence, and what it must not copy |
-//! | [`digest`] | finds out cheaply where two replicas differ |
-//! | [`counts`] | counts the keys of each database |
-//! | [`sweep`] | deletes expired values, and removes old tombstones |
+//! | [`proposer`] | a key's coordinator: applies requests, and proposes the new state |
+//! | [`acceptor`] | a replica: promises ballots, accepts states, answers queries |
+//! | [`promises`] | the acceptor's promises, floor and ceiling |
+//! | [`catchup`] | anti-entropy |
+//! | [`digest`] | checksums that locate differences between replicas |
+//! | [`counts`] | key counts per database |
+//! | [`sweep`] | deletes expired values, and collects old tombstones |
 //!
-//! Invariants. Each has a test that fails when its rule is taken out:
-//! 1. One (ballot, version) never names two contents.
-//! 2. What a write quorum holds at one stamp is contained in every later chosen state.
-//! 3. A read returns a chosen state no older than any that was chosen before it began.
-//! 4. An operation is applied once, however often it is tried.
-//! 5. A replica holds a record only because it voted for it, or because the record was chosen.
+//! Invariants, each with a negative control:
+//! 1. A stamp (ballot, version) never identifies two different states.
+//! 2. A state that a write quorum holds with one stamp is *chosen*. Later chosen states include it.
+//! 3. A read returns a chosen state at least as new as any that was chosen before the read began.
+//! 4. An operation is applied once, however often it is retried.
+//! 5. A voter holds a record only because it voted for it, or because the record was chosen.
 
 pub mod acceptor;
 pub mod catchup;

@@ -1,28 +1,27 @@
-//! The sweep: deletes expired values and removes old tombstones, without being asked.
+//! Sweep: background deletion of expired values, and garbage collection of tombstones.
 //!
-//! The first node of a range's preference list goes through the range's rows, a page at a time.
+//! The first node of a range's preference list pages through the range's rows.
 //!
 //! - An expired value is read through its coordinator, which writes the tombstone.
 //! - A key with intents, commit markers or refusals is handed to transaction recovery.
-//! - A tombstone that is older than the grace period goes once **all** replicas are seen to hold
-//!   that very one, or to have removed it. Then no replica can bring the value back, and the absent
-//!   floor of each refuses accepts that are older than the tombstone.
+//! - A tombstone older than the grace period is collected once **all** replicas hold exactly that
+//!   tombstone, or have collected it. No replica can then bring the value back, and each replica's
+//!   absent floor rejects older accepts.
 //!
-//! The other replicas are told first. This node's own row goes a round later, once they are seen to
-//! have removed theirs. Otherwise a tombstone that stayed at one of them would never be noticed.
+//! The other replicas collect a tombstone first. This node's row goes in a later round, after
+//! theirs are seen to be gone. Otherwise a tombstone left at one of them would never be found.
 //!
-//! With the tombstone go the results by which a repeated request is recognised. So a tombstone must
-//! outlast each request that it answers. The grace period cannot guarantee that: it compares the
-//! wall clocks of two nodes, and one of them may be hours off. So this node also waits, by its own
-//! monotonic clock, for as long as such a request may still come. It forgets what it has seen of
-//! tombstones when its process ends.
+//! A tombstone also holds the key's deduplication table, so it must outlive every request whose
+//! result it records. The grace period cannot guarantee that, because it compares the wall clocks
+//! of two nodes. So this node also *watches* the tombstone, by its monotonic clock, for as long as
+//! such a request can still arrive. A restart resets the watch.
 //!
-//! That wait begins when all replicas are seen to hold the tombstone. A replica that had missed the
-//! deletion may have promised a ballot with the old value just before. The round of that ballot
-//! must end before another replica can answer its prepare with "nothing".
+//! The watch starts when all replicas are seen to hold the tombstone. A replica that missed the
+//! deletion may have returned the old value in a promise just before. That round must end before
+//! another replica can respond to its prepare with no record.
 //!
-//! Caveat: a tombstone that is stamped with a time in the future counts as old. Its age is unknown,
-//! and it must not stay until the clocks have caught up.
+//! Caveat: a tombstone dated in the future counts as old. Its age is unknown, and it should not
+//! stay until the clocks catch up.
 
 use crate::{
     message::{Ask, AskList, Collect, Listed, Message, Row},
@@ -35,46 +34,33 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::catchup::{ASK_TIMEOUT, LIST_ROWS};
 
-/// Pause between two pages: 2,000 rows a second cost about 1 % of a core.
+/// Pause between pages. The resulting 2,000 rows per second cost about 1 % of a core.
 pub const PAGE_EVERY: Duration = Duration::from_millis(250);
 
-/// Pause between two rounds over the range.
 pub const ROUND_EVERY: Duration = Duration::from_secs(10);
 
-/// Tombstones that are watched at a time, some 10 MB. The others wait.
+/// Limit on watched tombstones, which take about 10 MB. Further ones wait.
 const WATCHED_MAX: usize = 1 << 18;
 
-/// What the sweep wants done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send this message, perhaps to this node's own replica.
-    Send {
-        /// To whom.
-        to: NodeId,
-        /// What.
-        message: Message,
-    },
-    /// Read this expired key through its coordinator.
-    Expire {
-        /// Which.
-        key: Key,
-    },
-    /// Recover the transactions that stay at this key.
-    Recover {
-        /// The key.
-        key: Key,
-    },
+    /// Send a message. `to` may be this node.
+    Send { to: NodeId, message: Message },
+    /// Read an expired key through its coordinator.
+    Expire { key: Key },
+    /// Recover the abandoned transactions at a key.
+    Recover { key: Key },
 }
 
 #[derive(Clone, Debug)]
-enum Stage {
-    Resting,
-    /// This node's own rows are being listed.
-    Own {
+enum SweepStage {
+    Idle,
+    /// Listing a page of the local rows.
+    ListingLocal {
         ask: Ask,
     },
-    /// The rows of a page with old tombstones are being listed at all replicas.
-    All {
+    /// Listing the same page at all replicas, because it has old tombstones.
+    ListingAll {
         ask: Ask,
         old: BTreeMap<Key, Stamp>,
         answers: BTreeMap<NodeId, Listed>,
@@ -82,7 +68,7 @@ enum Stage {
     },
 }
 
-/// The sweep of the range that this node is the first of.
+/// The sweep of the range whose preference list starts with this node.
 #[derive(Clone, Debug)]
 pub struct Sweep {
     me: NodeId,
@@ -90,18 +76,18 @@ pub struct Sweep {
     range: RangeId,
     grace: Duration,
     watch: Duration,
-    /// Old tombstones by the position of their keys, and since when all replicas hold them.
+    /// Old tombstones by key prefix, each with the time since which all replicas hold it.
     watched: BTreeMap<u64, (Stamp, Time)>,
     ask: Ask,
-    /// Intervals of the range still to go through in this round.
+    /// Intervals that remain in this round. The current one is last.
     intervals: Vec<(u64, u64)>,
-    stage: Stage,
+    stage: SweepStage,
     until: Time,
 }
 
 impl Sweep {
-    /// The sweep of a node. `None` if the node is not in the ring. `lifetime` is that of
-    /// [requests](crate::routing::request_lifetime); `ask` names the questions.
+    /// Returns `None` if the node is not in the ring. `lifetime` is the [request
+    /// lifetime](crate::routing::request_lifetime), and `ask` is the first RPC id.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -116,96 +102,97 @@ impl Sweep {
             ring,
             range,
             grace,
-            // An operation sends its last request within one lifetime, and that one arrives within another.
+            // An operation sends its last request within one lifetime, and that request arrives
+            // within another.
             watch: lifetime * 2,
             watched: BTreeMap::new(),
             ask,
             intervals: Vec::new(),
-            stage: Stage::Resting,
+            stage: SweepStage::Idle,
             until: Time::default(),
         })
     }
 
-    /// When to call [`Sweep::wake`].
     #[must_use]
     pub fn next_wake(&self) -> Time {
         self.until
     }
 
-    /// Goes on if it is time. A page that was not answered is left to the next round.
+    /// Lists the next page when it is due. A page that timed out is left to the next round.
     pub fn wake(&mut self, now: Now, out: &mut Vec<Step>) {
         if now.mono < self.until {
             return;
         }
         match self.stage {
-            Stage::Resting => {}
-            Stage::Own { .. } => {
+            SweepStage::Idle => {}
+            SweepStage::ListingLocal { .. } => {
                 self.intervals.clear();
-                return self.rest(now, ROUND_EVERY);
+                return self.idle_for(now, ROUND_EVERY);
             }
-            // Later pages need no other replica for their expiries and transactions.
-            Stage::All { next, .. } => return self.page_done(now, next),
+            // Later pages need no other replica for expiry and transaction recovery.
+            SweepStage::ListingAll { next, .. } => return self.page_done(now, next),
         }
         if self.intervals.is_empty() {
             self.intervals = self.ring.prefixes(self.range);
             self.intervals.reverse();
         }
         let Some((from, to)) = self.intervals.last().copied() else { return };
-        let ask = self.next_ask(now);
-        self.stage = Stage::Own { ask };
+        let ask = self.start_rpc(now);
+        self.stage = SweepStage::ListingLocal { ask };
         self.send_list(self.me, ask, from, to, out);
     }
 
-    /// Takes a listing.
-    pub fn message(&mut self, now: Now, from: NodeId, got: Listed, out: &mut Vec<Step>) {
+    pub fn message(&mut self, now: Now, from: NodeId, body: Listed, out: &mut Vec<Step>) {
         match &mut self.stage {
-            Stage::Own { ask } if *ask == got.ask && from == self.me => self.own(now, &got, out),
-            Stage::All { ask, answers, .. } if *ask == got.ask => {
-                answers.insert(from, got);
+            SweepStage::ListingLocal { ask } if *ask == body.ask && from == self.me => {
+                self.on_local_listing(now, &body, out)
+            }
+            SweepStage::ListingAll { ask, answers, .. } if *ask == body.ask => {
+                answers.insert(from, body);
                 if answers.len() == self.ring.replicas() {
                     self.collect(now, out);
                 }
             }
-            Stage::Resting | Stage::Own { .. } | Stage::All { .. } => {}
+            SweepStage::Idle | SweepStage::ListingLocal { .. } | SweepStage::ListingAll { .. } => {}
         }
     }
 
-    fn own(&mut self, now: Now, got: &Listed, out: &mut Vec<Step>) {
-        out.extend(got.rows.iter().filter_map(|row| match row.expires_at? {
+    fn on_local_listing(&mut self, now: Now, body: &Listed, out: &mut Vec<Step>) {
+        out.extend(body.rows.iter().filter_map(|row| match row.expires_at? {
             ..=ASK_PRESENT => Some(Step::Recover { key: row.key.clone() }),
             at => (at <= now.wall).then(|| Step::Expire { key: row.key.clone() }),
         }));
         let Some((from, to)) = self.intervals.last().copied() else { return };
-        let to = got.next.map_or(to, |next| next.saturating_sub(1));
-        let old = self.due(now, (from, to), &got.rows);
+        let to = body.next.map_or(to, |next| next.saturating_sub(1));
+        let old = self.due(now, (from, to), &body.rows);
         if old.is_empty() {
-            return self.page_done(now, got.next);
+            return self.page_done(now, body.next);
         }
-        let ask = self.next_ask(now);
-        self.stage = Stage::All { ask, old, answers: BTreeMap::new(), next: got.next };
+        let ask = self.start_rpc(now);
+        self.stage = SweepStage::ListingAll { ask, old, answers: BTreeMap::new(), next: body.next };
         for node in self.ring.preference_list(self.range) {
             self.send_list(node, ask, from, to, out);
         }
     }
 
-    /// The old tombstones among all rows of an interval for which the replicas must be asked: to
-    /// begin the watch, or because it is over. Ends the watch of tombstones that are gone.
+    /// Selects the page's old tombstones that must be checked at all replicas, because their watch
+    /// can start or has ended. Stops watching tombstones that no longer exist.
     fn due(&mut self, now: Now, (from, to): (u64, u64), rows: &[Row]) -> BTreeMap<Key, Stamp> {
         let grace = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         let is_old = |at: u64| at > now.wall || at.saturating_add(grace) < now.wall;
-        let has_room = self.watched.len() < WATCHED_MAX;
-        let known: Vec<u64> = self.watched.range(from..=to).map(|(place, _)| *place).collect();
+        let has_capacity = self.watched.len() < WATCHED_MAX;
+        let known: Vec<u64> = self.watched.range(from..=to).map(|(prefix, _)| *prefix).collect();
         let known: BTreeMap<_, _> =
-            known.into_iter().filter_map(|place| self.watched.remove_entry(&place)).collect();
+            known.into_iter().filter_map(|prefix| self.watched.remove_entry(&prefix)).collect();
         let mut due = BTreeMap::new();
         for row in rows.iter().filter(|row| row.deleted_at.is_some_and(is_old)) {
-            let place = row.key.prefix();
-            let is_due = match known.get(&place) {
+            let prefix = row.key.prefix();
+            let is_due = match known.get(&prefix) {
                 Some(&(stamp, since)) if stamp == row.stamp => {
-                    self.watched.insert(place, (stamp, since));
+                    self.watched.insert(prefix, (stamp, since));
                     now.mono.since(since) >= self.watch
                 }
-                _ => has_room,
+                _ => has_capacity,
             };
             if is_due {
                 due.insert(row.key.clone(), row.stamp);
@@ -215,12 +202,12 @@ impl Sweep {
     }
 
     fn collect(&mut self, now: Now, out: &mut Vec<Step>) {
-        let Stage::All { old, answers, next, .. } =
-            std::mem::replace(&mut self.stage, Stage::Resting)
+        let SweepStage::ListingAll { old, answers, next, .. } =
+            std::mem::replace(&mut self.stage, SweepStage::Idle)
         else {
             return;
         };
-        let gone = |listed: &Listed, key: &Key, stamp: Stamp| match listed
+        let is_collectable = |listed: &Listed, key: &Key, stamp: Stamp| match listed
             .rows
             .iter()
             .find(|row| row.key == *key)
@@ -229,23 +216,23 @@ impl Sweep {
             None => listed.votes && stamp.ballot.round <= listed.absent_floor,
         };
         for (key, stamp) in old {
-            let place = key.prefix();
-            // A replica with more rows ends its page earlier.
-            if answers.values().any(|listed| listed.next.is_some_and(|next| next <= place)) {
+            let prefix = key.prefix();
+            // The page of a replica with more rows may end before this key.
+            if answers.values().any(|listed| listed.next.is_some_and(|next| next <= prefix)) {
                 continue;
             }
-            if !answers.values().all(|listed| gone(listed, &key, stamp)) {
-                self.watched.remove(&place);
+            if !answers.values().all(|listed| is_collectable(listed, &key, stamp)) {
+                self.watched.remove(&prefix);
                 continue;
             }
             if self.watched.len() < WATCHED_MAX {
-                self.watched.entry(place).or_insert((stamp, now.mono));
+                self.watched.entry(prefix).or_insert((stamp, now.mono));
             }
-            let watched = self.watched.get(&place).filter(|(watched, _)| *watched == stamp);
+            let watched = self.watched.get(&prefix).filter(|(watched, _)| *watched == stamp);
             if watched.is_none_or(|(_, since)| now.mono.since(*since) < self.watch) {
                 continue;
             }
-            // This node's own row goes last, in a later round. It reminds this node to tell the
+            // The local row goes last, in a later round. Until then it makes the sweep retry at
             // replicas that missed the message.
             let holds = |listed: &Listed| listed.rows.iter().any(|row| row.key == key);
             let others = answers.iter().filter(|(from, _)| **from != self.me);
@@ -265,18 +252,18 @@ impl Sweep {
     fn page_done(&mut self, now: Now, next: Option<u64>) {
         if let (Some(next), Some((from, _))) = (next, self.intervals.last_mut()) {
             *from = next;
-            return self.rest(now, PAGE_EVERY);
+            return self.idle_for(now, PAGE_EVERY);
         }
         self.intervals.pop();
-        self.rest(now, if self.intervals.is_empty() { ROUND_EVERY } else { PAGE_EVERY });
+        self.idle_for(now, if self.intervals.is_empty() { ROUND_EVERY } else { PAGE_EVERY });
     }
 
-    fn rest(&mut self, now: Now, pause: Duration) {
-        self.stage = Stage::Resting;
+    fn idle_for(&mut self, now: Now, pause: Duration) {
+        self.stage = SweepStage::Idle;
         self.until = now.mono + pause;
     }
 
-    fn next_ask(&mut self, now: Now) -> Ask {
+    fn start_rpc(&mut self, now: Now) -> Ask {
         self.ask.n += 1;
         self.until = now.mono + ASK_TIMEOUT;
         self.ask

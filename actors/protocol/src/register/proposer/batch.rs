@@ -1,6 +1,6 @@
-//! Folding: applies all waiting requests to the key's state, which makes one new version.
+//! Request batching: applies a key's waiting requests, so that one round proposes them all.
 
-use super::{Proposer, Waiting, answer};
+use super::{Proposer, QueuedRequest, answer};
 use crate::{
     command::{Command, Context, apply},
     effect::Effects,
@@ -8,30 +8,29 @@ use crate::{
     record::{
         Datum, Record,
         ballot::{Ballot, Stamp},
-        dedup::{DedupTable, Ledger, Seen},
+        dedup::{DecodedTable, DedupTable, Seen},
     },
     time::Now,
 };
 
-/// Requests folded into one round at most. More would only delay the first.
-pub(super) const FOLD_MAX: usize = 128;
+/// Limit on requests per round. More would only delay the first of them.
+pub(super) const BATCH_MAX: usize = 128;
 
-/// Bytes of commands in one round. After that no further request joins it.
-const FOLD_BYTES_MAX: usize = 256 * 1024;
+/// No further request joins a round once its commands exceed this size.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// A request with its outcome. The client is told once the round has succeeded.
+/// An applied request. Its outcome is sent when the round succeeds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Served {
-    pub(super) waiting: Waiting,
+pub(super) struct AppliedRequest {
+    pub(super) waiting: QueuedRequest,
     pub(super) outcome: Outcome,
 }
 
-impl Served {
-    pub(super) fn tell(self, out: &mut Effects) {
+impl AppliedRequest {
+    pub(super) fn send_answer(self, out: &mut Effects) {
         answer(&self.waiting, self.outcome, out);
     }
 
-    /// Whether the operation is part of the proposed state.
     pub(super) fn is_in_state(&self) -> bool {
         match self.outcome {
             Outcome::Done { recorded, .. } => recorded,
@@ -41,39 +40,38 @@ impl Served {
     }
 }
 
-/// A state under construction.
-pub(crate) struct Fold {
+/// A state under construction: a base record with the requests applied so far.
+pub(crate) struct StateBuilder {
     datum: Option<Datum>,
-    recent: Ledger,
-    /// The version of the state that it builds on.
+    dedup: DecodedTable,
+    /// The version of the base record.
     version: u64,
     writes: u64,
     context: Context,
 }
 
-impl Fold {
-    pub(crate) fn new(base: Option<&Record>, context: Context) -> Fold {
-        Fold {
+impl StateBuilder {
+    pub(crate) fn new(base: Option<&Record>, context: Context) -> StateBuilder {
+        StateBuilder {
             datum: base.map(|record| record.datum.clone()),
-            recent: base.map(|record| record.recent.open()).unwrap_or_default(),
+            dedup: base.map(|record| record.recent.decode()).unwrap_or_default(),
             version: base.map_or(0, |record| record.stamp.version),
             writes: 0,
             context,
         }
     }
 
-    /// Applies one request. [`Fold::changed`] then says whether the state has changed. `proposed`:
-    /// the request may have been applied before.
+    /// Applies one request. `proposed` means that it was part of an accept that may be chosen.
     pub(crate) fn serve(&mut self, request: &Request, proposed: bool) -> Outcome {
-        match self.recent.seen(request.op) {
+        match self.dedup.seen(request.op) {
             Seen::Applied(Some(reply)) => return Outcome::Done { reply, recorded: true },
             Seen::Applied(None) => return Outcome::ResultLost,
             Seen::Stale => return Outcome::NotProposed(Reason::Stale),
             Seen::New => {}
         }
         let read = request.command.is_read();
-        // An operation that may have been applied must not be called *not applied*.
-        if !read && !proposed && !self.recent.has_room(request.op, request.done_below) {
+        // An operation that may have been applied must not be reported as not applied.
+        if !read && !proposed && !self.dedup.has_capacity(request.op, request.done_below) {
             return Outcome::NotProposed(Reason::Overloaded);
         }
         let entities = self.context.entities;
@@ -87,31 +85,31 @@ impl Fold {
         if let Some(next) = applied.next {
             self.datum = Some(next);
         }
-        // A command that was proposed here before may still be chosen from that round. So its
-        // failure must be recorded, or the client is told of a failure and then sees a success.
+        // An earlier attempt or round may still be chosen. So even a failed condition is recorded,
+        // or the command could succeed after the client was told that it failed.
         let record = !read && (request.record || proposed);
         if changes || record {
             self.writes += 1;
         }
         let recorded = !read && (changes || record);
         if recorded {
-            self.recent.note(request.op, request.done_below, &applied.reply);
+            self.dedup.note(request.op, request.done_below, &applied.reply);
         }
         Outcome::Done { reply: applied.reply, recorded }
     }
 
-    /// Whether there is something to propose.
+    /// Whether the state differs from the base record, and so must be proposed.
     pub(crate) fn changed(&self) -> bool {
         self.writes > 0
     }
 
-    /// The new state, under `ballot`. It follows `base`.
+    /// The new record under `ballot`. Its version advances by the number of writes.
     pub(crate) fn into_record(self, ballot: Ballot, base: Option<&Record>) -> Record {
         let version = base.map_or(0, |record| record.stamp.version) + self.writes;
         Record {
             stamp: Stamp { ballot, version },
             datum: self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall }),
-            recent: DedupTable::from(&self.recent),
+            recent: DedupTable::from(&self.dedup),
         }
     }
 }
@@ -124,19 +122,19 @@ impl Proposer {
         }
     }
 
-    /// Takes the requests of the next round from the front of the queue and applies them.
-    pub(super) fn fold(&mut self, now: Now) -> (Fold, Vec<Served>) {
-        let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
-        fold.recent.forget_finished(&self.watermarks);
-        let mut served = Vec::with_capacity(self.queue.len().min(FOLD_MAX));
+    /// Takes the next round's requests from the queue, and applies them.
+    pub(super) fn apply_batch(&mut self, now: Now) -> (StateBuilder, Vec<AppliedRequest>) {
+        let mut builder = StateBuilder::new(self.known.record.as_ref(), self.context(now));
+        builder.dedup.forget_finished(&self.watermarks);
+        let mut served = Vec::with_capacity(self.queue.len().min(BATCH_MAX));
         let mut bytes = 0;
-        while served.len() < FOLD_MAX && bytes <= FOLD_BYTES_MAX {
+        while served.len() < BATCH_MAX && bytes <= BATCH_BYTES_MAX {
             let Some(waiting) = self.queue.pop_front() else { break };
             bytes += Command::size(&waiting.request.command);
-            let outcome = fold.serve(&waiting.request, waiting.proposed);
-            served.push(Served { waiting, outcome });
+            let outcome = builder.serve(&waiting.request, waiting.proposed);
+            served.push(AppliedRequest { waiting, outcome });
         }
-        (fold, served)
+        (builder, served)
     }
 }
 
@@ -165,13 +163,13 @@ mod tests {
         }
     }
 
-    /// One operation of router 1 hangs, and others have overtaken it until nothing more fits.
-    fn full() -> Fold {
-        let mut fold = Fold::new(None, Context::new(1, 100));
+    /// One operation of router 1 hangs, and later ones have filled the router's share.
+    fn full() -> StateBuilder {
+        let mut builder = StateBuilder::new(None, Context::new(1, 100));
         for seq in 2..RESULTS_MAX as u64 + 2 {
-            assert!(matches!(fold.serve(&increment(1, seq, 1), false), Outcome::Done { .. }));
+            assert!(matches!(builder.serve(&increment(1, seq, 1), false), Outcome::Done { .. }));
         }
-        fold
+        builder
     }
 
     fn overloaded() -> Outcome {
@@ -183,27 +181,27 @@ mod tests {
     }
 
     #[test]
-    fn a_full_record_takes_no_more_of_that_router_until_it_has_finished_some() {
-        let mut fold = full();
-        assert_eq!(fold.serve(&increment(1, 9_000, 1), false), overloaded());
-        assert_eq!(fold.serve(&increment(1, 9_000, 9_000), false), counted(RESULTS_MAX + 1));
-        assert_eq!(fold.recent.len(), 1, "what is over is forgotten");
+    fn a_router_at_its_result_limit_is_refused_until_it_finishes_operations() {
+        let mut builder = full();
+        assert_eq!(builder.serve(&increment(1, 9_000, 1), false), overloaded());
+        assert_eq!(builder.serve(&increment(1, 9_000, 9_000), false), counted(RESULTS_MAX + 1));
+        assert_eq!(builder.dedup.len(), 1, "what is over is forgotten");
     }
 
     #[test]
-    fn a_full_record_shuts_nobody_else_out() {
-        let mut fold = full();
-        assert_eq!(fold.serve(&increment(2, 1, 1), false), counted(RESULTS_MAX + 1));
+    fn the_result_limit_blocks_neither_other_routers_nor_reads() {
+        let mut builder = full();
+        assert_eq!(builder.serve(&increment(2, 1, 1), false), counted(RESULTS_MAX + 1));
         let mut read = increment(1, 9_000, 1);
         read.command = Command::Get;
-        assert!(matches!(fold.serve(&read, false), Outcome::Done { .. }));
+        assert!(matches!(builder.serve(&read, false), Outcome::Done { .. }));
     }
 
     #[test]
-    fn what_was_applied_or_may_have_been_is_never_called_not_applied() {
-        let mut fold = full();
-        assert_eq!(fold.serve(&increment(1, 2, 1), true), counted(1));
-        assert_eq!(fold.serve(&increment(1, 2, 1), false), counted(1));
-        assert_eq!(fold.serve(&increment(1, 1, 1), true), counted(RESULTS_MAX + 1));
+    fn a_possibly_applied_operation_is_never_refused_as_overloaded() {
+        let mut builder = full();
+        assert_eq!(builder.serve(&increment(1, 2, 1), true), counted(1));
+        assert_eq!(builder.serve(&increment(1, 2, 1), false), counted(1));
+        assert_eq!(builder.serve(&increment(1, 1, 1), true), counted(RESULTS_MAX + 1));
     }
 }

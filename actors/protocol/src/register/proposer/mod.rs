@@ -1,34 +1,32 @@
-//! The proposer of CASPaxos: decides for the coordinator of one key. It keeps the key's requests in
-//! order, applies them (`fold`), and proposes the new state to the replicas (`rounds`).
+//! CASPaxos proposer: the coordinator of one key. It queues the key's requests, applies them
+//! (`batch`), and proposes the new state to the replicas (`rounds`).
 //!
-//! A node *owns* a key after a quorum has promised its ballot. While it does, a write is one round
-//! trip: the proposer sends the new state under its ballot, with the next version.
+//! A node *owns* a key once a quorum has promised its ballot. The owner writes in one round trip,
+//! by sending each new state under that ballot with a higher version.
 //!
-//! All requests that wait when a round starts are folded into it. Several writes become one
-//! version. Reads between them are answered from the states in between, once the last state is
-//! chosen.
+//! A round serves the requests that are waiting when it starts, and proposes only the final state.
+//! Reads in the batch see the intermediate states, and are answered once the final state is chosen.
 //!
-//! Requests that change nothing (reads, failed conditions) ask the replicas what they hold. If a
-//! write quorum holds one stamp, that state is chosen, and it is the answer. Otherwise the state is
-//! written back first. While no node is suspected ([`Proposer::be_thrifty`]), the proposer asks
-//! only a write quorum at first, and the others if these do not agree within [`LAST_REPLICA_WAIT`].
+//! Requests that change nothing (reads, failed conditions) query the replicas. If a write quorum
+//! holds the same stamp, that state is chosen, and answers them. Otherwise the state is written
+//! back first. A [thrifty](Proposer::be_thrifty) proposer queries only a write quorum at first, and
+//! the other replicas if that quorum does not agree within [`LAST_REPLICA_WAIT`].
 //!
 //! ```text
 //!            reads, nothing changes          writes, owned
 //!   Idle ──────────────────────► Querying   Idle ─────────► Accepting ──► Idle (chosen)
-//!     │ writes, not owned           │ no agreement              │ refused, silent
+//!     │ writes, not owned           │ no agreement              │ refused, timeout
 //!     ▼                             ▼                           ▼
 //!   Beginning ──► Preparing ◄───────┴───────────────────── Backing off
 //! ```
 //!
-//! Any refusal or silence gives the ballot up. If an accept was refused and no round was lost
-//! lately, the next round follows without a pause, see [`Config::contended`]. A (ballot, version)
-//! is never used for a second content. Time only decides when to try again.
+//! A refusal or a timeout ends ownership, so a stamp is never used for two different states. Time
+//! decides only when to retry.
 //!
-//! Caveat: a request stays *proposed* if it was part of an accept that found no quorum. If no later
-//! round settles it before its patience ends, its outcome is unknown, and the client is told so.
+//! Caveat: a request that was part of a failed accept may still be chosen. If no later round
+//! settles it before its deadline, its outcome is unknown.
 
-mod fold;
+mod batch;
 mod rounds;
 mod tally;
 
@@ -46,47 +44,40 @@ use crate::{
 use simpledynamo_data::entity::EntityTypes;
 use std::{collections::VecDeque, time::Duration};
 
-pub(crate) use fold::Fold;
+pub(crate) use batch::StateBuilder;
 use rounds::Phase;
-use tally::Tally;
+use tally::VoteTally;
 
-/// Requests that may wait at one key. Further ones are refused: a key that slow is stuck.
+/// Limit on waiting requests per key. Further ones are refused, because such a key is stuck.
 pub const QUEUE_MAX: usize = 4_096;
 
-/// How long a round waits for the last replica once it cannot end without it. A replica that is
-/// only late answers well within this time. A dead one costs it once.
+/// How long a round waits for the last replica after the others have disagreed or refused. A live
+/// replica normally responds well within this time, and a dead one should not cost a full timeout.
 pub const LAST_REPLICA_WAIT: Duration = Duration::from_millis(10);
 
-/// The longest first back-off. It doubles for each lost round that was not followed by a successful
-/// one, up to [`BACKOFF_MAX`].
+/// The initial limit of the random backoff. It doubles with each recent failed round.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(2);
 
-/// The longest back-off.
 pub const BACKOFF_MAX: Duration = Duration::from_millis(64);
 
-/// Lost rounds that are counted at most. So many lead to the longest back-off.
-const LOST_MAX: u32 = 5;
+/// The count of failed rounds at which the backoff reaches its maximum.
+const FAILURES_MAX: u32 = 5;
 
-/// The settings of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
-    /// The coordinating node.
     pub me: NodeId,
     /// The key's preference list.
     pub replicas: Vec<NodeId>,
-    /// Promises that make a ballot owned. Together with `write_quorum` more than the number of
-    /// replicas.
+    /// Promises needed to own a ballot. Every read quorum must overlap every write quorum.
     pub read_quorum: usize,
-    /// Replicas that make a state chosen. More than half of them.
+    /// Accepts needed to choose a state. Must be more than half of the replicas.
     pub write_quorum: usize,
-    /// Silence after which a round is given up.
     pub round_timeout: Duration,
-    /// The largest value that a command may make, bytes.
+    /// The largest value that a command may produce.
     pub value_bytes_max: usize,
-    /// The types of entities that the node knows.
     pub entities: EntityTypes,
-    /// True if several nodes usually propose at the same time: then a coordinator that is refused
-    /// pauses. Otherwise a first refusal only means that the key was taken over once.
+    /// Set if several nodes usually propose at the same time. A refused coordinator then always
+    /// backs off. Otherwise it retries immediately after a first refused accept.
     pub contended: bool,
 }
 
@@ -100,43 +91,40 @@ impl Config {
     }
 }
 
-/// What a coordinator knows of its key, worth keeping after it has ended.
+/// A coordinator's knowledge of its key, cached for the key's next coordinator on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Known {
     /// The ballot under which this node may write, if any.
     pub owned: Option<Ballot>,
-    /// The state last seen chosen, or, while owned, the state to build on.
+    /// The last state seen to be chosen or, while the key is owned, the state to build on.
     pub record: Option<Record>,
-    /// Whether the state is known to be held by a write quorum.
+    /// Whether a write quorum is known to hold `record`.
     pub chosen: bool,
 }
 
-/// A request in the queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Waiting {
+struct QueuedRequest {
     request: Request,
     deadline: Time,
-    /// It was part of an accept, so it may have been applied.
+    /// The request was part of an accept, so it may have been applied.
     proposed: bool,
-    /// It would change something, so a query cannot answer it.
+    /// The request needs a write, so a query cannot answer it.
     changes: bool,
 }
 
-/// The coordinator of one key at one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposer {
     key: Key,
     config: Config,
     known: Known,
-    queue: VecDeque<Waiting>,
+    queue: VecDeque<QueuedRequest>,
     phase: Phase,
-    /// When the phase is given up. Has no meaning while idle.
+    /// When the current phase times out. Meaningless while idle.
     until: Time,
-    /// No round that was met is larger.
-    above: u64,
-    /// Rounds lost lately. Each successful round takes one off.
-    lost: u32,
-    /// Queries ask a quorum first, not all replicas.
+    /// The largest round seen.
+    max_round: u64,
+    /// Recent failed rounds. Each successful round subtracts one.
+    failures: u32,
     thrifty: bool,
     watermarks: Watermarks,
     ask: Ask,
@@ -144,9 +132,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// A coordinator that starts from what the node still knows (`known`). `ask` names its
-    /// questions: its (incarnation, asker) must never have been used before. `seed` is for the
-    /// random back-off.
+    /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
+    /// `seed` drives the random backoff.
     #[must_use]
     pub fn new(key: Key, config: Config, known: Known, ask: Ask, seed: u64) -> Proposer {
         Proposer {
@@ -156,8 +143,8 @@ impl Proposer {
             queue: VecDeque::new(),
             phase: Phase::Idle,
             until: Time::default(),
-            above: 0,
-            lost: 0,
+            max_round: 0,
+            failures: 0,
             thrifty: false,
             watermarks: Watermarks::default(),
             ask,
@@ -165,10 +152,10 @@ impl Proposer {
         }
     }
 
-    /// Takes a client's operation.
+    /// Queues a client's request, and starts a round if none is in progress.
     pub fn request(&mut self, now: Now, request: Request, out: &mut Effects) {
         let deadline = now.mono + Duration::from_millis(u64::from(request.patience));
-        let waiting = Waiting { request, deadline, proposed: false, changes: false };
+        let waiting = QueuedRequest { request, deadline, proposed: false, changes: false };
         if waiting.request.expires < now.steady {
             return answer(&waiting, Outcome::NotProposed(Reason::Stale), out);
         }
@@ -179,49 +166,48 @@ impl Proposer {
         self.advance(now, out);
     }
 
-    /// Takes a replica's answer.
+    /// Handles a replica's response or a router's request.
     pub fn message(&mut self, now: Now, from: NodeId, message: Message, out: &mut Effects) {
         match message {
-            Message::Promise(promise) => self.promised(now, from, promise, out),
-            Message::Accepted(accepted) => self.accepted(now, from, accepted.stamp, out),
-            Message::Refused(refused) => self.refused(now, from, &refused, out),
-            Message::State(state) => self.state(now, from, state, out),
-            Message::NoVote(no_vote) => self.no_vote(now, from, &no_vote, out),
+            Message::Promise(promise) => self.on_promise(now, from, promise, out),
+            Message::Accepted(accepted) => self.on_accepted(now, from, accepted.stamp, out),
+            Message::Refused(refused) => self.on_refused(now, from, &refused, out),
+            Message::State(state) => self.on_state(now, from, state, out),
+            Message::NoVote(no_vote) => self.on_no_vote(now, from, &no_vote, out),
             Message::Request(request) => self.request(now, request, out),
-            // Not for a coordinator.
             _ => {}
         }
     }
 
-    /// Whether [`Proposer::message`] may look at the time. A vote that no further round follows needs none.
+    /// Whether [`Proposer::message`] may use the time. A vote needs none unless another round
+    /// follows, so the caller can avoid reading the clock.
     #[must_use]
     pub fn needs_time(&self, message: &Message) -> bool {
         !(matches!(message, Message::Accepted(_)) && self.queue.is_empty())
     }
 
-    /// Whether queries ask only a quorum at first. That is right while all replicas are believed to
-    /// answer. One that does not costs a read [`LAST_REPLICA_WAIT`].
+    /// Sets whether queries go to only a quorum at first. Enable this while no node is suspected:
+    /// an unresponsive replica delays a read by [`LAST_REPLICA_WAIT`].
     pub fn be_thrifty(&mut self, thrifty: bool) {
         self.thrifty = thrifty;
     }
 
-    /// New states go without the results of the operations that are over by these marks.
+    /// Sets the watermarks below which new states drop their deduplication results.
     pub fn set_watermarks(&mut self, watermarks: Watermarks) {
         self.watermarks = watermarks;
     }
 
-    /// To be called when `node` is found to have lost its store, **before it is welcomed**. No
-    /// earlier answer of it may be handed in afterwards. The rounds under way no longer count its
-    /// votes.
+    /// Discards the votes of `node`, which has lost its store, from the current round. Call this
+    /// **before the node is welcomed**, and deliver none of its earlier responses afterwards.
     ///
-    /// Why: the node learns from the two others what was chosen with the votes that it has
-    /// forgotten. If a vote of its former life still counted after they have answered, it could
-    /// choose a state that neither of them showed the node.
+    /// The node relearns from the other two replicas what was chosen with its forgotten votes. If
+    /// such a vote still counted after they have responded, it could choose a state that neither of
+    /// them showed to the node.
     pub fn forget(&mut self, node: NodeId) {
         self.forget_votes(node);
     }
 
-    /// To be called at or after [`Proposer::next_wake`]. Other calls do no harm.
+    /// Handles timeouts. Call at or after [`Proposer::next_wake`]. Extra calls are harmless.
     pub fn wake(&mut self, now: Now, out: &mut Effects) {
         if matches!(self.phase, Phase::Idle) || now.mono < self.until {
             return;
@@ -229,19 +215,17 @@ impl Proposer {
         self.timed_out(now, out);
     }
 
-    /// When to call [`Proposer::wake`] at the latest. `None` while idle.
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
         (!matches!(self.phase, Phase::Idle)).then_some(self.until)
     }
 
-    /// Whether nothing waits and nothing is under way.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Idle) && self.queue.is_empty()
     }
 
-    /// Requests that wait or are under way.
+    /// The number of requests that are queued or in the current round.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.queue.len()
@@ -252,13 +236,12 @@ impl Proposer {
             }
     }
 
-    /// Ends the coordinator and gives back what is worth keeping.
     #[must_use]
     pub fn into_known(self) -> Known {
         self.known
     }
 
-    /// Starts the next round if there is one to start.
+    /// Starts the next round, if the proposer is idle and requests are waiting.
     fn advance(&mut self, now: Now, out: &mut Effects) {
         if !matches!(self.phase, Phase::Idle) {
             return;
@@ -269,23 +252,23 @@ impl Proposer {
         }
         if self.known.owned.is_some() {
             self.write_or_confirm(now, out);
-        } else if self.queue.front().is_some_and(Waiting::may_query) {
+        } else if self.queue.front().is_some_and(QueuedRequest::may_query) {
             self.start_query(now, out);
         } else {
             self.start_ballot(now, out);
         }
     }
 
-    /// Answers the requests whose patience has ended.
+    /// Answers the requests whose deadline has passed.
     fn expire(&mut self, now: Now, out: &mut Effects) {
         if self.queue.iter().all(|waiting| waiting.deadline > now.mono) {
             return;
         }
-        let (over, rest) = std::mem::take(&mut self.queue)
+        let (expired, rest) = std::mem::take(&mut self.queue)
             .into_iter()
             .partition::<VecDeque<_>, _>(|waiting| waiting.deadline <= now.mono);
         self.queue = rest;
-        for waiting in &over {
+        for waiting in &expired {
             let outcome = if waiting.proposed && !waiting.request.command.is_read() {
                 Outcome::Unknown
             } else {
@@ -295,15 +278,15 @@ impl Proposer {
         }
     }
 
-    /// Puts a batch back at the front of the queue, in its order.
-    fn requeue(&mut self, batch: impl DoubleEndedIterator<Item = Waiting>) {
+    /// Puts a batch back at the front of the queue, in its original order.
+    fn requeue(&mut self, batch: impl DoubleEndedIterator<Item = QueuedRequest>) {
         for waiting in batch.rev() {
             self.queue.push_front(waiting);
         }
     }
 
-    /// Enters a phase. If it may end early without harm, it is looked at again when the first of
-    /// the waiting requests runs out of patience. An accept is not given up for that.
+    /// Enters a phase that times out at `until`, or at the first deadline of a waiting request. An
+    /// accept is never cut short for a deadline.
     fn enter(&mut self, phase: Phase, until: Time) {
         let batch = match &phase {
             Phase::Accepting { .. } => None,
@@ -321,29 +304,30 @@ impl Proposer {
         self.phase = phase;
     }
 
-    fn tally(&self) -> Tally {
-        Tally::new(self.config.replicas.len())
+    fn tally(&self) -> VoteTally {
+        VoteTally::new(self.config.replicas.len())
     }
 
-    /// A random pause up to the back-off for this many lost rounds. (xorshift with any seed: the
-    /// pauses of two rivals only have to differ.)
+    /// A random pause, whose limit doubles with each recent failed round. Xorshift is good enough,
+    /// because the pauses of competing coordinators only need to differ.
     fn backoff(&mut self) -> Duration {
         self.seed ^= self.seed << 13;
         self.seed ^= self.seed >> 7;
         self.seed ^= self.seed << 17;
-        let most = BACKOFF_FIRST.saturating_mul(1 << self.lost.min(LOST_MAX)).min(BACKOFF_MAX);
+        let most =
+            BACKOFF_FIRST.saturating_mul(1 << self.failures.min(FAILURES_MAX)).min(BACKOFF_MAX);
         let micros = u64::try_from(most.as_micros()).unwrap_or(1).max(1);
         Duration::from_micros(1 + self.seed % micros)
     }
 
-    /// Notes that a round begins for these requests.
+    /// Emits the notes for the start of a round.
     fn note_round<'a>(
         kind: RoundKind,
         stamp: Stamp,
-        mut batch: impl Iterator<Item = &'a Waiting>,
+        mut batch: impl Iterator<Item = &'a QueuedRequest>,
         out: &mut Effects,
     ) {
-        let name = |waiting: &Waiting| (waiting.request.op, waiting.request.attempt);
+        let name = |waiting: &QueuedRequest| (waiting.request.op, waiting.request.attempt);
         let lead = batch.next().map(name);
         out.push(Effect::Note(Note::Round { kind, stamp, lead }));
         out.extend(batch.map(|waiting| {
@@ -357,14 +341,14 @@ impl Proposer {
     }
 }
 
-impl Waiting {
-    /// Whether a query can answer it, as far as is known.
+impl QueuedRequest {
+    /// Whether a query can answer the request, as far as is known.
     fn may_query(&self) -> bool {
         self.request.command.is_read() && !self.changes
     }
 }
 
-fn answer(waiting: &Waiting, outcome: Outcome, out: &mut Effects) {
+fn answer(waiting: &QueuedRequest, outcome: Outcome, out: &mut Effects) {
     let Request { op, attempt, .. } = waiting.request;
     out.push(Effect::Send { to: op.router, message: Answer { op, attempt, outcome }.into() });
 }

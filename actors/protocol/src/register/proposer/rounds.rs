@@ -1,9 +1,9 @@
-//! The rounds of a coordinator: begin, prepare, accept, query.
+//! Proposer rounds: begin, prepare, accept and query.
 
 use super::{
-    LAST_REPLICA_WAIT, LOST_MAX, Proposer, Waiting,
-    fold::{FOLD_MAX, Fold, Served},
-    tally::Tally,
+    FAILURES_MAX, LAST_REPLICA_WAIT, Proposer, QueuedRequest,
+    batch::{AppliedRequest, BATCH_MAX, StateBuilder},
+    tally::VoteTally,
 };
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
@@ -18,33 +18,32 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// What is under way.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
-    /// Nothing.
+    /// No round is in progress.
     Idle,
-    /// The replica of this node was asked for a ballot.
+    /// Waiting for the local replica to allocate a ballot.
     Beginning,
-    /// Phase one: replicas are asked to promise this ballot.
-    Preparing { ballot: Ballot, promises: BTreeMap<NodeId, Option<Record>>, tally: Tally },
-    /// Phase two: replicas are asked to accept this record.
-    Accepting { record: Record, served: Vec<Served>, lost: bool, tally: Tally },
-    /// Replicas are asked what they hold.
+    /// Phase 1: waiting for promises.
+    Preparing { ballot: Ballot, promises: BTreeMap<NodeId, Option<Record>>, tally: VoteTally },
+    /// Phase 2: waiting for votes. `refused` means that a replica has promised a higher ballot.
+    Accepting { record: Record, served: Vec<AppliedRequest>, refused: bool, tally: VoteTally },
+    /// Waiting for the replicas' stamps.
     Querying {
         ask: Ask,
         have: Option<Record>,
         answers: BTreeMap<NodeId, Option<Stamp>>,
-        batch: Vec<Waiting>,
-        tally: Tally,
-        /// Not asked yet. They are asked if the others do not agree or keep silent.
-        spared: Vec<NodeId>,
+        batch: Vec<QueuedRequest>,
+        tally: VoteTally,
+        /// Replicas that are queried only if the others disagree or are late.
+        unqueried: Vec<NodeId>,
     },
-    /// A rival took the ballot. A random pause lets one of the two win.
+    /// A random pause after a failed round, so that one of two competing coordinators wins.
     BackingOff,
 }
 
 impl Phase {
-    /// The round under way, and its ballot where it has one.
+    /// The current round's kind, and its ballot if it has one.
     fn round(&self) -> Option<(RoundKind, Ballot)> {
         match self {
             Phase::Idle | Phase::BackingOff => None,
@@ -57,49 +56,50 @@ impl Phase {
 }
 
 impl Proposer {
-    // --- a ballot -------------------------------------------------------------------------------
+    // Acquiring a ballot.
 
-    /// Asks the replica of this node for a new ballot. A round is never used again, not even after
-    /// a restart, and only the replica knows which ones were used.
+    /// Requests a new ballot from the local replica. Only the replica knows which rounds this node
+    /// has used, including those before a restart.
     pub(super) fn start_ballot(&mut self, now: Now, out: &mut Effects) {
         self.known.owned = None;
         self.enter(Phase::Beginning, now.mono + self.config.round_timeout);
-        let batch = self.queue.iter().take(FOLD_MAX);
+        let batch = self.queue.iter().take(BATCH_MAX);
         Self::note_round(RoundKind::Begin, Stamp::default(), batch, out);
-        out.push(Effect::Begin { key: self.key.clone(), above: self.above });
+        out.push(Effect::Begin { key: self.key.clone(), above: self.max_round });
     }
 
-    pub(super) fn promised(&mut self, now: Now, from: NodeId, got: Promise, out: &mut Effects) {
+    pub(super) fn on_promise(&mut self, now: Now, from: NodeId, body: Promise, out: &mut Effects) {
         if matches!(self.phase, Phase::Beginning) {
-            if from != self.config.me || got.ballot.node != self.config.me {
+            if from != self.config.me || body.ballot.node != self.config.me {
                 return;
             }
-            self.start_prepare(now, got.ballot, out);
+            self.start_prepare(now, body.ballot, out);
         }
         let Phase::Preparing { ballot, promises, tally } = &mut self.phase else { return };
-        if *ballot != got.ballot {
+        if *ballot != body.ballot {
             return;
         }
-        promises.insert(from, got.record);
+        promises.insert(from, body.record);
         tally.vote(from);
         if self.config.read_quorum().is_met_by(promises.keys().copied()) {
-            self.own(now, out);
+            self.take_ownership(now, out);
         }
     }
 
     fn start_prepare(&mut self, now: Now, ballot: Ballot, out: &mut Effects) {
-        self.above = self.above.max(ballot.round);
+        self.max_round = self.max_round.max(ballot.round);
         let phase = Phase::Preparing { ballot, promises: BTreeMap::new(), tally: self.tally() };
         self.enter(phase, now.mono + self.config.round_timeout);
-        let batch = self.queue.iter().take(FOLD_MAX);
+        let batch = self.queue.iter().take(BATCH_MAX);
         Self::note_round(RoundKind::Prepare, Stamp { ballot, version: 0 }, batch, out);
         for to in self.others() {
             self.send(to, Prepare { key: self.key.clone(), ballot }, out);
         }
     }
 
-    /// A quorum has promised. The largest record among the answers is the state to build on.
-    fn own(&mut self, now: Now, out: &mut Effects) {
+    /// Takes ownership after a quorum has promised. The record with the largest stamp among the
+    /// promises is the state to build on.
+    fn take_ownership(&mut self, now: Now, out: &mut Effects) {
         let Phase::Preparing { ballot, promises, .. } =
             std::mem::replace(&mut self.phase, Phase::Idle)
         else {
@@ -116,38 +116,45 @@ impl Proposer {
         self.advance(now, out);
     }
 
-    // --- a write --------------------------------------------------------------------------------
+    // Writes.
 
-    /// To be called while the key is owned. Proposes the state that the waiting requests lead to.
-    /// If they change nothing, the present state must be chosen before they are answered. So it is
-    /// written back, or, if that was done before, the replicas are asked for it: another
-    /// coordinator may have taken the key over.
+    /// Serves the waiting requests while the key is owned, by proposing the resulting state.
+    ///
+    /// If the requests change nothing, they must still be answered from a chosen state. A state
+    /// that is not known to be chosen is written back. Otherwise the replicas are queried, because
+    /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
         let Some(ballot) = self.known.owned else { return };
-        let (fold, served) = self.fold(now);
-        if fold.changed() {
-            let record = fold.into_record(ballot, self.known.record.as_ref());
+        let (builder, served) = self.apply_batch(now);
+        if builder.changed() {
+            let record = builder.into_record(ballot, self.known.record.as_ref());
             return self.start_accept(now, record, served, out);
         }
         match self.known.record.clone() {
             Some(state) if !self.known.chosen => {
-                // Old acknowledgements may be under way for a stamp that this ballot has sent
-                // before. They say what was chosen once, not that nobody has taken the key over
-                // since.
+                // Use a new stamp if this ballot has already sent this one. Delayed votes for the
+                // old stamp would not prove that this node still owns the key.
                 let again = state.stamp.ballot == ballot;
                 let version = state.stamp.version + u64::from(again);
                 let record = Record { stamp: Stamp { ballot, version }, ..state };
                 self.start_accept(now, record, served, out);
             }
             _ => {
-                let unchanging = |served: Served| Waiting { changes: false, ..served.waiting };
+                let unchanging =
+                    |served: AppliedRequest| QueuedRequest { changes: false, ..served.waiting };
                 self.requeue(served.into_iter().map(unchanging));
                 self.start_query(now, out);
             }
         }
     }
 
-    fn start_accept(&mut self, now: Now, record: Record, served: Vec<Served>, out: &mut Effects) {
+    fn start_accept(
+        &mut self,
+        now: Now,
+        record: Record,
+        served: Vec<AppliedRequest>,
+        out: &mut Effects,
+    ) {
         let batch = served.iter().map(|served| &served.waiting);
         Self::note_round(RoundKind::Accept, record.stamp, batch, out);
         for &to in &self.config.replicas {
@@ -155,11 +162,11 @@ impl Proposer {
         }
         self.known.record = Some(record.clone());
         self.known.chosen = false;
-        let phase = Phase::Accepting { record, served, lost: false, tally: self.tally() };
+        let phase = Phase::Accepting { record, served, refused: false, tally: self.tally() };
         self.enter(phase, now.mono + self.config.round_timeout);
     }
 
-    pub(super) fn accepted(&mut self, now: Now, from: NodeId, stamp: Stamp, out: &mut Effects) {
+    pub(super) fn on_accepted(&mut self, now: Now, from: NodeId, stamp: Stamp, out: &mut Effects) {
         let Phase::Accepting { record, tally, .. } = &mut self.phase else { return };
         if record.stamp != stamp {
             return;
@@ -168,59 +175,62 @@ impl Proposer {
         if !self.config.write_quorum().is_met_by(tally.voters()) {
             return;
         }
-        let Phase::Accepting { served, lost, .. } = std::mem::replace(&mut self.phase, Phase::Idle)
+        let Phase::Accepting { served, refused, .. } =
+            std::mem::replace(&mut self.phase, Phase::Idle)
         else {
             return;
         };
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Accept, stamp }));
         self.known.chosen = true;
-        self.lost = self.lost.saturating_sub(1);
-        if lost {
+        self.failures = self.failures.saturating_sub(1);
+        if refused {
             self.known.owned = None;
         }
         for served in served {
-            served.tell(out);
+            served.send_answer(out);
         }
         self.advance(now, out);
     }
 
-    // --- a read ---------------------------------------------------------------------------------
+    // Reads.
 
-    /// Asks replicas what they hold, for all requests at the front that a query can answer. Only
-    /// requests that are here now take part: an old question must not answer a later request.
+    /// Queries the replicas for the requests at the front of the queue that need no write. Later
+    /// requests cannot join, because a query must not answer a read that arrived after it.
     pub(super) fn start_query(&mut self, now: Now, out: &mut Effects) {
         let owned = self.known.owned.is_some();
-        let fits = |waiting: &Waiting| !waiting.changes && (owned || waiting.may_query());
-        let count = self.queue.iter().take(FOLD_MAX).take_while(|waiting| fits(waiting)).count();
+        let fits = |waiting: &QueuedRequest| !waiting.changes && (owned || waiting.may_query());
+        let count = self.queue.iter().take(BATCH_MAX).take_while(|waiting| fits(waiting)).count();
         let batch: Vec<_> = self.queue.drain(..count).collect();
         self.ask.n += 1;
         let (ask, have) = (self.ask, self.known.record.clone());
         let stamp = stamp_of(have.as_ref()).unwrap_or_default();
         Self::note_round(RoundKind::Query, stamp, batch.iter(), out);
         let mut asked = self.config.replicas.clone();
-        let (mut spared, mut wait) = (Vec::new(), self.config.round_timeout);
+        let (mut unqueried, mut wait) = (Vec::new(), self.config.round_timeout);
         if self.thrifty {
-            // The replica of this node is the nearest.
+            // Prefer the local replica, which responds fastest.
             asked.sort_by_key(|node| *node != self.config.me);
             let first = self.config.write_quorum().pick(asked.iter().copied()).count();
-            (spared, wait) = (asked.split_off(first), LAST_REPLICA_WAIT);
+            (unqueried, wait) = (asked.split_off(first), LAST_REPLICA_WAIT);
         }
         for to in asked {
             let query = Query { key: self.key.clone(), ask, have: stamp_of(have.as_ref()) };
             self.send(to, query, out);
         }
         let (answers, tally) = (BTreeMap::new(), self.tally());
-        self.enter(Phase::Querying { ask, have, answers, batch, tally, spared }, now.mono + wait);
+        self.enter(
+            Phase::Querying { ask, have, answers, batch, tally, unqueried },
+            now.mono + wait,
+        );
     }
 
-    /// Asks the replicas that the query has not asked yet. If enough others have answered and
-    /// differ, these get no more time than any last replica: they may be dead without anybody
-    /// knowing it.
-    fn ask_spared(&mut self, now: Now, out: &mut Effects) {
-        let Phase::Querying { ask, have, spared, answers, .. } = &mut self.phase else { return };
-        let (ask, have, spared) = (*ask, stamp_of(have.as_ref()), std::mem::take(spared));
+    /// Queries the remaining replicas. If a quorum has already responded and disagrees, they get
+    /// only [`LAST_REPLICA_WAIT`], because they may be dead without being suspected yet.
+    fn query_remaining(&mut self, now: Now, out: &mut Effects) {
+        let Phase::Querying { ask, have, unqueried, answers, .. } = &mut self.phase else { return };
+        let (ask, have, unqueried) = (*ask, stamp_of(have.as_ref()), std::mem::take(unqueried));
         let enough = self.config.write_quorum().is_met_by(answers.keys().copied());
-        for to in spared {
+        for to in unqueried {
             self.send(to, Query { key: self.key.clone(), ask, have }, out);
         }
         let phase = std::mem::replace(&mut self.phase, Phase::Idle);
@@ -228,29 +238,29 @@ impl Proposer {
         self.enter(phase, now.mono + wait);
     }
 
-    pub(super) fn state(&mut self, now: Now, from: NodeId, got: State, out: &mut Effects) {
+    pub(super) fn on_state(&mut self, now: Now, from: NodeId, body: State, out: &mut Effects) {
         let Phase::Querying { ask, have, answers, tally, .. } = &mut self.phase else { return };
-        if *ask != got.ask {
+        if *ask != body.ask {
             return;
         }
         tally.vote(from);
-        answers.insert(from, got.held.stamp());
-        let stamp = got.held.stamp();
+        answers.insert(from, body.held.stamp());
+        let stamp = body.held.stamp();
         let same = answers.iter().filter(|(_, held)| **held == stamp);
         if self.config.write_quorum().is_met_by(same.map(|(node, _)| *node)) {
-            let record = match got.held {
+            let record = match body.held {
                 Held::Nothing => None,
                 Held::Same(_) => have.take(),
                 Held::Record(record) => Some(record),
             };
-            return self.settled(now, record, out);
+            return self.finish_query(now, record, out);
         }
-        self.judge_query(now, out);
+        self.check_query(now, out);
     }
 
-    /// A write quorum holds `state`, so it is chosen. Answers the requests that it can answer. The
-    /// first request that would change the state goes back to the queue, with all behind it.
-    fn settled(&mut self, now: Now, state: Option<Record>, out: &mut Effects) {
+    /// Answers the query's batch from `state`, which a write quorum holds. The first request that
+    /// would change the state returns to the queue, with all requests after it.
+    fn finish_query(&mut self, now: Now, state: Option<Record>, out: &mut Effects) {
         let Phase::Querying { batch, .. } = std::mem::replace(&mut self.phase, Phase::Idle) else {
             return;
         };
@@ -261,33 +271,33 @@ impl Proposer {
         }
         self.known.record = state;
         self.known.chosen = true;
-        self.lost = self.lost.saturating_sub(1);
+        self.failures = self.failures.saturating_sub(1);
         let mut batch = batch.into_iter();
         let mut back = Vec::new();
-        let mut fold = Fold::new(self.known.record.as_ref(), self.context(now));
+        let mut builder = StateBuilder::new(self.known.record.as_ref(), self.context(now));
         for mut waiting in batch.by_ref() {
-            let outcome = fold.serve(&waiting.request, waiting.proposed);
-            if fold.changed() {
+            let outcome = builder.serve(&waiting.request, waiting.proposed);
+            if builder.changed() {
                 waiting.changes = true;
                 back.push(waiting);
                 break;
             }
-            Served { waiting, outcome }.tell(out);
+            AppliedRequest { waiting, outcome }.send_answer(out);
         }
         back.extend(batch);
         self.requeue(back.into_iter());
         self.advance(now, out);
     }
 
-    /// Ends a query whose replicas cannot agree any more. The state is written back under a ballot
-    /// of our own.
-    fn judge_query(&mut self, now: Now, out: &mut Effects) {
-        let Phase::Querying { answers, tally, spared, .. } = &self.phase else { return };
-        if !spared.is_empty() {
-            if tally.complete_but(spared.len()) {
-                self.ask_spared(now, out);
+    /// Decides how a query without agreement continues: it asks the remaining replicas, waits
+    /// briefly for the last one, writes the state back, or gives up.
+    fn check_query(&mut self, now: Now, out: &mut Effects) {
+        let Phase::Querying { answers, tally, unqueried, .. } = &self.phase else { return };
+        if !unqueried.is_empty() {
+            if tally.all_responded_except(unqueried.len()) {
+                self.query_remaining(now, out);
             }
-        } else if tally.complete_but(0) {
+        } else if tally.all_responded_except(0) {
             if self.config.read_quorum().is_met_by(answers.keys().copied()) {
                 self.write_back(now, out);
             } else {
@@ -315,12 +325,10 @@ impl Proposer {
         self.advance(now, out);
     }
 
-    // --- refusals, silence ----------------------------------------------------------------------
+    // Refusals and timeouts.
 
-    /// To be called when there is a new connection with `node`. The question of the round under
-    /// way, or its answer, may have been lost with the old one. Unless the node has answered, it is
-    /// asked the same once more: the same ballot, the same stamp with the same content, the same
-    /// question. So it does not matter which of the two arrives, and other calls do no harm.
+    /// Resends the current round's request after a reconnect to `node`, unless it has responded.
+    /// The request is identical, so duplicates and extra calls are harmless.
     pub fn repeat(&self, node: NodeId, out: &mut Effects) {
         let key = self.key.clone();
         let (message, tally): (Message, _) = match &self.phase {
@@ -330,34 +338,36 @@ impl Proposer {
             Phase::Accepting { record, tally, .. } => {
                 (Accept { key, record: record.clone() }.into(), tally)
             }
-            Phase::Querying { ask, have, tally, spared, .. } if !spared.contains(&node) => {
+            Phase::Querying { ask, have, tally, unqueried, .. } if !unqueried.contains(&node) => {
                 (Query { key, ask: *ask, have: stamp_of(have.as_ref()) }.into(), tally)
             }
             Phase::Idle | Phase::Beginning | Phase::Querying { .. } | Phase::BackingOff => return,
         };
-        if self.others().contains(&node) && !tally.has(node) {
+        if self.others().contains(&node) && !tally.has_responded(node) {
             self.send(node, message, out);
         }
     }
 
-    pub(super) fn refused(&mut self, now: Now, from: NodeId, got: &Refused, out: &mut Effects) {
-        let met = self.above;
-        self.above = self.above.max(got.promised.round);
-        if self.known.owned == Some(got.asked) && !matches!(self.phase, Phase::Accepting { .. }) {
+    pub(super) fn on_refused(&mut self, now: Now, from: NodeId, body: &Refused, out: &mut Effects) {
+        let previous_max = self.max_round;
+        self.max_round = self.max_round.max(body.promised.round);
+        if self.known.owned == Some(body.asked) && !matches!(self.phase, Phase::Accepting { .. }) {
             self.known.owned = None;
         }
         match &mut self.phase {
-            Phase::Preparing { ballot, tally, .. } if *ballot == got.asked => {
+            Phase::Preparing { ballot, tally, .. } if *ballot == body.asked => {
                 tally.refuse(from);
-                self.lost_vote(now, out);
+                self.on_ballot_refused(now, out);
             }
-            Phase::Accepting { record, tally, lost, .. } if record.stamp.ballot == got.asked => {
+            Phase::Accepting { record, tally, refused, .. }
+                if record.stamp.ballot == body.asked =>
+            {
                 tally.refuse(from);
-                *lost = true;
-                self.lost_vote(now, out);
+                *refused = true;
+                self.on_ballot_refused(now, out);
             }
-            // Only a new ballot is above all that were met. A refusal of an older one comes late.
-            Phase::Beginning if from == self.config.me && got.asked.round > met => {
+            // Only the new ballot exceeds every round seen. Other refusals are for older ballots.
+            Phase::Beginning if from == self.config.me && body.asked.round > previous_max => {
                 self.give_up(now, out);
             }
             Phase::Preparing { .. }
@@ -369,37 +379,37 @@ impl Proposer {
         }
     }
 
-    pub(super) fn no_vote(&mut self, now: Now, from: NodeId, got: &NoVote, out: &mut Effects) {
-        match (&mut self.phase, got.round) {
+    pub(super) fn on_no_vote(&mut self, now: Now, from: NodeId, body: &NoVote, out: &mut Effects) {
+        match (&mut self.phase, body.round) {
             (Phase::Beginning, Round::Begin) if from == self.config.me => self.give_up(now, out),
             (Phase::Preparing { ballot, tally, .. }, Round::Ballot(asked)) if *ballot == asked => {
                 tally.refuse(from);
-                self.judge_votes(now, out);
+                self.check_votes(now, out);
             }
             (Phase::Accepting { record, tally, .. }, Round::Ballot(asked))
                 if record.stamp.ballot == asked =>
             {
                 tally.refuse(from);
-                self.judge_votes(now, out);
+                self.check_votes(now, out);
             }
             (Phase::Querying { ask, tally, .. }, Round::Query(asked)) if *ask == asked => {
                 tally.refuse(from);
-                self.judge_query(now, out);
+                self.check_query(now, out);
             }
             _ => {}
         }
     }
 
-    /// The ballot was refused, so it is probably lost. The other replicas get a moment to
-    /// contradict.
-    fn lost_vote(&mut self, now: Now, out: &mut Effects) {
+    /// Handles a refusal. The ballot is probably lost, so the other replicas get only a short time
+    /// to complete the quorum.
+    fn on_ballot_refused(&mut self, now: Now, out: &mut Effects) {
         self.until = self.until.min(now.mono + LAST_REPLICA_WAIT);
-        self.judge_votes(now, out);
+        self.check_votes(now, out);
     }
 
-    /// A replica does not vote. If a quorum is out of reach, the round ends. Otherwise the others
-    /// keep their full time, because now each of them is needed.
-    fn judge_votes(&mut self, now: Now, out: &mut Effects) {
+    /// Ends the round if a quorum is no longer possible. An abstention alone does not shorten the
+    /// timeout, because the remaining replicas are now needed.
+    fn check_votes(&mut self, now: Now, out: &mut Effects) {
         let (tally, quorum) = match &self.phase {
             Phase::Preparing { tally, .. } => (tally, self.config.read_quorum()),
             Phase::Accepting { tally, .. } => (tally, self.config.write_quorum()),
@@ -410,18 +420,19 @@ impl Proposer {
         }
     }
 
-    /// Drops the ballot and puts the requests back. If an accept was refused and no round was lost
-    /// lately, it goes on at once: another coordinator has taken the key over, usually for one
-    /// hedged request, and is most likely done. Otherwise it pauses for a random moment.
+    /// Drops the ballot, requeues the requests, and backs off.
+    ///
+    /// After a refused accept without other recent failures, it retries immediately instead.
+    /// Another coordinator has taken over the key, usually for just one hedged request.
     fn give_up(&mut self, now: Now, out: &mut Effects) {
         if let Some((kind, ballot)) = self.phase.round() {
             out.push(Effect::Note(Note::GivenUp { kind, ballot }));
         }
-        let taken_over = matches!(self.phase, Phase::Accepting { lost: true, .. });
+        let taken_over = matches!(self.phase, Phase::Accepting { refused: true, .. });
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Accepting { served, .. } => {
                 self.known = super::Known::default();
-                self.requeue(served.into_iter().map(|served| Waiting {
+                self.requeue(served.into_iter().map(|served| QueuedRequest {
                     proposed: served.waiting.proposed || served.is_in_state(),
                     ..served.waiting
                 }));
@@ -435,13 +446,13 @@ impl Proposer {
         if self.queue.is_empty() {
             return;
         }
-        if taken_over && self.lost == 0 && !self.config.contended {
-            // Two, so that one success does not make it as eager again: two rivals would go on
-            // without a pause.
-            self.lost = 2;
+        if taken_over && self.failures == 0 && !self.config.contended {
+            // Two, so that one success does not allow another immediate retry. Competing
+            // coordinators would then never back off.
+            self.failures = 2;
             return self.advance(now, out);
         }
-        self.lost = (self.lost + 1).min(LOST_MAX);
+        self.failures = (self.failures + 1).min(FAILURES_MAX);
         let span = self.backoff();
         out.push(Effect::Note(Note::BackOff { span }));
         self.enter(Phase::BackingOff, now.mono + span);
@@ -453,9 +464,9 @@ impl Proposer {
                 self.phase = Phase::Idle;
                 self.advance(now, out);
             }
-            Phase::Querying { spared, .. } if !spared.is_empty() => {
-                self.ask_spared(now, out);
-                // In case patience has ended, too.
+            Phase::Querying { unqueried, .. } if !unqueried.is_empty() => {
+                self.query_remaining(now, out);
+                // A request's deadline may have passed too.
                 self.wake(now, out);
             }
             Phase::Querying { answers, .. }
@@ -471,8 +482,8 @@ impl Proposer {
         }
     }
 
-    /// `from` has lost its store. What it said in its former life no longer counts as a vote. Its
-    /// promises do not count either, although its floor would keep them.
+    /// Discards the responses of `from`, which has lost its store. That includes its promises,
+    /// although its floor would honor them.
     pub(super) fn forget_votes(&mut self, from: NodeId) {
         match &mut self.phase {
             Phase::Preparing { promises, tally, .. } => {

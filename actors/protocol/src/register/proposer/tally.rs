@@ -1,22 +1,21 @@
-//! Who has answered a round.
+//! Vote tally: which replicas have responded to a round, and which of them voted.
 
 use crate::ring::NodeId;
 use smallvec::SmallVec;
 
-/// Who has answered a round, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Tally {
+pub(super) struct VoteTally {
     replicas: usize,
-    /// In the order of the nodes, each with whether it votes.
+    /// (node, whether it voted), sorted by node.
     answers: SmallVec<[(NodeId, bool); 3]>,
 }
 
-impl Tally {
-    pub(super) fn new(replicas: usize) -> Tally {
-        Tally { replicas, answers: SmallVec::new() }
+impl VoteTally {
+    pub(super) fn new(replicas: usize) -> VoteTally {
+        VoteTally { replicas, answers: SmallVec::new() }
     }
 
-    /// A vote counts after a refusal, too, because the refusal may belong to the first half of the round.
+    /// A vote overrides a refusal, which may have been for the prepare of the same ballot.
     pub(super) fn vote(&mut self, from: NodeId) {
         self.answer(from, true);
     }
@@ -33,17 +32,14 @@ impl Tally {
         }
     }
 
-    /// Forgets its answer.
     pub(super) fn forget(&mut self, from: NodeId) {
         self.answers.retain(|(node, _)| *node != from);
     }
 
-    /// Whether it has answered.
-    pub(super) fn has(&self, from: NodeId) -> bool {
+    pub(super) fn has_responded(&self, from: NodeId) -> bool {
         self.answers.iter().any(|(node, _)| *node == from)
     }
 
-    /// The replicas that have voted.
     pub(super) fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.answers.iter().filter(|(_, votes)| *votes).map(|(node, _)| *node)
     }
@@ -53,8 +49,8 @@ impl Tally {
         self.answers.contains(&(node, false))
     }
 
-    /// Whether every replica has answered, except `spared` of them.
-    pub(super) fn complete_but(&self, spared: usize) -> bool {
-        self.answers.len() + spared >= self.replicas
+    /// Whether all replicas have responded, apart from `unqueried` of them.
+    pub(super) fn all_responded_except(&self, unqueried: usize) -> bool {
+        self.answers.len() + unqueried >= self.replicas
     }
 }
