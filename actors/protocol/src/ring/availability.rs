@@ -1,19 +1,18 @@
-//! Whether a replica's ranges are served: whether enough of each range's nodes are there to vote.
+//! Availability: which of a node's ranges lack a quorum of voters.
 //!
-//! Caveat: this is for people and load balancers. Nothing that decides a request rests on it.
+//! The result is for operators and load balancers only. No request depends on it.
 
 use super::{NodeId, Ring, quorum::Quorum};
 
-/// A range with too few voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unserved {
-    /// The range's first node.
+    /// The first node of the range's preference list.
     pub owner: NodeId,
-    /// Its replicas that do not vote, as far as the asking node knows.
+    /// The replicas that are not known to vote.
     pub without: Vec<NodeId>,
 }
 
-/// The ranges of `node` for which fewer than `quorum` replicas vote.
+/// The ranges of `node` in which fewer than `quorum` replicas vote.
 #[must_use]
 pub fn unserved(
     ring: &Ring,

@@ -1,10 +1,10 @@
-//! The ring: which nodes hold a key.
+//! Hash ring: maps keys to ranges, and ranges to their replicas.
 //!
-//! Consistent hashing as in Dynamo (DeCandia et al., SOSP '07, §4.2), one position a node: the SHA-1
-//! of the id's text. A key belongs to the first node at or after the SHA-1 of its bytes, wrapping;
-//! its replicas, the preference list, are that node and the next ones on the ring (§4.3).
+//! This is consistent hashing as in Dynamo (DeCandia et al., SOSP '07, §4.2), with one position per
+//! node. A key belongs to the first node at or after the SHA-1 of its bytes, wrapping around. That
+//! node and its successors are the key's replicas, the *preference list* (§4.3).
 //!
-//! The ring is static: every node knows every node from `cluster.toml`.
+//! The ring is static: `cluster.toml` lists every node.
 
 pub mod availability;
 pub mod chain_config;
@@ -15,7 +15,7 @@ use sha1::{Digest, Sha1};
 use simpledynamo_data::value::Key;
 use std::{fmt, str::FromStr, sync::Arc};
 
-/// A node's id; its ring position is the SHA-1 of its decimal text.
+/// A node's id. Its position on the ring is the SHA-1 of its decimal text.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -34,18 +34,17 @@ impl FromStr for NodeId {
     }
 }
 
-/// A point on the ring: 160 bits, as SHA-1 gives them.
+/// A point on the ring: a SHA-1 hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub [u8; 20]);
 
 impl Position {
-    /// The position of a key or of a node id's text.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Position {
         Position(Sha1::digest(bytes).into())
     }
 
-    /// The leading 64 bits: what stored rows are ordered by and what scan cursors count in.
+    /// The leading 64 bits. Stored rows are sorted by this prefix, and scan cursors refer to it.
     #[must_use]
     pub fn prefix(&self) -> u64 {
         self.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
@@ -58,8 +57,9 @@ impl fmt::Debug for Position {
     }
 }
 
-/// The name of a ring range: the keys after the position of its predecessor up to that of its owner. It means the same
-/// range in every message and in every data directory. Where a range lies and who keeps it only the [`Ring`] knows.
+/// The id of a range: the positions after one node, up to and including the next node, which is the
+/// range's *owner*. An id means the same range in every message and data directory. Only the
+/// [`Ring`] knows a range's bounds and replicas.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -71,18 +71,18 @@ impl fmt::Display for RangeId {
     }
 }
 
-/// The whole ring: who is asked where a key lies and which nodes keep it. Clones share one table.
+/// The hash ring. Clones share their tables.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Ring {
-    /// In order of position. At least one.
+    /// Sorted by position, and never empty.
     nodes: Arc<[(Position, NodeId)]>,
-    /// The ids in the same order, twice: each preference list is a part of it.
+    /// The ids in ring order, repeated twice, so that every preference list is a slice.
     twice: Arc<[NodeId]>,
     replicas: usize,
 }
 
 impl Ring {
-    /// A ring of `ids` that keeps each key on `replicas` nodes (fewer when the ring is smaller).
+    /// Creates a ring that stores each key on `replicas` nodes, or on all if there are fewer.
     #[must_use]
     pub fn new(ids: impl IntoIterator<Item = NodeId>, replicas: usize) -> Ring {
         let mut nodes: Vec<_> =
@@ -94,63 +94,58 @@ impl Ring {
         Ring { nodes: nodes.into(), twice, replicas }
     }
 
-    /// Node ids in ring order.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = NodeId> + Clone + '_ {
         self.nodes.iter().map(|(_, id)| *id)
     }
 
-    /// How many nodes hold each key.
+    /// The number of replicas of each key.
     #[must_use]
     pub fn replicas(&self) -> usize {
         self.replicas
     }
 
-    /// Where a node stands.
     #[must_use]
     pub fn position(&self, id: NodeId) -> Option<Position> {
         self.nodes.iter().find(|(_, node)| *node == id).map(|(position, _)| *position)
     }
 
-    /// The range a position falls in.
     #[must_use]
     pub fn range_at(&self, position: Position) -> RangeId {
         let at = self.nodes.partition_point(|(node, _)| *node < position);
         RangeId(u16::try_from(at % self.nodes.len().max(1)).unwrap_or(0))
     }
 
-    /// The range of a key.
     #[must_use]
     pub fn range_of(&self, key: &[u8]) -> RangeId {
         self.range_at(Position::of(key))
     }
 
-    /// The same without hashing a key that is [placed](Key::place).
+    /// Like [`Ring::range_of`], but uses the key's [cached prefix](Key::place) to avoid hashing.
     #[must_use]
     pub fn range_of_key(&self, key: &Key) -> RangeId {
         let prefix = key.prefix();
         let at = self.nodes.partition_point(|(node, _)| node.prefix() < prefix);
         match self.nodes.get(at) {
-            // The other bits decide.
+            // Equal prefixes: the full hash decides.
             Some((node, _)) if node.prefix() == prefix => self.range_of(key),
             Some(_) => RangeId(u16::try_from(at).unwrap_or(0)),
             None => RangeId(0),
         }
     }
 
-    /// The preference list of a key, without hashing a key that is [placed](Key::place).
+    /// Like [`Ring::replicas_of`], but does not allocate, and uses the key's cached prefix.
     #[must_use]
     pub fn replicas_of_key(&self, key: &Key) -> &[NodeId] {
         let first = usize::from(self.range_of_key(key).0);
         self.twice.get(first..first + self.replicas).unwrap_or_default()
     }
 
-    /// The nodes of a range: its owner, the coordinator, first, then its successors.
+    /// A range's replicas: its owner, which is the default coordinator, and then its successors.
     #[must_use]
     pub fn preference_list(&self, range: RangeId) -> Vec<NodeId> {
         self.nodes().cycle().skip(usize::from(range.0)).take(self.replicas).collect()
     }
 
-    /// The preference list of a key.
     #[must_use]
     pub fn replicas_of(&self, key: &[u8]) -> Vec<NodeId> {
         self.preference_list(self.range_of(key))
@@ -161,7 +156,7 @@ impl Ring {
         (0..u16::try_from(self.nodes.len()).unwrap_or(u16::MAX)).map(RangeId)
     }
 
-    /// The ranges that `node` holds a replica of, its own first.
+    /// The ranges that `node` replicates, starting with the one it owns.
     #[must_use]
     pub fn ranges_of(&self, node: NodeId) -> Vec<RangeId> {
         let mut held: Vec<_> =
@@ -170,9 +165,9 @@ impl Ring {
         held
     }
 
-    /// The rows of a range as inclusive intervals of [`Position::prefix`]: one, or two where the
-    /// range wraps. Neighbouring ranges share the prefix at which a node stands, so a caller that
-    /// must not mix them filters by [`Ring::range_of`].
+    /// A range as inclusive intervals of [`Position::prefix`]: one, or two if the range wraps
+    /// around. Adjacent ranges share their boundary prefix, so a caller that must separate them
+    /// filters by [`Ring::range_of`].
     #[must_use]
     pub fn prefixes(&self, range: RangeId) -> Vec<(u64, u64)> {
         match self.edges(range) {
@@ -181,11 +176,11 @@ impl Ring {
         }
     }
 
-    /// The whole ring once, in order of [`Position::prefix`]: inclusive intervals, each with its range.
+    /// The whole ring as sorted, disjoint, inclusive intervals of prefixes, each with its range.
     #[must_use]
     pub fn segments(&self) -> Vec<(u64, u64, RangeId)> {
         let ends = self.nodes.iter().map(|(node, _)| (node.prefix(), self.range_at(*node)));
-        // What lies after the last node belongs to the first.
+        // Positions after the last node belong to the first.
         let last = (u64::MAX, self.range_at(Position([u8::MAX; 20])));
         let mut from = 0;
         let segment = |(to, range): (u64, RangeId)| {
@@ -195,8 +190,7 @@ impl Ring {
         ends.chain([last]).map(segment).collect()
     }
 
-    /// The prefixes between which a range lies: at which its predecessor stands, and its owner. The
-    /// first range wraps.
+    /// The prefixes of the owner's predecessor and of the owner. The first range wraps around.
     pub(crate) fn edges(&self, range: RangeId) -> (u64, u64) {
         let at = usize::from(range.0);
         let before = at.checked_sub(1).unwrap_or(self.nodes.len().saturating_sub(1));
@@ -204,7 +198,7 @@ impl Ring {
         (prefix(before), prefix(at))
     }
 
-    /// The part of the ring a node coordinates, between 0 and 1.
+    /// The fraction of the ring that `node` owns.
     #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
         let Some(at) = self.nodes.iter().position(|(_, id)| *id == node) else { return 0.0 };
@@ -221,34 +215,34 @@ impl Ring {
 mod tests {
     use super::*;
 
-    fn shipped() -> Ring {
+    fn default_ring() -> Ring {
         Ring::new([5554, 5556, 5558, 5560, 5562].map(NodeId), 3)
     }
 
     #[test]
-    fn order_of_the_shipped_ids_is_the_known_answer() {
-        let order: Vec<_> = shipped().nodes().map(|id| id.0).collect();
+    fn default_node_ids_have_the_known_ring_order() {
+        let order: Vec<_> = default_ring().nodes().map(|id| id.0).collect();
         assert_eq!(order, [5562, 5556, 5554, 5558, 5560]);
     }
 
     #[test]
     fn key_belongs_to_first_node_at_or_after_it_and_wraps() {
-        let ring = shipped();
+        let ring = default_ring();
         assert_eq!(ring.range_at(Position([0; 20])), RangeId(0));
         assert_eq!(ring.range_at(Position([0xff; 20])), RangeId(0));
         for (at, id) in ring.nodes().enumerate() {
             let own = ring.position(id).unwrap();
-            assert_eq!(ring.range_at(own), RangeId(at as u16), "a node's own position is its own");
+            assert_eq!(ring.range_at(own), RangeId(at as u16), "a node owns its position");
             let mut next = own;
             next.0[19] = next.0[19].wrapping_add(1);
             assert_eq!(ring.range_at(next), RangeId(((at + 1) % 5) as u16));
         }
     }
 
-    /// The ids of the nodes are among these keys, and lie exactly on the edges.
+    /// These keys include the node ids, which hash exactly onto the range boundaries.
     #[test]
-    fn a_placed_key_lies_where_its_bytes_do() {
-        for ring in [shipped(), Ring::new([NodeId(5554)], 3)] {
+    fn a_cached_prefix_gives_the_same_range_as_hashing() {
+        for ring in [default_ring(), Ring::new([NodeId(5554)], 3)] {
             for number in 5_000..6_000 {
                 let bare = Key::from(number.to_string().as_str());
                 let mut placed = bare.clone();
@@ -262,7 +256,7 @@ mod tests {
 
     #[test]
     fn preference_list_is_the_owner_and_its_successors() {
-        let ring = shipped();
+        let ring = default_ring();
         let list: Vec<_> = ring.preference_list(RangeId(3)).iter().map(|id| id.0).collect();
         assert_eq!(list, [5558, 5560, 5562]);
         for node in ring.nodes() {
@@ -274,7 +268,7 @@ mod tests {
 
     #[test]
     fn prefixes_cover_every_key_of_the_range() {
-        let ring = shipped();
+        let ring = default_ring();
         for i in 0..2_000u32 {
             let key = i.to_be_bytes();
             let prefix = Position::of(&key).prefix();
@@ -287,7 +281,7 @@ mod tests {
 
     #[test]
     fn segments_are_the_whole_ring_in_order() {
-        let ring = shipped();
+        let ring = default_ring();
         let segments = ring.segments();
         assert_eq!((segments[0].0, segments[segments.len() - 1].1), (0, u64::MAX));
         assert!(segments.windows(2).all(|pair| pair[0].1 + 1 == pair[1].0));
@@ -298,7 +292,7 @@ mod tests {
 
     #[test]
     fn shares_add_up_to_the_ring() {
-        let ring = shipped();
+        let ring = default_ring();
         let sum: f64 = ring.nodes().map(|id| ring.share(id)).sum();
         assert!((sum - 1.0).abs() < 1e-9);
         assert!((Ring::new([NodeId(1)], 3).share(NodeId(1)) - 1.0).abs() < 1e-9);
