@@ -1,44 +1,41 @@
-//! When a request is sent a second time, to the next replica, before anybody is suspected.
+//! Hedged requests: when to send a late request to the next replica too, before the timeout.
 //!
-//! A dead coordinator is found by a time-out, and until then each of its requests would wait that
-//! long. So a request that takes much longer than such requests take, sent to a node that has
-//! answered nothing else meanwhile, is asked for at the next replica as well; whichever answers
-//! first is believed, and the exactly-once records see to it that it is applied once. What "much
-//! longer" is, is measured: smoothed latency and four times its mean deviation (Jacobson, SIGCOMM
-//! '88), within bounds.
+//! Until a timeout exposes a dead coordinator, each request to it would wait for that timeout. So
+//! an unusually late request, at a node that has answered nothing else meanwhile, also goes to the
+//! next replica. The first answer wins. A request is late after the smoothed latency plus four mean
+//! deviations (Jacobson, SIGCOMM '88).
 //!
-//! A second coordinator takes the ballot from the first, so where many requests are merely late,
-//! hedging them would make all later. A budget bounds that: a part of the requests, and a burst for
-//! the moment in which a node dies (Dean & Barroso, "The Tail at Scale", CACM 2013).
+//! A second coordinator preempts the first one's ballot, so hedging under overload would slow all
+//! requests. A token bucket limits hedges to a fraction of the requests, with a burst for the
+//! moment when a node dies (Dean & Barroso, "The Tail at Scale", CACM 2013).
 //!
-//! Caveat: safety never rests on it; a hedge is an ordinary further attempt, only earlier.
+//! Safety does not depend on this module: a hedge is an ordinary retry, sent earlier.
 
 use std::time::Duration;
 
-/// Requests that earn one hedge.
-const EARNS_ONE: u32 = 20;
-/// Hedges that may be saved up: more than the clients of a busy node that wait for one dead peer.
-const SAVED_MAX: u32 = 512;
+const REQUESTS_PER_HEDGE: u32 = 20;
+/// The largest burst of hedges: enough for all clients of a busy node that wait for one dead peer.
+const BURST_MAX: u32 = 512;
 
-/// Decides when a router hedges.
+/// A latency estimate and a budget of hedges.
 #[derive(Clone, Debug)]
 pub struct Hedge {
     floor: Duration,
     ceiling: Duration,
-    /// Smoothed latency and its mean deviation, microseconds; none before the first answer.
+    /// Smoothed latency and mean deviation in microseconds. `None` before the first sample.
     latency: Option<(u64, u64)>,
-    /// In parts of [`EARNS_ONE`].
-    saved: u32,
+    /// Each request adds one token, and a hedge costs [`REQUESTS_PER_HEDGE`].
+    tokens: u32,
 }
 
 impl Hedge {
-    /// Waits at least `floor`; where the wait would reach `ceiling`, the time-out, it never hedges.
+    /// A hedge waits at least `floor`, and is not sent if its delay would reach `ceiling`.
     #[must_use]
     pub fn new(floor: Duration, ceiling: Duration) -> Hedge {
-        Hedge { floor, ceiling, latency: None, saved: SAVED_MAX * EARNS_ONE }
+        Hedge { floor, ceiling, latency: None, tokens: BURST_MAX * REQUESTS_PER_HEDGE }
     }
 
-    /// A first attempt was answered after so long.
+    /// Records the latency of a first attempt.
     pub fn sample(&mut self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX >> 8);
         self.latency = Some(match self.latency {
@@ -51,13 +48,12 @@ impl Hedge {
         });
     }
 
-    /// A request was sent: it earns its part of a hedge.
+    /// Adds the token for one request.
     pub fn earn(&mut self) {
-        self.saved = (self.saved + 1).min(SAVED_MAX * EARNS_ONE);
+        self.tokens = (self.tokens + 1).min(BURST_MAX * REQUESTS_PER_HEDGE);
     }
 
-    /// How long to wait for an answer before the next replica is asked as well; none for not at all:
-    /// before anything was measured, or where the time-out comes first.
+    /// The delay before a hedge. `None` if there is no sample yet, or if the timeout comes first.
     #[must_use]
     pub fn after(&self) -> Option<Duration> {
         let (smoothed, deviation) = self.latency?;
@@ -65,10 +61,10 @@ impl Hedge {
         Some(usual.max(self.floor)).filter(|after| *after < self.ceiling)
     }
 
-    /// Takes one hedge out of the budget, if there is one.
+    /// Takes one hedge from the budget. Returns false if none is left.
     pub fn spend(&mut self) -> bool {
-        let left = self.saved.checked_sub(EARNS_ONE);
-        self.saved = left.unwrap_or(self.saved);
+        let left = self.tokens.checked_sub(REQUESTS_PER_HEDGE);
+        self.tokens = left.unwrap_or(self.tokens);
         left.is_some()
     }
 }
@@ -87,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_for_what_is_usual_within_bounds() {
+    fn delay_follows_the_latency_within_limits() {
         assert_eq!(Hedge::new(FLOOR, CEILING).after(), None, "nothing is measured");
         assert_eq!(measured(&[1; 50]).after(), Some(FLOOR));
         assert_eq!(measured(&[200; 50]).after(), None, "the time-out comes first");
@@ -96,16 +92,16 @@ mod tests {
             after >= Duration::from_millis(20) && after < Duration::from_millis(30),
             "{after:?}"
         );
-        let wild = measured(&[1, 40, 2, 30, 1, 40, 3, 35]).after();
-        assert!(wild.is_none_or(|after| after > Duration::from_millis(40)), "{wild:?}");
+        let erratic = measured(&[1, 40, 2, 30, 1, 40, 3, 35]).after();
+        assert!(erratic.is_none_or(|after| after > Duration::from_millis(40)), "{erratic:?}");
     }
 
     #[test]
-    fn is_a_part_of_the_requests_and_a_burst() {
+    fn budget_is_a_burst_plus_a_fraction_of_requests() {
         let mut hedge = measured(&[1]);
         let burst = std::iter::repeat_with(|| hedge.spend()).take_while(|spent| *spent).count();
-        assert_eq!(burst, SAVED_MAX as usize);
-        for _ in 0..EARNS_ONE - 1 {
+        assert_eq!(burst, BURST_MAX as usize);
+        for _ in 0..REQUESTS_PER_HEDGE - 1 {
             hedge.earn();
             assert!(!hedge.spend());
         }

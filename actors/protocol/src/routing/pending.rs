@@ -1,6 +1,6 @@
-//! What a router knows of one operation in flight.
+//! Pending operations: a router's state for one operation in flight.
 
-use super::{Verdict, reading::Reading};
+use super::{Verdict, quorum_read::QuorumRead};
 use crate::{
     command::{Command, Reply},
     message::Reason,
@@ -14,20 +14,20 @@ use smallvec::SmallVec;
 pub(super) struct Attempt {
     pub(super) to: NodeId,
     pub(super) sent: Time,
-    pub(super) end: End,
-    /// It repeats the one before, at the same node: the connection with it is new.
-    pub(super) again: bool,
+    pub(super) status: AttemptStatus,
+    /// Repeats the previous attempt at the same node, after a reconnect.
+    pub(super) resend: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum AttemptStatus {
     /// No answer yet.
     Open,
-    /// Answered: may have been applied.
+    /// The coordinator may have applied the operation.
     Unknown,
-    /// Answered: never proposed.
+    /// The coordinator never proposed the operation.
     NotProposed(Reason),
-    /// Answered: changed nothing, left no trace.
+    /// The command changed nothing, and its result was not recorded.
     Unrecorded(Reply),
 }
 
@@ -37,56 +37,59 @@ pub(super) struct Pending {
     pub(super) command: Command,
     pub(super) replicas: SmallVec<[NodeId; 4]>,
     pub(super) attempts: SmallVec<[Attempt; 1]>,
-    /// A read that this router makes itself, before any attempt.
-    pub(super) reading: Option<Reading>,
-    /// When the next attempt is due.
+    /// The quorum read that precedes any attempt.
+    pub(super) reading: Option<QuorumRead>,
+    /// When the operation's timer fires.
     pub(super) next: Time,
-    pub(super) ends: Time,
-    /// No standstill moves `ends` past it.
-    pub(super) latest: Time,
+    pub(super) deadline: Time,
+    /// The limit to which stalls may extend `deadline`.
+    pub(super) deadline_max: Time,
     pub(super) expires: WallMillis,
 }
 
 impl Pending {
-    /// The last attempt, with those that repeat it.
-    pub(super) fn stay(&self) -> &[Attempt] {
-        let from = self.attempts.iter().rposition(|attempt| !attempt.again);
+    /// The latest attempt and its resends.
+    pub(super) fn latest_attempts(&self) -> &[Attempt] {
+        let from = self.attempts.iter().rposition(|attempt| !attempt.resend);
         from.and_then(|from| self.attempts.get(from..)).unwrap_or_default()
     }
 
-    /// The attempt that we are waiting for: the first of the latest attempts at one node, if any of
-    /// them is unanswered.
+    /// The latest attempt, if it or any of its resends is unanswered.
     pub(super) fn waits_on(&self) -> Option<&Attempt> {
-        let stay = self.stay();
-        stay.first().filter(|_| stay.iter().any(|attempt| attempt.end == End::Open))
+        let latest_attempts = self.latest_attempts();
+        latest_attempts
+            .first()
+            .filter(|_| latest_attempts.iter().any(|attempt| attempt.status == AttemptStatus::Open))
     }
 
-    /// Attempts that repeat none.
-    pub(super) fn fresh(&self) -> usize {
-        self.attempts.iter().filter(|attempt| !attempt.again).count()
+    /// The number of attempts, excluding resends.
+    pub(super) fn distinct_attempts(&self) -> usize {
+        self.attempts.iter().filter(|attempt| !attempt.resend).count()
     }
 
-    /// The reply of an attempt that left no trace, once no other attempt can apply the operation.
-    pub(super) fn settled_without_trace(&self) -> Option<Reply> {
-        let over = |end: &End| matches!(end, End::NotProposed(_) | End::Unrecorded(_));
-        if !self.attempts.iter().all(|attempt| over(&attempt.end)) {
+    /// An unrecorded reply, once no other attempt can apply the operation.
+    pub(super) fn final_unrecorded_reply(&self) -> Option<Reply> {
+        let over = |status: &AttemptStatus| {
+            matches!(status, AttemptStatus::NotProposed(_) | AttemptStatus::Unrecorded(_))
+        };
+        if !self.attempts.iter().all(|attempt| over(&attempt.status)) {
             return None;
         }
-        self.attempts.iter().find_map(|attempt| match &attempt.end {
-            End::Unrecorded(reply) => Some(reply.clone()),
-            End::Open | End::Unknown | End::NotProposed(_) => None,
+        self.attempts.iter().find_map(|attempt| match &attempt.status {
+            AttemptStatus::Unrecorded(reply) => Some(reply.clone()),
+            AttemptStatus::Open | AttemptStatus::Unknown | AttemptStatus::NotProposed(_) => None,
         })
     }
 
-    /// What can honestly be said at the end.
+    /// The outcome of an operation that has reached its deadline without a result.
     pub(super) fn verdict(&self) -> Verdict {
         let mut reason = Reason::NoQuorum;
         for attempt in &self.attempts {
-            match &attempt.end {
-                End::NotProposed(why) => reason = *why,
-                End::Unrecorded(_) => {}
-                End::Open | End::Unknown if self.command.is_read() => {}
-                End::Open | End::Unknown => return Verdict::Unknown,
+            match &attempt.status {
+                AttemptStatus::NotProposed(why) => reason = *why,
+                AttemptStatus::Unrecorded(_) => {}
+                AttemptStatus::Open | AttemptStatus::Unknown if self.command.is_read() => {}
+                AttemptStatus::Open | AttemptStatus::Unknown => return Verdict::Unknown,
             }
         }
         Verdict::NotApplied(reason)

@@ -1,4 +1,4 @@
-//! What a router wants done, and what a client may be told.
+//! Router output: the actions that a router requests, and the outcomes that a client can get.
 
 use crate::{
     command::Reply,
@@ -8,71 +8,51 @@ use crate::{
     time::Time,
 };
 
-/// What the router wants done.
+/// An action that the caller must perform. Its target `to` may be this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send this to a coordinator.
+    /// Send a request to a coordinator.
     Ask {
-        /// The coordinator's node, perhaps the router's own.
         to: NodeId,
-        /// The attempt.
         request: Request,
-        /// Why, where nothing else tells: a read is left to a coordinator, a connection is new.
+        /// The reason for this attempt, for flow records, if it is a fallback or a resend.
         why: Option<&'static str>,
     },
-    /// Ask a replica what it holds, for a read; its answer goes to [`Routing::told`](super::Routing::told).
+    /// Query a replica for a quorum read. Pass the response to
+    /// [`Routing::told`](super::Routing::told).
     Query {
-        /// Which node, perhaps the router's own.
         to: NodeId,
-        /// For this operation.
         op: OpId,
-        /// The question.
         query: Query,
-        /// The first question of the read.
+        /// Whether this is the read's first query.
         first: bool,
     },
-    /// The operation is over.
     Finish {
-        /// Which.
         op: OpId,
-        /// What the client is told.
         verdict: Verdict,
-        /// The state on which replicas agree, where the operation is a read that this router has made itself; the least where
-        /// they hold nothing.
+        /// The stamp that a quorum read found, or the default stamp if there is no record.
         agreed: Option<Stamp>,
     },
-    /// No answer came within the time-out.
-    TimedOut {
-        /// For this operation.
-        op: OpId,
-        /// From this node.
-        node: NodeId,
-        /// In this part.
-        by: Asked,
-        /// To what was sent then.
-        sent: Time,
-    },
+    /// `node` did not answer in time a request that was sent at `sent`.
+    TimedOut { op: OpId, node: NodeId, by: Asked, sent: Time },
 }
 
-/// As what a node is asked.
+/// The role in which a node received a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
-    /// For an operation.
     Coordinator,
-    /// For a read, what it holds.
     Replica,
 }
 
-/// What the client may be told: exactly one of these.
+/// The outcome of an operation, as reported to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It took place; for a read, this is the value.
+    /// The operation took effect, with this reply.
     Reply(Reply),
-    /// It certainly did not take place.
+    /// The operation did not take effect, and never will.
     NotApplied(Reason),
-    /// It certainly did not take place: the disks of these nodes are nearly full, and without them the key takes no new
-    /// value. Said before an operation is taken.
+    /// The operation was not attempted, because the disks of these replicas are nearly full.
     NoRoom(Vec<NodeId>),
-    /// It may or may not have taken place, or may yet.
+    /// The operation may have taken effect, or may take effect later.
     Unknown,
 }

@@ -1,81 +1,78 @@
-//! What is in flight, by number.
+//! Sliding window: a map for operations in flight, keyed by sequence number.
 //!
-//! Numbers only grow, by the same step, and most of what is in flight is over soon. So it lies in a row and is found by
-//! counting: a tree took a tenth of what a read costs its router.
+//! Sequence numbers grow by a fixed step, and most operations finish quickly. So a deque indexed by
+//! offset suffices. A tree would cost a tenth of the router's time per read.
 //!
-//! Caveat: the row reaches back to the eldest that is in flight, eight bytes for each number since.
+//! Caveat: the deque extends back to the oldest operation in flight, at eight bytes per number.
 
 use std::collections::VecDeque;
 
 #[derive(Clone, Debug)]
 pub(super) struct Window<T> {
     step: u64,
-    /// The number of the first place.
+    /// The sequence number of the first slot.
     first: u64,
-    /// In order; the first one is taken, as long as there is any.
-    places: VecDeque<Option<Box<T>>>,
-    taken: usize,
+    /// The first slot, if there is one, is always occupied.
+    slots: VecDeque<Option<Box<T>>>,
+    len: usize,
 }
 
 impl<T> Window<T> {
-    /// Nothing in flight. Each number will be the one before and `step`.
     pub(super) fn new(step: u64) -> Window<T> {
-        Window { step: step.max(1), first: 0, places: VecDeque::new(), taken: 0 }
+        Window { step: step.max(1), first: 0, slots: VecDeque::new(), len: 0 }
     }
 
-    /// How many are in flight.
     pub(super) fn len(&self) -> usize {
-        self.taken
+        self.len
     }
 
-    /// Adds the next one.
+    /// Adds an entry. `number` must be the previous number plus `step`.
     pub(super) fn push(&mut self, number: u64, value: T) {
-        if self.places.is_empty() {
+        if self.slots.is_empty() {
             self.first = number;
         }
-        debug_assert_eq!(number, self.first + self.step * self.places.len() as u64);
-        self.places.push_back(Some(Box::new(value)));
-        self.taken += 1;
+        debug_assert_eq!(number, self.first + self.step * self.slots.len() as u64);
+        self.slots.push_back(Some(Box::new(value)));
+        self.len += 1;
     }
 
-    fn place(&self, number: u64) -> Option<usize> {
-        let away = number.checked_sub(self.first)?;
-        let place = || usize::try_from(away / self.step).ok();
-        away.is_multiple_of(self.step).then(place).flatten()
+    fn index(&self, number: u64) -> Option<usize> {
+        let offset = number.checked_sub(self.first)?;
+        let index = || usize::try_from(offset / self.step).ok();
+        offset.is_multiple_of(self.step).then(index).flatten()
     }
 
     pub(super) fn get(&self, number: u64) -> Option<&T> {
-        self.places.get(self.place(number)?)?.as_deref()
+        self.slots.get(self.index(number)?)?.as_deref()
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
-        let place = self.place(number)?;
-        self.places.get_mut(place)?.as_deref_mut()
+        let index = self.index(number)?;
+        self.slots.get_mut(index)?.as_deref_mut()
     }
 
     pub(super) fn remove(&mut self, number: u64) -> Option<Box<T>> {
-        let place = self.place(number)?;
-        let value = self.places.get_mut(place)?.take()?;
-        self.taken -= 1;
-        while let Some(None) = self.places.front() {
-            self.places.pop_front();
+        let index = self.index(number)?;
+        let value = self.slots.get_mut(index)?.take()?;
+        self.len -= 1;
+        while let Some(None) = self.slots.front() {
+            self.slots.pop_front();
             self.first += self.step;
         }
         Some(value)
     }
 
-    /// All, the eldest first.
+    /// Iterates from the oldest entry to the newest.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
-        let numbers = (0..).map(|place| self.first + self.step * place);
-        numbers.zip(&self.places).filter_map(|(number, place)| Some((number, place.as_deref()?)))
+        let numbers = (0..).map(|index| self.first + self.step * index);
+        numbers.zip(&self.slots).filter_map(|(number, index)| Some((number, index.as_deref()?)))
     }
 
-    /// All, the eldest first.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u64, &mut T)> {
         let (first, step) = (self.first, self.step);
-        let numbers = (0..).map(move |place| first + step * place);
-        let places = numbers.zip(&mut self.places);
-        places.filter_map(|(number, place)| Some((number, place.as_deref_mut()?)))
+        let numbers = (0..).map(move |index| first + step * index);
+        let slots = numbers.zip(&mut self.slots);
+        slots.filter_map(|(number, index)| Some((number, index.as_deref_mut()?)))
     }
 }
 
@@ -87,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_a_map_whose_numbers_grow(step in 1_u64..5, ends in proptest::collection::vec(0_u64..40, 0..80)) {
+        fn behaves_like_a_map_with_growing_keys(step in 1_u64..5, ends in proptest::collection::vec(0_u64..40, 0..80)) {
             let (mut window, mut map, mut next) = (Window::new(step), BTreeMap::new(), step);
             for end in ends {
                 window.push(next, next);
