@@ -1,21 +1,22 @@
-//! Transactions over several keys: who runs one, and who finishes what a dead node left.
+//! Two-phase commit: optimistic transactions over several keys.
 //!
-//! Each key is a register of its own, and each command on one takes effect exactly once. On that rests all of
-//! this: a run looks at its keys, computes what they are to hold, and lets every key vote ([`TxnStep`]). All yes is
-//! the commit; there is no other record of it. Whoever meets an intention for too long asks the other keys and
-//! finishes the run, whether its node lives or not.
+//! Each key is a separate register, on which every command takes effect exactly once. An *attempt*
+//! at a transaction reads its keys, computes their new contents, and has every key vote
+//! ([`TxnStep`]). A key votes yes by storing an intent, if it is unchanged since the read. The
+//! attempt is committed as soon as all keys have voted yes; there is no separate commit record. So
+//! any node can recover an attempt from its votes, whether or not its router is alive.
 //!
-//! A run that writes nothing is not voted on: it looks at all keys twice, and where no version has moved all
-//! contents stood together between the two looks.
+//! A read-only attempt needs no votes. It reads all keys twice. If none has changed, their contents
+//! coexisted between the two reads.
 //!
-//! A transaction that others keep from its end reserves its keys: nobody else writes them until it has voted. No
-//! safety rests on a reservation, so whoever finds one that stays too long removes it like any intention.
+//! After repeated conflicts a transaction *reserves* its keys, which blocks other writers until it
+//! has voted. Safety does not depend on reservations, so any node may remove a stale one.
 //!
-//! Nothing here knows a network or a clock. [`Registers`] is what a node, or a test, provides.
+//! The caller provides the network and the clock through [`Registers`].
 
 mod recovery;
 
-pub use recovery::{Obstacle, Patience, recover};
+pub use recovery::{Conflict, ConflictTracker, recover};
 
 use crate::{
     routing::{DEADLINE_MAX, STANDSTILL_MAX},
@@ -39,76 +40,77 @@ use std::{
     time::Duration,
 };
 
-/// Keys that one transaction may have.
+/// Limit on the keys of one transaction.
 pub const KEYS_MAX: usize = 1_024;
-/// The error for one that needs more. Nothing of it has taken effect.
+/// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
-const _: () = assert!(KEYS_MAX == 1_024, "the error names the bound");
-/// Commit markers and refusals stay at their keys for at least this long after a run's votes were
-/// sent, unless its own router removes them. That router needs them for two operations.
+const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
+/// The minimum time for which commit markers and refusals stay at their keys after an attempt's
+/// votes were requested, unless its own router removes them. That router needs them for the
+/// duration of two operations.
 pub const REMEMBERED: Duration = DEADLINE_MAX.saturating_add(STANDSTILL_MAX).saturating_mul(3);
-/// A run does not use a read that is older. By then the key may have been deleted, its tombstone
+/// The maximum age of an attempt's reads. After longer, a key may have been deleted, its tombstone
 /// collected, and its version reached again.
 pub const READS_VALID: Duration = STANDSTILL_MAX;
-/// Times that a transaction is tried before it reserves its keys.
-const UNRESERVED: u32 = 2;
+/// The number of attempts before a transaction reserves its keys.
+const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
-/// What became of one command on one key.
+/// The outcome of one command on one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
-    /// The key had a word for this transaction.
+    /// The key's reply to a transaction step, or its report of a conflict.
     Word(TxnReply),
-    /// It took effect.
+    /// The command took effect, with an ordinary reply.
     Reply(Reply),
-    /// It did not and never will; the text says why.
+    /// The command did not take effect, and never will.
     NotApplied(Failure),
-    /// It may have taken effect or may yet; the text says why.
+    /// The command may have taken effect, or may take effect later.
     Unknown(Failure),
 }
 
-/// The keys, as a transaction reaches them.
+/// A transaction's access to keys, clocks and computation. Implemented by nodes and by tests.
 pub trait Registers {
-    /// Carries out commands, each on its key and no more than once, all at the same time. Answers in their order.
-    fn ask(&self, asks: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
+    /// Executes each command on its key, concurrently and at most once. Answers in the same order.
+    fn ask(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
-    /// Computes what a run does; a long script must not hold up others.
+    /// Runs the computation of an attempt. A long script must not block other work.
     fn compute(&self, work: TxnWork) -> impl Future<Output = Done>;
 
-    /// A name that no run has had.
+    /// Returns an id that no attempt has had.
     fn name(&self) -> TxnId;
 
-    /// Waits a moment that grows with `tries`. False once the time for the whole is up.
+    /// Backs off for a time that grows with `tries`. Returns false after the deadline.
     fn pause(&self, tries: u32) -> impl Future<Output = bool>;
 
-    /// The node's clocks.
     fn now(&self) -> Now;
 
-    /// [Forgets](forget) a run at these keys, once no message of it can come any more and its own router has ended it.
-    fn forget_later(&self, run: TxnId, keys: Vec<Key>);
+    /// Schedules [`forget`] for a time when none of the attempt's messages can still arrive, and
+    /// its router has finished it.
+    fn forget_later(&self, txn: TxnId, keys: Vec<Key>);
 
-    /// [Forgets](forget) a run that its own router has ended and of which every message was answered: soon, together with
-    /// others, since each time costs the keys a write.
-    fn forget_soon(&self, run: TxnId, keys: &[Key]);
+    /// Schedules [`forget`] for an attempt that its router has finished, with every message
+    /// answered. Calls should be batched, because each removal costs a write per key.
+    fn forget_soon(&self, txn: TxnId, keys: &[Key]);
 }
 
-/// The keys of a run as they were found, with the versions of their writes.
+/// The contents and version of each key that an attempt has read.
 pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
 
-/// What a run is to compute.
+/// The input of an attempt's computation.
 #[derive(Clone, Debug)]
 pub struct TxnWork {
-    /// The command, its name first.
+    /// The command's name and arguments.
     pub args: Vec<Bytes>,
-    /// The database whose keys it names.
+    /// The database that the command's keys refer to.
     pub database: Database,
-    /// Limits, and the time after the run's last read.
+    /// Limits, and the time after the attempt's last read.
     pub context: Context,
-    /// Chance, the same for all runs of one transaction.
+    /// The RNG seed, which is the same for all attempts.
     pub seed: u64,
     seen: KeyReads,
 }
 
-/// What a run has computed.
+/// The output of an attempt's computation.
 #[derive(Clone, Debug)]
 pub struct Done {
     reply: Result<Frame, Stop>,
@@ -116,19 +118,17 @@ pub struct Done {
     published: Vec<Publication>,
 }
 
-/// A transaction that has taken effect.
+/// The result of a transaction that has taken effect.
 #[derive(Clone, Debug)]
 pub struct TxnResult {
-    /// For the client.
     pub reply: Frame,
-    /// To be [finished](finish), at best after the client has its reply.
+    /// Set if the transaction wrote anything. Pass it to [`finish`], preferably after replying.
     pub committed: Option<CommittedRun>,
-    /// Channels and messages that are to be published now.
+    /// Pub/sub messages that the caller must now publish.
     pub published: Vec<Publication>,
 }
 
 impl CommittedRun {
-    /// Its keys.
     #[must_use]
     pub fn keys(&self) -> &[Key] {
         &self.keys
@@ -136,7 +136,7 @@ impl CommittedRun {
 }
 
 impl Done {
-    /// Whether a script took more steps than it had.
+    /// Whether a script exceeded its budget of steps.
     #[must_use]
     pub fn takes_too_long(&self) -> bool {
         self.reply == Err(Stop::Alone)
@@ -144,37 +144,36 @@ impl Done {
 }
 
 impl TxnWork {
-    /// Computes it here and now, in so many steps of a script.
+    /// Runs the computation on this thread. A script may take up to `steps` steps.
     #[must_use]
     pub fn carry_out(&self, steps: u64) -> Done {
-        let run = Execution::new(self.context, self.seed).in_database(self.database);
-        let mut run = run.with_steps(steps).publishing();
+        let exec = Execution::new(self.context, self.seed).in_database(self.database);
+        let mut exec = exec.with_steps(steps).publishing();
         for (key, (datum, version)) in &self.seen {
-            run.found(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
+            exec.found(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
         }
-        let reply = run.execute(&self.args);
-        // After an error of the command itself nothing of it takes place.
-        match reply.and_then(|reply| Ok((reply, run.changes()?))) {
-            Ok((reply, changes)) => Done { reply: Ok(reply), changes, published: run.published() },
+        let reply = exec.execute(&self.args);
+        // A command that fails has no effect.
+        match reply.and_then(|reply| Ok((reply, exec.changes()?))) {
+            Ok((reply, changes)) => Done { reply: Ok(reply), changes, published: exec.published() },
             Err(stop) => Done { reply: Err(stop), changes: Vec::new(), published: Vec::new() },
         }
     }
 }
 
-/// A committed run that its keys do not all know of yet.
+/// A committed attempt whose intents have not all been applied yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedRun {
-    run: TxnId,
+    txn: TxnId,
     keys: Vec<Key>,
     is_reserved: bool,
 }
 
-/// The error for an entity, or a message for one, that this node does not know.
 const UNSUPPORTED: Failure = Failure::Borrowed(
     "REFUSED - not applied: this node does not know the type of the entity, or the message for it",
 );
 
-const TIME_IS_UP: Failure = Failure::Borrowed(
+const TIMED_OUT: Failure = Failure::Borrowed(
     "BUSY - not applied: other transactions at the same keys did not end in time, try again",
 );
 
@@ -182,11 +181,11 @@ const PAUSED: Failure = Failure::Borrowed(
     "UNKNOWN - the outcome is not known: this node was paused while the keys voted",
 );
 
-/// Executes a command on several keys as a whole: all of it takes effect, once, or nothing. The command names keys of
-/// `database`; `keys` are stored ones.
+/// Executes a command atomically on several keys. `args` refers to keys of `database`, while `keys`
+/// are in their stored form.
 ///
 /// # Errors
-/// An error for the client. Where it does not begin with `UNKNOWN`, nothing has taken effect.
+/// Returns the error for the client. Unless it starts with `UNKNOWN`, the command had no effect.
 pub async fn execute(
     registers: &impl Registers,
     args: &[Bytes],
@@ -197,38 +196,39 @@ pub async fn execute(
 ) -> Result<TxnResult, Failure> {
     let work = TxnWork { args: args.to_vec(), database, context, seed, seen: KeyReads::new() };
     let mut wanted: BTreeSet<Key> = keys.into_iter().collect();
-    let mut patience = Patience::default();
+    let mut tracker = ConflictTracker::default();
     for tries in 1.. {
         let began = registers.now().steady;
         let reserved: Vec<Key> = wanted.iter().cloned().collect();
-        let run = if tries <= UNRESERVED { None } else { reserve(registers, &reserved).await };
-        let end = attempt(registers, &work, &mut wanted, run, began).await;
-        if let Some(run) = run
+        let txn =
+            if tries <= OPTIMISTIC_ATTEMPTS { None } else { reserve(registers, &reserved).await };
+        let end = attempt(registers, &work, &mut wanted, txn, began).await;
+        if let Some(txn) = txn
             && !matches!(end, Ok(Ok(TxnResult { committed: Some(_), .. })))
         {
-            release(registers, run.reservation(), &reserved).await;
+            release(registers, txn.reservation(), &reserved).await;
         }
-        let in_the_way = match end? {
-            Ok(whole) => return Ok(whole),
-            Err(in_the_way) => in_the_way,
+        let conflicts = match end? {
+            Ok(result) => return Ok(result),
+            Err(conflicts) => conflicts,
         };
-        if !patience.wait(registers, tries, in_the_way).await {
+        if !tracker.wait(registers, tries, conflicts).await {
             break;
         }
     }
-    Err(TIME_IS_UP)
+    Err(TIMED_OUT)
 }
 
-/// One run, under the name for which its keys are reserved if they are. Where others came between, nothing has taken
-/// effect, and those that are known are told.
+/// Makes one attempt, under the id `reserved` if its keys are reserved. The inner error means a
+/// conflict: the attempt had no effect, and the error lists the known conflicting attempts.
 async fn attempt(
     registers: &impl Registers,
     work: &TxnWork,
     wanted: &mut BTreeSet<Key>,
     reserved: Option<TxnId>,
     began: WallMillis,
-) -> Result<Result<TxnResult, Vec<Obstacle>>, Failure> {
-    // A reservation has just rewritten these keys, so their tombstones are not about to be collected.
+) -> Result<Result<TxnResult, Vec<Conflict>>, Failure> {
+    // The reservation has just rewritten these keys, so no tombstone is about to be collected.
     let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
     let mut seen = KeyReads::new();
     let mut context = work.context;
@@ -237,9 +237,10 @@ async fn attempt(
             return Err(TOO_MANY_KEYS);
         }
         let missing = wanted.iter().filter(|key| !seen.contains_key(*key)).cloned().collect();
-        let read = look(registers, missing).await?;
+        let read = read_keys(registers, missing).await?;
         // A script must not see an earlier time than the writes that it reads. An absent key shows
-        // no write, and a script that names a key after the time must find the same name again.
+        // no write, so the time stays: a script that derives a key from the time must get the same
+        // key again.
         if seen.is_empty() || read.values().any(|(datum, _)| datum.is_some()) {
             context.wall = registers.now().wall;
         }
@@ -250,8 +251,8 @@ async fn attempt(
             _ => break done,
         }
     };
-    let Some(reply) = told(done.reply) else {
-        return Err("ERR the script takes too many steps; nothing of it has taken effect".into());
+    let Some(reply) = client_reply(done.reply) else {
+        return Err("ERR the script exceeded its step limit and had no effect".into());
     };
     let published = done.published;
     if done.changes.is_empty() {
@@ -260,37 +261,37 @@ async fn attempt(
                 seen.values().map(|(datum, version)| fingerprint(datum.as_ref(), *version));
             states.collect::<Vec<_>>()
         };
-        let stands = seen.len() < 2 || {
-            let again = look(registers, seen.keys().cloned().collect()).await?;
+        let unchanged = seen.len() < 2 || {
+            let again = read_keys(registers, seen.keys().cloned().collect()).await?;
             states(&again) == states(&seen) && since(registers, began) < READS_VALID
         };
-        let whole = TxnResult { reply, committed: None, published };
-        return Ok(if stands { Ok(whole) } else { Err(Vec::new()) });
+        let result = TxnResult { reply, committed: None, published };
+        return Ok(if unchanged { Ok(result) } else { Err(Vec::new()) });
     }
     if since(registers, began) >= READS_VALID {
         return Ok(Err(Vec::new()));
     }
-    let run = reserved.unwrap_or_else(|| registers.name());
-    // Older nodes refuse a tombstone's fingerprint. They take the plain version that
-    // a run sends for the keys that it has reserved.
+    let txn = reserved.unwrap_or_else(|| registers.name());
+    // Older nodes refuse a tombstone's fingerprint. They accept the plain version, which is safe to
+    // send for reserved keys.
     let expected = seen.into_iter().map(|(key, (datum, version))| {
         let is_pinned = pinned.contains(&key);
         (key, if is_pinned { version } else { fingerprint(datum.as_ref(), version) })
     });
-    let voted = vote(registers, run, &expected.collect(), done.changes).await?;
+    let voted = vote(registers, txn, &expected.collect(), done.changes).await?;
     Ok(voted.map(|keys| {
-        let committed = CommittedRun { run, keys, is_reserved: reserved.is_some() };
+        let committed = CommittedRun { txn, keys, is_reserved: reserved.is_some() };
         TxnResult { reply, committed: Some(committed), published }
     }))
 }
 
-/// The time since `then` by the steady clock, which counts pauses of the process and the machine.
+/// The time since `then` by the steady clock, which includes pauses of the process and the host.
 fn since(registers: &impl Registers, then: WallMillis) -> Duration {
     Duration::from_millis(registers.now().steady.saturating_sub(then))
 }
 
-/// What a client is told of a run; none where it did not come to an end.
-fn told(reply: Result<Frame, Stop>) -> Option<Frame> {
+/// The reply for the client, or `None` if the computation did not complete.
+fn client_reply(reply: Result<Frame, Stop>) -> Option<Frame> {
     match reply {
         Ok(reply) => Some(reply),
         Err(Stop::Error(text)) => Some(Frame::Error(text)),
@@ -299,36 +300,36 @@ fn told(reply: Result<Frame, Stop>) -> Option<Frame> {
     }
 }
 
-/// Reserves the keys, each as soon as it can, for the run that is named. None where that did not succeed.
+/// Reserves each key as soon as it is free. Returns the id for the attempt, or `None` on failure.
 async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
-    let run = registers.name();
-    let (name, first) = (run.reservation(), keys.first()?);
-    let (mut left, mut patience) = (keys.to_vec(), Patience::default());
+    let txn = registers.name();
+    let (name, first) = (txn.reservation(), keys.first()?);
+    let (mut left, mut tracker) = (keys.to_vec(), ConflictTracker::default());
     for tries in 1.. {
-        let answers = at_each(registers, &left, |key| {
+        let answers = step_all(registers, &left, |key| {
             let keys = if key == first { keys.to_vec() } else { Vec::new() };
             let (first, write, finished) = (first.clone(), None, false);
             let intention = Intent { run: name, first, keys, write, finished };
             TxnStep::Vote { intention, seen: ANY_VERSION }
         })
         .await;
-        let (mut in_the_way, mut is_over) = (Vec::new(), false);
+        let (mut conflicts, mut gives_up) = (Vec::new(), false);
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
                 KeyAnswer::Word(TxnReply::Yes { .. }) => {}
-                KeyAnswer::Word(TxnReply::Busy { run, first }) => {
-                    // Two that wait for each other would do so for ever.
-                    is_over |= name.gives_way_to(run);
+                KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
+                    // The younger of two reservations yields, which prevents a deadlock.
+                    gives_up |= name.gives_way_to(txn);
                     left.push(key.clone());
-                    in_the_way.push(Obstacle { key, run, first });
+                    conflicts.push(Conflict { key, txn, first });
                 }
-                _ => is_over = true,
+                _ => gives_up = true,
             }
         }
-        if left.is_empty() && !is_over {
-            return Some(run);
+        if left.is_empty() && !gives_up {
+            return Some(txn);
         }
-        if is_over || !patience.wait(registers, tries, in_the_way).await {
+        if gives_up || !tracker.wait(registers, tries, conflicts).await {
             break;
         }
     }
@@ -336,32 +337,32 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     None
 }
 
-/// Ends a reservation. A vote for it that is still on its way may make it anew at its key, until somebody finds it.
+/// Ends a reservation. A delayed vote may recreate it at a key, until recovery removes it.
 async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
-    at_each(registers, keys, |_| TxnStep::Finish { run: reservation, committed: false }).await
+    step_all(registers, keys, |_| TxnStep::Finish { run: reservation, committed: false }).await
 }
 
-/// Reads each key by itself, once no intent to write it is in the way.
+/// Reads each key separately, waiting for any intent to write it.
 ///
 /// # Errors
-/// An error for the client.
-pub async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
-    let (mut seen, mut left, mut patience) = (KeyReads::new(), keys, Patience::default());
+/// Returns the error for the client.
+pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
+    let (mut seen, mut left, mut tracker) = (KeyReads::new(), keys, ConflictTracker::default());
     for tries in 1.. {
-        let asks = left.iter().map(|key| (key.clone(), TxnStep::Look.into())).collect();
-        let answers = registers.ask(asks).await;
+        let commands = left.iter().map(|key| (key.clone(), TxnStep::Look.into())).collect();
+        let answers = registers.ask(commands).await;
         let mut busy = Vec::new();
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
                 KeyAnswer::Word(TxnReply::Found { datum, version }) => {
                     seen.insert(key, (datum, version));
                 }
-                KeyAnswer::Word(TxnReply::Busy { run, first }) => {
+                KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
                     left.push(key.clone());
-                    busy.push(Obstacle { key, run, first });
+                    busy.push(Conflict { key, txn, first });
                 }
                 KeyAnswer::Word(_) | KeyAnswer::Reply(_) => {
-                    return Err("ERR a key does not know transactions".into());
+                    return Err("ERR a key's coordinator does not support transactions".into());
                 }
                 // Nothing has been written yet.
                 KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => return Err(text),
@@ -370,24 +371,22 @@ pub async fn look(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads
         if busy.is_empty() {
             return Ok(seen);
         }
-        if !patience.wait(registers, tries, busy).await {
-            return Err(TIME_IS_UP);
+        if !tracker.wait(registers, tries, busy).await {
+            return Err(TIMED_OUT);
         }
     }
     Ok(seen)
 }
 
-/// A step at every key at once.
-async fn at_each(
+async fn step_all(
     registers: &impl Registers,
     keys: &[Key],
     step: impl Fn(&Key) -> TxnStep,
 ) -> Vec<KeyAnswer> {
-    let asks = keys.iter().map(|key| (key.clone(), step(key).into())).collect();
-    registers.ask(asks).await
+    let commands = keys.iter().map(|key| (key.clone(), step(key).into())).collect();
+    registers.ask(commands).await
 }
 
-/// A key's vote as far as it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Vote {
     Yes,
@@ -405,85 +404,87 @@ impl From<&KeyAnswer> for Vote {
     }
 }
 
-/// Lets all keys vote, and returns them where all said yes. Where one said no nothing has taken effect, and the runs that were in the way are told.
+/// Collects the votes, and returns the keys if all voted yes. After a no it aborts the attempt, and
+/// returns the conflicting attempts.
 async fn vote(
     registers: &impl Registers,
-    run: TxnId,
+    txn: TxnId,
     seen: &BTreeMap<Key, u64>,
     changes: Vec<(Key, Datum)>,
-) -> Result<Result<Vec<Key>, Vec<Obstacle>>, Failure> {
+) -> Result<Result<Vec<Key>, Vec<Conflict>>, Failure> {
     let keys: Vec<Key> = seen.keys().cloned().collect();
     let Some(first) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
     let mut writes: BTreeMap<Key, Datum> = changes.into_iter().collect();
     let ask = |(key, version): (&Key, &u64)| {
         let keys = if *key == first { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
-        let intention = Intent { run, first: first.clone(), keys, write, finished: false };
+        let intention = Intent { run: txn, first: first.clone(), keys, write, finished: false };
         (key.clone(), TxnStep::Vote { intention, seen: *version }.into())
     };
-    let asks = seen.iter().map(ask).collect();
+    let commands = seen.iter().map(ask).collect();
     let sent = registers.now().steady;
-    let answers = registers.ask(asks).await;
+    let answers = registers.ask(commands).await;
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
         keys.iter().zip(&votes).filter(is_open).map(|(key, _)| key.clone()).collect();
-    // Only a stored no counts: the vote may still be on its way.
-    let settled = at_each(registers, &open, |_| TxnStep::Settle(run)).await;
+    // A vote request may still be in flight, so only a stored refusal counts as a no.
+    let settled = step_all(registers, &open, |_| TxnStep::Settle(txn)).await;
     let why = settled.iter().find_map(|answer| match answer {
         KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
         KeyAnswer::Word(_) | KeyAnswer::Reply(_) => None,
     });
-    let is_remembered = since(registers, sent) < REMEMBERED;
+    let is_recent = since(registers, sent) < REMEMBERED;
     let unknown = votes.iter_mut().filter(|vote| **vote == Vote::Unknown);
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
             KeyAnswer::Word(TxnReply::Yes { .. }) => Vote::Yes,
-            // A helper may have finished the run so long ago that its mark is gone.
-            KeyAnswer::Word(TxnReply::No) if is_remembered => Vote::No,
+            // After longer, recovery may have committed the attempt and removed its commit marker.
+            KeyAnswer::Word(TxnReply::No) if is_recent => Vote::No,
             _ => Vote::Unknown,
         };
     }
     if votes.iter().all(|vote| *vote == Vote::Yes) {
-        // A helper may have aborted the run and removed its refusal before the last vote arrived.
-        return if is_remembered { Ok(Ok(keys)) } else { Err(PAUSED) };
+        // After a long pause, recovery may have aborted the attempt and removed its refusal before
+        // the last vote request arrived.
+        return if is_recent { Ok(Ok(keys)) } else { Err(PAUSED) };
     }
     if votes.contains(&Vote::No) {
-        let in_the_way = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
-            KeyAnswer::Word(TxnReply::Busy { run, first }) => {
-                Some(Obstacle { key: key.clone(), run, first })
+        let conflicts = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
+            KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
+                Some(Conflict { key: key.clone(), txn, first })
             }
             _ => None,
         });
-        let in_the_way = in_the_way.collect();
-        at_each(registers, &keys, |_| TxnStep::Finish { run, committed: false }).await;
-        // Where the vote itself was answered there is no refusal, or that of a helper, who removes it.
-        registers.forget_later(run, open);
-        return Ok(Err(in_the_way));
+        let conflicts = conflicts.collect();
+        step_all(registers, &keys, |_| TxnStep::Finish { run: txn, committed: false }).await;
+        // A key that answered its vote request holds no refusal, or one that recovery will remove.
+        registers.forget_later(txn, open);
+        return Ok(Err(conflicts));
     }
     let why = why.unwrap_or_default();
-    Err(format!("UNKNOWN - the outcome is not known: the vote of one key is not known: {why}")
-        .into())
+    Err(format!("UNKNOWN - the outcome is not known: a key did not report its vote: {why}").into())
 }
 
-/// Puts a committed run in force at all its keys. Only for who executed it: a helper does not know whether that one still
-/// has to ask how the keys have voted.
+/// Applies a committed attempt's intents at all its keys, and schedules the removal of its commit
+/// markers. Only the router that executed the attempt may call this: other nodes cannot know
+/// whether that router still needs the markers.
 pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
-    let CommittedRun { run, keys, is_reserved } = committed;
+    let CommittedRun { txn, keys, is_reserved } = committed;
     let mut unfinished = keys.clone();
     for tries in 1.. {
-        // At the same time, so that a key has one write for both.
-        let put = unfinished.iter().map(|key| (key, *run, true));
+        // Release the reservation in the same batch, so that each key needs only one write.
+        let put = unfinished.iter().map(|key| (key, *txn, true));
         let drop = keys.iter().filter(|_| *is_reserved && tries == 1);
-        let drop = drop.map(|key| (key, run.reservation(), false));
-        let step = |(key, run, committed): (&Key, _, _)| {
-            (Key::clone(key), TxnStep::Finish { run, committed }.into())
+        let drop = drop.map(|key| (key, txn.reservation(), false));
+        let step = |(key, txn, committed): (&Key, _, _)| {
+            (Key::clone(key), TxnStep::Finish { run: txn, committed }.into())
         };
         let answers = registers.ask(put.chain(drop).map(step).collect()).await;
         unfinished = without_answer(unfinished, &answers);
         if unfinished.is_empty() {
-            // Where one key does not know yet, whoever comes from there must find the marks of the others.
-            return registers.forget_soon(*run, keys);
+            // The commit markers were needed until now, for recovery from an unfinished key.
+            return registers.forget_soon(*txn, keys);
         }
         if !registers.pause(tries).await {
             return;
@@ -491,20 +492,20 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
     }
 }
 
-/// Removes what runs have left at these keys: refusals, and marks that nobody needs. Returns those that did not answer.
-pub async fn forget(registers: &impl Registers, marks: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
-    let ask = |(key, run): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*run).into());
-    let answers = registers.ask(marks.iter().map(ask).collect()).await;
-    without_answer(marks, &answers)
+/// Removes the refusals and commit markers of attempts. Returns the pairs that got no answer.
+pub async fn forget(registers: &impl Registers, markers: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
+    let ask = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
+    let answers = registers.ask(markers.iter().map(ask).collect()).await;
+    without_answer(markers, &answers)
 }
 
-/// Those that were asked, each with a step of its own, and did not answer it.
+/// The items whose step got no reply.
 fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
-    let is_word = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(_));
+    let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(_));
     asked
         .into_iter()
         .zip(answers)
-        .filter(|(_, answer)| !is_word(answer))
+        .filter(|(_, answer)| !is_step_reply(answer))
         .map(|(one, _)| one)
         .collect()
 }
@@ -561,8 +562,8 @@ mod tests {
     }
 
     impl Registers for FakeKeys {
-        async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-            let answers = asks.iter().map(|(_, it)| KeyAnswer::Word(self.reply(it))).collect();
+        async fn ask(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+            let answers = commands.iter().map(|(_, it)| KeyAnswer::Word(self.reply(it))).collect();
             self.rounds.update(|rounds| rounds + 1);
             self.clock.update(|now| now + self.round_millis);
             answers
@@ -574,7 +575,7 @@ mod tests {
             TxnId(0, self.rounds.get().into())
         }
         async fn pause(&self, tries: u32) -> bool {
-            tries <= UNRESERVED
+            tries <= OPTIMISTIC_ATTEMPTS
         }
         fn now(&self) -> Now {
             Now { mono: Time(0), wall: self.clock.get(), steady: self.clock.get() }
@@ -595,7 +596,7 @@ mod tests {
 
     #[test]
     fn a_read_only_transaction_rejects_expired_reads() {
-        for (round_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIME_IS_UP))] {
+        for (round_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIMED_OUT))] {
             let keys = FakeKeys { round_millis, ..FakeKeys::default() };
             assert_eq!(keys.transact(&command(&["EXISTS", "a", "b"])), result);
         }
@@ -603,7 +604,7 @@ mod tests {
 
     #[test]
     fn the_age_of_reads_includes_the_reservation() {
-        for (reserve_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIME_IS_UP))] {
+        for (reserve_millis, result) in [(1, Ok(Frame::Int(2))), (PAUSE_MILLIS, Err(TIMED_OUT))] {
             let keys = FakeKeys { reserve_millis, ..FakeKeys::default() };
             assert_eq!(keys.transact(&command(&["DEL", "a", "b"])), result);
         }

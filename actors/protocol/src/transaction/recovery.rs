@@ -1,100 +1,101 @@
-//! Transaction recovery: finishes the runs of a router that has died or stalls.
+//! Transaction recovery: finishes the attempts of a router that has died or stalled.
 //!
-//! Any node can recover a run, because the votes at its keys decide the outcome. A request does so
-//! when it has met the same intent several times. The sweep does so for keys that no request uses.
+//! Any node can recover an attempt, because the votes at its keys decide the outcome. A request
+//! does so after it has met the same intent several times. The sweep does so for keys that no
+//! request uses.
 
-use super::{KeyAnswer, Registers, Vote, at_each, release};
+use super::{KeyAnswer, Registers, Vote, release, step_all};
 use simpledynamo_data::value::{
     Key,
     intent::{LockedKey, TxnId, TxnReply, TxnStep},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Times that a request meets the same run before it recovers that run.
-const PATIENCE: u32 = 6;
+/// A request recovers an attempt after this many conflicts with it.
+const CONFLICTS_BEFORE_RECOVERY: u32 = 6;
 
-/// Another run that was met at a key.
+/// Another attempt whose intent blocks a key.
 #[derive(Clone, Debug)]
-pub struct Obstacle {
-    /// Where it was met.
+pub struct Conflict {
     pub key: Key,
-    /// Its name.
-    pub run: TxnId,
-    /// The key that names all the others.
+    pub txn: TxnId,
+    /// The attempt's primary key, whose intent lists all its keys.
     pub first: Key,
 }
 
-/// How often the same runs were in the way of somebody. Others come and go, and need no help.
+/// Counts a request's conflicts with each attempt. Only an attempt that persists needs recovery.
 #[derive(Debug, Default)]
-pub struct Patience(BTreeMap<TxnId, u32>);
+pub struct ConflictTracker(BTreeMap<TxnId, u32>);
 
-impl Patience {
-    /// Waits a moment that grows with `tries`. Before that it helps those in the way that were there too often: their nodes
-    /// may be dead. False once the time for the whole is up.
+impl ConflictTracker {
+    /// Recovers the attempts that have conflicted too often, because their routers may be dead, and
+    /// then backs off. Returns false once the request's deadline has passed.
     pub async fn wait(
         &mut self,
         registers: &impl Registers,
         tries: u32,
-        in_the_way: Vec<Obstacle>,
+        conflicts: Vec<Conflict>,
     ) -> bool {
-        let mut runs: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
-        for Obstacle { key, run, first } in in_the_way {
-            runs.entry(run).or_insert((first, Vec::new())).1.push(key);
+        let mut attempts: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
+        for Conflict { key, txn, first } in conflicts {
+            attempts.entry(txn).or_insert((first, Vec::new())).1.push(key);
         }
         let mut others = Vec::new();
-        for (run, (first, met)) in runs {
-            let times = self.0.entry(run).or_default();
+        for (txn, (first, blocked)) in attempts {
+            let times = self.0.entry(txn).or_default();
             *times += 1;
-            if times.is_multiple_of(PATIENCE) {
-                help(registers, run, &first, &met).await;
+            if times.is_multiple_of(CONFLICTS_BEFORE_RECOVERY) {
+                resolve(registers, txn, &first, &blocked).await;
             } else {
-                others.push((run, first, met));
+                others.push((txn, first, blocked));
             }
         }
-        let goes_on = registers.pause(tries).await;
-        if !goes_on {
-            // For the next one: where everything is slow there are few tries.
-            for (run, first, met) in others {
-                help(registers, run, &first, &met).await;
+        let has_time = registers.pause(tries).await;
+        if !has_time {
+            // Recover the rest now: on a slow system, requests may never get enough tries.
+            for (txn, first, blocked) in others {
+                resolve(registers, txn, &first, &blocked).await;
             }
         }
-        goes_on
+        has_time
     }
 }
 
-/// Recovers a run that `held`, a state of `key`, shows, and schedules the removal of its commit
-/// markers and refusals. The state may be out of date, or never chosen.
-pub async fn recover(registers: &impl Registers, key: &Key, held: &LockedKey, run: TxnId) {
-    let met = std::slice::from_ref(key);
-    if let Some(intention) = held.intentions.iter().find(|intention| intention.run == run) {
-        return help(registers, run, &intention.first, met).await;
+/// Recovers an attempt that appears in `locked`, a state of `key`, and schedules the removal of its
+/// commit markers and refusals. That state may be out of date, or may never have been chosen.
+pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, txn: TxnId) {
+    let blocked = std::slice::from_ref(key);
+    if let Some(intention) = locked.intentions.iter().find(|intention| intention.run == txn) {
+        return resolve(registers, txn, &intention.first, blocked).await;
     }
     // Only the register can confirm a refusal. If this one was never chosen, the key may hold a
     // commit marker that other keys still need.
-    if at_each(registers, met, |_| TxnStep::Settle(run)).await == [KeyAnswer::Word(TxnReply::No)] {
-        registers.forget_later(run, met.to_vec());
+    if step_all(registers, blocked, |_| TxnStep::Settle(txn)).await
+        == [KeyAnswer::Word(TxnReply::No)]
+    {
+        registers.forget_later(txn, blocked.to_vec());
     }
 }
 
-/// Finds out what became of a run that was met at these keys for too long, and finishes it.
-async fn help(registers: &impl Registers, run: TxnId, first: &Key, met: &[Key]) {
-    let at_least: Vec<Key> =
-        BTreeSet::from_iter(met.iter().chain([first])).into_iter().cloned().collect();
-    if run.is_reservation() {
-        // There is nothing to find out. Its first key names the others as it lets it go.
-        for answer in release(registers, run, &at_least).await {
+/// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it.
+async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &[Key]) {
+    let known_keys: Vec<Key> =
+        BTreeSet::from_iter(blocked.iter().chain([first])).into_iter().cloned().collect();
+    if txn.is_reservation() {
+        // A reservation has no outcome. Its primary key lists the other keys when it is released.
+        for answer in release(registers, txn, &known_keys).await {
             if let KeyAnswer::Word(TxnReply::Yes { keys, .. }) = answer {
-                release(registers, run, &keys).await;
+                release(registers, txn, &keys).await;
             }
         }
         return;
     }
     let mut answers =
-        at_each(registers, std::slice::from_ref(first), |_| TxnStep::Settle(run)).await;
+        step_all(registers, std::slice::from_ref(first), |_| TxnStep::Settle(txn)).await;
     let (keys, committed) = match answers.pop() {
         Some(KeyAnswer::Word(TxnReply::Yes { keys, finished: true })) => (keys, true),
         Some(KeyAnswer::Word(TxnReply::Yes { keys, .. })) => {
-            let answers = at_each(registers, &keys, |_| TxnStep::Settle(run)).await;
+            let answers = step_all(registers, &keys, |_| TxnStep::Settle(txn)).await;
             let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(TxnReply::No));
             if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
                 (keys, true)
@@ -104,12 +105,12 @@ async fn help(registers: &impl Registers, run: TxnId, first: &Key, met: &[Key]) 
                 return;
             }
         }
-        Some(KeyAnswer::Word(TxnReply::No)) => (at_least, false),
+        Some(KeyAnswer::Word(TxnReply::No)) => (known_keys, false),
         _ => return,
     };
-    let answers = at_each(registers, &keys, |_| TxnStep::Finish { run, committed }).await;
-    // A committed run must be found until every key has put it in force. One that was dropped is a no ever after.
+    let answers = step_all(registers, &keys, |_| TxnStep::Finish { run: txn, committed }).await;
+    // Commit markers must stay until every key has applied its intent. An abort is final.
     if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Word(_))) {
-        registers.forget_later(run, keys);
+        registers.forget_later(txn, keys);
     }
 }
