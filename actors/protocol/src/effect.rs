@@ -1,4 +1,4 @@
-//! What a state machine wants done, in the order in which it must happen.
+//! Effects: the actions that a protocol state machine asks its caller to perform.
 
 use crate::{
     message::Message,
@@ -11,112 +11,79 @@ use crate::{
 };
 use std::time::Duration;
 
-/// A durable change at a replica.
+/// A change to a replica's durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Store this record as the key's.
     Put(Key, Record),
-    /// Forget the key: its tombstone was collected.
     Remove(Key),
-    /// No round above it has been promised or used.
+    /// No round above this one has been promised or used.
     Ceiling(u64),
-    /// The largest round of a collected tombstone.
+    /// The largest round of a collected tombstone or, with chains, the largest version.
     AbsentFloor(u64),
-    /// Chain: what this replica accepted of the register that holds the range's configuration.
+    /// Chains: the record that this replica accepted in the range's configuration register.
     Config(RangeId, Record),
-    /// Chain: the newest configuration learned, and the own place in it.
+    /// Chains: the newest known configuration, and this node's state in it.
     MemberState(RangeId, MemberState),
 }
 
-/// One effect. A list of them is carried out in order: a [`Effect::Send`] that follows a
-/// [`Effect::Persist`] leaves only when that is durable.
+/// Effects must be executed in order. An [`Effect::Send`] that follows an [`Effect::Persist`] must
+/// wait until that write is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Make this durable first.
     Persist(Write),
-    /// Send this; to the node itself it is a local delivery.
+    /// Sends a message. `to` may be this node.
     Send {
-        /// To whom.
         to: NodeId,
-        /// What.
         message: Message,
     },
-    /// Ask the own replica for a fresh ballot above this round, and its own promise of it.
+    /// Asks the local replica to allocate and promise a new ballot with a round above `above`.
     Begin {
-        /// Of this key.
         key: Key,
-        /// Larger than any round seen.
         above: u64,
     },
-    /// This question about rows may be answered with what lies in the store after the commit. A chain lets a scan's
-    /// question through once its epoch stood after the question had come.
+    /// Chains: answers a scan's request from the store, after the pending writes are committed. The
+    /// epoch was confirmed after the request arrived.
     List {
-        /// Who asked.
         to: NodeId,
-        /// The question, [`Message::AskList`] or [`Message::AskDigests`].
+        /// A [`Message::AskList`] or [`Message::AskDigests`].
         question: Message,
     },
-    /// A fact for whoever looks on; nothing is to be done, and leaving it out changes nothing.
+    /// An event for flow records and metrics. Ignoring it does not affect the protocol.
     Note(Note),
 }
 
-/// What a coordinator has decided. What follows it in the list is its consequence, up to the next.
+/// A coordinator's decision. The effects up to the next note are its consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// A round begins.
     Round {
-        /// Of this kind.
         kind: RoundKind,
-        /// Its stamp: of a prepare the ballot alone, of a query the state that is believed.
+        /// For a prepare, only the ballot is set. For a query, this is the cached stamp.
         stamp: Stamp,
-        /// The first operation that it serves, with its attempt; none where nobody waits any more.
+        /// The first operation that the round serves, with its attempt number.
         lead: Option<(OpId, u32)>,
     },
     /// The round also serves this operation.
-    Serves {
-        /// Which.
-        op: OpId,
-        /// Which attempt at it.
-        attempt: u32,
-    },
-    /// The round has its quorum.
-    Quorum {
-        /// Of this kind.
-        kind: RoundKind,
-        /// What was promised, chosen or found.
-        stamp: Stamp,
-    },
-    /// A read found no agreement: the state is written back before it is shown.
+    Serves { op: OpId, attempt: u32 },
+    /// The round reached its quorum, and promised, chose or read `stamp`.
+    Quorum { kind: RoundKind, stamp: Stamp },
+    /// The replicas disagreed on a read, so the state is written back before it is returned.
     WriteBack,
-    /// The round is given up and its ballot with it.
-    GivenUp {
-        /// Of this kind.
-        kind: RoundKind,
-        /// Its ballot, where it had one.
-        ballot: Ballot,
-    },
-    /// A pause, so that one of two rivals wins.
-    BackOff {
-        /// This long.
-        span: Duration,
-    },
+    /// The round is abandoned, together with its ballot if it had one.
+    GivenUp { kind: RoundKind, ballot: Ballot },
+    /// A random backoff, so that one of two competing coordinators wins.
+    BackOff { span: Duration },
 }
 
-/// The kinds of rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoundKind {
-    /// The own replica is asked for a fresh ballot.
+    /// The local replica allocates a ballot.
     Begin,
-    /// Phase one.
     Prepare,
-    /// Phase two.
     Accept,
-    /// A read.
     Query,
 }
 
 impl RoundKind {
-    /// Its name, as the message that it sends.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -128,5 +95,4 @@ impl RoundKind {
     }
 }
 
-/// Collects effects; the machines append to it.
 pub type Effects = Vec<Effect>;

@@ -1,29 +1,24 @@
-//! The pure protocols of SimpleDynamo.
+//! The protocols of SimpleDynamo, as pure state machines.
 //!
-//! Everything that decides lives here, and nothing that acts: a state machine takes a message (and
-//! the time, as an argument) and returns [`effect::Effect`]s in the order in which they must
-//! happen: persist, then send, then answer. The same code runs in production, in the simulator and
-//! in the model checker. There is no clock, socket, file, thread or hash map in this package, so a
-//! run is a function of its inputs.
+//! A state machine takes a message and the current time, and returns [`effect::Effect`]s for its
+//! caller to execute in order. The same code runs in production, in the simulator and in the model
+//! checker. This package uses no clock, socket, file, thread or hash map, so every run is a
+//! function of its inputs.
 //!
-//! | module | what it decides |
+//! The public interface is [`message`], [`record`] and [`command`]. The other modules are internal.
+//!
+//! | module | subject |
 //! |---|---|
-//! | [`ring`] | where a key lives: SHA-1 positions, the preference list |
-//! | [`ballot`], [`record`], [`recent`] | what a replica stores of a key, and how two are ordered |
-//! | [`command`] | what an operation does to one key's value: `simpledynamo-data` |
-//! | [`message`] | everything that travels between nodes, with stable tags |
-//! | [`encoding`] | the bytes of messages and records |
-//! | [`lives`] | which life of a node it is, and whether its directory is an older copy |
-//! | [`condition`] | what nodes tell each other of themselves, and how far their clocks differ |
-//! | [`headroom`] | what a replica stores while its disk is nearly full |
-//! | [`register`] | the linearizable quorum register: acceptor, proposer, catch-up |
-//! | [`chain`] | chain replication, its configuration in such a register |
-//! | [`hedge`] | when a late request is sent to a second coordinator |
-//! | [`routing`] | which coordinator is asked, and what the client may be told |
-//! | [`service`] | whether enough nodes of a range are there |
-//! | [`suspicion`] | who is believed dead, from answers and time-outs only |
-//! | [`transaction`] | commands on several keys as a whole |
-//! | [`history`], [`checker`] | what clients saw, and whether one register could have shown it |
+//! | `transaction` | two-phase commit across keys |
+//! | `routing` | choice of a coordinator, retries, hedging, quorum reads |
+//! | `chain` | chain replication |
+//! | `register` | the quorum register (CASPaxos), anti-entropy, tombstone collection |
+//! | `checker` | linearizability checker |
+//! | `node` | incarnations, failure detection, disk headroom, mismatches between peers |
+//! | [`message`] | all messages between nodes, and their encoding |
+//! | [`record`] | a key's replicated state: stamp, contents, deduplication table |
+//! | `ring` | consistent hashing, quorums, chain configurations |
+//! | [`command`] | operations on one key, from `simpledynamo-data` |
 
 #[doc(hidden)]
 pub mod chain;

@@ -1,6 +1,6 @@
-//! Enums whose variants have a name in lines, tables and metrics.
+//! Named enums: the `names!` macro, for enums whose variants appear in logs and metrics.
 
-/// Defines an enum of plain variants, with their names: `ALL`, `name` and
+/// Defines a fieldless enum with a text for each variant, and implements `ALL`, `name` and
 /// [`FromStr`](std::str::FromStr).
 #[macro_export]
 macro_rules! names {
@@ -10,10 +10,10 @@ macro_rules! names {
         pub enum $name { $($(#[$of])* $variant),+ }
 
         impl $name {
-            /// All, in order.
+            /// All variants, in order.
             pub const ALL: &'static [$name] = &[$($name::$variant),+];
 
-            /// Its name in a line.
+            /// The variant's name in logs and metrics.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $($name::$variant => $text),+ }
@@ -26,7 +26,7 @@ macro_rules! names {
             fn from_str(text: &str) -> Result<$name, String> {
                 match text {
                     $($text => Ok($name::$variant),)+
-                    _ => Err(format!(concat!("\"{}\" is no ", stringify!($name)), text)),
+                    _ => Err(format!(concat!("\"{}\" is not a valid ", stringify!($name)), text)),
                 }
             }
         }

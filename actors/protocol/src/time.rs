@@ -1,17 +1,16 @@
-//! Time as the protocol sees it: an argument, never a clock.
+//! Time types. The protocol receives the time as an argument, and never reads a clock.
 //!
-//! Kinds that must not be mixed. [`Time`] is a node's own monotonic time and decides only when
-//! to try again or give up. [`WallMillis`] is the stamp users see in `EXPIREAT`; it decides what a
-//! command writes (expiry), never which of two records is newer.
+//! Monotonic [`Time`] decides only when to retry or give up. [`WallMillis`] is the time that users
+//! see in `EXPIREAT`. It affects what a command writes, but never the order of records.
 
 use std::{fmt, ops::Add, time::Duration};
 
-/// Monotonic time of one node, in microseconds since an arbitrary start.
+/// A node's monotonic time, in microseconds since an arbitrary start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// Time from `earlier` to this one; zero when `earlier` is later.
+    /// The time elapsed since `earlier`, or zero if that is later.
     #[must_use]
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
@@ -33,14 +32,13 @@ impl fmt::Display for Time {
 
 pub use simpledynamo_data::value::WallMillis;
 
-/// Both times of one node at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Monotonic, for time-outs.
+    /// For timeouts.
     pub mono: Time,
-    /// Wall clock, for expiry stamps.
+    /// For expiry.
     pub wall: WallMillis,
-    /// The steady clock: the wall clock's time when the node's process began, carried on by the monotonic one. Nobody
-    /// sets it. What must not last for ever is measured with it.
+    /// The steady clock: the wall clock at the start of the process, advanced monotonically since.
+    /// It limits the lifetime of requests and of a transaction's reads.
     pub steady: WallMillis,
 }
