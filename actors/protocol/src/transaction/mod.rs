@@ -614,7 +614,8 @@ mod tests {
     fn reading_an_absent_key_keeps_the_scripts_time() {
         let keys = FakeKeys { absent: true, round_millis: 250, ..FakeKeys::default() };
         let script = "local t = redis.call('TIME')[2]; redis.call('GET', t); return t";
-        assert_eq!(keys.transact(&command(&["EVAL", script, "0"])), Ok(Frame::text("250000")));
+        let reply = keys.transact(&command(&["EVAL", script, "0"]));
+        assert_eq!(reply, Ok(Frame::Bulk("250000".into())));
         assert_eq!(keys.rounds.get(), 3, "declared keys, the derived key, validation");
     }
 
