@@ -1,6 +1,7 @@
 //! What one client does to others.
 
-use super::{Front, Wire, bounds::until, settings};
+use super::{Front, Wire, bounds::until, field, request, settings};
+use crate::resp::client::READ_BYTES;
 
 async fn id(wire: &mut Wire) -> String {
     wire.ask("CLIENT ID").await.trim_matches([':', '\r', '\n']).to_owned()
@@ -151,4 +152,46 @@ async fn a_waiting_command_is_ended_by_another_client() {
     }
     me.expect("RPUSH l x", ":1\r\n").await;
     me.expect("LLEN l", ":1\r\n").await;
+}
+
+#[actix::test]
+async fn a_pause_stops_reading_from_a_bulk_writer() {
+    const WRITES: usize = 100;
+    let front = Front::start(settings()).await;
+    let (mut admin, mut writer) = (front.connect().await, front.connect().await);
+    let list = format!("CLIENT LIST ID {}", id(&mut writer).await);
+    admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
+    let writing = tokio::task::spawn_local(async move {
+        writer.send(request(&[b"SET", b"k", &[b'v'; 10_000]]).repeat(WRITES)).await;
+        writer
+    });
+    while field(&admin.ask(&list).await, "qbuf") < READ_BYTES {}
+    // Each round trip gives the writer's connection a chance to read more.
+    for _ in 0..50 {
+        let buffered = field(&admin.ask(&list).await, "qbuf");
+        assert!(buffered < 2 * READ_BYTES, "{buffered} bytes were read ahead");
+    }
+    admin.expect("CLIENT UNPAUSE", "+OK\r\n").await;
+    let mut writer = writing.await.unwrap();
+    for _ in 0..WRITES {
+        assert_eq!(writer.reply().await, "+OK\r\n");
+    }
+}
+
+#[actix::test]
+async fn a_waiter_that_gets_its_turn_during_a_pause_pops_after_the_pause() {
+    let (node, shelf) = super::Fake::start(settings().ring);
+    let front = Front::of(node.clone(), shelf.clone(), settings()).await;
+    let unpaused = Front::of(node, shelf, settings()).await;
+    let (mut admin, mut waiter) = (front.connect().await, front.connect().await);
+    waiter.send("BLPOP q 0\r\n").await;
+    while !admin.ask("INFO clients").await.contains("blocked_clients:1\r\n") {}
+    admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
+    unpaused.connect().await.expect("RPUSH q job", ":1\r\n").await;
+    // The next operation is the periodic probe, which finds the element.
+    let before = front.shelf.borrow().operations();
+    until(|| front.shelf.borrow().operations() > before).await;
+    admin.expect("LLEN q", ":1\r\n").await;
+    admin.expect("CLIENT UNPAUSE", "+OK\r\n").await;
+    assert_eq!(waiter.reply().await, "*2\r\n$1\r\nq\r\n$3\r\njob\r\n");
 }

@@ -1,8 +1,12 @@
 //! Limits on subscriptions, patterns and replies that are much larger than their commands.
 
-use super::{Front, bounds::until, request, settings};
+use super::{Front, bounds::until, field, request, settings};
 use crate::resp::ClientSettings;
 use simpledynamo_actors::settings::Limits;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 #[actix::test]
 async fn the_memory_of_subscriptions_is_limited() {
@@ -73,4 +77,72 @@ async fn command_info_is_limited_in_its_names() {
         let reply = wire.ask(&format!("COMMAND {subcommand}{}", " acl".repeat(2_000))).await;
         assert!(reply.starts_with("-ERR more than 1024 command names"), "{subcommand}");
     }
+}
+
+#[actix::test]
+async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_large() {
+    let limits =
+        Limits { value_bytes: 100_000, client_output_bytes: 1_000_000, ..Limits::default() };
+    let front = Front::start(ClientSettings { limits, ..settings() }).await;
+    let mut admin = front.connect().await;
+    admin.send(request(&[b"SET", b"k", &[b'v'; 100_000]])).await;
+    assert_eq!(admin.reply().await, "+OK\r\n");
+    let mget = format!("MGET{}\r\n", " k".repeat(9));
+
+    // Adds clients that never read, until one is gone. The maps hold unsent bytes by client id.
+    let (mut stalled, mut before) = (Vec::new(), BTreeMap::new());
+    let evicted = loop {
+        assert!(stalled.len() < 40, "no client was disconnected: {before:?}");
+        let mut wire = front.connect().await;
+        let id = field(&wire.ask("CLIENT INFO").await, "id");
+        wire.send(mget.repeat(100)).await;
+        stalled.push(wire);
+        let now = loop {
+            let list = admin.ask("CLIENT LIST").await;
+            let lines = list.lines().filter(|line| line.contains(" cmd=mget "));
+            let now: BTreeMap<_, _> =
+                lines.map(|it| (field(it, "id"), field(it, "omem"))).collect();
+            if now.get(&id).is_some_and(|unsent| *unsent > 0) {
+                break now;
+            }
+        };
+        let gone = before.iter().filter(|(id, _)| !now.contains_key(id));
+        match gone.map(|(_, unsent)| *unsent).max() {
+            Some(unsent) => break unsent,
+            None => before = now,
+        }
+    };
+    assert!(before.values().any(|unsent| *unsent < evicted), "{evicted} of {before:?}");
+    assert!(admin.ask(mget.trim_end()).await.len() > 900_000, "a client that reads is served");
+}
+
+/// With a cost per channel that grows with the subscriptions, this takes minutes.
+#[actix::test]
+async fn subscribing_to_many_channels_takes_linear_time() {
+    let front = Front::start(settings()).await;
+    let mut wire = front.connect().await;
+    let names: Vec<_> = (0..60_000).map(|number| number.to_string()).collect();
+    let words: Vec<_> = ["SUBSCRIBE"].into_iter().chain(names.iter().map(String::as_str)).collect();
+    let started = Instant::now();
+    wire.send(request(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())).await;
+    wire.send("QUIT\r\n").await;
+    assert!(wire.rest().await.ends_with(":60000\r\n+OK\r\n"));
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
+}
+
+#[actix::test]
+async fn channel_listings_and_sort_lookups_are_limited_in_bytes() {
+    let limits = Limits { client_output_bytes: 20_000, ..Limits::default() };
+    let front = Front::start(ClientSettings { limits, ..settings() }).await;
+    let (mut listener, mut wire) = (front.connect().await, front.connect().await);
+    for letter in ["a", "b", "c"] {
+        listener.ask(&format!("SUBSCRIBE {}", letter.repeat(8_000))).await;
+    }
+    assert!(wire.ask("PUBSUB CHANNELS").await.starts_with("-ERR the reply would be larger"));
+
+    // More keys than a transaction may have, and none of them exists.
+    let elements: String = (0..1_030).map(|number| format!(" {number}")).collect();
+    wire.expect(&format!("RPUSH l{elements}"), ":1030\r\n").await;
+    let reply = wire.ask("SORT l GET a:* GET b:* GET c:*").await;
+    assert!(reply.starts_with("-ERR SORT would look up more than"), "{reply:.99}");
 }

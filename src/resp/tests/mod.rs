@@ -140,3 +140,9 @@ fn frame_length(bytes: &[u8]) -> Option<usize> {
         _ => Some(end),
     }
 }
+
+/// Returns a numeric field of a `CLIENT LIST` line.
+fn field(line: &str, name: &str) -> usize {
+    let value = line.split_whitespace().find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    value.unwrap_or_else(|| panic!("no {name} in {line}")).parse().unwrap()
+}

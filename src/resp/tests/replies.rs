@@ -465,3 +465,18 @@ async fn subcommands_are_described_as_commands_are() {
     let info = wire.ask("COMMAND INFO client").await;
     assert!(info.contains("\r\nclient|list\r\n:-2\r\n"), "{info}");
 }
+
+#[actix::test]
+async fn a_script_lists_keys_and_publishes_to_a_shard_channel() {
+    let front = Front::start(settings()).await;
+    let (mut subscriber, mut wire) = (front.connect().await, front.connect().await);
+    wire.expect("MSET a 1 b 2", "+OK\r\n").await;
+    for keys in ["0", "1 b"] {
+        let script = format!("EVAL \"return redis.call('keys', 'a*')\" {keys}");
+        wire.expect(&script, "*1\r\n$1\r\na\r\n").await;
+    }
+    subscriber.ask("SSUBSCRIBE c").await;
+    wire.ask("EVAL \"return redis.call('spublish', 'c', 'first')\" 0").await;
+    wire.ask("SPUBLISH c second").await;
+    assert_eq!(subscriber.reply().await.as_bytes(), request(&[b"smessage", b"c", b"first"]));
+}

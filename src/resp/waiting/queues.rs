@@ -498,6 +498,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_queue_of_watchers_that_never_empties_renews_its_lease() {
+        let (mut queues, start) = (WaitQueues::default(), Instant::now());
+        let mut announcements = |now| {
+            let watcher = BlockedClient::new((now, 0), vec![("e".into(), Demand::Change)]);
+            queues.join(&watcher, |_| EntryId::FIRST);
+            queues.messages(NodeId(1), 99, now).len()
+        };
+        assert_eq!(announcements(start), 1);
+        assert_eq!(announcements(start + POLL_MAX / 2), 0);
+        assert_eq!(announcements(start + POLL_MAX), 1);
+    }
+
     /// Each job is pushed through node 0, which also probes first. A served worker blocks again.
     #[test]
     fn the_node_of_the_producer_does_not_starve_the_others() {
