@@ -133,7 +133,7 @@ const STOP_GRACE: Duration = Duration::from_secs(3);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The version of Redis whose commands and replies are followed; clients decide by it what to send.
-pub(crate) const REDIS_VERSION: &str = "7.0.0";
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
 /// What the front end must know of the cluster and of its bounds.
 #[derive(Clone, Debug)]

@@ -70,13 +70,17 @@ async fn hello_3_changes_the_replies_that_follow_it() {
     assert_eq!(wire.reply().await, "$-1\r\n");
     let hello = wire.reply().await;
     assert!(hello.starts_with("%7\r\n$6\r\nserver\r\n"), "{hello}");
+    assert!(hello.contains("$7\r\nversion\r\n$5\r\n7.2.0\r\n"), "{hello}");
     assert!(hello.contains("$5\r\nproto\r\n:3\r\n"), "{hello}");
     assert_eq!(wire.reply().await, "_\r\n");
     assert_eq!(wire.reply().await, "%1\r\n$4\r\nsave\r\n$0\r\n\r\n");
     wire.expect("CLIENT GETNAME", "$2\r\nme\r\n").await;
     wire.expect("DYNAMO LOCAL", "%1\r\n$1\r\na\r\n$1\r\n1\r\n").await;
     let info = wire.ask("INFO server").await;
-    assert!(info.starts_with('=') && info.contains("txt:# Server\r\nredis_version:"), "{info}");
+    assert!(
+        info.starts_with('=') && info.contains("txt:# Server\r\nredis_version:7.2.0\r\n"),
+        "{info}"
+    );
     wire.expect("RESET", "+RESET\r\n").await;
     wire.expect("GET nokey", "$-1\r\n").await;
     wire.expect("CLIENT GETNAME", "$-1\r\n").await;
