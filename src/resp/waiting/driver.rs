@@ -102,9 +102,9 @@ impl Drop for KeyGate<'_> {
 
 impl Shared {
     /// A key was written through this node. Wakes its waiters at all nodes.
-    pub(in crate::resp) fn written(&self, key: &[u8]) {
+    pub(in crate::resp) fn written(&self, key: &Key) {
         if !self.waiters.queues.borrow().is_empty() {
-            self.waiters.update(|queues| queues.written(&Key::from(key)));
+            self.waiters.update(|queues| queues.written(key));
         }
     }
 }

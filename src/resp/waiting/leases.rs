@@ -128,6 +128,9 @@ impl Leases {
 
     /// A key was written through this node.
     pub(super) fn written(&mut self, key: &Key) {
+        if self.leases.is_empty() {
+            return;
+        }
         let first = ((key.clone(), Demand::FIRST), None);
         if self.leases.range(first..).next().is_none_or(|(((other, _), _), _)| other != key) {
             return;
