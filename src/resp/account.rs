@@ -1,8 +1,7 @@
-//! What commands came to, by name: how often, how long, and with which errors.
+//! Command statistics: calls, durations and errors per command, for `INFO` and `LATENCY`.
 //!
-//! `INFO`, `LATENCY` and `SLOWLOG` show it. The time of a command on one key is the one that its router has
-//! measured, so that a command which waits for its place in a pipeline does not look slow. That of any other is
-//! measured from where it begins. Time that a command spends waiting until there is something does not count.
+//! The router measures the duration of a single-key command, so queueing in a pipeline does not
+//! count. Other commands are timed from their start. Time spent blocked does not count.
 
 use super::{Shared, dispatch::Spec, frame::Frame};
 use bytes::Bytes;
@@ -15,30 +14,29 @@ use std::{
     time::Duration,
 };
 
-/// Kinds of errors that are told apart. A script may invent any number.
+/// The limit on distinct error codes, because scripts can invent any number of them.
 const ERROR_KINDS_MAX: usize = 128;
-/// Where further kinds are counted.
+/// The code that counts all errors beyond [`ERROR_KINDS_MAX`].
 const OTHER_ERRORS: &str = "OTHER";
-/// Arguments kept of a command, the last of them a word on how many more there were.
+/// The limit on logged arguments. The last one states how many were omitted.
 const ARGUMENTS_MAX: usize = 32;
-/// Bytes kept of an argument.
+/// The limit on the logged length of one argument.
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// Bytes of a command that is kept as it is while it is under way: longer ones are cut, which takes copies.
+/// A running command up to this size keeps its arguments without copying them.
 const SMALL_BYTES: usize = 16 * 1024;
-/// What stands for a password.
 const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 
-/// A command under way, with what is kept of it until its end.
+/// The data kept about a running command until its statistics are recorded.
 pub(super) struct Ticket {
     pub(super) spec: &'static Spec,
-    /// Number of its connection.
+    /// The connection id.
     pub(super) client: u64,
-    /// The name first; empty where nobody would read them.
+    /// The command name and arguments. Empty if the slow log is off.
     pub(super) args: Vec<Bytes>,
 }
 
 impl Ticket {
-    /// `args`: none where nobody would read them. `lasts`: it may take for ever.
+    /// `args` is `None` if the slow log is off.
     pub(super) fn new(
         spec: &'static Spec,
         client: u64,
@@ -46,14 +44,15 @@ impl Ticket {
         lasts: bool,
     ) -> Ticket {
         let args = args.unwrap_or_default();
-        // Small arguments are parts of the input, which goes once they do. Large ones would keep too much of it.
+        // Arguments are slices of the input buffer. A large or blocking command would pin too much
+        // of it, or for too long.
         let is_small = || args.iter().map(Bytes::len).sum::<usize>() <= SMALL_BYTES;
         let as_is = !lasts && args.len() <= ARGUMENTS_MAX && is_small();
         Ticket { spec, client, args: if as_is { args } else { shortened(&args) } }
     }
 }
 
-/// Arguments as a log shows them: not too many, none too long, and none a part of something larger.
+/// Copies arguments for a log, truncating their number and their lengths as Redis does.
 pub(super) fn shortened(args: &[Bytes]) -> Vec<Bytes> {
     let shown = if args.len() > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { args.len() };
     let cut = |arg: &Bytes| match arg.split_at_checked(ARGUMENT_BYTES_MAX) {
@@ -70,12 +69,11 @@ pub(super) fn shortened(args: &[Bytes]) -> Vec<Bytes> {
     kept
 }
 
-/// The same arguments without passwords.
+/// Replaces the passwords among the arguments.
 pub(super) fn without_secrets(spec: &Spec, args: &[Bytes]) -> Vec<Bytes> {
     let is_auth = |arg: &Bytes| arg.eq_ignore_ascii_case(b"auth");
     let secret = match spec.name {
         "auth" => 1..args.len(),
-        // HELLO 3 AUTH user password
         "acl|setuser" => 3..args.len(),
         "hello" => args.iter().position(is_auth).map_or(0..0, |at| at + 1..at + 3),
         _ => 0..0,
@@ -85,33 +83,33 @@ pub(super) fn without_secrets(spec: &Spec, args: &[Bytes]) -> Vec<Bytes> {
     args.iter().enumerate().map(shown).collect()
 }
 
-/// What became of the calls of one command.
+/// The counters of one command.
 #[derive(Default)]
 pub(super) struct CommandFigures {
     pub(super) calls: Cell<u64>,
-    /// Refused before they began.
+    /// Calls that were refused before execution.
     pub(super) rejected: Cell<u64>,
-    /// Answered with an error.
+    /// Calls that were executed and returned an error.
     pub(super) failed: Cell<u64>,
     times: Histogram,
 }
 
 impl CommandFigures {
-    /// Its times, microseconds.
+    /// Returns the histogram of durations, in microseconds.
     pub(super) fn times(&self) -> Reading {
         self.times.read()
     }
 }
 
-/// A command's figures under its address: comparing names would cost every request more.
+/// Keyed by the address of the spec, because comparing names would slow down every request.
 type ByCommand = BTreeMap<*const Spec, (&'static str, Rc<CommandFigures>)>;
 
-/// The figures of all commands that were used, and of all errors.
+/// The counters of all commands that have been called, and of all error codes.
 #[derive(Default)]
 pub(super) struct Account {
     commands: RefCell<ByCommand>,
     errors: RefCell<BTreeMap<String, u64>>,
-    /// Keys that were asked for and found, and that were not.
+    /// Keyspace hits and misses.
     pub(super) hits: Cell<u64>,
     pub(super) misses: Cell<u64>,
 }
@@ -124,17 +122,15 @@ impl Account {
         Rc::clone(figures)
     }
 
-    /// Every command that was used, by name.
     pub(super) fn commands(&self) -> BTreeMap<&'static str, Rc<CommandFigures>> {
         self.commands.borrow().values().cloned().collect()
     }
 
-    /// The codes of errors that clients were told, with how often.
+    /// Returns the number of error replies per error code.
     pub(super) fn errors(&self) -> BTreeMap<String, u64> {
         self.errors.borrow().clone()
     }
 
-    /// Begins anew.
     pub(super) fn reset(&self) {
         self.commands.take();
         self.errors.take();
@@ -142,12 +138,10 @@ impl Account {
         self.misses.set(0);
     }
 
-    /// A command was refused before it began.
     pub(super) fn rejected(&self, spec: &'static Spec) {
         super::count(&self.of(spec).rejected);
     }
 
-    /// A client is told of an error.
     pub(super) fn error(&self, text: &str) {
         let code = text.split(' ').next().unwrap_or_default();
         let mut errors = self.errors.borrow_mut();
@@ -156,7 +150,7 @@ impl Account {
         *errors.entry(code.to_owned()).or_default() += 1;
     }
 
-    /// A key was asked for its string, or whether it is there. Other replies do not tell whether it was.
+    /// Counts a keyspace hit or miss, for those commands whose reply shows whether the key exists.
     pub(super) fn looked_up(&self, command: &Command, reply: &Frame) {
         let found = match (command, reply) {
             (Command::Get | Command::GetDel | Command::GetEx(_), Frame::Bulk(_)) => true,
@@ -171,7 +165,7 @@ impl Account {
 }
 
 impl Shared {
-    /// A command has ended after so long.
+    /// Records a finished command in the statistics, the latency monitor and the slow log.
     pub(super) fn ended(&self, ticket: Ticket, took: Duration, reply: &Frame) {
         let figures = self.account.of(ticket.spec);
         super::count(&figures.calls);

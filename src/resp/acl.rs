@@ -1,7 +1,7 @@
-//! `ACL`: users and their rights, as administrators see and change them.
+//! `ACL`: inspects and changes users and their permissions.
 //!
-//! What is changed holds at this node. `ACL SAVE` writes it to the file of users, and other nodes that have the same file
-//! read it there.
+//! Changes apply to this node only. `ACL SAVE` writes them to the users file, and other nodes that
+//! share the file reload it.
 
 use super::{
     Shared,
@@ -16,47 +16,47 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
 const GROUP: &str = "server";
-/// How often it is looked whether the file of users has changed.
+/// How often the users file is checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Entries of the log shown without a count.
+/// The number of entries that `ACL LOG` returns by default.
 const SHOWN: usize = 10;
-/// Bits of a password that GENPASS makes, and the most it makes.
+/// The default and maximum password size of `ACL GENPASS`.
 const PASSWORD_BITS: (i64, i64) = (256, 4096);
 
 pub(super) const COMMANDS: &[Spec] =
-    &[Spec::container("acl", SUBCOMMANDS).about(GROUP, "6.0.0", "Shows and changes users.")];
+    &[Spec::container("acl", SUBCOMMANDS).about(GROUP, "6.0.0", "Manages users.")];
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::own("acl|cat", -2, categories).about(
         GROUP,
         "6.0.0",
-        "Lists the categories of commands, or the commands of one.",
+        "Lists the ACL categories, or the commands in one.",
     ),
     Spec::admin("acl|deluser", -3, delete).about(
         GROUP,
         "6.0.0",
-        "Deletes users and ends their connections.",
+        "Deletes users and closes their connections.",
     ),
     Spec::admin("acl|dryrun", -4, try_out).about(
         GROUP,
         "7.0.0",
-        "Says whether a user may execute a command.",
+        "Checks whether a user may run a command.",
     ),
-    Spec::own("acl|genpass", -2, make_password).about(GROUP, "6.0.0", "Makes a password."),
+    Spec::own("acl|genpass", -2, make_password).about(GROUP, "6.0.0", "Generates a password."),
     Spec::admin("acl|getuser", 3, show).about(GROUP, "6.0.0", "Returns the rules of a user."),
-    Spec::admin("acl|list", 2, list).about(GROUP, "6.0.0", "Returns all users as in their file."),
-    Spec::admin("acl|load", 2, load).about(GROUP, "6.0.0", "Reads the file of users again."),
-    Spec::admin("acl|log", -2, log).about(GROUP, "6.0.0", "Shows what users were denied."),
-    Spec::admin("acl|save", 2, save).about(GROUP, "6.0.0", "Writes all users to their file."),
-    Spec::admin("acl|setuser", -3, set).about(GROUP, "6.0.0", "Makes or changes a user."),
+    Spec::admin("acl|list", 2, list).about(GROUP, "6.0.0", "Returns all users and their rules."),
+    Spec::admin("acl|load", 2, load).about(GROUP, "6.0.0", "Reloads the users file."),
+    Spec::admin("acl|log", -2, log).about(GROUP, "6.0.0", "Lists recent denials."),
+    Spec::admin("acl|save", 2, save).about(GROUP, "6.0.0", "Writes the users file."),
+    Spec::admin("acl|setuser", -3, set).about(GROUP, "6.0.0", "Creates or changes a user."),
     Spec::admin("acl|users", 2, names).about(GROUP, "6.0.0", "Returns the names of all users."),
     Spec::own("acl|whoami", 2, whoami).about(GROUP, "6.0.0", "Returns the connection's user."),
     Spec::tells("acl|help", 2, help).about(GROUP, "6.0.0", "Lists the subcommands."),
 ];
 
 const NO_FILE: Failure = Failure::Borrowed(
-    "ERR This Redis instance is not configured to use an ACL file. Name one with `users` in cluster.toml and restart \
-     the node. Until then, users made with ACL SETUSER last until the node ends.",
+    "ERR This Redis instance is not configured to use an ACL file. Set `users` in cluster.toml and restart \
+     the node. Until then, changes made with ACL SETUSER are lost at a restart.",
 );
 const NOT_SAVED: Failure = Failure::Borrowed(
     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
@@ -76,7 +76,7 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, words @ ..] = call.args else { return Err(call.wrong_arguments()) };
     call.shared.settings.users.set(name, words).map_err(|why| format!("ERR {why}"))?;
     let ends = call.shared.enforce(Some(call.session.id));
-    // Who has switched himself off can still mend it.
+    // A user that has disabled itself keeps this connection, so that it can undo the mistake.
     let is_on = call.session.user.rules().is_on;
     Ok(if ends && is_on { Action::Close(Frame::Ok) } else { Action::Reply(Frame::Ok) })
 }
@@ -185,8 +185,7 @@ fn make_password(call: &mut Call<'_>) -> Result<Action, Failure> {
         .into());
     }
     let mut bytes = vec![0; digits.div_ceil(2)];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| format!("ERR there is no chance to be had: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| format!("ERR cannot get random bytes: {error}"))?;
     let mut password: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     password.truncate(digits);
     reply(Frame::text(password))
@@ -226,12 +225,11 @@ fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err(NO_FILE);
     }
     Ok(Action::Task(Box::pin(async move {
-        // It waits for the disk.
         let saved = tokio::task::spawn_blocking(move || {
             let saved = users.save();
             saved.map_err(|error| {
                 let file = users.file().map(|file| file.display().to_string()).unwrap_or_default();
-                log::warn!("the users cannot be written to {file}: {error}");
+                log::warn!("cannot write the users file {file}: {error}");
             })
         });
         match saved.await {
@@ -242,16 +240,16 @@ fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 impl Shared {
-    /// Reads the file of users, and ends the connections of those that are gone.
+    /// Reloads the users file, and closes the connections that have lost their access.
     async fn read_users(&self) -> Result<(), String> {
         let users = self.settings.users.clone();
         let read = tokio::task::spawn_blocking(move || users.read_file());
-        read.await.unwrap_or_else(|_| Err("the node stops.".to_owned()))?;
+        read.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))?;
         self.enforce(None);
         Ok(())
     }
 
-    /// Reads the file of users whenever it has changed, until the node stops.
+    /// Reloads the users file whenever it changes. Runs until the node stops.
     pub(super) async fn follow_users(&self) {
         let Some(file) = self.settings.users.file() else { return };
         let mut look = interval(LOOK_EVERY);
@@ -260,12 +258,15 @@ impl Shared {
         loop {
             look.tick().await;
             let state = self.settings.users.file_state();
-            // A copy that is being written has no users yet, or only some: it is taken once it stays the same.
+            // A file that is still being written is incomplete, so wait until two checks see the
+            // same state.
             let is_whole = std::mem::replace(&mut before, state) == state;
             if is_whole && self.settings.users.file_has_changed() {
                 match self.read_users().await {
-                    Ok(()) => log::info!("the users of {} are in use", file.display()),
-                    Err(why) => log::warn!("the users stay as they are: {why}"),
+                    Ok(()) => log::info!("reloaded the users file {}", file.display()),
+                    Err(why) => {
+                        log::warn!("cannot reload the users file, keeping the current users: {why}")
+                    }
                 }
             }
         }
@@ -276,12 +277,12 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     dispatch::help(
         "ACL",
         &[
-            "CAT [<category>]: the categories of commands, or the commands of one",
+            "CAT [<category>]: lists the ACL categories, or the commands in one",
             "SETUSER <username> [<rule> ...] | DELUSER <username> [<username> ...], at this node",
             "GETUSER <username> | LIST | USERS | WHOAMI",
             "DRYRUN <username> <command> [<arg> ...]: whether the user may execute the command",
-            "SAVE | LOAD: writes all users to their file, reads them from it",
-            "LOG [<count> | RESET]: what users were denied",
+            "SAVE | LOAD: writes or reloads the users file",
+            "LOG [<count> | RESET]: lists or clears recent denials",
             "GENPASS [<bits>]",
         ],
     )

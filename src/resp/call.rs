@@ -1,4 +1,4 @@
-//! One command on its way: who sent it, with which arguments, and what its family may ask of it.
+//! The interface of command handlers: a handler receives a [`Call`] and returns an [`Action`].
 
 use super::{
     Shared,
@@ -16,27 +16,27 @@ use simpledynamo_data::{
 };
 use std::rc::Rc;
 
-/// One command as a family's function sees it.
+/// One invocation of a command.
 pub(super) struct Call<'a> {
     pub(super) shared: &'a Rc<Shared>,
     pub(super) session: &'a mut Session,
     pub(super) spec: &'static Spec,
-    /// The name first.
+    /// The command name, followed by its arguments.
     pub(super) args: &'a [Bytes],
 }
 
 impl Call<'_> {
-    /// The error for a wrong number of arguments.
     pub(super) fn wrong_arguments(&self) -> Failure {
         args::wrong_arguments(self.spec.name)
     }
 
-    /// A key that is only read, so it may have been stored under other limits.
+    /// Returns the stored form of a key that the command does not create. Only the hard length
+    /// limit applies, because the key may date from a larger `limits.key_bytes`.
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Failure> {
         self.key_up_to(bytes, KEY_BYTES_MAX)
     }
 
-    /// A key that may be written now.
+    /// Returns the stored form of a key that the command may create. `limits.key_bytes` applies.
     pub(super) fn new_key(&self, bytes: &[u8]) -> Result<Key, Failure> {
         self.key_up_to(bytes, self.shared.settings.limits.key_bytes)
     }
@@ -47,35 +47,32 @@ impl Call<'_> {
         Ok(Key::from(&*stored))
     }
 
-    /// The database that the connection has selected.
     pub(super) fn database(&self) -> Database {
         self.session.activity.database.get()
     }
 
-    /// The connection's way to the node.
     pub(super) fn asking(&self) -> Asking {
         Asking { node: self.shared.node.clone(), mark: Rc::clone(&self.session.mark) }
     }
 
-    /// What a command may know beside its arguments.
     pub(super) fn context(&self) -> Context {
         self.shared.settings.context()
     }
 
-    /// The action for one command on the key `bytes`.
+    /// Returns the action that sends `command` to the coordinator of the key `bytes`.
     pub(super) fn single(
         &self,
         bytes: &[u8],
         command: Command,
         shape: Shape,
     ) -> Result<Action, Failure> {
-        // Two values, as SET … IFEQ has, may each be allowed and together fit no message.
+        // `SET … IFEQ` has two values. Each may be within its limit while both exceed a frame.
         const ENVELOPE_BYTES: usize = 1_024;
         let frame = self.shared.settings.limits.frame_bytes;
         let together = bytes.len() + command.size() + ENVELOPE_BYTES;
         if together > frame {
             let text = format!(
-                "ERR key and values of {together} bytes: together at most {frame} (limits.frame_bytes)"
+                "ERR the key and values total {together} bytes: the limit is {frame} (limits.frame_bytes)"
             );
             return Err(text.into());
         }

@@ -1,15 +1,13 @@
-//! One connection, from its first byte to its last.
+//! Client connections: the event loop of one connection, from accept to close.
 //!
-//! A connection is served in turns. A turn starts the commands in the input, as far as there is
-//! room for their replies, and writes all replies that are ready in one go. Then it waits for a
-//! reply, for room in the socket, or for bytes in the socket, whichever comes first. A connection
-//! is not read while its pipeline is full or its replies are not read: the kernel then holds the
-//! client back.
+//! Each iteration, or turn, starts the buffered commands as far as their replies have space, and
+//! writes all finished replies at once. It then waits for a reply or for socket readiness. A
+//! connection is not read while its pipeline or its output is full, so TCP applies backpressure.
 //!
-//! No command starts behind a blocking command. The connection is still read meanwhile, because a
-//! client that has closed it must not be given an element.
+//! No command starts behind a blocking command. The socket is still read meanwhile to detect a
+//! close, because a closed connection must not be given an element.
 //!
-//! Every wait can be dropped without loss, so a node that stops can interrupt any of them.
+//! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
 use super::{
     STOP_GRACE, Shared,
@@ -33,24 +31,21 @@ use simpledynamo_data::{may_amplify, operation::Command, value::database::Databa
 use std::{future::poll_fn, io, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
-/// Bytes read at once, into a buffer that all connections share, so that an idle connection holds
-/// none.
+/// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
 pub(super) const READ_BYTES: usize = 64 * 1024;
-/// Values of the largest size that one command may carry: MSET of many keys works, and its memory
-/// is bounded.
+/// How many maximum-size values one command may carry. This limits the memory of a large `MSET`.
 const VALUES_PER_COMMAND: usize = 16;
-/// Commands of the largest size that all connections together may have begun and not ended. Above
-/// it, a client that adds to a large one is turned away.
+/// The limit on the partially received commands of all connections, in maximum-size commands. Above
+/// it, a client that extends a large command is disconnected.
 const UNFINISHED_COMMANDS: usize = 16;
-/// Commands that a connection starts before other connections get their turn.
+/// How many commands a connection starts before it yields to other connections.
 const COMMANDS_PER_TURN: usize = 1024;
-/// A command that computes for so long ends its connection's turn.
+/// A command that computes for longer than this makes its connection yield.
 const SLOW_COMMAND: Duration = Duration::from_millis(1);
-/// How long, and for how many bytes, a closed connection is still read. Unread bytes at the close
-/// make the kernel reset the connection, and the client would never see the error.
+/// How long, and for how many bytes, a closing connection is drained. Closing with unread input
+/// makes the kernel send a reset, and the client would never see the final error.
 const LINGER: (Duration, usize) = (Duration::from_millis(500), 1024 * 1024);
 
-/// One client.
 pub(super) struct Client {
     shared: Rc<Shared>,
     socket: Socket,
@@ -58,35 +53,32 @@ pub(super) struct Client {
     parser: Parser,
     bounds: Bounds,
     input: BytesMut,
-    /// Bytes counted in `Shared::unfinished`.
+    /// This connection's share of `Shared::unfinished`, in bytes.
     unfinished: usize,
     pipeline: Pipeline,
     output: Output,
-    /// A command that a pause holds back, counted among those that wait.
+    /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
     postponed: Option<(Request, Blocked)>,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
     /// Whether the pipeline must be empty before the next command: its last command blocks, or may
     /// have a reply of the largest size.
     draining: bool,
-    /// Whether the end of the input has been read ahead of the parser.
+    /// Whether reading ahead has found the end of the input.
     input_closed: bool,
-    /// Whether the parser needs more input.
     starved: bool,
-    /// Whether no further command is taken from the client.
+    /// Whether the connection accepts no more commands.
     ending: bool,
-    /// Whether this node ended the connection, not the client.
     hung_up: bool,
-    /// Commands started since other connections last got their turn.
+    /// Commands started since the connection last yielded.
     taken: usize,
-    /// Whether bytes have come and their time is not noted yet.
+    /// Whether input has arrived since `Activity::last_input` was updated.
     hears: bool,
-    /// When the command that is begun next begins.
+    /// The start time of the next command.
     now: Instant,
 }
 
 impl Client {
-    /// A connection just accepted.
     pub(super) fn new(shared: Rc<Shared>, socket: Socket, session: Session) -> Client {
         let limits = &shared.settings.limits;
         let bounds = Bounds {
@@ -138,7 +130,9 @@ impl Client {
             self.session.unblocker.interrupt(Unblocking::Closed);
             if tokio::time::timeout(STOP_GRACE, self.turns()).await.is_err() {
                 let peer = self.session.ends.peer;
-                self.shared.lines.closed.warn(|| format!("client {peer} cut off: the node stops"));
+                self.shared.lines.closed.warn(|| {
+                    format!("client {peer} closed with commands in flight: the node is stopping")
+                });
             }
         }
         self.shared.clients.borrow_mut().remove(&self.session.id);
@@ -175,7 +169,7 @@ impl Client {
         }
     }
 
-    /// One turn. False once every reply is sent and the connection is over.
+    /// Runs one turn. Returns false when the connection is closing and every reply has been sent.
     async fn turn(&mut self) -> io::Result<bool> {
         if self.shared.loading.get() && !self.input.is_empty() {
             self.shared.ask_phase().await;
@@ -206,8 +200,8 @@ impl Client {
         }
         let is_idle = self.pipeline.is_empty() && self.output.is_empty();
         if !self.starved && !self.ending && is_idle && self.postponed.is_none() {
-            // The commands in the input waited for room in the output, and the output has just been
-            // sent. So there is nothing to wait for.
+            // The buffered commands were waiting for output space, and the output has just been
+            // flushed, so there is nothing to wait for.
             return Ok(true);
         }
         let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
@@ -237,7 +231,7 @@ impl Client {
                 while output.takes_messages() && let Some(message) = inbox.pop() {
                     output.push_message(message, protocol);
                 }
-                // A subscriber that keeps up with a long backlog must not keep the thread.
+                // A subscriber that keeps up with a long backlog must not monopolize the thread.
                 self.taken += COMMANDS_PER_TURN / 16;
             }
             ready = socket.writable(), if unsent => ready?,
@@ -249,7 +243,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Whether input may be read while a command waits. If not, a blocking command must not block.
+    /// Whether input may be read while a command waits. If not, a blocking command is interrupted.
     fn may_read_ahead(&mut self) -> bool {
         if self.input_closed || self.ending {
             self.session.unblocker.interrupt(Unblocking::Closed);
@@ -266,7 +260,7 @@ impl Client {
         has_room
     }
 
-    /// Disconnects the other clients with the most unread replies, until they free so many bytes.
+    /// Disconnects the other clients with the most unread replies, until `bytes` are freed.
     fn evict_others(&self, mut bytes: usize) {
         let clients = self.shared.clients.borrow();
         let others = clients.values().filter(|other| other.id != self.session.id);
@@ -285,7 +279,6 @@ impl Client {
         }
     }
 
-    /// Reads once.
     fn read(&mut self) -> io::Result<()> {
         let mut buffer = self.shared.read_buffer.borrow_mut();
         match self.socket.read(&mut buffer) {
@@ -305,7 +298,7 @@ impl Client {
         Ok(())
     }
 
-    /// What `CLIENT LIST` shows of this moment.
+    /// Updates the buffer sizes that `CLIENT LIST` shows.
     fn note_activity(&self) {
         let activity = &self.session.activity;
         activity.unread.set(self.input.len());
@@ -380,7 +373,8 @@ impl Client {
         self.pipeline.push(action, self.session.protocol, silent, ticket);
     }
 
-    /// What is kept of a command until it has ended; none where it has.
+    /// Returns the record for the command's statistics, or records them now if it has already
+    /// finished.
     fn ticket(&mut self, spec: &'static Spec, request: Request, action: &Action) -> Option<Ticket> {
         let args = match request {
             Request::Command(args) if self.shared.slow_log.is_on() => Some(args),
@@ -400,10 +394,13 @@ impl Client {
         Some(ticket)
     }
 
-    /// Bounds the memory of all unfinished commands together. Commands of ordinary size still pass.
+    /// Closes this connection if it holds a large partial command and the node's total is over its
+    /// limit.
     fn bound_unfinished(&mut self) {
         if self.is_over_shared_limit() {
-            self.close("BUSY not applied: too many large commands are under way, try again".into());
+            self.close(
+                "BUSY not applied: too many large commands are in progress, try again".into(),
+            );
         }
     }
 
@@ -423,7 +420,7 @@ impl Client {
         total
     }
 
-    /// Sends the reason after all earlier replies, and ends the connection.
+    /// Sends an error after all earlier replies, and closes the connection.
     fn close(&mut self, why: String) {
         let peer = self.session.ends.peer;
         self.shared.lines.closed.info(|| format!("client {peer} closed: {why}"));
@@ -440,7 +437,7 @@ impl Client {
         self.postponed = None;
     }
 
-    /// Closes the sending side, and reads past what the client still sends.
+    /// Shuts down the sending side, and discards what the client still sends.
     async fn linger(self) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let (time, most) = LINGER;

@@ -1,4 +1,5 @@
-//! `CLIENT`: connections as clients name, describe and list them. What one does to others is in `control`.
+//! `CLIENT`: names, describes and lists connections. The subcommands that act on other connections
+//! are in `client_control`.
 
 use super::{
     Shared,
@@ -10,26 +11,23 @@ use super::{
 };
 use bytes::Bytes;
 
-/// Longest name a client may give itself, bytes.
+/// The limit on the length of a client name or library name.
 const NAME_BYTES_MAX: usize = 1024;
 
 const GROUP: &str = "connection";
 
 const NO_TRACKING: Failure = Failure::Borrowed(
-    "ERR client tracking is not supported: this server does not tell clients which keys have changed",
+    "ERR client tracking is not supported: this server sends no invalidation messages",
 );
 const NO_CACHING: Failure = Failure::Borrowed(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::container("client", SUBCOMMANDS).about(
-    GROUP,
-    "2.4.0",
-    "Names, describes and lists connections.",
-)];
+pub(super) const COMMANDS: &[Spec] =
+    &[Spec::container("client", SUBCOMMANDS).about(GROUP, "2.4.0", "Manages connections.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::own("client|id", 2, id).about(GROUP, "5.0.0", "Returns the connection's number."),
+    Spec::own("client|id", 2, id).about(GROUP, "5.0.0", "Returns the connection's id."),
     Spec::own("client|info", 2, info).about(GROUP, "6.2.0", "Describes the connection."),
     Spec::admin("client|list", -2, list).about(GROUP, "2.4.0", "Describes all connections."),
     Spec::own("client|getname", 2, get_name).about(
@@ -39,53 +37,33 @@ const SUBCOMMANDS: &[Spec] = &[
     ),
     Spec::own("client|setname", 3, set_name).about(GROUP, "2.6.9", "Names the connection."),
     Spec::own("client|setinfo", 4, set_info).about(GROUP, "7.2.0", "Names the client's library."),
-    Spec::own("client|reply", 3, set_replies).about(
-        GROUP,
-        "3.2.0",
-        "Chooses which commands are answered.",
-    ),
+    Spec::own("client|reply", 3, set_replies).about(GROUP, "3.2.0", "Turns replies on or off."),
     Spec::admin("client|no-evict", 3, no_evict).about(
         GROUP,
         "7.0.0",
-        "Is remembered and has no effect: no client is evicted.",
+        "Sets a flag without effect.",
     ),
-    Spec::own("client|no-touch", 3, no_touch).about(
-        GROUP,
-        "7.2.0",
-        "Is remembered and has no effect: no key has a last use.",
-    ),
-    Spec::admin("client|kill", -3, control::kill).about(GROUP, "2.4.0", "Ends connections."),
+    Spec::own("client|no-touch", 3, no_touch).about(GROUP, "7.2.0", "Sets a flag without effect."),
+    Spec::admin("client|kill", -3, control::kill).about(GROUP, "2.4.0", "Closes connections."),
     Spec::admin("client|pause", -3, control::pause).about(
         GROUP,
         "3.0.0",
-        "Lets this node's clients wait, all or those that write.",
+        "Pauses this node's clients.",
     ),
     Spec::admin("client|unpause", 2, control::unpause).about(GROUP, "6.2.0", "Ends a pause."),
-    Spec::admin("client|unblock", -3, control::unblock).about(
-        GROUP,
-        "5.0.0",
-        "Ends a command that waits.",
-    ),
-    Spec::own("client|tracking", -3, tracking).about(
-        GROUP,
-        "6.0.0",
-        "Refuses to be switched on: clients are not told which keys have changed.",
-    ),
+    Spec::admin("client|unblock", -3, control::unblock).about(GROUP, "5.0.0", "Unblocks a client."),
+    Spec::own("client|tracking", -3, tracking).about(GROUP, "6.0.0", "Accepts only OFF."),
     Spec::own("client|trackinginfo", 2, tracking_info).about(
         GROUP,
         "6.2.0",
-        "Says that tracking is off.",
+        "Reports that tracking is off.",
     ),
     Spec::own("client|getredir", 2, |_| reply(Frame::Int(-1))).about(
         GROUP,
         "6.0.0",
-        "Says that tracking is off.",
+        "Reports that tracking is off.",
     ),
-    Spec::own("client|caching", 3, |_| Err(NO_CACHING)).about(
-        GROUP,
-        "6.0.0",
-        "Is refused, as tracking is off.",
-    ),
+    Spec::own("client|caching", 3, |_| Err(NO_CACHING)).about(GROUP, "6.0.0", "Not supported."),
     Spec::tells("client|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
@@ -93,12 +71,12 @@ fn reply(frame: Frame) -> Result<Action, Failure> {
     Ok(Action::Reply(frame))
 }
 
-/// Shows the connection as it now is to `CLIENT LIST` of others.
+/// Updates the copy of a session that other connections see, for example in `CLIENT LIST`.
 pub(super) fn publish(shared: &Shared, session: &Session) {
     shared.clients.borrow_mut().insert(session.id, session.clone());
 }
 
-/// Printable and without blanks, so that a line of `CLIENT LIST` can be taken apart.
+/// Validates a client name. Spaces and control characters would make `CLIENT LIST` unparsable.
 pub(super) fn name_of(given: &[u8]) -> Result<Bytes, Failure> {
     printable(given).ok_or_else(|| {
         "ERR Client names cannot contain spaces, newlines or special characters.".into()
@@ -156,7 +134,7 @@ fn set_replies(call: &mut Call<'_>) -> Result<Action, Failure> {
     } else if args::is(switch, "OFF") {
         *replies = Replies::Off;
     } else if args::is(switch, "SKIP") {
-        // Where nothing is answered there is nothing to skip, and nothing to go back to.
+        // `SKIP` must not turn replies back on after `OFF`.
         if *replies != Replies::Off {
             *replies = Replies::SkipNext;
         }
@@ -186,13 +164,12 @@ fn no_touch(call: &mut Call<'_>) -> Result<Action, Failure> {
     reply(Frame::Ok)
 }
 
-/// The types of clients that Redis tells apart.
+/// The client types of `CLIENT LIST TYPE` and `CLIENT KILL TYPE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientKind {
     Normal,
-    /// It listens to channels.
     Subscriber,
-    /// A server that copies another: none is a client here.
+    /// A Redis master or replica. No client has this type here.
     Server,
 }
 

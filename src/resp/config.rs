@@ -1,7 +1,7 @@
-//! `CONFIG`: the settings of Redis that clients and tools ask for, as they are here, and those that can change.
+//! `CONFIG`: the Redis settings that clients and tools query or change.
 //!
-//! What is set concerns this node and lasts until it ends. What the ring has in common, and what memory and disk
-//! depend on, stands in `cluster.toml`.
+//! `CONFIG SET` affects only this node, until it restarts. Cluster-wide settings, and those that
+//! size memory or disk, are in `cluster.toml`.
 
 use super::{
     Shared,
@@ -18,38 +18,31 @@ use simpledynamo_data::{common::number, value::database::DATABASES};
 
 const GROUP: &str = "server";
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::container("config", SUBCOMMANDS).about(
-    GROUP,
-    "2.0.0",
-    "Shows and takes the settings that clients ask for.",
-)];
+pub(super) const COMMANDS: &[Spec] =
+    &[Spec::container("config", SUBCOMMANDS).about(GROUP, "2.0.0", "Manages settings.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::admin("config|get", -3, get).about(GROUP, "2.0.0", "Returns settings by their names."),
-    Spec::admin("config|set", -4, set).about(
-        GROUP,
-        "2.0.0",
-        "Changes what can change while the node runs; the rest is read from cluster.toml.",
-    ),
-    Spec::admin("config|rewrite", 2, |_| Err(NO_REWRITE)).about(GROUP, "2.8.0", "Is refused."),
+    Spec::admin("config|get", -3, get).about(GROUP, "2.0.0", "Returns settings."),
+    Spec::admin("config|set", -4, set).about(GROUP, "2.0.0", "Changes run-time settings."),
+    Spec::admin("config|rewrite", 2, |_| Err(NO_REWRITE)).about(GROUP, "2.8.0", "Not supported."),
     Spec::admin("config|resetstat", 2, reset_figures).about(
         GROUP,
         "2.0.0",
-        "Lets the figures of INFO count from now.",
+        "Resets the statistics.",
     ),
     Spec::tells("config|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
 const NO_REWRITE: Failure = Failure::Borrowed(
-    "ERR the node does not write its configuration: CONFIG SET lasts until the node ends",
+    "ERR the node does not write its configuration: CONFIG SET lasts until the node restarts",
 );
 
-/// A setting that can change while the node runs.
+/// A numeric setting that can change at run time.
 struct Setting {
     name: &'static str,
     get: fn(&Shared) -> i64,
     set: fn(&Shared, i64),
-    /// The least and the largest value.
+    /// The minimum and maximum value.
     range: fn(&Shared) -> (i64, i64),
 }
 
@@ -73,7 +66,7 @@ const SETTINGS: &[Setting] = &[
         name: "maxclients",
         get: |shared| i64::try_from(shared.clients_max.get()).unwrap_or(i64::MAX),
         set: |shared, clients| shared.clients_max.set(usize::try_from(clients).unwrap_or(1)),
-        // More have no descriptors and no memory.
+        // File descriptors and memory are sized for `limits.clients`.
         range: |shared| (1, i64::try_from(shared.settings.limits.clients).unwrap_or(i64::MAX)),
     },
     Setting {
@@ -93,11 +86,11 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// The setting that is not a number.
+/// The only changeable setting that is not numeric.
 const NOTIFY: &str = "notify-keyspace-events";
 
-/// How Redis keeps values in memory: nothing that a client sees depends on it. They are remembered, so that a client
-/// finds what it has set.
+/// Redis tuning settings that have no effect here, with their defaults. Values are stored so that
+/// `CONFIG GET` returns what a client has set.
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("busy-reply-threshold", "5000"),
     ("hash-max-listpack-entries", "128"),
@@ -120,7 +113,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
     ("zset-max-ziplist-value", "64"),
 ];
 
-/// What cannot change while the node runs.
+/// The settings that cannot change at run time.
 fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
     let limits = &shared.settings.limits;
     vec![
@@ -138,11 +131,11 @@ fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Why a [`fixed`] setting cannot be set, with the field of `cluster.toml` where there is one.
+/// Explains why a [`fixed`] setting cannot be set, naming the `cluster.toml` field if there is one.
 fn instead_of(setting: &str) -> &'static str {
     match setting {
         "appendonly" | "save" => {
-            "every write is logged; `durability` in cluster.toml says when the log is synced"
+            "every write is logged; `durability` in cluster.toml controls when the log is synced"
         }
         "bind" | "port" => "change the node's `client` in cluster.toml and restart the node",
         "client-output-buffer-limit" => {
@@ -174,16 +167,16 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Map(shown.collect())))
 }
 
-/// What one pair of `CONFIG SET` comes to.
+/// One validated name and value of `CONFIG SET`.
 enum ConfigChange {
     Setting(&'static Setting, i64),
     Notify(Wanted),
     WithoutEffect(&'static str, String),
-    /// It has this value for ever.
+    /// A fixed setting is set to the value that it already has.
     None,
 }
 
-/// All or nothing is changed.
+/// Applies all changes or none.
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (pairs, odd) = call.args.get(2..).unwrap_or_default().as_chunks::<2>();
     if !odd.is_empty() {

@@ -1,4 +1,4 @@
-//! The connection itself: handshake, password, name; PING and ECHO.
+//! Connection commands: `HELLO`, `AUTH`, `SELECT`, `PING`, `ECHO`, `RESET` and `QUIT`.
 
 use super::{
     REDIS_VERSION,
@@ -21,24 +21,24 @@ const NO_PASSWORD: Failure = Failure::Borrowed(
 );
 
 pub(super) const COMMANDS: &[Spec] = &[
-    // Not while the node starts: health checks take a PONG for a node that serves.
+    // Refused during startup, because health checks take a PONG to mean that the node is serving.
     Spec::plain("ping", -1, ping).flags(&["fast"]).about(
         "connection",
         "1.0.0",
-        "Answers PONG, or the message.",
+        "Returns PONG or the message.",
     ),
     Spec::plain("echo", 2, echo).about("connection", "1.0.0", "Returns the message."),
     Spec::plain("hello", -1, hello).flags(OPEN).about(
         "connection",
         "6.0.0",
-        "Chooses the protocol, and may authenticate and name the connection.",
+        "Negotiates the protocol version.",
     ),
     Spec::plain("auth", -2, auth).flags(OPEN).about(
         "connection",
         "1.0.0",
         "Authenticates the connection.",
     ),
-    Spec::plain("select", 2, select).about("connection", "1.0.0", "Chooses one of 16 databases."),
+    Spec::plain("select", 2, select).about("connection", "1.0.0", "Selects one of 16 databases."),
     Spec::plain("quit", -1, |_| Ok(Action::Close(Frame::Ok))).flags(OPEN).about(
         "connection",
         "1.0.0",
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::plain("reset", 1, reset).flags(OPEN).about(
         "connection",
         "6.2.0",
-        "Returns the connection to its first state.",
+        "Resets the connection.",
     ),
 ];
 
@@ -93,12 +93,12 @@ fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failu
     };
     call.session.user = user;
     call.session.authenticated = true;
-    // Others may end the connections of a user.
+    // `CLIENT KILL USER` and ACL changes must see the new user.
     clients::publish(call.shared, call.session);
     Ok(())
 }
 
-/// Nothing is changed unless everything asked for can be.
+/// Applies all options or none.
 fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (mut protocol, mut login, mut name) = (call.session.protocol, None, None);
     if let [_, version, options @ ..] = call.args {
@@ -157,7 +157,7 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, index] = call.args else { return Err(call.wrong_arguments()) };
     let database = Database::parse(index)?;
-    // Older nodes would take its keys for keys of database 0.
+    // Older nodes would mistake the keys of other databases for keys of database 0.
     if database != Database::ZERO
         && !call.shared.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
     {
@@ -171,7 +171,7 @@ fn reset(call: &mut Call<'_>) -> Result<Action, Failure> {
     call.shared.channels.leave(call.session.id, &call.session.inbox);
     call.shared.monitors.leave(call.session.id);
     call.session.inbox.monitors.set(false);
-    // Nobody expects it any more.
+    // Discard the undelivered messages.
     call.session.inbox.take();
     call.session.reset(call.shared.settings.users.default_user());
     clients::publish(call.shared, call.session);

@@ -1,7 +1,4 @@
-//! What one client does to others: `CLIENT KILL`, `PAUSE`, `UNPAUSE` and `UNBLOCK`.
-//!
-//! All of it concerns the connections of this very node. A pause holds commands back before they begin, so
-//! nothing that has begun is cut in two.
+//! `CLIENT KILL`, `PAUSE`, `UNPAUSE` and `UNBLOCK`. They affect only this node's connections.
 
 use super::{
     args::{self, Failure, SYNTAX},
@@ -23,34 +20,34 @@ use tokio::{
     time::Instant,
 };
 
-/// The longest pause, a hundred years: what is longer is cut to it, as the clock cannot hold it.
+/// Longer pauses are capped at 100 years, because they would overflow `Instant`.
 const PAUSE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Why a blocked command ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unblocking {
-    /// As if its time were up.
+    /// `CLIENT UNBLOCK … TIMEOUT`.
     Timeout,
-    /// With an error.
+    /// `CLIENT UNBLOCK … ERROR`.
     Error,
-    /// The client has closed the connection, or the node stops.
+    /// The client has closed the connection, or the node is stopping.
     Closed,
     /// The input behind the command is too large to buffer, so a close could go unnoticed.
     Overrun,
 }
 
-/// How others reach a connection that waits until there is something.
+/// A handle that interrupts a connection's blocking command.
 #[derive(Debug, Default)]
 pub(super) struct Unblocker {
     sender: RefCell<Option<oneshot::Sender<Unblocking>>>,
     /// Why the current command must not block.
     interruption: Cell<Option<Unblocking>>,
-    /// Whether a command has ended without a reply, so that no later command may run.
+    /// Whether a command has ended without a reply. No later command may run then.
     pub(super) abandoned: Cell<bool>,
 }
 
 impl Unblocker {
-    /// The connection begins to wait. Ready once another asks it to wait no longer.
+    /// Marks the connection as blocked. The receiver completes when the command is interrupted.
     pub(super) fn wait(&self) -> oneshot::Receiver<Unblocking> {
         let (sender, receiver) = oneshot::channel();
         self.sender.replace(Some(sender));
@@ -66,7 +63,7 @@ impl Unblocker {
         self.unblock(how);
     }
 
-    /// Whether the client has closed the connection, or the node stops.
+    /// Whether the client has closed the connection, or the node is stopping.
     pub(super) fn is_closed(&self) -> bool {
         self.interruption.get() == Some(Unblocking::Closed)
     }
@@ -76,7 +73,6 @@ impl Unblocker {
         self.interruption.set(None);
     }
 
-    /// Whether the connection waits until there is something.
     pub(super) fn is_waiting(&self) -> bool {
         self.sender.borrow().as_ref().is_some_and(|sender| !sender.is_closed())
     }
@@ -86,14 +82,13 @@ impl Unblocker {
     }
 }
 
-/// Commands that a pause holds back.
+/// The commands that a pause holds back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PauseScope {
     Writes,
     All,
 }
 
-/// The pause of a node's clients.
 #[derive(Default)]
 pub(super) struct Pause {
     until: Cell<Option<(PauseScope, Instant)>>,
@@ -110,12 +105,11 @@ impl Pause {
         Some(pause)
     }
 
-    /// Whether any commands are held back.
     pub(super) fn is_on(&self) -> bool {
         self.current().is_some()
     }
 
-    /// Ready once the pause is over, or is another.
+    /// Waits until the pause ends or changes.
     pub(super) async fn changed(&self) {
         let Some((_, until)) = self.current() else { return };
         tokio::select! {
@@ -124,7 +118,7 @@ impl Pause {
         }
     }
 
-    /// A shorter or milder pause changes nothing of one that is on.
+    /// Starts a pause. An active pause can only be extended or widened.
     fn begin(&self, scope: PauseScope, time: Duration) {
         let until = Instant::now() + time.min(PAUSE_MAX);
         let (scope, until) = match self.current() {
@@ -140,7 +134,7 @@ impl Pause {
         self.changed.notify_waiters();
     }
 
-    /// Whether a request has to wait until the pause is over.
+    /// Whether `CLIENT PAUSE` holds this command back.
     pub(super) fn holds(&self, session: &Session, request: &Request) -> bool {
         let (Some((scope, _)), Request::Command(args)) = (self.current(), request) else {
             return false;
@@ -152,7 +146,7 @@ impl Pause {
     }
 }
 
-/// Whether a command may change a key, or tells others something.
+/// Whether a command may change a key or publish a message.
 fn may_write(session: &Session, spec: &Spec) -> bool {
     let writes = |name: &[u8]| dispatch::find(name).is_some_and(is_write);
     is_write(spec) || (spec.name == "exec" && session.transaction.has(writes))
@@ -205,7 +199,7 @@ fn unknown_form(subcommand: &str) -> Failure {
     .into()
 }
 
-/// Which connections are to end; all conditions hold of each.
+/// The filters of `CLIENT KILL`. A connection must match all of them.
 #[derive(Default)]
 struct Victims {
     id: Option<u64>,
@@ -213,9 +207,9 @@ struct Victims {
     local: Option<String>,
     user: Option<Arc<User>>,
     kind: Option<ClientKind>,
-    /// Seconds.
+    /// The minimum age, in seconds.
     age: Option<u64>,
-    /// Whether the asking connection stays.
+    /// Whether to spare the calling connection.
     skip_me: bool,
 }
 

@@ -1,5 +1,7 @@
-//! Commands on keys. A command on one key goes to the coordinator of that key. A command on several
-//! keys is a transaction (`registers`), and one that names no key is executed here.
+//! Data commands: routes the commands of the data package's table.
+//!
+//! A single-key command goes to the key's coordinator. A multi-key command is a transaction, and a
+//! keyless command is executed locally.
 
 use super::{
     Shared,
@@ -22,10 +24,10 @@ use simpledynamo_protocol::message::status::COLLECTIONS;
 use std::rc::Rc;
 
 pub(super) const OLD_NODES: Failure = Failure::Borrowed(
-    "ERR collections, scripts, transactions and databases 1 to 15 are off until every node of the ring has been heard and reads them: update all nodes",
+    "ERR collections, scripts, transactions and databases 1 to 15 are disabled until every node has reported a version that supports them: upgrade all nodes",
 );
 
-/// The action for a command of the table in `actors/data`.
+/// The handler of every data command. `spec` is its entry in the data package's table.
 pub(super) fn call(call: &mut Call<'_>) -> Result<Action, Failure> {
     let Some(spec) = call.spec.data else { return Err(call.wrong_arguments()) };
     if let Some(action) = sorting::sort(call) {
@@ -53,8 +55,7 @@ fn as_task(call: &Call<'_>) -> Action {
     Action::Task(Box::pin(async move { hands.execute(&args).await }))
 }
 
-/// The action for a command that needs no more than one key. Such commands of one connection may
-/// run side by side.
+/// Returns a pipelinable action if the command has exactly one distinct key.
 pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Action, Failure>> {
     let spec = args.first().and_then(|name| table::find(name))?;
     let [key] = &distinct(spec, args)[..] else { return None };
@@ -64,7 +65,6 @@ pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Actio
     })
 }
 
-/// The keys of a command, each once.
 fn distinct(spec: &CommandSpec<How>, args: &[Bytes]) -> Vec<Bytes> {
     let mut keys = spec.keys_of(args);
     keys.sort_unstable();
@@ -72,17 +72,17 @@ fn distinct(spec: &CommandSpec<How>, args: &[Bytes]) -> Vec<Bytes> {
     keys
 }
 
-/// Copies of arguments that outlive their command: as slices they would keep the whole input alive.
+/// Copies arguments that outlive their command. As slices they would pin the whole input buffer.
 pub(super) fn owned(args: &[Bytes]) -> Vec<Bytes> {
     args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()
 }
 
-/// What a task of a connection needs to execute commands.
+/// Executes data commands on behalf of one connection.
 #[derive(Clone)]
 pub(super) struct Executor {
     pub(super) shared: Rc<Shared>,
     pub(super) asking: Asking,
-    /// Whose keys the commands name.
+    /// The database of the commands' keys.
     pub(super) database: Database,
 }
 
@@ -96,7 +96,7 @@ impl Executor {
         self.shared.settings.context()
     }
 
-    /// Executes a command of the table, its name first.
+    /// Executes a data command, with keyspace notifications if they are enabled.
     pub(super) async fn execute(&self, args: &[Bytes]) -> Frame {
         if self.shared.watches_commands() && !events::written_keys(args).is_empty() {
             return self.execute_told(args).await;
@@ -104,7 +104,7 @@ impl Executor {
         self.execute_untold(args).await
     }
 
-    /// The same where nobody is told what it does to its keys.
+    /// Executes a data command without keyspace notifications.
     pub(super) async fn execute_untold(&self, args: &[Bytes]) -> Frame {
         match self.try_execute(args).await {
             Ok(reply) => reply,
@@ -125,7 +125,7 @@ impl Executor {
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
         match &keys[..] {
             [] => self.alone(args).await,
-            // A coordinator takes the names in a command for keys of its own key's database.
+            // A coordinator resolves the key names of a command in the database of its own key.
             [key] if Database::of(key).0 == self.database => {
                 let whole = operation::TypedCommand::new(args, self.shared.roll());
                 Ok(self.ask(key.clone(), Command::Call(whole), Shape::Plain).await)
@@ -134,7 +134,7 @@ impl Executor {
         }
     }
 
-    /// One command on one stored key.
+    /// Executes one command on one stored key.
     pub(super) async fn ask(&self, key: Key, command: Command, shape: Shape) -> Frame {
         if let Err(text) = execute::check_key(&key) {
             return Frame::Error(text);
@@ -148,7 +148,7 @@ impl Executor {
             }
             end => execute::ended(end, shape, read),
         };
-        // Only now: a write that has met a transaction takes effect in a retry.
+        // Wake waiters only now: a write that hit a transaction takes effect in the retry above.
         if !read {
             self.shared.written(&key);
         }
@@ -159,8 +159,8 @@ impl Executor {
         reply
     }
 
-    /// The rest of a command for which the coordinator has sent a message to this node instead of a
-    /// reply.
+    /// Finishes a single-key command for which the coordinator returned a [`TxnReply`] instead of a
+    /// result.
     pub(super) async fn after(
         self,
         key: Key,
@@ -174,11 +174,11 @@ impl Executor {
         }
     }
 
-    /// Executes a command that names no key. A script may find that it needs some.
+    /// Executes a command that declares no key. A script may still turn out to need keys.
     async fn alone(&self, args: &[Bytes]) -> Result<Frame, Failure> {
         let run = Execution::new(self.context(), self.shared.roll()).publishing();
         let mut run = run.in_database(self.database);
-        // `changes` fails if a script inside the command has aborted the run.
+        // `changes` fails if a script inside the command has aborted the execution.
         match run.execute(args).and_then(|reply| run.changes().map(|_| reply)) {
             Ok(reply) => {
                 self.publish_all(&run.published());
@@ -186,7 +186,7 @@ impl Executor {
             }
             Err(Stop::Error(text)) => Err(text),
             Err(Stop::Look(keys)) => self.as_a_whole(args, keys).await,
-            Err(Stop::Unsupported) => Err("ERR this node does not know the command".into()),
+            Err(Stop::Unsupported) => Err("ERR this node does not support the command".into()),
             Err(Stop::Alone) => self.as_a_whole(args, Vec::new()).await,
         }
     }

@@ -1,4 +1,4 @@
-//! `ACL LOG`: what users were not allowed to do, the last first. Equal denials within a minute are one entry.
+//! ACL log: denied commands and failed logins, for `ACL LOG`.
 
 use super::{Shared, args, count, frame::Frame, session::Session, wall_millis};
 use simpledynamo_data::acl::{self, Denial};
@@ -8,16 +8,16 @@ use std::{
     collections::VecDeque,
 };
 
-/// Equal denials that are no further apart are counted together, milliseconds.
+/// Equal denials at most this many milliseconds apart share one entry.
 const TOGETHER: WallMillis = 60_000;
-/// Entries among which an equal one is looked for.
+/// How many recent entries are searched for an equal denial.
 const COMPARED: usize = 10;
-/// Most entries that may be kept: with the longest names 50 MB.
+/// The maximum of `acllog-max-len`. With the longest names, the log then takes 50 MB.
 pub(super) const ENTRIES_MAX: i64 = 10_000;
-/// Characters kept of the name of a key, a channel or a user.
+/// The limit on the logged length of a key, channel or user name.
 const NAME_CHARS_MAX: usize = 1_024;
 
-/// Where a call was denied.
+/// Where a denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DenialContext {
     Command,
@@ -39,18 +39,17 @@ impl DenialContext {
     }
 }
 
-/// What was denied, with its name.
+/// What was denied, with the name of the command, key or channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DenialReason {
     Command(String),
     Key(String),
     Channel(String),
-    /// The user who did not have the right password.
+    /// A failed login, with the user name.
     Password(String),
 }
 
 impl DenialReason {
-    /// `command`: the name of the command that was called.
     pub(super) fn of(denial: &Denial, command: &str) -> DenialReason {
         match denial {
             Denial::Command | Denial::SortOption(_) => DenialReason::Command(command.to_owned()),
@@ -82,13 +81,13 @@ struct DenialEntry {
     reason: DenialReason,
     context: DenialContext,
     user: String,
-    /// The connection, as `CLIENT LIST` shows it.
+    /// The connection's `CLIENT LIST` line.
     client: String,
     first: WallMillis,
     last: WallMillis,
 }
 
-/// How often something was denied: commands, keys, channels, passwords.
+/// The number of denials per reason, for `INFO`.
 #[derive(Default)]
 pub(super) struct DenialFigures {
     pub(super) commands: Cell<u64>,
@@ -97,12 +96,11 @@ pub(super) struct DenialFigures {
     pub(super) passwords: Cell<u64>,
 }
 
-/// What a node has denied.
 pub(super) struct DenialLog {
-    /// The last one first.
+    /// Newest first.
     entries: RefCell<VecDeque<DenialEntry>>,
     ids: Cell<u64>,
-    /// Entries kept.
+    /// `acllog-max-len`.
     pub(super) length: Cell<i64>,
     pub(super) figures: DenialFigures,
 }
@@ -119,7 +117,7 @@ impl Default for DenialLog {
 }
 
 impl DenialLog {
-    /// Forgets what is more than may be kept.
+    /// Drops the oldest entries beyond `max_len`.
     pub(super) fn trim(&self) {
         self.entries.borrow_mut().truncate(usize::try_from(self.length.get()).unwrap_or(0));
     }
@@ -128,7 +126,6 @@ impl DenialLog {
         self.entries.take();
     }
 
-    /// A connection was denied something.
     pub(super) fn note(&self, session: &Session, context: DenialContext, reason: DenialReason) {
         let DenialFigures { commands, keys, channels, passwords } = &self.figures;
         count(match reason {
@@ -168,7 +165,7 @@ impl DenialLog {
         self.trim();
     }
 
-    /// As `ACL LOG` shows them, at most so many.
+    /// Returns the newest `max` entries as the reply of `ACL LOG`.
     pub(super) fn show(&self, most: usize) -> Frame {
         let now = wall_millis();
         let shown = |entry: &DenialEntry| {
@@ -192,8 +189,8 @@ impl DenialLog {
 }
 
 impl Shared {
-    /// A script of this connection has ended. What it was denied is known by its error only: the call is named, a key or a
-    /// channel is not.
+    /// Logs the denial if a script has failed on an ACL check. Only the error text is available,
+    /// and it names a denied command, but not a key or a channel.
     pub(super) fn script_ended(&self, client: u64, reply: &Frame) {
         let Frame::Error(text) = reply else { return };
         let Some(why) = text.strip_prefix(acl::IN_SCRIPT) else { return };

@@ -1,8 +1,5 @@
-//! The table of commands, and the way from a command's arguments to an [`Action`].
-//!
-//! Each family of commands has its own file here or in `actors/data/src/families/`, and lists its
-//! commands there with name, arity, flags and key positions. The checks here, `COMMAND` and its
-//! help all use that one list.
+//! Command dispatch: looks a command up, checks whether the connection may run it, and then calls
+//! its handler or queues it for `EXEC`.
 
 pub(super) use super::call::Call;
 use super::{
@@ -23,41 +20,34 @@ use simpledynamo_data::{
 };
 use std::{fmt, rc::Rc, sync::LazyLock};
 
-/// What a command leads to.
+/// The result of a command handler, which the connection's pipeline carries out.
 pub(super) enum Action {
-    /// An answer at once.
+    /// An immediate reply.
     Reply(Frame),
-    /// An answer at once, the connection's last.
+    /// An immediate reply, after which the connection closes.
     Close(Frame),
-    /// The connection is closed without a reply.
+    /// Closes the connection without a reply.
     Hang,
-    /// A command on one key, for its coordinator.
+    /// A single-key command for the key's coordinator.
     Single { key: Key, command: Command, shape: Shape },
-    /// A task that begins once all earlier commands of the connection have ended.
+    /// A task that starts after all earlier commands of the connection have finished.
     Task(LocalBoxFuture<'static, Frame>),
-    /// A task that may never end by itself: it ends with the connection.
+    /// Like `Task`, but it may block until the connection closes.
     Wait(LocalBoxFuture<'static, Frame>),
 }
 
-/// A family's function for one command.
 pub(super) type Run = fn(&mut Call<'_>) -> Result<Action, Failure>;
 
-/// One command of the table. Arity, flags and key positions mean what they mean in `COMMAND INFO`.
 pub(super) struct Spec {
-    /// In lower case; a subcommand's with its command's before it: `client|list`.
     pub(super) name: &'static str,
-    /// Number of arguments, including the name. If negative: at least so many.
     pub(super) arity: i64,
     pub(super) flags: &'static [&'static str],
-    /// First key, last key (negative: from the end), step; zeros for none.
     pub(super) keys: (i64, i64, i64),
     pub(super) group: &'static str,
     pub(super) since: &'static str,
     pub(super) summary: &'static str,
     pub(super) run: Run,
-    /// Its subcommands, which its first argument chooses from. Empty for most commands.
     pub(super) subcommands: &'static [Spec],
-    /// Its entry in the table of commands on keys, if it is one of them.
     pub(super) data: Option<&'static CommandSpec<How>>,
 }
 
@@ -67,15 +57,11 @@ impl fmt::Debug for Spec {
     }
 }
 
-/// Flags of subcommands that only look at a connection, or change it.
 const OWN: &[&str] = &["noscript", "loading", "stale"];
-/// Flags of subcommands that concern the node or other connections.
 const ADMIN: &[&str] = &["admin", "noscript", "loading", "stale"];
-/// Flags of subcommands that only explain.
 const TELLS: &[&str] = &["loading", "stale"];
 
 impl Spec {
-    /// A command that reads its first argument's key.
     pub(super) const fn read(name: &'static str, arity: i64, run: Run) -> Spec {
         let flags = &["readonly", "fast"];
         Spec {
@@ -92,7 +78,6 @@ impl Spec {
         }
     }
 
-    /// A command on keys.
     fn of(data: &'static CommandSpec<How>) -> Spec {
         let CommandSpec { name, arity, flags, keys, group, since, summary, .. } = *data;
         let data = Some(data);
@@ -100,51 +85,40 @@ impl Spec {
         Spec { name, arity, flags, keys, group, since, summary, run, subcommands: &[], data }
     }
 
-    /// A command that writes its first argument's key.
     pub(super) const fn write(name: &'static str, arity: i64, run: Run) -> Spec {
         Spec { flags: &["write", "fast"], ..Spec::read(name, arity, run) }
     }
 
-    /// A command without keys, allowed while the node is starting.
     pub(super) const fn plain(name: &'static str, arity: i64, run: Run) -> Spec {
         let flags = &["loading", "stale", "fast"];
         Spec { flags, keys: (0, 0, 0), ..Spec::read(name, arity, run) }
     }
 
-    /// A subcommand that only looks at its own connection, or changes it.
     pub(super) const fn own(name: &'static str, arity: i64, run: Run) -> Spec {
         Spec { flags: OWN, ..Spec::plain(name, arity, run) }
     }
 
-    /// A subcommand that concerns the node or other connections.
     pub(super) const fn admin(name: &'static str, arity: i64, run: Run) -> Spec {
         Spec { flags: ADMIN, ..Spec::plain(name, arity, run) }
     }
 
-    /// A subcommand that only explains.
     pub(super) const fn tells(name: &'static str, arity: i64, run: Run) -> Spec {
         Spec { flags: TELLS, ..Spec::plain(name, arity, run) }
     }
 
-    /// A command that only chooses one of its subcommands.
     pub(super) const fn container(name: &'static str, subcommands: &'static [Spec]) -> Spec {
-        // Its arity demands a subcommand, and then the function of the subcommand is called
-        // instead.
         let run: Run = |call| Err(call.wrong_arguments());
         Spec { flags: &[], subcommands, ..Spec::plain(name, -2, run) }
     }
 
-    /// Where its keys are.
     pub(super) const fn keys(self, first: i64, last: i64, step: i64) -> Spec {
         Spec { keys: (first, last, step), ..self }
     }
 
-    /// Its flags.
     pub(super) const fn flags(self, flags: &'static [&'static str]) -> Spec {
         Spec { flags, ..self }
     }
 
-    /// Its group, the version it came with and what it does.
     pub(super) const fn about(
         self,
         group: &'static str,
@@ -154,12 +128,10 @@ impl Spec {
         Spec { group, since, summary, ..self }
     }
 
-    /// Whether it has this flag.
     pub(super) fn has(&self, flag: &str) -> bool {
         self.flags.contains(&flag)
     }
 
-    /// Its subcommand of this name, in upper or lower case.
     fn subcommand(&self, typed: &[u8]) -> Option<&'static Spec> {
         let own = self.name.len() + "|".len();
         self.subcommands.iter().find(|subcommand| {
@@ -168,20 +140,16 @@ impl Spec {
         })
     }
 
-    /// Whether it takes so many arguments, the name included.
     pub(super) fn takes(&self, arguments: usize) -> bool {
         let arguments = i64::try_from(arguments).unwrap_or(i64::MAX);
         if self.arity < 0 { arguments >= -self.arity } else { arguments == self.arity }
     }
 }
 
-/// The commands on keys. Names with a bar are for this program's own use.
 static DATA: LazyLock<Vec<Spec>> = LazyLock::new(|| {
     table::TABLE.iter().filter(|spec| !spec.name.contains('|')).map(Spec::of).collect()
 });
 
-/// All commands, sorted by name. If a command is in a family here and in `DATA`, the family here
-/// has a way of its own for it and wins.
 pub(super) static TABLE: LazyLock<Vec<&'static Spec>> = LazyLock::new(|| {
     let families = [
         several::COMMANDS,
@@ -202,13 +170,11 @@ pub(super) static TABLE: LazyLock<Vec<&'static Spec>> = LazyLock::new(|| {
         dynamo::COMMANDS,
     ];
     let mut table: Vec<_> = families.into_iter().flatten().chain(DATA.iter()).collect();
-    // The first of two with one name stays.
     table.sort_by_key(|spec| spec.name);
     table.dedup_by_key(|spec| spec.name);
     table
 });
 
-/// The command of this name, in upper or lower case; `client|list` is a subcommand's.
 pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     if let Some(bar) = name.iter().position(|byte| *byte == b'|') {
         let (command, subcommand) = name.split_at(bar);
@@ -219,8 +185,8 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     TABLE.get(at).copied()
 }
 
-/// From a command's arguments to what is to be done, and the command where it was begun: it was not where it was refused, or
-/// waits for EXEC.
+/// Returns the action for a command, and its spec if the handler was called. The spec is `None` if
+/// the command was refused or queued for `EXEC`.
 pub(super) fn dispatch(
     shared: &Rc<Shared>,
     session: &mut Session,
@@ -229,11 +195,11 @@ pub(super) fn dispatch(
     count(&shared.commands);
     shared.node.metrics.client_commands.increment();
     let Some(name) = args.first() else { return (Action::Reply(Frame::error(args::SYNTAX)), None) };
-    // A web page can make a browser send these lines. What follows them would be taken for
-    // commands.
+    // Cross-protocol attack: a web page can make a browser send an HTTP request to this port, and
+    // its body would be parsed as commands.
     if args::is(name, "post") || args::is(name, "host:") {
         let peer = session.ends.peer;
-        let line = || format!("client {peer} speaks HTTP to the client port; closed");
+        let line = || format!("client {peer} closed: it sent an HTTP request to the client port");
         shared.lines.http.warn(line);
         return (Action::Hang, None);
     }
@@ -281,7 +247,7 @@ pub(super) fn dispatch(
     (action.unwrap_or_else(|failure| Action::Reply(Frame::Error(failure))), Some(spec))
 }
 
-/// Whether a command may be begun now, on this connection and with so many arguments.
+/// Checks arity, authentication, permissions, and the state of the node and the connection.
 fn admit(
     shared: &Shared,
     session: &Session,
@@ -300,7 +266,7 @@ fn admit(
     }
     if shared.loading.get() && !spec.has("loading") {
         return Err(
-            "LOADING this node is starting and asks its peers who it was; try again or ask another"
+            "LOADING this node is starting and is checking its identity with its peers; retry, or use another node"
                 .into(),
         );
     }
@@ -316,9 +282,7 @@ fn admit(
     Ok(())
 }
 
-/// The command, or the subcommand that its first argument names.
 pub(super) fn look_up(name: &Bytes, args: &[Bytes]) -> Result<&'static Spec, Failure> {
-    // A subcommand is not called by its full name.
     let spec = find(name).filter(|_| !name.contains(&b'|')).ok_or_else(|| unknown(name, args))?;
     match args.get(1) {
         Some(typed) if !spec.subcommands.is_empty() => spec.subcommand(typed).ok_or_else(|| {
@@ -329,7 +293,7 @@ pub(super) fn look_up(name: &Bytes, args: &[Bytes]) -> Result<&'static Spec, Fai
     }
 }
 
-/// The usual answer to HELP.
+/// Builds the reply to a `HELP` subcommand.
 pub(super) fn help(command: &str, lines: &[&'static str]) -> Result<Action, Failure> {
     let head = format!("{command} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
     let lines = lines.iter().map(|line| Frame::Status((*line).into()));
@@ -337,7 +301,7 @@ pub(super) fn help(command: &str, lines: &[&'static str]) -> Result<Action, Fail
     Ok(Action::Reply(Frame::Array(lines)))
 }
 
-/// The usual text: the name and the first arguments, cut.
+/// Redis's error for an unknown command, with the truncated name and arguments.
 fn unknown(name: &[u8], args: &[Bytes]) -> Failure {
     const SHOWN: usize = 128;
     let cut = |bytes: &[u8], most: usize| args::text(bytes.get(..most).unwrap_or(bytes));

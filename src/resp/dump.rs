@@ -1,4 +1,4 @@
-//! `DYNAMO DUMP`: all keys between two positions of the ring with what they hold, as `dynamo backup` reads them.
+//! `DYNAMO DUMP`: returns the keys and values between two ring positions, for `dynamo backup`.
 
 use super::{
     args::Failure,
@@ -16,15 +16,15 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 
-/// Reads content and expiry of one moment.
+/// A script that reads a key's value and expiry atomically.
 const READ: &str = "return {redis.call('DUMP', KEYS[1]), redis.call('PEXPIRETIME', KEYS[1])}";
 
-/// Replies where to go on, nil at the end; the number of keys; and the keys as they stand in an RDB file.
+/// Replies with the next position (nil at the end), the number of keys, and the keys in RDB format.
 pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, from, to] = call.args else { return Err(call.wrong_arguments()) };
     let position = |typed: &Bytes| {
         let number = std::str::from_utf8(typed).ok().and_then(|text| text.parse::<u64>().ok());
-        number.ok_or("ERR a position is a number from 0 to 18446744073709551615")
+        number.ok_or("ERR a position must be a number from 0 to 18446744073709551615")
     };
     let ask = AskChosen { from: position(from)?, to: position(to)? };
     let hands = Executor::of(call);
@@ -53,9 +53,9 @@ async fn page(hands: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
             Some([Frame::Bulk(dumped), Frame::Int(until)]) => {
                 found.add_dumped(database, name, u64::try_from(*until).ok(), dumped);
             }
-            // It is not there any more.
+            // The key has been deleted meanwhile.
             Some([Frame::Nil, _]) => {}
-            _ => return Err("ERR a key told something that nobody asked".into()),
+            _ => return Err("ERR unexpected reply while reading a key".into()),
         }
     }
     let (bytes, keys) = found.end();

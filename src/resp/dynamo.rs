@@ -1,4 +1,4 @@
-//! `DYNAMO`: the ring from inside. LOCAL asks this very node's store, ALL every key by its quorum.
+//! `DYNAMO`: inspects the cluster and this node's store, and sends messages to entities.
 
 use super::{
     Shared,
@@ -25,26 +25,25 @@ use simpledynamo_protocol::{
 };
 use std::rc::Rc;
 
-/// Rows of the own store asked for at once: with the largest values, a page is 64 MiB.
+/// The page size for reading the local store. With maximum-size values, a page is 64 MiB.
 const LOCAL_ROWS: u32 = 64;
-/// Keys of the ring asked for at once.
+/// The page size for listing the cluster's keys.
 const ALL_ROWS: u32 = 1_000;
 
 const GROUP: &str = "server";
-/// Flags of what reads the ring or this node's store.
 const READS: &[&str] = &["readonly", "loading", "stale"];
 
 pub(super) const COMMANDS: &[Spec] = &[Spec::container("dynamo", SUBCOMMANDS).flags(READS).about(
     GROUP,
     "1.0.0",
-    "Shows the ring and what this node stores.",
+    "Inspects the cluster.",
 )];
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::tells("dynamo|local", -2, local).flags(READS).about(
         GROUP,
         "1.0.0",
-        "Returns what this very node stores, all or of one key.",
+        "Reads this node's own store.",
     ),
     Spec::tells("dynamo|all", 2, all).flags(&["readonly"]).about(
         GROUP,
@@ -54,36 +53,32 @@ const SUBCOMMANDS: &[Spec] = &[
     Spec::tells("dynamo|dump", 4, dump::dump).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
-        "Returns the keys of all databases between two positions, as a file has them.",
+        "Dumps the keys between two ring positions.",
     ),
-    Spec::tells("dynamo|where", 3, place).about(GROUP, "1.0.0", "Returns a key's nodes."),
-    Spec::tells("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes the ring's nodes."),
+    Spec::tells("dynamo|where", 3, place).about(GROUP, "1.0.0", "Returns a key's replicas."),
+    Spec::tells("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
     Spec::tells("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),
-    Spec::tells("dynamo|flow", 3, flow).about(
-        GROUP,
-        "1.0.0",
-        "Has every message of the connection's requests written down.",
-    ),
+    Spec::tells("dynamo|flow", 3, flow).about(GROUP, "1.0.0", "Traces the connection's requests."),
     Spec::tells("dynamo|last", 2, last).about(GROUP, "1.0.0", "Returns the last request's id."),
     Spec::tells("dynamo|call", -4, ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
-        "Has an entity handle a message; its fields and the reply are JSON.",
+        "Sends a JSON message to an entity.",
     ),
     Spec::tells("dynamo|ask", -5, ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
-        "Has an entity handle a message, as a program writes it.",
+        "Sends a binary message to an entity.",
     ),
     Spec::tells("dynamo|look", 5, ask).flags(READS).about(
         GROUP,
         "1.0.0",
-        "Has an entity look at a message, as a program writes it.",
+        "Sends a read-only binary message to an entity.",
     ),
     Spec::tells("dynamo|watch", -3, waiting::watch).flags(READS).about(
         GROUP,
         "1.0.0",
-        "Waits until an entity has changed, as a program reads it.",
+        "Blocks until an entity changes.",
     ),
     Spec::tells("dynamo|help", 2, help).about(GROUP, "1.0.0", "Lists the subcommands."),
 ];
@@ -92,18 +87,18 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     dispatch::help(
         "DYNAMO",
         &[
-            "LOCAL: every live key and value of the database that this very node stores",
-            "LOCAL <key>: value, version and ballot stored on this very node, no quorum",
+            "LOCAL: every live key and value of the database that this node stores",
+            "LOCAL <key>: value, version and ballot stored on this node, without a quorum read",
             "ALL: every key and value of the database, each by a quorum read, not a snapshot",
-            "DUMP <from> <to>: the keys of all databases between two positions, as a file has them, for backups",
+            "DUMP <from> <to>: the keys of all databases between two ring positions, in RDB format, for backups",
             "WHERE <key>: the ids of the key's coordinator and of its successors",
-            "RING: every node in ring order: id, peer address, position, share, standing",
-            "STATUS: how this node is",
-            "CALL <key> <message> [<json>]: has an entity handle a message, and returns the reply as JSON",
-            "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, in postcard",
-            "WATCH <key> [<version>]: waits for another version of an entity, for programs",
-            "FLOW <ON|OFF>: write down every message of this connection's requests",
-            "LAST: the id of this connection's last other request, for dynamo flow",
+            "RING: every node in ring order: id, peer address, position, share, standing (liveness)",
+            "STATUS: this node's state and counters",
+            "CALL <key> <message> [<json>]: sends a message to an entity, and returns the reply as JSON",
+            "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, with postcard encoding",
+            "WATCH <key> [<version>]: blocks until an entity's version changes, for programs",
+            "FLOW <ON|OFF>: records every message of this connection's requests",
+            "LAST: the id of this connection's last request, for dynamo flow",
         ],
     )
 }
@@ -160,8 +155,8 @@ fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err(args::SYNTAX);
     }
     if on && !call.shared.node.flow.is_on() {
-        return Err("ERR flow records are off at this node: write flow = \"sampled\" under \
-                    [logging] in its cluster.toml and start it again"
+        return Err("ERR flow records are disabled at this node: set flow = \"sampled\" under \
+                    [logging] in its cluster.toml and restart it"
             .into());
     }
     call.session.mark.keep.set(on);
@@ -170,7 +165,7 @@ fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn last(call: &mut Call<'_>) -> Result<Action, Failure> {
     let mark = Rc::clone(&call.session.mark);
-    // A task: it begins once all earlier commands have ended.
+    // A task, so that it runs after all earlier commands have finished.
     Ok(task(
         async move { Ok(mark.last.get().map_or(Frame::Nil, |op| Frame::text(op.to_string()))) },
     ))
@@ -180,7 +175,7 @@ fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action 
     Action::Task(Box::pin(async move { work.await.unwrap_or_else(Frame::Error) }))
 }
 
-/// Pairs of one reply, as long as it may be.
+/// A map reply with a size limit.
 struct Pairs {
     pairs: Vec<(Frame, Frame)>,
     bytes: usize,
@@ -224,7 +219,7 @@ async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure
     Ok(Frame::Map(pairs.pairs))
 }
 
-/// As stored: a tombstone has no value, but a version and a ballot.
+/// Returns a key's local record. A tombstone has no value, but has a version and a ballot.
 async fn one_local(shared: &Shared, key: Key) -> Result<Frame, Failure> {
     let record = shared.node.local_get.send(LocalGet { key }).await;
     let Some(Record { stamp, datum, .. }) = record.map_err(|_| execute::STOPPING)? else {
@@ -254,7 +249,7 @@ async fn all_of_ring(hands: &Executor) -> Result<Frame, Failure> {
                     pairs.push(name, Frame::text("(a collection)"), 0)?;
                 }
                 Frame::Error(text) => return Err(text),
-                // Deleted between the page and the read.
+                // The key was deleted between the listing and the read.
                 _ => {}
             }
         }

@@ -1,10 +1,10 @@
-//! Keyspace notifications: what happened to keys, published on channels.
+//! Keyspace notifications: publishes the events of commands and of expired keys.
 //!
-//! While clients want to know what commands do, a command that writes is executed as a transaction, between two looks
-//! at its keys. Its reply and the looks tell what it did. The node that a client has asked publishes it.
+//! While notifications are enabled, a write runs as a transaction that tests its keys with `EXISTS`
+//! before and after. The events follow from those results and the reply. The node that received the
+//! command publishes them.
 //!
-//! That a key has expired is seen where its value is deleted, at each node that keeps the key. The first of them
-//! publishes it.
+//! Every replica of a key sees it expire, and only the first replica publishes the event.
 
 use super::{Shared, args, data::Executor, frame::Frame};
 use bytes::Bytes;
@@ -22,19 +22,19 @@ use std::{
 };
 use tokio::{sync::broadcast::error::RecvError, task::JoinHandle};
 
-/// The letters of `notify-keyspace-events`: both kinds of channels, and then the classes of events.
+/// The flags of `notify-keyspace-events`: the two channel types, then the event classes.
 const LETTERS: &[u8] = b"KEg$lshzxetd";
-/// Channels by key, and channels by event.
+/// The bits of `K` (keyspace channels) and `E` (keyevent channels).
 const CHANNELS: u16 = 0b11;
 /// The classes that `A` stands for.
 const ALL: u16 = (1 << LETTERS.len()) - 1 - CHANNELS;
 
-/// Which events are published.
+/// A value of `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted(u16);
 
 impl Wanted {
-    /// None where a letter has no meaning here.
+    /// Returns `None` if a flag is not supported.
     pub(super) fn parse(typed: &[u8]) -> Option<Wanted> {
         let bits = |letter: &u8| if *letter == b'A' { Some(ALL) } else { Wanted::bit(*letter) };
         typed.iter().try_fold(0, |all, letter| Some(all | bits(letter)?)).map(Wanted)
@@ -48,12 +48,12 @@ impl Wanted {
         Wanted::bit(letter).is_some_and(|bit| self.0 & bit != 0)
     }
 
-    /// Whether anybody can hear of events of these classes.
+    /// Whether events of any of these classes are published on some channel.
     fn has_any(self, classes: &[u8]) -> bool {
         self.0 & CHANNELS != 0 && classes.iter().any(|class| self.has(*class))
     }
 
-    /// As `CONFIG GET` shows it.
+    /// Formats the mask for `CONFIG GET`.
     pub(super) fn letters(self) -> String {
         let all = self.0 & ALL == ALL;
         let classes = LETTERS.iter().skip(2).filter(|letter| !all && self.has(**letter));
@@ -63,11 +63,10 @@ impl Wanted {
     }
 }
 
-/// The notifications of a node.
 #[derive(Default)]
 pub(super) struct Notifications {
     wanted: Cell<Wanted>,
-    /// Whether commands have to be watched: all that a command costs while nobody wants events.
+    /// Whether `mask` includes events of commands. Cached, because every command checks it.
     watches: Cell<bool>,
     expiry: RefCell<Option<JoinHandle<()>>>,
 }
@@ -82,17 +81,17 @@ impl Notifications {
 type Event = (u8, Cow<'static, str>, Bytes);
 
 impl Shared {
-    /// Whether commands have to tell what they do. Nodes that know no transactions could not.
+    /// Whether commands must report their events. This needs transactions, which older nodes lack.
     pub(super) fn watches_commands(&self) -> bool {
         self.notifications.watches.get()
             && self.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
     }
 
-    /// Publishes these events from now on.
+    /// Applies a new `notify-keyspace-events`.
     pub(super) fn notify(self: &Rc<Shared>, wanted: Wanted) {
         let Notifications { wanted: now, watches, expiry } = &self.notifications;
         now.set(wanted);
-        // What is evicted (e) or belongs to a module (d) is never here.
+        // Eviction (`e`) and module (`d`) events never occur.
         watches.set(wanted.has_any(b"g$lshzt"));
         if let Some(task) = expiry.take() {
             task.abort();
@@ -117,7 +116,7 @@ impl Shared {
                         self.tell(database, &(b'x', "expired".into(), Bytes::copy_from_slice(key)));
                     }
                 }
-                // More came at once than is kept: the eldest are gone.
+                // The broadcast buffer has overflowed, and the oldest events are lost.
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             }
@@ -142,7 +141,7 @@ impl Shared {
         }
     }
 
-    /// Tells of a command that has a form of its own, by its reply alone.
+    /// Publishes the event of a plain `SET` or `DEL`, which its reply alone determines.
     pub(super) fn tell_simple(&self, key: &Key, command: &Command, reply: &Frame) {
         let (class, event) = match (command, reply) {
             (Command::Del, Frame::Int(1)) => (b'g', "del"),
@@ -162,7 +161,8 @@ struct Looked {
     after: bool,
 }
 
-/// The keys of a command that may write to them; none for a script, whose commands nobody sees.
+/// Returns the distinct keys of a write command. Scripts have none here, because their commands are
+/// not visible to this node.
 pub(super) fn written_keys(args: &[Bytes]) -> Vec<Bytes> {
     let spec = args.first().and_then(|name| table::find(name));
     let spec = spec.filter(|spec| spec.has("write") && spec.group != "scripting");
@@ -173,7 +173,8 @@ pub(super) fn written_keys(args: &[Bytes]) -> Vec<Bytes> {
 }
 
 impl Executor {
-    /// Executes commands as a whole if no watched key has changed, and tells what they did to keys if anybody wants to know.
+    /// Executes commands atomically unless a watched key has changed, and publishes their keyspace
+    /// notifications. Every `EXEC` passes through here.
     pub(super) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         if !self.shared.watches_commands() {
             return self.exec(watched, commands).await;
@@ -225,7 +226,7 @@ impl Executor {
         Frame::Array(replies)
     }
 
-    /// What a SORT did that was not executed as a whole.
+    /// Publishes the events of a `SORT` that was executed key by key.
     pub(super) fn tell_sorted(&self, args: &[Bytes], reply: &Frame) {
         if self.shared.watches_commands() {
             let stays = |key| Looked { key, before: true, after: true };
@@ -236,7 +237,7 @@ impl Executor {
         }
     }
 
-    /// One command that may write, and what it did.
+    /// Executes one write command and publishes its events.
     pub(super) async fn execute_told(&self, args: &[Bytes]) -> Frame {
         match self.transact(&[], &[args.to_vec()]).await {
             Frame::Array(mut replies) => replies.pop().unwrap_or(Frame::Nil),
@@ -387,7 +388,7 @@ fn events_of(args: &[Bytes], reply: &Frame, looked: &[Looked]) -> Vec<Event> {
     events
 }
 
-/// The database that MOVE or COPY names.
+/// Returns the destination database of `MOVE` or `COPY`.
 fn target(args: &[Bytes]) -> Option<Database> {
     let typed = match args {
         [name, _, typed] if args::is(name, "MOVE") => typed,

@@ -1,4 +1,5 @@
-//! Sends commands to the node's router, and puts its verdicts in words for the client.
+//! Command execution: sends data commands to the node's router, and converts the results to
+//! replies.
 
 use super::{args::Failure, data::Executor, frame::Frame};
 use futures::{StreamExt, stream};
@@ -14,21 +15,21 @@ use simpledynamo_protocol::{
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::sync::oneshot;
 
-/// Keys of one multi-key command in flight at once.
+/// How many keys of one multi-key command are in flight at a time.
 pub(super) const KEYS_IN_FLIGHT: usize = 64;
 
-/// What a connection has asked to know about its requests.
+/// Tracing and timing state that a connection shares with its requests in flight.
 #[derive(Debug, Default)]
 pub(super) struct Mark {
-    /// `DYNAMO FLOW ON`: their flow records are always written to the files.
+    /// `DYNAMO FLOW ON`: the flow records of every request are written to disk.
     pub(super) keep: Cell<bool>,
-    /// `DYNAMO LAST`: the request that ended last.
+    /// `DYNAMO LAST`: the most recently completed request.
     pub(super) last: Cell<Option<OpId>>,
-    /// How long the command under way has waited until there was something.
+    /// How long the current command has been blocked.
     pub(super) waited: Cell<Duration>,
 }
 
-/// The way of one connection to the node.
+/// A connection's handle to the node's router.
 #[derive(Clone)]
 pub(super) struct Asking {
     pub(super) node: NodeHandle,
@@ -36,7 +37,7 @@ pub(super) struct Asking {
 }
 
 impl Asking {
-    /// Sends one command to the router. The result comes through the receiver.
+    /// Sends one command to the router, and returns the receiver of its result.
     pub(super) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, end) = oneshot::channel();
         let keep = self.mark.keep.get();
@@ -44,7 +45,7 @@ impl Asking {
         end
     }
 
-    /// Remembers which request ended.
+    /// Remembers a completed request for `DYNAMO LAST`.
     pub(super) fn ended(&self, completed: Option<&Completed>) {
         if let Some(Completed { op, .. }) = completed {
             self.mark.last.set(Some(*op));
@@ -52,7 +53,8 @@ impl Asking {
     }
 }
 
-/// The reply to a command that has ended. `None`: the node is stopping and has dropped the command.
+/// Converts a request's result to a reply. `None` means that a stopping node has dropped the
+/// request.
 pub(super) fn ended(completed: Option<Completed>, shape: Shape, read: bool) -> Frame {
     match errors::told(completed, read) {
         Ok(reply) => shape.of(reply.into()),
@@ -60,13 +62,13 @@ pub(super) fn ended(completed: Option<Completed>, shape: Shape, read: bool) -> F
     }
 }
 
-/// The error for a reply that would be larger than one may be.
+/// The error for a reply that would exceed `max` bytes.
 pub(super) fn too_long(most: usize, mend: &str) -> Frame {
     Frame::error(format!("ERR the reply would be larger than {most} bytes: {mend}"))
 }
 
-/// The replies of commands on several keys, in the order of the commands. At most
-/// [`KEYS_IN_FLIGHT`] run at a time.
+/// Executes single-key commands concurrently, at most [`KEYS_IN_FLIGHT`] at a time, and yields
+/// their replies in order.
 pub(super) fn each(
     hands: &Executor,
     commands: Vec<(Key, Command)>,
@@ -80,9 +82,8 @@ pub(super) fn each(
         .buffered(KEYS_IN_FLIGHT)
 }
 
-/// Writes several keys, and returns the sum of the integers that they reply (`OK` counts as none),
-/// or one error for all. If some were applied and another failed, the outcome of the whole is
-/// unknown.
+/// Executes single-key writes, and returns the sum of their integer replies or the first error. If
+/// some writes may have been applied and another failed, the error is `UNKNOWN`.
 pub(super) async fn write_each(
     hands: Executor,
     commands: Vec<(Key, Command)>,
@@ -110,7 +111,8 @@ pub(super) async fn write_each(
     }
 }
 
-/// The error for a command whose step has failed with `text` after steps at some of `keys` may have taken effect.
+/// Converts the error of one step to `UNKNOWN`, because other steps may have changed some of
+/// `keys`.
 pub(super) fn partly_applied(text: Failure, keys: &str) -> Failure {
     let op = match text.split(' ').take(2).collect::<Vec<_>>()[..] {
         ["UNKNOWN", ..] => return text,

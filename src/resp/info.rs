@@ -1,8 +1,8 @@
-//! `INFO`: the node in figures, under the names that Redis gives them.
+//! `INFO`: node statistics under Redis's field names.
 //!
-//! A section has the fields of Redis that mean something here, so that monitoring made for Redis finds
-//! them, and after them the node's own. What a node does not have (subscriptions, evictions, snapshots)
-//! counts nothing. What it does not measure is left out.
+//! Each section has the Redis fields that apply here, so that Redis monitoring tools work, followed
+//! by this project's own fields. Features that do not exist, such as eviction and snapshots, report
+//! zero. Values that are not measured are omitted.
 
 use super::{
     REDIS_VERSION, Shared,
@@ -23,16 +23,16 @@ use tokio::time::timeout;
 
 pub(super) const COMMANDS: &[Spec] = &[Spec::plain("info", -1, info)
     .flags(&["loading", "stale"])
-    .about("server", "1.0.0", "Describes the node in figures.")];
+    .about("server", "1.0.0", "Returns node statistics.")];
 
-/// Writes one section's lines.
+/// Formats the lines of one section.
 type Section = fn(&Shared, &Status) -> String;
 
-/// How long INFO waits for the ring's keys to be counted. Client libraries ask for INFO when they connect,
-/// and a node answers it whatever has become of the others.
+/// How long `INFO` waits for the cluster's key count. Client libraries send `INFO` when they
+/// connect, so it must answer even if other nodes are down.
 const COUNT_TIME: Duration = Duration::from_millis(200);
 
-/// Sections that are shown only where they are asked for, or all are.
+/// The sections that appear only on request, or with `all` or `everything`.
 const LONG: [&str; 2] = ["Commandstats", "Latencystats"];
 
 const SECTIONS: [(&str, Section); 13] = [
@@ -82,7 +82,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// The node's number for the life of its process, 40 digits as in Redis.
+/// Identifies this incarnation of the node, in 40 hexadecimal digits as in Redis.
 fn run_id(status: &Status) -> String {
     format!("{:016x}{:024x}", status.store, status.incarnation)
 }
@@ -132,7 +132,7 @@ fn memory(_: &Shared, _: &Status) -> String {
     )
 }
 
-/// Bytes as Redis writes them for people: `1.50M`.
+/// Formats a size as Redis's `*_human` fields do: `1.50M`.
 fn human(bytes: u64) -> String {
     let unit = (0..4).find(|unit| bytes >> (10 * (unit + 1)) == 0).unwrap_or(4);
     let size = 1_u128 << (10 * unit);
@@ -225,7 +225,7 @@ fn latency_stats(shared: &Shared, _: &Status) -> String {
     shared.account.commands().into_iter().map(line).collect()
 }
 
-/// Every node is a master to clients; `slave` figures would mislead them.
+/// Every node accepts writes, so it reports itself as a master without replicas.
 fn replication(shared: &Shared, status: &Status) -> String {
     let ring = &shared.settings.ring;
     format!(
@@ -251,7 +251,7 @@ fn processor(_: &Shared, _: &Status) -> String {
     )
 }
 
-/// The keys of the ring, as they were counted last.
+/// Formats the most recent count of the cluster's keys.
 fn keyspace(shared: &Shared, _: &Status) -> String {
     let counts = shared.keys.get().into_iter().enumerate();
     counts.filter(|(_, count)| count.live > 0).fold(String::new(), |mut text, (number, count)| {
@@ -261,12 +261,12 @@ fn keyspace(shared: &Shared, _: &Status) -> String {
     })
 }
 
-/// Resident memory of the process, bytes; 0 where the system does not tell. No disk is touched.
+/// Returns the resident memory of the process, or 0 if it is unavailable. Does no disk I/O.
 pub(crate) fn resident_bytes() -> u64 {
     process_bytes("VmRSS:")
 }
 
-/// One of the figures in bytes that the system has of the process.
+/// Returns a memory field of `/proc/self/status`, in bytes.
 fn process_bytes(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));

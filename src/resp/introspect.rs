@@ -1,4 +1,4 @@
-//! `COMMAND`: the table of commands as clients ask for it.
+//! `COMMAND`: describes the command table to clients.
 
 use super::{
     args::{self, Failure},
@@ -29,7 +29,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "Returns the number of commands.",
     ),
     Spec::tells("command|info", -2, infos).about(GROUP, "2.8.13", "Describes commands."),
-    Spec::tells("command|docs", -2, all_docs).about(GROUP, "7.0.0", "Says what commands do."),
+    Spec::tells("command|docs", -2, all_docs).about(GROUP, "7.0.0", "Documents commands."),
     Spec::tells("command|list", -2, names).about(GROUP, "7.0.0", "Returns the commands' names."),
     Spec::tells("command|getkeys", -4, getkeys).about(GROUP, "2.8.13", "Returns a command's keys."),
     Spec::tells("command|help", 2, command_help).about(GROUP, "5.0.0", "Lists the subcommands."),
@@ -55,9 +55,9 @@ fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
     )
 }
 
-/// The commands named, or all.
+/// Returns the specs of the named commands, or all specs if no name is given.
 fn chosen(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
-    /// More than all commands and subcommands. A description is far longer than its name.
+    /// Limits the reply, which is far longer than the names. The table has fewer entries.
     const NAMES_MAX: usize = 1_024;
     let chosen: Vec<_> = match call.args.get(2..).unwrap_or_default() {
         [] => TABLE.iter().copied().map(Some).collect(),
@@ -94,7 +94,8 @@ fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
 }
 
-/// Name, arity, flags, first key, last key, step, categories, tips, key specifications, subcommands.
+/// The `COMMAND INFO` entry: name, arity, flags, first key, last key, step, ACL categories, tips,
+/// key specifications, subcommands.
 fn info(spec: &Spec) -> Frame {
     let (first, last, step) = spec.keys;
     let status = |text: &&'static str| Frame::Status((*text).into());
@@ -130,7 +131,7 @@ fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
     let typed = call.args.get(2..).unwrap_or_default();
     let spec = typed.first().and_then(|name| dispatch::find(name));
     let spec = spec.ok_or("ERR Invalid command specified")?;
-    // EVALSHA has its keys where EVAL has them.
+    // `EVALSHA` has the same key positions as `EVAL`.
     let data = table::find(spec.name.replace("evalsha", "eval").as_bytes());
     let (first, last, step) = spec.keys;
     if first == 0 && !data.is_some_and(|data| data.has("movablekeys")) {

@@ -1,5 +1,4 @@
-//! Commands on all keys of a database: KEYS, SCAN, DBSIZE and RANDOMKEY say which there are, FLUSHDB and
-//! FLUSHALL delete them.
+//! Commands on a whole keyspace: `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
 
 use super::{
     args::{self, Failure},
@@ -17,11 +16,11 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 
-/// Keys asked for at once where all are wanted.
+/// The page size for listing all keys.
 const PAGE_ROWS: u32 = 1_000;
-/// Most keys a SCAN may ask for at once; its COUNT is a hint.
+/// The cap on the `COUNT` of `SCAN`, which is only a hint.
 const SCAN_ROWS_MAX: u32 = 10_000;
-/// Keys a SCAN looks at without COUNT, as in Redis.
+/// The default `COUNT`, as in Redis.
 const SCAN_ROWS: u32 = 10;
 
 const READ: &[&str] = &["readonly"];
@@ -30,42 +29,38 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::read("keys", 2, keys).keys(0, 0, 0).flags(READ).about(
         "generic",
         "1.0.0",
-        "Returns the keys that match a pattern, not a snapshot.",
+        "Lists matching keys, not atomically.",
     ),
     Spec::read("scan", -2, scan).keys(0, 0, 0).flags(READ).about(
         "generic",
         "2.8.0",
-        "Returns the keys step by step.",
+        "Iterates over the keys.",
     ),
     Spec::write("flushall", -1, |call| flush(call, None)).keys(0, 0, 0).flags(&["write"]).about(
         "server",
         "1.0.0",
-        "Deletes all keys of all databases, each by itself.",
+        "Deletes all keys of all databases, not atomically.",
     ),
     Spec::write("flushdb", -1, |call| flush(call, Some(call.database())))
         .keys(0, 0, 0)
         .flags(&["write"])
-        .about("server", "1.0.0", "Deletes all keys of the database, each by itself."),
-    Spec::write("swapdb", 3, swap).keys(0, 0, 0).about("server", "4.0.0", "Is refused."),
-    Spec::read("dbsize", 1, dbsize).keys(0, 0, 0).about(
-        "server",
-        "1.0.0",
-        "Returns the number of keys of the database.",
-    ),
+        .about("server", "1.0.0", "Deletes all keys of the database, not atomically."),
+    Spec::write("swapdb", 3, swap).keys(0, 0, 0).about("server", "4.0.0", "Not supported."),
+    Spec::read("dbsize", 1, dbsize).keys(0, 0, 0).about("server", "1.0.0", "Counts the keys."),
     Spec::read("randomkey", 1, randomkey).keys(0, 0, 0).flags(READ).about(
         "generic",
         "1.0.0",
-        "Returns a key by chance.",
+        "Returns a random key.",
     ),
 ];
 
 fn pattern(bytes: &Bytes) -> Result<Bytes, Failure> {
     glob::check_length(bytes.len())?;
-    // Not a slice, which would keep the whole input buffer alive.
+    // A slice would pin the whole input buffer.
     Ok(Bytes::copy_from_slice(bytes))
 }
 
-/// A page of the ring's keys.
+/// Lists up to `rows` keys of the cluster, starting at the ring position `from`.
 pub(super) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page, Failure> {
     match node.scan.send(ScanPage { from, rows }).await {
         Ok(Ok(page)) => Ok(page),
@@ -84,7 +79,7 @@ fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// The client's name of a stored key; none for a key of another database.
+/// Returns the client-visible name of a stored key, or `None` if it is in another database.
 pub(super) fn name_in(database: Database, stored: &Key) -> Option<&[u8]> {
     let (of, name) = Database::of(stored);
     (of == database).then_some(name)
@@ -114,29 +109,28 @@ async fn all_keys(
     Ok(Frame::Array(found))
 }
 
-/// A position on the ring as a cursor of SCAN: its leading 53 bits.
+/// A `SCAN` cursor: the leading 53 bits of a ring position.
 ///
-/// Many libraries keep cursors in a double, which holds whole numbers up to 2^53 exactly. The cursor
-/// names the first position with these bits, so a key before the one at which the next page starts may be
-/// returned twice. No node keeps anything of a scan: any node goes on with a cursor of another.
+/// Many libraries store cursors in a double, which is exact up to 2^53. A cursor stands for the
+/// first position with these bits, so a key may be returned twice. Scans are stateless: any node
+/// accepts the cursor of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cursor(u64);
 
 impl Cursor {
-    /// Bits of a position that a cursor leaves out.
+    /// The number of low position bits that a cursor drops.
     const CUT: u32 = u64::BITS - 53;
 
     fn of(position: u64) -> Cursor {
         Cursor(position >> Cursor::CUT)
     }
 
-    /// Where the next page starts.
     fn position(self) -> u64 {
         self.0 << Cursor::CUT
     }
 
-    /// As a client sends it. A larger number is a whole position, the cursor of releases before: a scan
-    /// that such a node began goes on.
+    /// Parses a cursor into a position. A number above 53 bits is a full position, which older
+    /// versions use as their cursor.
     fn read(typed: &[u8]) -> Option<u64> {
         let typed = std::str::from_utf8(typed).ok().filter(|text| !text.starts_with('+'))?;
         let number: u64 = typed.parse().ok()?;
@@ -145,10 +139,10 @@ impl Cursor {
     }
 }
 
-/// Pages from a position on, until a cursor can tell where they end: keys whose positions have the same
-/// leading bits are never parted. Returns the cursor to go on with, 0 at the end.
+/// Executes one `SCAN` step. Returns the next cursor (0 at the end) and the keys.
 ///
-/// Keys of other databases are passed over, up to [`SCAN_ROWS_MAX`] in a step.
+/// Reads pages until the cursor has advanced, so that a run of positions with the same leading bits
+/// cannot stall the scan. Skips up to [`SCAN_ROWS_MAX`] keys of other databases per step.
 async fn scan_page(
     node: &NodeHandle,
     database: Database,
@@ -217,7 +211,7 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Task(Box::pin(async move { step.await.unwrap_or_else(Frame::Error) })))
 }
 
-/// The keys that hold a value of this type. A listing has no types, so each key is read.
+/// Filters keys by type. A listing has no types, so each key is read.
 async fn of_type(hands: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
     let commands = keys.iter().map(|key| (key.clone(), Command::Type)).collect();
     let mut types = std::pin::pin!(execute::each(hands, commands));
@@ -245,7 +239,7 @@ fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// The first key at or after a position by chance: keys after a wide gap come more often.
+/// Returns the first key at or after a random position. Keys after a wide gap are more likely.
 fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (node, database) = (call.shared.node.clone(), call.database());
     let from = call.shared.roll();
@@ -260,7 +254,7 @@ fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
                         return Frame::bulk(name);
                     }
                     at = next.or_else(|| tries.next());
-                    // There may be many keys of other databases.
+                    // Grow the page, because many keys may belong to other databases.
                     rows = (rows * 2).min(PAGE_ROWS);
                 }
             }
@@ -269,7 +263,7 @@ fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// Deletes the keys that are there when it comes to them: one that is written meanwhile may stay.
+/// Deletes keys one by one, not atomically. A key that is written meanwhile may survive.
 fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure> {
     match call.args {
         [_] => {}
@@ -304,7 +298,8 @@ async fn delete_all(
     Ok(())
 }
 
-/// To swap two databases, every key of both would have to be moved, and clients at other nodes would see half of it.
+/// Refused: a swap would have to move every key of both databases, and clients of other nodes would
+/// see it half done.
 fn swap(_: &mut Call<'_>) -> Result<Action, Failure> {
-    Err("ERR SWAPDB is not there: the databases of a ring cannot be swapped, let clients SELECT the other one".into())
+    Err("ERR SWAPDB is not supported: have clients SELECT the other database instead".into())
 }

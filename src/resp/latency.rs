@@ -1,7 +1,4 @@
-//! `LATENCY`: commands that took longer than a threshold, second by second, and the times of all.
-//!
-//! There are two events: `fast-command` for commands whose time does not grow with their data, `command` for all
-//! others. Of the commands of one second the slowest is kept. Nothing is kept until a threshold is set.
+//! `LATENCY`: reports the latency monitor's events, and per-command latency histograms.
 
 use super::{
     args::{self, Failure},
@@ -18,57 +15,48 @@ use std::{
 };
 
 const GROUP: &str = "server";
-/// Seconds kept of each event.
+/// The number of samples kept per event.
 const SECONDS_MAX: usize = 160;
-/// Columns and lines of a graph.
+/// The width and height of `LATENCY GRAPH`, in characters.
 const GRAPH: (usize, u64) = (80, 4);
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::container("latency", SUBCOMMANDS).about(
-    GROUP,
-    "2.8.13",
-    "Shows when commands were slow.",
-)];
+pub(super) const COMMANDS: &[Spec] =
+    &[Spec::container("latency", SUBCOMMANDS).about(GROUP, "2.8.13", "Reports latency.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::admin("latency|latest", 2, latest).about(
-        GROUP,
-        "2.8.13",
-        "Returns the last time of each event, and its longest.",
-    ),
+    Spec::admin("latency|latest", 2, latest).about(GROUP, "2.8.13", "Returns the latest samples."),
     Spec::admin("latency|history", 3, history).about(
         GROUP,
         "2.8.13",
-        "Returns the times of an event.",
+        "Returns an event's samples.",
     ),
-    Spec::admin("latency|reset", -2, reset).about(GROUP, "2.8.13", "Forgets events."),
-    Spec::admin("latency|graph", 3, graph).about(GROUP, "2.8.13", "Draws the times of an event."),
-    Spec::admin("latency|doctor", 2, doctor).about(GROUP, "2.8.13", "Explains the events."),
+    Spec::admin("latency|reset", -2, reset).about(GROUP, "2.8.13", "Clears events."),
+    Spec::admin("latency|graph", 3, graph).about(GROUP, "2.8.13", "Draws an event's samples."),
+    Spec::admin("latency|doctor", 2, doctor).about(GROUP, "2.8.13", "Summarizes the events."),
     Spec::admin("latency|histogram", -2, histogram).about(
         GROUP,
         "7.0.0",
-        "Returns how many calls of commands took how long.",
+        "Returns latency histograms.",
     ),
     Spec::tells("latency|help", 2, help).about(GROUP, "2.8.13", "Lists the subcommands."),
 ];
 
-/// One event: its slowest time of each second, and of all.
+/// The samples of one event: the slowest command of each second, and the all-time maximum.
 #[derive(Default)]
 struct SlowSeconds {
-    /// Unix time in seconds, and milliseconds.
+    /// Pairs of Unix time in seconds and latency in milliseconds.
     seconds: VecDeque<(u64, u64)>,
     longest: u64,
 }
 
-/// The events of a node.
 #[derive(Default)]
 pub(super) struct LatencyMonitor {
     events: RefCell<BTreeMap<&'static str, SlowSeconds>>,
-    /// Milliseconds from which a command is an event; 0: none is.
+    /// `latency-monitor-threshold`, in milliseconds. 0 disables the monitor.
     pub(super) threshold: Cell<i64>,
 }
 
 impl LatencyMonitor {
-    /// A command has ended.
     pub(super) fn ended(&self, spec: &Spec, took: Duration) {
         let threshold = u64::try_from(self.threshold.get()).unwrap_or(0);
         if threshold == 0 {
@@ -105,7 +93,7 @@ fn latest(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Array(shown.collect())))
 }
 
-/// Seconds with their times, the eldest first.
+/// Returns the samples of the event that the command names, oldest first.
 fn seconds_of(call: &Call<'_>) -> Vec<(u64, u64)> {
     let events = call.shared.latency.events.borrow();
     let name = call.args.get(2).map(|name| args::text(name)).unwrap_or_default();
@@ -134,7 +122,7 @@ fn graph(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Verbatim(draw(&name, &seconds, wall_millis() / 1_000))))
 }
 
-/// The last seconds as columns, each with its age below.
+/// Draws the latest samples as a bar chart, with each sample's age below its bar.
 fn draw(name: &str, seconds: &[(u64, u64)], now: u64) -> String {
     let (columns, lines) = GRAPH;
     let seconds = seconds.get(seconds.len().saturating_sub(columns)..).unwrap_or_default();
@@ -142,7 +130,7 @@ fn draw(name: &str, seconds: &[(u64, u64)], now: u64) -> String {
     let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
     let mut text = format!("{name}: low {low} ms, high {high} ms\n");
     for line in (0..lines).rev() {
-        // Columns reach from the first line, for the lowest, to the last, for the highest.
+        // The lowest sample is one line high, and the highest fills all lines.
         let height = |millis: u64| (millis - low) * (lines - 1) / (high - low).max(1);
         text.extend(times().map(|millis| if height(millis) >= line { '#' } else { ' ' }));
         text.push('\n');
@@ -167,7 +155,7 @@ fn doctor(call: &mut Call<'_>) -> Result<Action, Failure> {
     let mut text = String::new();
     if threshold == 0 {
         text.push_str(
-            "Nothing is noted: CONFIG SET latency-monitor-threshold <milliseconds> says from when on a command is slow.\n",
+            "The latency monitor is disabled. Enable it with CONFIG SET latency-monitor-threshold <milliseconds>.\n",
         );
     } else if events.is_empty() {
         let _ = writeln!(text, "No command has taken {threshold} ms or more.");
@@ -177,13 +165,13 @@ fn doctor(call: &mut Call<'_>) -> Result<Action, Failure> {
             seconds.iter().map(|(_, millis)| millis).sum::<u64>() / seconds.len().max(1) as u64;
         let _ = writeln!(
             text,
-            "{name}: slow in {} seconds, {mean} ms on average, {longest} ms at most.",
+            "{name}: {} latency spikes, {mean} ms on average, {longest} ms at most.",
             seconds.len()
         );
     }
     if !events.is_empty() {
         text.push_str(
-            "SLOWLOG GET names the commands. A time includes the key's nodes and their disks: dynamo flow shows where it went.\n",
+            "SLOWLOG GET lists the commands. Latency includes replication and disk writes; dynamo flow shows where the time went.\n",
         );
     }
     Ok(Action::Reply(Frame::Verbatim(text)))
@@ -207,7 +195,7 @@ fn histogram(call: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Map(shown.collect())))
 }
 
-/// Calls, and how many of them took less than each power of two in microseconds.
+/// Returns the number of calls, and cumulative counts for power-of-two buckets of microseconds.
 fn distribution(times: &Reading) -> Frame {
     let calls = times.count();
     let mut below = Vec::new();
@@ -231,7 +219,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
         &[
             "LATEST | HISTORY <event> | GRAPH <event> | RESET [<event> ...] | DOCTOR",
             "HISTOGRAM [<command> ...]",
-            "events are command and fast-command, from latency-monitor-threshold milliseconds on",
+            "the events command and fast-command record calls that reach latency-monitor-threshold",
         ],
     )
 }

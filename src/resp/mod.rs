@@ -1,47 +1,27 @@
-//! The client front end: RESP2 and RESP3 on one port. Any node takes any key.
+//! The Redis protocol server: RESP2 and RESP3 on one port. Any node accepts any key.
 //!
-//! The way of a `SET`, which is the way of most commands:
+//! Each module imports only the modules below it in this table.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `connection` | socket, parser, pipeline and output buffer of each client |
+//! | `dispatch` | looks up, authorizes and routes a command |
+//! | `commands` | the command table, and one file of handlers per command group |
+//! | `execute` | sends commands to the router; keyspace notifications; ACL checks |
+//! | `state` | the state of the node and of each session, and the handler interface |
+//!
+//! A `SET`, like most commands, takes this path:
 //!
 //! ```text
-//! client     reads bytes from the socket
-//! parser     bytes → arguments
-//! dispatch   finds the command by its name, checks the number of arguments and the user's rights
-//! data       arguments → command; what SET's own arguments mean is in actors/data/src/families/strings.rs
-//! execute    sends the command to the router, and makes a frame of the answer
-//! pipeline   keeps the replies of a connection in order
-//! output     frames → bytes for the socket
+//! connection::parser    bytes → arguments
+//! dispatch              finds the command, checks its arity and the user's permissions
+//! commands::data        arguments → Command, parsed by the data package
+//! connection::pipeline  sends the Command to the router, and keeps the replies in order
+//! connection::output    reply frames → bytes
 //! ```
 //!
-//! | module | what it does |
-//! |---|---|
-//! | `parser` | bytes → arguments; checks every limit before it takes memory |
-//! | `session` | what a connection has said about itself, and its line in `CLIENT LIST` |
-//! | `call` | one command on its way: its connection, its arguments, its keys |
-//! | `dispatch` | the table of commands: from a name to the function of that command |
-//! | `data` | commands on keys: sends each to the coordinator of its key |
-//! | `channels` | publish and subscribe, on this node and between nodes |
-//! | `registers` | commands on several keys as a whole |
-//! | `waiting` | blocking commands and their wait queues |
-//! | `account` | what commands came to, by name |
-//! | `monitor`, `slowlog`, `latency` | who watches, and what took long |
-//! | `events` | keyspace notifications |
-//! | `control` | what one client does to others |
-//! | `permission` | whether a user may do what a command asks for |
-//! | `denials` | what users were not allowed to do |
-//! | `several`, `keys`, `scripts`, `connection`, `clients`, `transactions`, `introspect`, `acl`, `config`, `info`, `server`, `dynamo`, `dump` | one family of commands each |
-//! | `sorting` | SORT that looks up more keys than a transaction may have |
-//! | `pipeline` | many commands in flight, replies in order, one key's commands one after another |
-//! | `output` | replies that wait to be sent, and the bound on their memory |
-//! | `execute` | sends commands to the node, and puts its verdicts in words |
-//! | `client` | one connection, from its first byte to its last |
-//!
-//! The parser is our own. Library codecs gather a whole frame before they look at it, believe the
-//! declared length, and know no inline commands.
-//!
-//! Caveats. MGET, MSET, DEL of many keys, KEYS, SCAN and a long SORT act key by key and show no snapshot. A
-//! client that does not read its replies is served until they take `Limits::client_output_bytes`.
-//! After that its connection is not read until it reads. A single reply that is larger becomes an
-//! error.
+//! `MGET`, `MSET`, multi-key `DEL`, `KEYS`, `SCAN` and a large `SORT` work key by key, and are not
+//! atomic.
 
 mod account;
 mod acl;
@@ -121,84 +101,82 @@ use tokio::{
     time::Instant,
 };
 
-/// Commands of one connection that may be in flight at once: enough to fill the round trips of a
-/// deep pipeline.
+/// How many commands of one connection may be in flight. This is enough to hide the round trips of
+/// a deep pipeline.
 pub const WINDOW: usize = 128;
 
-/// How long a stopping node waits for the commands in flight on a connection: longer than the
+/// How long a stopping node waits for a connection's commands in flight. This is longer than the
 /// request deadline.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 
-/// Pause after a failed accept, which is nearly always "too many open files".
+/// The pause after a failed accept, which nearly always means "too many open files".
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The version of Redis whose commands and replies are followed; clients decide by it what to send.
+/// The Redis version whose commands and replies this server implements. Clients enable features by
+/// it.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
-/// What the front end must know of the cluster and of its bounds.
+/// The configuration of the Redis protocol server.
 #[derive(Clone, Debug)]
 pub struct ClientSettings {
-    /// Bounds on keys, values, connections and replies.
+    /// Limits on keys, values, connections and replies.
     pub limits: Limits,
-    /// Who may come in, and what each may do.
+    /// The ACL users.
     pub users: Users,
-    /// Where keys live, for `DYNAMO WHERE`.
+    /// The hash ring, for `DYNAMO WHERE`.
     pub ring: Ring,
-    /// The node the front end belongs to.
+    /// This node's id.
     pub me: NodeId,
-    /// Acknowledgements a write needs, for `WAIT`.
+    /// The size of a write quorum, for `WAIT`.
     pub write_quorum: usize,
-    /// The types of entities that the node knows.
+    /// The registered entity types.
     pub entities: EntityTypes,
-    /// How connections are encrypted; none: they are not.
+    /// The TLS configuration. `None` means plaintext.
     pub tls: Option<TlsPort>,
 }
 
 impl ClientSettings {
-    /// What a command may know beside its arguments.
+    /// Returns the context for executing a command now.
     fn context(&self) -> Context {
         Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
     }
 
-    /// The memory limit of each of these at a node: blocked commands, subscriptions, and messages
-    /// that subscribers have not read. Bytes.
+    /// The per-node memory limit that applies separately to blocked commands, to subscriptions, and
+    /// to unread pub/sub messages.
     fn registry_bytes(&self) -> usize {
         self.limits.client_output_bytes.saturating_mul(4)
     }
 }
 
-/// What all connections of one node share. One thread only.
+/// The state that all connections of a node share. They all run on one thread.
 struct Shared {
     node: NodeHandle,
     settings: ClientSettings,
     port: u16,
     started: Instant,
-    /// Connections now, by id, as `CLIENT LIST` shows them.
+    /// The open connections, by id.
     clients: RefCell<BTreeMap<u64, Session>>,
     accepted: Cell<u64>,
     turned_away: Cell<u64>,
     commands: Cell<u64>,
-    /// Bytes of unfinished commands, all connections together.
+    /// The bytes of partially received commands of all connections.
     unfinished: Cell<usize>,
-    /// Unsent replies of all connections together.
     output_room: Rc<Room>,
-    /// When INFO last looked, the number of commands at that time, and the commands a second that
-    /// it showed.
+    /// The last sample for `instantaneous_ops_per_sec`: its time, the command count, and the rate.
     pace: Cell<(Instant, u64, u64)>,
-    /// The keys of the ring, as INFO counted them last.
+    /// The cluster's key counts, as last fetched by `INFO`.
     keys: Cell<KeyCounts>,
-    /// Whether data commands are answered `-LOADING`.
+    /// Whether data commands are refused with `-LOADING`.
     loading: Cell<bool>,
-    /// State of the generator behind RANDOMKEY.
     dice: Cell<u64>,
     lines: Lines,
     scripts: scripts::Scripts,
     waiters: waiting::Waiters,
     transactions: Transactions,
     clock: Clock,
-    /// Clients that wait until there is something.
+    /// The number of blocked clients.
     blocked: Cell<u64>,
-    /// Settings of Redis that clients may change, and that change nothing here.
+    /// The values that clients have given to Redis settings that have no effect here.
     settled: RefCell<BTreeMap<&'static str, String>>,
     channels: channels::Channels,
     pause: control::Pause,
@@ -208,16 +186,15 @@ struct Shared {
     denials: denials::DenialLog,
     monitors: monitor::Monitors,
     notifications: events::Notifications,
-    /// Connections let in at once.
+    /// `maxclients`.
     clients_max: Cell<usize>,
-    /// What figures that only grow had when `CONFIG RESETSTAT` was said.
+    /// The totals at the last `CONFIG RESETSTAT`.
     figures_then: Cell<NetFigures>,
-    /// The buffer that all connections read into. A connection keeps only the bytes that came for
-    /// it.
+    /// All connections read into this buffer, and copy out only the bytes received.
     read_buffer: RefCell<Box<[u8]>>,
 }
 
-/// Figures of a node that only grow.
+/// Monotonic counters over all connections.
 #[derive(Clone, Copy, Default)]
 struct NetFigures {
     accepted: u64,
@@ -227,7 +204,7 @@ struct NetFigures {
     bytes_out: u64,
 }
 
-/// Log lines that anybody who reaches the port can cause, as often as he likes.
+/// Rate limits for the log lines that any client can trigger at will.
 #[derive(Default)]
 struct Lines {
     accept: LogLimiter,
@@ -237,14 +214,13 @@ struct Lines {
 }
 
 impl Shared {
-    /// Asks the node whether it is still starting. Once it has started, nobody asks again.
+    /// Updates `loading` from the node's status. Called only until the node has started.
     async fn ask_phase(&self) {
         if let Ok(status) = self.node.status.send(AskStatus).await {
             self.loading.set(status.phase == Phase::Starting);
         }
     }
 
-    /// Figures since the start of the node.
     fn figures(&self) -> NetFigures {
         NetFigures {
             accepted: self.accepted.get(),
@@ -255,7 +231,6 @@ impl Shared {
         }
     }
 
-    /// Figures since the last `CONFIG RESETSTAT`.
     fn recent_figures(&self) -> NetFigures {
         let (now, then) = (self.figures(), self.figures_then.get());
         NetFigures {
@@ -272,8 +247,8 @@ impl Shared {
         self.account.reset();
     }
 
-    /// Commands a second since INFO last looked, if that is at least a second ago; at first since
-    /// the start.
+    /// Returns the command rate since the previous sample, or since startup. A sample is reused for
+    /// one second.
     fn pace(&self) -> u64 {
         let (since, before, pace) = self.pace.get();
         let millis = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -286,7 +261,7 @@ impl Shared {
         pace
     }
 
-    /// A number that clients cannot steer.
+    /// Returns a pseudorandom number that clients cannot control.
     fn roll(&self) -> u64 {
         let mut state = self.dice.get();
         let number = splitmix::next(&mut state);
@@ -305,11 +280,11 @@ fn count(cell: &Cell<u64>) {
     cell.set(cell.get().wrapping_add(1));
 }
 
-/// Serves clients until `stop` holds true (or its sender is gone), then finishes the commands in
-/// flight. Runs on a `LocalSet`, as every actix system is one.
+/// Serves clients until `stop` becomes true or its sender is dropped, and then finishes the
+/// commands in flight. Must run on a `LocalSet`, which every actix system provides.
 ///
 /// # Errors
-/// Only where the listener has no address; a failed accept is logged and tried again.
+/// If the listener has no local address. A failed accept is logged and retried.
 pub async fn serve(
     listener: TcpListener,
     node: NodeHandle,
@@ -377,7 +352,7 @@ pub async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) => admit(&shared, stream, peer, &mut connections),
                 Err(error) => {
-                    shared.lines.accept.warn(|| format!("accepting a client failed: {error}"));
+                    shared.lines.accept.warn(|| format!("cannot accept a client: {error}"));
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
@@ -402,14 +377,14 @@ fn admit(
         count(&shared.turned_away);
         shared.node.metrics.clients_turned_away.increment();
         if shared.settings.tls.is_none() {
-            // Best effort, as nothing may wait for a client that is not let in.
+            // Best effort: the accept loop must not wait for a rejected client.
             let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
         }
         return;
     }
     count(&shared.accepted);
     shared.node.metrics.clients_opened.increment();
-    // Replies are gathered here, so the kernel must not wait for more.
+    // The output buffer already batches replies, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     let local = stream.local_addr().unwrap_or(peer);
     let ends = Ends { peer, local, descriptor: stream.as_raw_fd() };

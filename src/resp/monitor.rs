@@ -1,7 +1,7 @@
-//! `MONITOR`: every command that this node's clients send, as it begins.
+//! Monitors: streams each command that this node starts to the connections that ran `MONITOR`.
 //!
-//! A monitor that does not read fast enough is disconnected, as a slow subscriber is. Commands of a transaction are
-//! shown when it is executed. What a script does is not shown, as it may be done at another node.
+//! A slow monitor is disconnected, like a slow subscriber. The commands of a transaction appear at
+//! `EXEC`. The commands of a script do not appear, because the script may run at another node.
 
 use super::{
     Shared,
@@ -21,31 +21,26 @@ use std::{
     rc::Rc,
 };
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::admin("monitor", 1, monitor).about(
-    "server",
-    "1.0.0",
-    "Shows every command of this node's clients.",
-)];
+pub(super) const COMMANDS: &[Spec] =
+    &[Spec::admin("monitor", 1, monitor).about("server", "1.0.0", "Streams this node's commands.")];
 
-/// What a monitor may not ask.
+/// Redis's error for a data command on a monitoring connection.
 pub(super) const NO_KEYS: Failure =
     Failure::Borrowed("ERR Replica can't interact with the keyspace");
 
-/// The connections that watch, by their number.
+/// The monitoring connections, by id.
 #[derive(Default)]
 pub(super) struct Monitors {
     inboxes: RefCell<BTreeMap<u64, Rc<Inbox>>>,
-    /// How many they are: all that a command costs while nobody watches.
+    /// The length of `inboxes`. Cached, because every command checks it.
     count: Cell<usize>,
 }
 
 impl Monitors {
-    /// Whether anybody watches.
     pub(super) fn is_on(&self) -> bool {
         self.count.get() > 0
     }
 
-    /// A connection watches no longer.
     pub(super) fn leave(&self, id: u64) {
         if self.is_on() {
             let mut inboxes = self.inboxes.borrow_mut();
@@ -54,7 +49,7 @@ impl Monitors {
         }
     }
 
-    /// Shows a command that begins.
+    /// Sends a starting command to all monitors. `EXEC` is preceded by its queued commands.
     pub(super) fn show(&self, session: &Session, spec: &Spec, args: &[Bytes]) {
         if spec.has("admin") {
             return;
@@ -84,7 +79,7 @@ impl Monitors {
     }
 }
 
-/// Appends bytes between quotes, with escapes for what cannot be printed.
+/// Appends `bytes` in double quotes, escaping unprintable bytes.
 fn quote(bytes: &[u8], line: &mut String) {
     line.push('"');
     for byte in bytes {

@@ -1,12 +1,12 @@
-//! Replies on their way out of a connection, and the memory that all connections share for them.
+//! Output buffer: the encoded replies that a connection has not sent yet.
 //!
-//! Many clients write a whole pipeline before they read the first reply. Such a client must be read
-//! from until the pipeline has ended, so its replies wait here, up to `Limits::client_output_bytes`.
-//! Beyond that the client is not read from until it reads.
+//! Many clients write a whole pipeline before they read a reply. To avoid a deadlock, replies are
+//! buffered up to `Limits::client_output_bytes`. Beyond that, the connection is not read until the
+//! client reads.
 //!
-//! All connections together may keep [`FULL_OUTPUTS`] times that much. While the shared memory is used
-//! up, a connection still keeps [`LEAST_BYTES`], so that every client gets on that reads its replies.
-//! Its last reply may be much larger than that, so beyond [`HARD_OUTPUTS`] a large reply evicts other clients.
+//! All connections also share an [`OutputBudget`]. While it is used up, each connection may still
+//! buffer [`MIN_BYTES`], so every client that reads makes progress. The last reply can be far
+//! larger than that, so beyond the budget's hard limit a large reply evicts other clients.
 
 use super::{
     frame::{Frame, Protocol},
@@ -18,33 +18,29 @@ use simpledynamo_data::value::Value;
 use std::{cell::Cell, collections::VecDeque, io, rc::Rc};
 use tokio::sync::Notify;
 
-/// Bytes of unsent replies that a connection may always keep.
+/// The unsent bytes that a connection may always buffer.
 pub(super) const LEAST_BYTES: usize = 16 * 1024;
-/// Connections that may reach `Limits::client_output_bytes` at the same time.
+/// The soft limit of all outputs, in multiples of `Limits::client_output_bytes`.
 pub(super) const FULL_OUTPUTS: usize = 8;
-/// Multiples of `Limits::client_output_bytes` in all outputs from which a large reply evicts other clients.
+/// The hard limit of all outputs, in the same unit. Above it, a large reply evicts other clients.
 const HARD_OUTPUTS: usize = FULL_OUTPUTS + 2;
-/// Bytes from which a piece of the output is closed and the next one begun: a backlog is freed piece by
-/// piece as it is sent, and never copied as a whole.
+/// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, and is
+/// never copied as a whole.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Capacity that an empty output keeps, bytes.
+/// The capacity that an empty output keeps.
 const IDLE_BYTES: usize = 4 * 1024;
 
-/// The memory that all connections share for unsent replies.
 pub(super) struct Room {
-    /// Most bytes of one connection.
     each: usize,
-    /// Bytes of a reply that never evicts a client.
+    /// A reply up to this size never evicts a client.
     ordinary: usize,
-    /// Unsent bytes of all connections.
+    /// The unsent bytes of all connections.
     used: Cell<usize>,
-    /// Wakes connections that wait until others have sent something.
+    /// Wakes the connections that wait for the budget.
     freed: Notify,
 }
 
 impl Room {
-    /// Room for connections of which each may keep `each` bytes. A reply of up to `ordinary` bytes is
-    /// never an overdraft.
     pub(super) fn new(each: usize, ordinary: usize) -> Room {
         Room { each, ordinary, used: Cell::new(0), freed: Notify::new() }
     }
@@ -65,31 +61,29 @@ impl Room {
         }
     }
 
-    /// Ends when there is room again. To be awaited right after [`Output::waits_for_others`] was true.
+    /// Waits until usage falls below the soft limit. Await it right after finding the budget used
+    /// up.
     pub(super) async fn freed(&self) {
         self.freed.notified().await;
     }
 }
 
-/// The unsent replies of one connection.
 pub(super) struct Output {
     room: Rc<Room>,
-    /// Closed pieces, the eldest first.
+    /// Sealed chunks, oldest first.
     pieces: VecDeque<Bytes>,
-    /// The piece that the next reply is appended to.
+    /// The chunk that the next reply is appended to.
     open: Vec<u8>,
-    /// Bytes of the eldest piece that have been sent.
+    /// The bytes of the oldest chunk that have been sent.
     sent: usize,
-    /// Bytes of all pieces that have not been sent.
     unsent: usize,
-    /// About the size of recent replies, bytes.
+    /// An estimate of the size of recent replies, in bytes.
     typical: usize,
-    /// Bytes of large replies that came while the shared memory was beyond its hard limit.
+    /// The bytes of large replies that were appended while the budget was above its hard limit.
     overdraft: usize,
 }
 
 impl Output {
-    /// Nothing to send.
     pub(super) fn new(room: Rc<Room>) -> Output {
         Output {
             room,
@@ -102,28 +96,25 @@ impl Output {
         }
     }
 
-    /// Whether everything has been sent.
     pub(super) fn is_empty(&self) -> bool {
         self.unsent == 0
     }
 
-    /// Bytes that wait to be sent.
     pub(super) fn unsent(&self) -> usize {
         self.unsent
     }
 
-    /// Pieces that wait to be sent.
     pub(super) fn pieces(&self) -> usize {
         self.pieces.len() + usize::from(!self.open.is_empty())
     }
 
-    /// Whether another reply may come, beside so many that are expected.
+    /// Whether another reply fits, in addition to `expected` replies that are still in flight.
     pub(super) fn has_room(&self, expected: usize) -> bool {
         let held = self.held(expected);
         held < LEAST_BYTES || (held < self.room.each && self.room.is_free())
     }
 
-    /// Whether there may be room as soon as other connections keep less.
+    /// Whether the shared budget is used up and this output is over its guaranteed minimum.
     pub(super) fn waits_for_others(&self, expected: usize) -> bool {
         self.held(expected) >= LEAST_BYTES && !self.room.is_free()
     }
@@ -132,7 +123,6 @@ impl Output {
         self.unsent.saturating_add(expected.saturating_mul(self.typical))
     }
 
-    /// Appends a reply.
     pub(super) fn push(&mut self, frame: &Frame, protocol: Protocol) {
         let before = self.open.len();
         frame.encode(protocol, &mut self.open);
@@ -143,7 +133,7 @@ impl Output {
         }
         self.unsent += bytes;
         self.room.take(bytes);
-        // A large reply counts at once, its end only slowly.
+        // The estimate rises immediately and decays slowly.
         self.typical = bytes.max(self.typical - self.typical / 8);
         if self.open.len() >= PIECE_BYTES {
             self.close_piece();
@@ -182,7 +172,7 @@ impl Output {
         self.pieces.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
     }
 
-    /// Writes as much as the socket takes.
+    /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self, socket: &mut Socket, metrics: &Metrics) -> io::Result<()> {
         while self.unsent > 0 {
             let piece = self.pieces.front().map_or(&self.open[..], |piece| piece);
@@ -233,7 +223,7 @@ mod tests {
             output.push(&reply(1_000), Protocol::Resp2);
         }
         assert!((100_000..102_000).contains(&output.unsent()), "{}", output.unsent());
-        assert!(!output.waits_for_others(0), "it waits for its own client");
+        assert!(!output.waits_for_others(0), "only the per-connection limit is reached");
     }
 
     #[test]
@@ -249,7 +239,7 @@ mod tests {
     #[test]
     fn replies_that_are_expected_count_as_large_as_the_last_ones() {
         let mut output = Output::new(Rc::new(Room::new(100_000, 100_000)));
-        assert!(output.has_room(1_000), "nothing is known of their size");
+        assert!(output.has_room(1_000), "there is no size estimate yet");
         output.push(&reply(10_000), Protocol::Resp2);
         assert!(output.has_room(8));
         assert!(!output.has_room(9));
@@ -271,7 +261,7 @@ mod tests {
         let mut freed = Box::pin(room.freed());
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(freed.as_mut().poll(&mut context).is_pending());
-        // With the largest of them gone the others go on.
+        // Dropping the largest outputs lets the others continue.
         drop(outputs.drain(..FULL_OUTPUTS));
         assert!(freed.as_mut().poll(&mut context).is_ready());
         assert!(outputs.last().unwrap().has_room(0));

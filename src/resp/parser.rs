@@ -1,58 +1,53 @@
-//! Bytes → arguments, one command at a time. `dispatch` then finds the command by its name. What the
-//! command's arguments mean is in the file of its family: for SET, `actors/data/src/families/strings.rs`.
+//! RESP request parser: splits a byte stream into commands and their arguments.
 //!
-//! A request is an array of bulk strings, or one line of words ("inline", for people with telnet).
-//! The parser can stop and resume at every byte.
+//! A request is an array of bulk strings, or an inline command: one line of words. The parser can
+//! stop and resume at any byte. Library codecs are unsuitable, because they buffer a whole frame,
+//! trust its declared length, and lack inline commands.
 //!
-//! Every limit is checked before memory is taken. A declared length reserves nothing. An argument
-//! that is too large for any use is skipped, not kept: the command gets an error, and the
-//! connection goes on. If the bytes make no sense any more, the error ends the connection. The
-//! texts of errors are those of Redis (`networking.c`).
+//! Every limit is checked before memory is allocated, and a declared length reserves nothing. An
+//! oversized argument is skipped: the command gets an error, and the connection stays open. A
+//! protocol error closes the connection, with the error text of Redis (`networking.c`).
 //!
-//! Caveat: arguments are slices of the input buffer and keep it alive. Copy those that outlive
-//! their command.
+//! Arguments are slices of the input buffer and keep it alive. Copy those that outlive their
+//! command.
 
 use super::args;
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Longest line: an inline request, or the head of an array or bulk string; bytes. As in Redis.
+/// The longest inline request, array header or bulk string header, as in Redis.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-/// Most arguments of a command, as in Redis.
+/// The limit on the arguments of a command, as in Redis.
 const ARGUMENTS_MAX: i64 = 1024 * 1024;
-/// Bytes that each argument counts beside its own, so that a million empty arguments are not free.
+/// The bytes charged per argument in addition to its length, so that empty arguments are not free.
 const ARGUMENT_OVERHEAD: usize = 64;
-/// Longest bulk string that is skipped. A larger declaration is taken for nonsense, as in Redis.
+/// The longest bulk string that is skipped. A longer one is a protocol error, as in Redis.
 const BULK_BYTES_MAX: i64 = 512 * 1024 * 1024;
-/// Most arguments before authentication, as in Redis.
+/// The limit on arguments before authentication, as in Redis.
 const STRANGER_ARGUMENTS_MAX: i64 = 10;
-/// Longest argument before authentication, bytes; as in Redis.
+/// The limit on an argument's length before authentication, as in Redis.
 const STRANGER_BULK_BYTES_MAX: i64 = 16 * 1024;
 
-/// What a client may send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
-    /// Longest argument kept, bytes. The payload of RESTORE is limited by `command_bytes` alone.
+    /// The longest argument. The payload of `RESTORE` is limited only by `command_bytes`.
     pub(super) argument_bytes: usize,
-    /// All arguments of one command together, bytes, with an overhead for each.
+    /// The limit on all arguments of one command, including their overhead.
     pub(super) command_bytes: usize,
 }
 
-/// One request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// A command's name and arguments; never empty.
+    /// A command's name and arguments. Never empty.
     Command(Vec<Bytes>),
-    /// A command that was read to its end but is too large to keep.
+    /// A command that exceeded a limit and was skipped.
     TooLarge {
-        /// Its name; empty where that is too large itself.
+        /// Empty if the name itself was too large.
         name: Bytes,
-        /// The text for the client.
         error: String,
     },
 }
 
 impl Request {
-    /// Bytes of its arguments.
     pub(super) fn size(&self) -> usize {
         match self {
             Request::Command(args) => args.iter().map(Bytes::len).sum(),
@@ -61,7 +56,7 @@ impl Request {
     }
 }
 
-/// The protocol is lost: the text to send before the connection is closed.
+/// Malformed input, with the error to send before the connection closes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lost(pub(super) String);
 
@@ -69,22 +64,29 @@ fn lost<T>(what: &str) -> Result<T, Lost> {
     Err(Lost(format!("ERR Protocol error: {what}")))
 }
 
-/// How far the parser is in a request.
+/// The position within a request. `left` is the number of arguments that are still incomplete.
 #[derive(Debug)]
 enum State {
-    /// Before a request.
     Start,
-    /// `left` arguments are to come, and the next one begins with its head.
-    Head { left: i64 },
-    /// In an argument of `length` bytes.
-    Body { left: i64, length: usize },
-    /// In an argument that is skipped: `bytes` of it are to come.
-    Skip { left: i64, bytes: usize },
-    /// After an argument, before its end of line.
-    End { left: i64 },
+    /// Before the `$5` header of an argument.
+    Head {
+        left: i64,
+    },
+    Body {
+        left: i64,
+        length: usize,
+    },
+    /// In an oversized argument, of which `bytes` remain to be skipped.
+    Skip {
+        left: i64,
+        bytes: usize,
+    },
+    /// Before the CRLF that ends an argument.
+    End {
+        left: i64,
+    },
 }
 
-/// Turns the input into requests.
 #[derive(Debug)]
 pub(super) struct Parser {
     bounds: Bounds,
@@ -95,21 +97,17 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// A parser at the start of a connection.
     pub(super) fn new(bounds: Bounds) -> Parser {
         Parser { bounds, state: State::Start, arguments: Vec::new(), kept: 0, too_large: None }
     }
 
-    /// Bytes kept of an unfinished request, including the overhead of its arguments.
+    /// Returns the memory of the partial request, including the overhead of its arguments.
     pub(super) fn kept(&self) -> usize {
         self.kept
     }
 
-    /// The next request, or `None` until more input has come. `stranger`: the client has not given
-    /// the password yet.
-    ///
-    /// # Errors
-    /// Where the bytes are no request; nothing sensible can follow.
+    /// Returns the next request, or `None` if more input is needed. After an error, the rest of the
+    /// input cannot be parsed.
     pub(super) fn next(
         &mut self,
         input: &mut BytesMut,
@@ -171,7 +169,7 @@ impl Parser {
         }
     }
 
-    /// Takes the 3 of `*3`, the number of arguments. With 0 or less there is no request.
+    /// Begins an array of `count` arguments. A count of 0 or less is ignored.
     fn begin(&mut self, count: Option<i64>, stranger: bool) -> Result<(), Lost> {
         let Some(left) = count.filter(|count| *count <= ARGUMENTS_MAX) else {
             return lost("invalid multibulk length");
@@ -185,7 +183,7 @@ impl Parser {
         Ok(())
     }
 
-    /// Reads `$5`, the length of an argument. False until the whole line has come.
+    /// Reads the `$5` header of an argument. Returns false if the line is incomplete.
     fn head(&mut self, input: &mut BytesMut, left: i64, stranger: bool) -> Result<bool, Lost> {
         if let Some(other) = input.first().filter(|first| **first != b'$') {
             let shown = char::from(*other);
@@ -214,8 +212,8 @@ impl Parser {
         Ok(true)
     }
 
-    /// Whether to keep an argument of this length. After one that is too large, all further ones
-    /// are skipped.
+    /// Charges an argument against the limits, and returns whether to keep it. After an oversized
+    /// argument, the rest of the command is skipped.
     fn keeps(&mut self, length: usize) -> bool {
         if self.too_large.is_some() {
             return false;
@@ -239,8 +237,8 @@ impl Parser {
         self.too_large.is_none()
     }
 
-    /// Whether the next argument is the payload of RESTORE and may have this length. The dump of a
-    /// value is longer than the value.
+    /// Whether the next argument is the payload of `RESTORE` and may have this length. The payload
+    /// has a higher limit because the dump of a value is longer than the value.
     fn fits_as_payload(&self, length: usize) -> bool {
         length <= self.bounds.command_bytes
             && matches!(&self.arguments[..], [name, _key, _ttl] if args::is(name, "RESTORE"))
@@ -259,7 +257,8 @@ impl Parser {
     }
 }
 
-/// Takes a line, and gives what `read` makes of it without its end. `None` until its end has come.
+/// Consumes one line and parses it, without its terminator, with `read`. Returns `None` if the line
+/// is incomplete.
 fn line<T>(
     input: &mut BytesMut,
     too_big: &str,
@@ -275,12 +274,13 @@ fn line<T>(
     Ok(Some(read))
 }
 
-/// The number behind the first byte of a line.
+/// Parses the integer after the type byte of a header.
 fn number(line: &[u8]) -> Option<i64> {
     args::integer(line.get(1..)?)
 }
 
-/// The words of an inline request. Double quotes know escapes (`\n`, `\x41`), single quotes only `\'`.
+/// Splits an inline request into words. Double quotes allow escapes (`\n`, `\x41`), and single
+/// quotes allow only `\'`.
 fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
     const UNBALANCED: &str = "unbalanced quotes in request";
     let mut words = Vec::new();
@@ -305,7 +305,8 @@ fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
                 let (bare, after) = rest.split_at(end.unwrap_or(rest.len()));
                 word.extend_from_slice(bare);
                 match after.first() {
-                    // As in Redis, quotes may begin within a word and end it.
+                    // As in Redis, a quote may open in the middle of a word, and its closing quote
+                    // ends the word.
                     Some(quote @ (b'"' | b'\'')) => {
                         let after = after.get(1..).unwrap_or_default();
                         let Some(after) = quoted(after, *quote, &mut word) else {
@@ -327,7 +328,8 @@ fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
     Ok(words)
 }
 
-/// Appends what stands up to the closing quote and gives what follows it; none without one.
+/// Appends the unescaped bytes up to the closing quote to `word`, and returns the remaining input.
+/// Returns `None` if the quote is not closed.
 fn quoted<'a>(mut rest: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         let (byte, after) = match rest {
@@ -365,8 +367,8 @@ fn hex(digit: u8) -> u8 {
     }
 }
 
-/// Reads `bytes` whole and in pieces of `step`: both must give the same requests and keep no more
-/// than is allowed. The body of a fuzz target.
+/// Fuzz target: parsing `bytes` at once and in chunks of `step` must yield the same requests,
+/// within the memory limit.
 pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
     const BOUNDS: Bounds = Bounds { argument_bytes: 64, command_bytes: 1_024 };
     let read = |pieces: std::slice::Chunks<'_, u8>| {
@@ -389,7 +391,7 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
     assert_eq!(read(bytes.chunks(bytes.len().max(1))), read(bytes.chunks(step.max(1))));
 }
 
-/// How many requests stand in the input, which is taken. What the micro-benchmarks measure.
+/// Consumes `input` and counts its requests, for the microbenchmarks.
 pub(crate) fn count(input: &mut BytesMut) -> usize {
     const BOUNDS: Bounds = Bounds { argument_bytes: 1 << 20, command_bytes: 2 << 20 };
     let mut parser = Parser::new(BOUNDS);

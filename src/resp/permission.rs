@@ -1,8 +1,9 @@
-//! Whether a user may do what a command asks for, and the end of what he may do no longer.
+//! ACL checks. Also closes connections whose user has lost a permission.
 //!
-//! A user who may do everything costs a command one look at a flag. Any other user's command is checked with its keys and
-//! channels: before it begins, when it is queued, again at EXEC, and between two tries of a command that waits. What his
-//! scripts call is checked where it is executed, by rules that travel with the script.
+//! For an unrestricted user, the check is one flag. For other users, a command and its keys and
+//! channels are checked before it starts or is queued, again at `EXEC`, and before each retry of a
+//! blocking command. The commands of a script are checked where the script runs, against rules that
+//! are sent with it.
 
 use super::{
     Shared,
@@ -22,16 +23,16 @@ use simpledynamo_data::{
 };
 use std::sync::Arc;
 
-/// The categories of a command.
+/// Returns the ACL categories of a command.
 pub(super) fn categories(spec: &Spec) -> Categories {
-    // As in Redis, a command that only chooses a subcommand is in no group.
+    // As in Redis, a container command belongs to no group.
     let group = if spec.subcommands.is_empty() { spec.group } else { "" };
     Categories::of(spec.name, spec.flags, group)
 }
 
-/// What a call touches, its name first among the arguments.
+/// Returns the command, keys and channels that a call needs permission for.
 pub(super) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
-    // EVALSHA has its keys where EVAL has them.
+    // `EVALSHA` has the same key positions as `EVAL`.
     let name = match spec.name {
         "evalsha" => "eval",
         "evalsha_ro" => "eval_ro",
@@ -47,7 +48,7 @@ pub(super) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
     let keys = |names: &[Bytes], does| names.iter().map(|name| (name.clone(), does)).collect();
     let channels =
         |names: &[Bytes], is_pattern| names.iter().map(|name| (name.clone(), is_pattern)).collect();
-    // Behind the subcommand's name.
+    // The key of a `DYNAMO` subcommand.
     let key = args.get(2..3).unwrap_or_default();
     match spec.name {
         "watch" => touched.keys = keys(rest, KeyUse::ASKS),
@@ -65,10 +66,7 @@ pub(super) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
     touched
 }
 
-/// Whether a user may make a call.
-///
-/// # Errors
-/// The client's error.
+/// Checks a call against a user's permissions. Returns the denial and the error for the client.
 fn check(user: &User, touched: &Touched) -> Result<(), (Denial, Failure)> {
     let Err(denial) = user.check(touched) else { return Ok(()) };
     let name = String::from_utf8_lossy(user.name());
@@ -78,10 +76,7 @@ fn check(user: &User, touched: &Touched) -> Result<(), (Denial, Failure)> {
 }
 
 impl Shared {
-    /// Whether a connection may make a call; if not, that is noted.
-    ///
-    /// # Errors
-    /// The client's error.
+    /// Checks a call against the permissions of the session's user, and logs a denial.
     pub(super) fn permit(
         &self,
         session: &Session,
@@ -101,8 +96,8 @@ impl Shared {
         })
     }
 
-    /// Ends connections whose users are gone or off, and those that listen to what their users may not hear any more.
-    /// Returns whether the asking one, if any, is to end, too.
+    /// Closes the connections of deleted or disabled users, and subscribers and monitors that have
+    /// lost their permission. Returns whether the calling connection `me` must close too.
     pub(super) fn enforce(&self, me: Option<u64>) -> bool {
         let (_, with_me) = self.end_connections(me, |session| {
             if !session.authenticated {
@@ -123,8 +118,11 @@ impl Shared {
         with_me
     }
 
-    /// Ends the connections that `ends` names. Returns how many they are, and whether the asking one is among them: that one
-    /// is to end with its reply. It stays in the list until its client has that: the node finds it there when it stops.
+    /// Closes the connections that match. Returns their number, and whether the calling connection
+    /// `me` is among them.
+    ///
+    /// The caller closes `me` after its reply. Until then it stays registered, so that a stopping
+    /// node still finds it.
     pub(super) fn end_connections(
         &self,
         me: Option<u64>,
@@ -144,7 +142,7 @@ impl Shared {
     }
 }
 
-/// Whether the user may still make a call that has begun before, with its arguments.
+/// Returns a closure that checks a running call against the user's current permissions.
 pub(super) fn later(call: &Call<'_>, args: Vec<Bytes>) -> impl Fn() -> Result<(), Failure> + use<> {
     let (user, spec) = (Arc::clone(&call.session.user), call.spec);
     move || {
@@ -155,12 +153,13 @@ pub(super) fn later(call: &Call<'_>, args: Vec<Bytes>) -> impl Fn() -> Result<()
     }
 }
 
-/// EVAL or EVAL_RO with its arguments, as this user may have it executed.
+/// Attaches a restricted user's rules to an `EVAL` or `EVAL_RO`.
 pub(super) fn script_of(user: &User, args: Vec<Bytes>) -> Vec<Bytes> {
     if user.may_all() { args } else { script::for_user(&args, user.name(), &user.rules().rights) }
 }
 
-/// The commands of a transaction as its user may have them executed now: his rights may have changed since he sent them.
+/// Rechecks the queued commands at `EXEC`, because permissions may have changed. A denied command
+/// is replaced by one that returns the error.
 pub(super) fn at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Vec<Vec<Bytes>> {
     let user = &call.session.user;
     if user.may_all() {
@@ -183,6 +182,6 @@ pub(super) fn at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Vec<Vec<By
     queued.into_iter().map(allowed).collect()
 }
 
-/// What begins the reply to a command of a transaction that is not allowed any more.
+/// Redis's error prefix for a queued command that is no longer permitted.
 const CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
      This command is no longer allowed for the following reason: ";

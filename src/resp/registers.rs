@@ -1,4 +1,4 @@
-//! Commands on several keys: transactions, as a connection makes them.
+//! Atomic execution: multi-key commands and `EXEC` as transactions, and the reads of `WATCH`.
 
 use super::{args::Failure, data::Executor, frame::Frame};
 use bytes::Bytes;
@@ -17,7 +17,8 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
 impl Executor {
-    /// Executes a command of the table on several keys as a whole. It ends what it has begun even if its client leaves.
+    /// Executes a data command on several keys as one transaction. The transaction runs to its end
+    /// even if the client disconnects.
     pub(super) async fn as_a_whole(
         &self,
         args: &[Bytes],
@@ -30,12 +31,12 @@ impl Executor {
         whole.map(|whole| self.publish(whole))
     }
 
-    /// The present states of keys, as EXEC compares them.
+    /// Reads the current versions of keys, which `EXEC` later compares.
     pub(super) async fn read_for_watch(&self, names: &[Bytes]) -> Result<Vec<WatchedKey>, Failure> {
         let (transactions, keep) = (&self.shared.transactions, self.asking.mark.keep.get());
         let keys: Vec<Key> = names.iter().map(|name| self.database.key(name)).collect();
         let mut read = transactions.read(keys.clone(), keep).await?;
-        // An expired value is deleted first, or its deletion would count as a change.
+        // Delete expired values first, or their later deletion would count as a change.
         let wall = self.context().wall;
         let is_expired = |datum: &Option<Datum>| datum.as_ref().is_some_and(|it| it.expired(wall));
         let expired = read.iter().filter(|(_, (datum, _))| is_expired(datum));
@@ -67,7 +68,8 @@ impl Executor {
         self.as_a_whole(&args, keys).await.unwrap_or_else(Frame::Error)
     }
 
-    /// Goes on with a command on one key whose coordinator had a word for this node.
+    /// Hands a single-key command to the transaction layer, after its coordinator has returned a
+    /// [`TxnReply`].
     pub(super) async fn go_on(
         &self,
         key: &Key,
@@ -79,7 +81,7 @@ impl Executor {
         whole.map(|whole| self.publish(whole).into())
     }
 
-    /// Tells clients that wait at keys that these have changed.
+    /// Returns a callback that wakes the clients blocked on the written keys.
     fn told(&self) -> impl FnOnce(&[Key]) + 'static {
         let shared = self.shared.clone();
         move |keys| keys.iter().for_each(|key| shared.written(key))

@@ -1,7 +1,4 @@
-//! EVALSHA and SCRIPT: scripts by the name that their text gives them.
-//!
-//! Each node caches the scripts that it was given. Scripts from `SCRIPT LOAD` have a cache of their own, so that a flood of
-//! `EVAL`s does not evict them. A node answers `NOSCRIPT` for an unknown name, and client libraries then send the text.
+//! Scripting commands: `EVAL`, `EVALSHA` and `SCRIPT`.
 
 use super::{
     args::{self, Failure},
@@ -23,15 +20,15 @@ use std::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-/// Memory of one cache of scripts, bytes.
+/// The memory limit of one cache.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Memory of a cached script beside its text, bytes.
+/// The memory of a cached script in addition to its text.
 const ENTRY_BYTES: usize = 256;
-/// Patterns for which one script may list keys: one for each key that it may use.
+/// The limit on the patterns that one script may list keys for. It equals the limit on its keys.
 const LISTINGS_MAX: usize = 1_024;
-/// Memory of the listings of one script, bytes.
+/// The memory limit for the key listings of one script.
 const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Keys that a listing reads at once.
+/// The page size of a key listing.
 const PAGE_ROWS: u32 = 1_000;
 const GROUP: &str = "scripting";
 const FLAGS: &[&str] = &["noscript", "stale", "skip_monitor", "no_mandatory_keys", "movablekeys"];
@@ -45,34 +42,34 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("eval_ro", -3, eval).keys(0, 0, 0).flags(FLAGS).about(
         GROUP,
         "7.0.0",
-        "Executes a script that only reads.",
+        "Executes a read-only script.",
     ),
     Spec::write("evalsha", -3, evalsha).keys(0, 0, 0).flags(FLAGS).about(
         GROUP,
         "2.6.0",
-        "Executes a script by its name.",
+        "Executes a script by SHA-1.",
     ),
     Spec::write("evalsha_ro", -3, evalsha).keys(0, 0, 0).flags(FLAGS).about(
         GROUP,
         "7.0.0",
-        "Executes a script that only reads by its name.",
+        "Executes a read-only script by SHA-1.",
     ),
-    Spec::container("script", SUBCOMMANDS).about(GROUP, "2.6.0", "Keeps and forgets scripts."),
+    Spec::container("script", SUBCOMMANDS).about(GROUP, "2.6.0", "Manages the script cache."),
 ];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::own("script|load", 3, load).about(GROUP, "2.6.0", "Keeps a script; returns its name."),
-    Spec::own("script|exists", -3, exists).about(GROUP, "2.6.0", "Tells which scripts are known."),
-    Spec::own("script|flush", -2, flush).about(GROUP, "2.6.0", "Forgets all scripts."),
-    Spec::own("script|kill", 2, kill).about(
+    Spec::own("script|load", 3, load).about(GROUP, "2.6.0", "Caches a script."),
+    Spec::own("script|exists", -3, exists).about(
         GROUP,
         "2.6.0",
-        "Ends a script that runs; here each ends by itself.",
+        "Checks which scripts are cached.",
     ),
+    Spec::own("script|flush", -2, flush).about(GROUP, "2.6.0", "Clears the script cache."),
+    Spec::own("script|kill", 2, kill).about(GROUP, "2.6.0", "Always replies NOTBUSY."),
     Spec::tells("script|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
-/// The scripts that a node keeps, by name.
+/// The cached scripts of a node, by SHA-1 digest.
 #[derive(Default)]
 pub(super) struct Scripts {
     loaded: RefCell<ScriptCache>,
@@ -81,11 +78,12 @@ pub(super) struct Scripts {
     compiling: Arc<Mutex<()>>,
 }
 
-/// A cache with second-chance eviction: a script that was used since its last turn stays.
+/// A cache with second-chance eviction: a script survives an eviction pass if it was used since the
+/// previous pass.
 #[derive(Default)]
 struct ScriptCache {
     scripts: BTreeMap<String, CachedScript>,
-    /// The next candidate for eviction first.
+    /// The next eviction candidate is at the front.
     queue: VecDeque<String>,
     bytes: usize,
 }
@@ -131,7 +129,7 @@ impl ScriptCache {
 }
 
 impl Scripts {
-    /// Caches a script of `SCRIPT LOAD`. Returns its name.
+    /// Caches a script of `SCRIPT LOAD`. Returns its digest.
     fn load(&self, text: &[u8]) -> String {
         let name = script::name_of(text);
         self.loaded.borrow_mut().insert(&name, text);
@@ -154,7 +152,7 @@ impl Scripts {
     }
 }
 
-/// The same arguments with the text in the place of the name; none where the command names no script.
+/// Rewrites an `EVALSHA` as an `EVAL` with the script's text. Returns `None` for other commands.
 pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> {
     if !call.spec.name.starts_with("evalsha") {
         return Ok(None);
@@ -162,7 +160,7 @@ pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> 
     resolve(call).map(|(args, _)| Some(args))
 }
 
-/// The `EVAL` for an `EVALSHA`, and whether the script may list keys.
+/// Returns the `EVAL` for an `EVALSHA`, and whether the script may list keys.
 fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
     let eval = if call.spec.name == "evalsha" { "EVAL" } else { "EVAL_RO" };
     let cached = call.args.get(1).and_then(|name| call.shared.scripts.get(name));
@@ -186,7 +184,7 @@ fn evalsha(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, Failure> {
     let args = permission::script_of(&call.session.user, args);
-    // The reply of a pipelined command goes straight to the client, so it cannot ask for a listing.
+    // A single-key action replies straight to the client, so it cannot request a key listing.
     if !may_list && let Some(action) = data::on_one_key(call, &args) {
         return action;
     }
@@ -194,7 +192,7 @@ fn execute(call: &Call<'_>, args: Vec<Bytes>, may_list: bool) -> Result<Action, 
     Ok(Action::Task(Box::pin(async { done.await.unwrap_or_else(Frame::Error) })))
 }
 
-/// Executes a script, and again for each listing of keys that it asks for.
+/// Executes a script. Whenever it requests a key listing, fetches the keys and executes it again.
 async fn execute_with_listings(hands: Executor, mut args: Vec<Bytes>) -> Result<Frame, Failure> {
     let (mut listings, mut bytes) = (0, 0);
     loop {
@@ -202,7 +200,7 @@ async fn execute_with_listings(hands: Executor, mut args: Vec<Bytes>) -> Result<
         let Some(request) = ListingRequest::of(&reply) else { return Ok(reply) };
         listings += 1;
         if listings > LISTINGS_MAX {
-            return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; nothing of it has taken effect").into());
+            return Err(format!("ERR the script lists keys for more than {LISTINGS_MAX} patterns; the script had no effect").into());
         }
         let mut matcher = glob::Matcher::new(&request.pattern, false);
         let (mut names, mut from) = (Vec::new(), Some(0));
@@ -215,7 +213,7 @@ async fn execute_with_listings(hands: Executor, mut args: Vec<Bytes>) -> Result<
             }
             if bytes > LISTED_BYTES_MAX {
                 let most = LISTED_BYTES_MAX >> 20;
-                return Err(format!("ERR the script lists more than {most} MiB of keys; nothing of it has taken effect. Use a narrower pattern, or SCAN outside the script").into());
+                return Err(format!("ERR the script lists more than {most} MiB of keys; the script had no effect. Use a narrower pattern, or SCAN outside the script").into());
             }
             from = page.next;
         }
@@ -235,7 +233,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
 }
 
-/// Compiles a script on another thread, because it takes too long between other requests.
+/// Compiles a large script on another thread, so that it does not stall other requests.
 async fn load_large(hands: Executor, text: Bytes) -> Result<Frame, Failure> {
     let scripts = &hands.shared.scripts;
     let turn = Arc::clone(&scripts.compiling).lock_owned().await;

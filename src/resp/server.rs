@@ -1,4 +1,4 @@
-//! The node as a server: ROLE, TIME and WAIT.
+//! Server commands: `ROLE`, `TIME` and `WAIT`.
 
 use super::{
     args::{self, Failure},
@@ -11,17 +11,17 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::plain("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
         "server",
         "2.8.12",
-        "Says that the node takes writes.",
+        "Always reports a master.",
     ),
     Spec::plain("time", 1, time).about("server", "2.6.0", "Returns the node's clock."),
     Spec::plain("wait", 3, wait).flags(&["noscript"]).about(
         "generic",
         "3.0.0",
-        "Returns how many other replicas hold every acknowledged write.",
+        "Returns the write quorum minus one.",
     ),
 ];
 
-/// Every node is a master without replicas to those who look for one to write to.
+/// Every node accepts writes, so it reports itself as a master without replicas.
 fn role(_: &mut Call<'_>) -> Result<Action, Failure> {
     let parts = vec![Frame::text("master"), Frame::Int(0), Frame::Array(Vec::new())];
     Ok(Action::Reply(Frame::Array(parts)))
@@ -33,9 +33,9 @@ fn time(_: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)])))
 }
 
-/// Answers at once: a write is acknowledged only when a write quorum holds it durably, so all that this
-/// connection was told is on the quorum's nodes, one of them counted as the master of Redis' terms.
-/// More than that is never promised, whatever the time given.
+/// Never waits for replicas: every acknowledged write is already durable on a write quorum. One
+/// node of the quorum counts as Redis's master. The reply never promises more, whatever the
+/// timeout.
 fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, replicas, millis] = call.args else { return Err(call.wrong_arguments()) };
     args::need_integer(replicas)?;
@@ -45,6 +45,6 @@ fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let others = call.shared.settings.write_quorum.saturating_sub(1);
     let frame = Frame::count(others as u64);
-    // A task, as it must not answer before the writes ahead of it in the pipeline have ended.
+    // A task, so that it runs after the earlier writes of the pipeline have finished.
     Ok(Action::Task(Box::pin(async move { frame })))
 }

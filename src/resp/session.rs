@@ -1,4 +1,4 @@
-//! What a connection has said about itself: who it is, which protocol, which replies it wants.
+//! Sessions: the state of one connection, and its `CLIENT LIST` line.
 
 use super::{
     args, channels::Inbox, control::Unblocker, dispatch::Spec, execute::Mark, frame::Protocol,
@@ -10,29 +10,27 @@ use simpledynamo_data::value::database::Database;
 use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc};
 use tokio::time::Instant;
 
-/// Which replies a client wants (`CLIENT REPLY`).
+/// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Replies {
-    /// All.
     On,
-    /// None.
     Off,
-    /// Not the next command's.
+    /// Suppresses the reply to the next command.
     SkipNext,
-    /// Not that of the command which is being executed.
+    /// Suppresses the reply to the current command.
     Skip,
 }
 
 impl Replies {
-    /// A command begins: the one that was to be skipped is this one.
+    /// Called before each command.
     pub(super) fn begin(&mut self) {
         if *self == Replies::SkipNext {
             *self = Replies::Skip;
         }
     }
 
-    /// The command has been executed. Returns whether its reply is kept from the client, which the
-    /// command itself may have changed: `CLIENT REPLY ON` is answered even where it was to be skipped.
+    /// Called after each command. Returns whether to suppress its reply. The command itself may
+    /// have changed the mode: `CLIENT REPLY ON` is answered even after `SKIP`.
     pub(super) fn end(&mut self) -> bool {
         let silent = *self != Replies::On;
         if *self == Replies::Skip {
@@ -42,33 +40,31 @@ impl Replies {
     }
 }
 
-/// The two ends of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ends {
     pub(super) peer: SocketAddr,
     pub(super) local: SocketAddr,
-    /// The descriptor of this side's socket.
     pub(super) descriptor: i32,
 }
 
-/// What a connection is doing, as `CLIENT LIST` of other connections shows it at any moment.
+/// The part of a session that changes with every command. All clones of the session share it, so
+/// `CLIENT LIST` always sees current values.
 #[derive(Debug)]
 pub(super) struct Activity {
-    /// When bytes last came from the client.
     pub(super) heard: Cell<Instant>,
-    /// The last command's name; empty before the first.
+    /// The name of the last command. Empty before the first.
     pub(super) command: Cell<&'static str>,
-    /// The command that was looked up last, if it has no subcommands: clients send the same ones again and again.
+    /// A lookup cache: the previous command, if it has no subcommands. Clients often repeat a
+    /// command.
     pub(super) latest: Cell<Option<&'static Spec>>,
-    /// The database that it has selected.
     pub(super) database: Cell<Database>,
-    /// Whether a transaction is under way that selects another one: what follows has to wait.
+    /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
     pub(super) selecting: Cell<bool>,
-    /// Commands since MULTI; none outside a transaction.
+    /// The number of commands queued since `MULTI`. `None` outside a transaction.
     pub(super) queued: Cell<Option<u64>>,
     /// Bytes received and not yet executed.
     pub(super) unread: Cell<usize>,
-    /// Bytes of replies that wait to be sent, and the pieces they lie in.
+    /// The bytes of unsent replies, and the number of their chunks.
     pub(super) unsent: Cell<(usize, usize)>,
 }
 
@@ -87,43 +83,35 @@ impl Default for Activity {
     }
 }
 
-/// The state of one connection.
+/// The state of one connection. `Shared::clients` holds a clone, which shares the `Rc` fields.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    /// Counts connections of the node since its start, from 1.
+    /// Counts from 1 at each start of the node.
     pub(super) id: u64,
     pub(super) ends: Ends,
     pub(super) opened: Instant,
-    /// Who it is; `default` until it has said so.
+    /// `default` until the client authenticates.
     pub(super) user: Arc<User>,
-    /// Always true where `default` needs no password.
+    /// Initially true if `default` needs no password.
     pub(super) authenticated: bool,
     pub(super) protocol: Protocol,
-    /// `CLIENT SETNAME`; empty where none.
+    /// `CLIENT SETNAME`. Empty if unset.
     pub(super) name: Bytes,
-    /// `CLIENT SETINFO`.
     pub(super) lib_name: Bytes,
-    /// `CLIENT SETINFO`.
     pub(super) lib_version: Bytes,
-    /// `CLIENT NO-EVICT`; shown, without effect, as nobody is evicted.
+    /// `CLIENT NO-EVICT`. It is reported, but has no effect.
     pub(super) no_evict: bool,
-    /// `CLIENT NO-TOUCH`; shown, without effect, as no key has a last use.
+    /// `CLIENT NO-TOUCH`. It is reported, but has no effect, because keys have no access time.
     pub(super) no_touch: bool,
     pub(super) replies: Replies,
-    /// Shared with the work of its own that asks for watched keys.
     pub(super) transaction: Rc<Transaction>,
-    /// Shared with those who publish.
     pub(super) inbox: Rc<Inbox>,
-    /// Shared with those who end its waiting.
     pub(super) unblocker: Rc<Unblocker>,
-    /// Shared with what others see.
     pub(super) activity: Rc<Activity>,
-    /// Shared with what is in flight.
     pub(super) mark: Rc<Mark>,
 }
 
 impl Session {
-    /// A connection as it begins, with the user who it is until it says more.
     pub(super) fn new(id: u64, ends: Ends, user: Arc<User>, inbox: Inbox) -> Session {
         Session {
             id,
@@ -146,7 +134,7 @@ impl Session {
         }
     }
 
-    /// `RESET`, as Redis 7.2 has it. What names the client's library stays: the same library still speaks.
+    /// Implements `RESET` as Redis 7.2 does, which keeps the library name and version.
     pub(super) fn reset(&mut self, user: Arc<User>) {
         self.mark.keep.set(false);
         self.activity.queued.set(None);
@@ -163,20 +151,20 @@ impl Session {
         }
     }
 
-    /// Whether MULTI was said and the transaction has not ended.
+    /// Whether the connection is between `MULTI` and `EXEC`.
     pub(super) fn in_transaction(&self) -> bool {
         self.activity.queued.get().is_some()
     }
 
-    /// Notes that a command was refused. Inside MULTI, EXEC then refuses the whole transaction.
+    /// Records that a command was refused. Inside `MULTI`, this makes `EXEC` abort.
     pub(super) fn refuse_command(&self) {
         if self.in_transaction() {
             self.transaction.fail();
         }
     }
 
-    /// The line of `CLIENT LIST`: the fields of Redis 7.2 in its order. Those that count what a node does
-    /// not have (tracking) say none.
+    /// Formats the `CLIENT LIST` line, with the fields of Redis 7.2 in their order. Fields for
+    /// absent features, such as tracking, are constant.
     pub(super) fn describe(&self) -> String {
         let Activity { heard, command, database, queued, unread, unsent, .. } = &*self.activity;
         let (unread, (unsent, pieces)) = (unread.get(), unsent.get());

@@ -1,4 +1,4 @@
-//! MGET, MSET, DEL and EXISTS of several keys: key by key, each by itself.
+//! Multi-key commands that run key by key, not atomically: `MGET`, `MSET`, `DEL` and `EXISTS`.
 
 use super::{
     args::Failure,
@@ -18,33 +18,25 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::read("mget", -2, mget).keys(1, -1, 1).about(
         "string",
         "1.0.0",
-        "Returns the values of several keys, each by itself.",
+        "Gets several keys, not atomically.",
     ),
     Spec::write("mset", -3, mset).keys(1, -1, 2).about(
         "string",
         "1.0.1",
-        "Sets the values of several keys, each by itself.",
+        "Sets several keys, not atomically.",
     ),
     Spec::write("del", -2, delete).keys(1, -1, 1).about(
         "generic",
         "1.0.0",
-        "Deletes keys, each by itself.",
+        "Deletes keys, not atomically.",
     ),
-    Spec::write("unlink", -2, delete).keys(1, -1, 1).about(
-        "generic",
-        "4.0.0",
-        "Deletes keys, each by itself; the same as DEL.",
-    ),
+    Spec::write("unlink", -2, delete).keys(1, -1, 1).about("generic", "4.0.0", "The same as DEL."),
     Spec::read("exists", -2, exists).keys(1, -1, 1).about(
         "generic",
         "1.0.0",
         "Counts the keys that exist.",
     ),
-    Spec::read("touch", -2, exists).keys(1, -1, 1).about(
-        "generic",
-        "3.2.1",
-        "Counts the keys that exist; the same as EXISTS.",
-    ),
+    Spec::read("touch", -2, exists).keys(1, -1, 1).about("generic", "3.2.1", "The same as EXISTS."),
 ];
 
 fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -59,7 +51,7 @@ fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
         let mut ends = std::pin::pin!(execute::each(&hands, commands));
         while let Some(frame) = ends.next().await {
             match &frame {
-                // As Redis sees it, a key of another type has no string.
+                // As in Redis, a key of another type yields nil.
                 Frame::Error(text) if text.starts_with("WRONGTYPE") => {
                     values.push(Frame::Nil);
                     continue;
@@ -83,7 +75,7 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(call.wrong_arguments());
     }
-    // A key given twice gets its last value, and the two writes must not race.
+    // A repeated key gets its last value. Two writes to it would race.
     let mut commands: BTreeMap<Key, Command> = BTreeMap::new();
     for [key, value] in pairs {
         let value = call.context().value(value)?;

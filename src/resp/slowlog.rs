@@ -1,7 +1,4 @@
-//! `SLOWLOG`: the commands that took longest to answer, the last ones first.
-//!
-//! A time is the one from the command's arrival at this node to its reply: it includes the way to the key's nodes and
-//! their disks. Each node keeps what its own clients sent.
+//! `SLOWLOG`: reads and resets the slow log.
 
 use super::{
     Shared,
@@ -20,22 +17,19 @@ use std::{
 
 const GROUP: &str = "server";
 const FLAGS: &[&str] = &["admin", "loading", "stale"];
-/// Entries shown without a count.
+/// The number of entries that `SLOWLOG GET` returns by default.
 const SHOWN: usize = 10;
-/// Most entries that may be kept: with the longest arguments 50 MB.
+/// The maximum of `slowlog-max-len`. With the longest arguments, the log then takes 50 MB.
 pub(super) const ENTRIES_MAX: i64 = 10_000;
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::container("slowlog", SUBCOMMANDS).about(
-    GROUP,
-    "2.2.12",
-    "Shows the commands that took long.",
-)];
+pub(super) const COMMANDS: &[Spec] =
+    &[Spec::container("slowlog", SUBCOMMANDS).about(GROUP, "2.2.12", "Manages the slow log.")];
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::admin("slowlog|get", -2, get).flags(FLAGS).about(
         GROUP,
         "2.2.12",
-        "Returns the last slow commands.",
+        "Returns the newest entries.",
     ),
     Spec::admin("slowlog|len", 2, |call| {
         Ok(Action::Reply(Frame::length(call.shared.slow_log.entries.borrow().len())))
@@ -47,14 +41,13 @@ const SUBCOMMANDS: &[Spec] = &[
         Ok(Action::Reply(Frame::Ok))
     })
     .flags(FLAGS)
-    .about(GROUP, "2.2.12", "Forgets all entries."),
+    .about(GROUP, "2.2.12", "Clears the log."),
     Spec::tells("slowlog|help", 2, help).about(GROUP, "6.2.0", "Lists the subcommands."),
 ];
 
-/// One slow command.
 struct SlowEntry {
     id: u64,
-    /// Unix time, seconds.
+    /// Unix time, in seconds.
     at: u64,
     took: Duration,
     args: Vec<Bytes>,
@@ -62,14 +55,13 @@ struct SlowEntry {
     name: Bytes,
 }
 
-/// The slow commands of a node.
 pub(super) struct SlowLog {
-    /// The last one first.
+    /// Newest first.
     entries: RefCell<VecDeque<SlowEntry>>,
     ids: Cell<u64>,
-    /// Microseconds from which a command is slow; negative: none is.
+    /// `slowlog-log-slower-than`, in microseconds. A negative value disables the log.
     pub(super) threshold: Cell<i64>,
-    /// Entries kept.
+    /// `slowlog-max-len`.
     pub(super) length: Cell<i64>,
 }
 
@@ -85,17 +77,16 @@ impl Default for SlowLog {
 }
 
 impl SlowLog {
-    /// Whether a command of any time is noted.
     pub(super) fn is_on(&self) -> bool {
         self.threshold.get() >= 0 && self.length.get() > 0
     }
 
-    /// Forgets what is more than may be kept.
+    /// Drops the oldest entries beyond `max_len`.
     pub(super) fn trim(&self) {
         self.entries.borrow_mut().truncate(usize::try_from(self.length.get()).unwrap_or(0));
     }
 
-    /// A command has ended: it is noted if it was slow.
+    /// Logs a finished command if it was slow.
     pub(super) fn ended(&self, shared: &Shared, ticket: Ticket, took: Duration) {
         let micros = i64::try_from(took.as_micros()).unwrap_or(i64::MAX);
         if !self.is_on() || micros < self.threshold.get() || ticket.args.is_empty() {
@@ -143,9 +134,9 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     let lines = [
-        "GET [<count>]: the last slow commands, 10 unless a count is given, -1 for all",
+        "GET [<count>]: the newest entries, 10 by default, -1 for all",
         "LEN | RESET",
-        "each with id, Unix time, microseconds, arguments, the client's address and name",
+        "each entry has an id, Unix time, microseconds, arguments, the client's address and name",
     ];
     dispatch::help("SLOWLOG", &lines)
 }

@@ -1,7 +1,6 @@
-//! A client's socket: the one place of the client protocol that knows whether it is encrypted.
+//! Client socket: hides the difference between plain TCP and TLS.
 //!
-//! Nothing here waits. Bytes are read and written as far as they are there or fit, and the connection waits for the
-//! socket to become ready.
+//! Reads and writes never block. The connection waits for readiness separately.
 
 use crate::tls::{FIRST_BYTE, TlsPort, log_failed_handshake};
 use rustls::ServerConnection;
@@ -12,10 +11,9 @@ use std::{
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// Plain bytes that may wait to be encrypted, and encrypted ones that may wait to be sent.
+/// The limit on rustls's buffers of outgoing plaintext and ciphertext.
 const BUFFERED_BYTES: usize = 64 * 1024;
 
-/// The connection with one client.
 pub(super) struct Socket {
     stream: TcpStream,
     session: Option<Box<TlsSession>>,
@@ -23,11 +21,11 @@ pub(super) struct Socket {
 
 struct TlsSession {
     tls: ServerConnection,
-    /// The last read has filled its buffer, and the session may have more.
+    /// Whether the last read filled its buffer, so that more plaintext may be pending.
     has_more: bool,
 }
 
-/// The encrypted bytes of a session, as far as the system has or takes them.
+/// Adapts the nonblocking TCP stream to the `Read` and `Write` traits that rustls needs.
 struct EncryptedBytes<'a>(&'a TcpStream);
 
 impl Read for EncryptedBytes<'_> {
@@ -47,12 +45,12 @@ impl Write for EncryptedBytes<'_> {
 }
 
 impl Socket {
-    /// A connection that is not encrypted.
     pub(super) fn plain(stream: TcpStream) -> Socket {
         Socket { stream, session: None }
     }
 
-    /// Becomes an encrypted one where the port encrypts, unless the first byte tells otherwise and that is allowed.
+    /// Switches to TLS, unless the port also allows plaintext and the first byte is not a TLS
+    /// handshake.
     pub(super) async fn encrypt(&mut self, acceptor: &TlsPort) -> io::Result<()> {
         if acceptor.plain {
             let mut first = [0];
@@ -67,7 +65,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Ends when there may be something to read.
+    /// Waits until a read may succeed.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match &self.session {
             Some(session) if session.has_more => Ok(()),
@@ -75,17 +73,16 @@ impl Socket {
         }
     }
 
-    /// Ends when the system takes bytes.
     pub(super) async fn writable(&self) -> io::Result<()> {
         self.stream.writable().await
     }
 
-    /// Whether encrypted bytes wait to be sent.
+    /// Whether ciphertext is waiting to be sent.
     pub(super) fn has_unsent(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.tls.wants_write())
     }
 
-    /// Reads what is there. 0 bytes: the client has ended the connection.
+    /// Reads the available bytes. Returns 0 if the client has closed the connection.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return read_plain(&self.stream, buffer) };
         loop {
@@ -95,14 +92,14 @@ impl Socket {
                     session.has_more = count == buffer.len();
                     return Ok(count);
                 }
-                // It ended without a word of farewell, as many clients do.
+                // Many clients close without a TLS `close_notify`.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
             session.tls.read_tls(&mut EncryptedBytes(&self.stream))?;
             if let Err(error) = session.tls.process_new_packets() {
-                // Best effort: the client is told why.
+                // Best effort: send the TLS alert.
                 let _ = session.tls.write_tls(&mut EncryptedBytes(&self.stream));
                 let error = io::Error::new(io::ErrorKind::InvalidData, error);
                 if session.tls.is_handshaking() {
@@ -113,7 +110,7 @@ impl Socket {
         }
     }
 
-    /// Writes as much as there is room for.
+    /// Writes as many bytes as fit.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.stream.try_write(bytes) };
         let taken = session.tls.writer().write(bytes)?;
@@ -124,7 +121,7 @@ impl Socket {
         Ok(taken)
     }
 
-    /// Sends encrypted bytes, as many as the system takes.
+    /// Sends as much pending ciphertext as the kernel accepts.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let Some(session) = &mut self.session else { return Ok(()) };
         while session.tls.wants_write() {
@@ -138,19 +135,19 @@ impl Socket {
         Ok(())
     }
 
-    /// Says farewell. What comes after it is of no interest.
+    /// Sends the TLS `close_notify`, and returns the underlying stream.
     pub(super) fn end(mut self) -> TcpStream {
         if let Some(session) = &mut self.session {
             session.tls.send_close_notify();
-            // Best effort: the connection ends in any case.
+            // Best effort: the connection closes in any case.
             let _ = self.flush();
         }
         self.stream
     }
 }
 
-/// Reads once. A read that does not fill the buffer has emptied the socket. The runtime is told
-/// so by "would block": it then waits for more without another call that finds nothing.
+/// Reads once. A short read has emptied the socket, so it reports `WouldBlock` to tokio. That
+/// clears the readiness flag, and saves a system call that would find nothing.
 fn read_plain(stream: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut outcome = Err(io::ErrorKind::WouldBlock.into());
     let _ = stream.try_io(Interest::READABLE, || {

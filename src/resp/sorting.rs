@@ -1,8 +1,8 @@
-//! SORT that looks values up in other keys, whatever their number.
+//! `SORT` with `BY` or `GET` patterns, for any number of looked-up keys.
 //!
-//! As long as a transaction has room for them, all keys are read at one moment, and the result is stored at the same one.
-//! Beyond that SORT goes key by key, as MGET does: each value is read by itself. So it needs memory for the elements and
-//! what they are sorted by, but for none of the keys' names and no whole hash.
+//! If the keys fit into a transaction, the command is atomic, including its `STORE`. Otherwise each
+//! value is read separately, as in `MGET`. That needs memory for the elements and their weights,
+//! but not for the key names or for whole hashes.
 
 use super::{
     args::Failure,
@@ -22,7 +22,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::transaction::TOO_MANY_KEYS;
 use std::pin::pin;
 
-/// The action for a SORT that looks values up; none for any other command.
+/// Returns the action for a `SORT` that looks up other keys, or `None` for any other command.
 pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     let is_sort = matches!(call.spec.name, "sort" | "sort_ro");
     let sorting = is_sort.then(|| Sorting::parse(call.args).ok()).flatten()?;
@@ -62,7 +62,7 @@ impl Executor {
         Ok(reply)
     }
 
-    /// The elements of the key, in the order in which the command needs them.
+    /// Reads the elements of the key to sort, in the order that the command needs.
     async fn elements(&self, sorting: &Sorting) -> Result<Vec<Bytes>, Failure> {
         let element = |frame| match frame {
             Frame::Bulk(value) => Some(Bytes::from_owner(value)),
@@ -93,7 +93,7 @@ impl Executor {
         Ok(weighed)
     }
 
-    /// What the patterns name for each element, in order. Few are on their way at a time.
+    /// Yields the value of each pattern for each element, in order, with limited concurrency.
     fn look_up<'a>(
         &self,
         patterns: impl Iterator<Item = &'a [u8]> + Clone + 'a,
@@ -119,7 +119,7 @@ impl Executor {
                 };
                 match hands.ask(hands.database.key(&name), command, Shape::Plain).await {
                     Frame::Bulk(value) => Ok(Some(value)),
-                    // As Redis sees it, a key of another type has no such value.
+                    // As in Redis, a key of another type yields nil.
                     Frame::Error(text) if !text.starts_with("WRONGTYPE") => Err(text),
                     _ => Ok(None),
                 }
@@ -128,14 +128,15 @@ impl Executor {
         futures::stream::iter(each).map(look).buffered(execute::KEYS_IN_FLIGHT)
     }
 
-    /// Gives a key this list, or removes it where there is none.
+    /// Replaces a key with this list, or deletes the key if the list is empty.
     async fn store_list(&self, key: &Bytes, list: Vec<Option<Value>>) -> Result<Frame, Failure> {
         let (length, most) = (list.len(), self.context().value_bytes_max);
-        // An element takes a byte more than it has, at least. Anything closer the key's own nodes find.
+        // A lower bound: each element has at least one byte of overhead. The key's coordinator
+        // checks the exact size.
         let bytes: usize = list.iter().map(|one| 1 + one.as_ref().map_or(0, |one| one.len())).sum();
         if bytes > most {
             let text = format!(
-                "ERR the list would have {bytes} bytes: the largest value has {most} (limits.value_bytes)"
+                "ERR the list would have {bytes} bytes: the limit is {most} (limits.value_bytes)"
             );
             return Err(text.into());
         }
@@ -155,7 +156,7 @@ impl Executor {
     }
 }
 
-/// Bytes that a SORT may still keep.
+/// The memory that a key-by-key `SORT` may still use, in bytes.
 struct ReplyRoom {
     left: usize,
     most: usize,

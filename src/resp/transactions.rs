@@ -1,9 +1,10 @@
-//! MULTI, EXEC, DISCARD, WATCH and UNWATCH.
+//! Transaction commands: `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! The commands of a transaction are kept with the connection. EXEC makes one command of them, which is executed
-//! as a whole, exactly once, or not at all: where a watched key has changed its reply is nil.
+//! The connection queues the commands. `EXEC` combines them into one command, which takes effect
+//! atomically and at most once. It replies nil if a watched key has changed.
 //!
-//! WATCH cannot fail in Redis, so programs ignore its reply. After a failed WATCH, EXEC executes nothing.
+//! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
+//! therefore executes nothing.
 
 use super::{
     args::Failure,
@@ -23,13 +24,13 @@ use std::{
     time::Duration,
 };
 
-/// What EXEC answers where a command could not be taken.
+/// The reply to `EXEC` if a command was refused inside `MULTI`.
 const DISCARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because of previous errors.");
-/// The reply to EXEC after a WATCH that a retry would not cure.
+/// The reply to `EXEC` after a `WATCH` failure that a retry would not fix.
 const UNGUARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
-/// Keys that one connection may watch.
+/// The limit on the keys that one connection watches.
 const WATCHED_MAX: usize = 1_024;
 
 const FLAGS: &[&str] = &["noscript", "loading", "stale", "fast"];
@@ -43,43 +44,41 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::plain("exec", 1, exec).flags(FLAGS).about(
         "transactions",
         "1.2.0",
-        "Executes the transaction as a whole.",
+        "Executes the transaction.",
     ),
     Spec::plain("discard", 1, discard).flags(FLAGS).about(
         "transactions",
         "2.0.0",
-        "Forgets the transaction.",
+        "Discards the transaction.",
     ),
     Spec::plain("watch", -2, watch).keys(1, -1, 1).flags(FLAGS).about(
         "transactions",
         "2.2.0",
-        "Lets the next transaction fail if one of these keys changes before it.",
+        "Aborts the next EXEC if a key changes.",
     ),
     Spec::plain("unwatch", 1, unwatch).flags(FLAGS).about(
         "transactions",
         "2.2.0",
-        "Forgets the watched keys.",
+        "Stops watching all keys.",
     ),
 ];
 
-/// A command of a transaction that waits for EXEC.
 #[derive(Debug)]
 pub(super) struct QueuedCommand {
-    /// As it was typed.
+    /// The spec of the command that the client sent.
     pub(super) spec: &'static Spec,
-    /// As it is executed, the name first.
+    /// The name and arguments to execute. `EVALSHA` has been rewritten as `EVAL`.
     pub(super) args: Vec<Bytes>,
 }
 
-/// What a connection keeps for its transaction.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     commands: RefCell<Vec<QueuedCommand>>,
     bytes: Cell<usize>,
-    /// Whether a command could not be taken.
+    /// Whether a command was refused inside `MULTI`.
     failed: Cell<bool>,
-    /// Replaced when the command that ends it is parsed. A WATCH or an EXEC that is still in the
-    /// pipeline keeps the set that it was parsed with.
+    /// Replaced when the command that ends the watch is parsed. A `WATCH` or `EXEC` that is still
+    /// in the pipeline keeps the set that it was parsed with.
     watched: RefCell<Rc<WatchSet>>,
 }
 
@@ -87,16 +86,15 @@ pub(super) struct Transaction {
 #[derive(Debug, Default)]
 struct WatchSet {
     keys: RefCell<Vec<WatchedKey>>,
-    /// When the first key was read, by the node's steady clock.
+    /// When the first key was read, on the node's monotonic clock.
     since: Cell<WallMillis>,
-    /// A WATCH was refused: for its keys, their number, or the user's permissions.
+    /// A `WATCH` was refused because of its keys, their number, or the user's permissions.
     refused: Cell<bool>,
-    /// A WATCH could not read its keys. They count as changed.
+    /// A `WATCH` could not read its keys. They count as changed.
     unread: Cell<bool>,
 }
 
 impl Transaction {
-    /// Forgets its commands and what was watched.
     pub(super) fn clear(&self) {
         self.commands.take();
         self.bytes.set(0);
@@ -104,29 +102,29 @@ impl Transaction {
         self.watched.take();
     }
 
-    /// Whether it has a command whose name is like this.
+    /// Whether the name of any queued command satisfies the predicate.
     pub(super) fn has(&self, is: impl Fn(&[u8]) -> bool) -> bool {
         let is = |queued: &QueuedCommand| queued.args.first().is_some_and(|name| is(name));
         self.commands.borrow().iter().any(is)
     }
 
-    /// Its commands, each with its name first.
+    /// Visits the name and arguments of each queued command.
     pub(super) fn each(&self, mut show: impl FnMut(&Vec<Bytes>)) {
         self.commands.borrow().iter().for_each(|queued| show(&queued.args));
     }
 
-    /// A command could not be taken: EXEC will refuse the whole.
+    /// Makes the next `EXEC` abort.
     pub(super) fn fail(&self) {
         self.failed.set(true);
     }
 }
 
-/// Whether a command of a transaction acts at once: those that end it, and a second MULTI.
+/// Whether a command is executed immediately inside `MULTI`, instead of being queued.
 pub(super) fn acts_at_once(name: &str) -> bool {
     matches!(name, "multi" | "exec" | "discard" | "reset" | "quit" | "watch")
 }
 
-/// Notes that a command was too large to be read.
+/// Updates the transaction state after the parser has refused an oversized command.
 pub(super) fn refused_as_too_large(session: &Session, name: &Bytes) {
     session.refuse_command();
     if args::is(name, "WATCH") && !session.in_transaction() {
@@ -134,11 +132,11 @@ pub(super) fn refused_as_too_large(session: &Session, name: &Bytes) {
     }
 }
 
-/// Notes that a command was not admitted, and returns the error for the client.
+/// Updates the transaction state after a refused command, and returns the error for the client.
 pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: Failure) -> Failure {
     session.refuse_command();
     match (spec.name, session.in_transaction()) {
-        // As in Redis, a refused EXEC ends the transaction.
+        // As in Redis, a refused `EXEC` ends the transaction.
         ("exec", true) => {
             session.activity.queued.set(None);
             session.transaction.clear();
@@ -153,7 +151,7 @@ pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
     failure
 }
 
-/// Takes a command into the transaction.
+/// Queues a command for `EXEC`.
 pub(super) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     let transaction = &call.session.transaction;
     let args = match scripts::with_text(call)? {
@@ -162,13 +160,13 @@ pub(super) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     };
     if args.first().and_then(|name| table::find(name)).is_none() {
         let name = call.spec.name;
-        return Err(format!("ERR '{name}' cannot be part of a transaction here").into());
+        return Err(format!("ERR '{name}' is not supported inside a transaction").into());
     }
     let bytes = args.iter().map(Bytes::len).sum::<usize>() + transaction.bytes.get();
     let most = call.shared.settings.limits.frame_bytes;
     if bytes > most {
         return Err(format!(
-            "ERR the commands of the transaction have more than {most} bytes (limits.frame_bytes)"
+            "ERR the commands of the transaction exceed {most} bytes (limits.frame_bytes)"
         )
         .into());
     }
@@ -197,7 +195,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
-    // A task: what WATCH saw may still be on its way when this is read from a pipeline.
+    // A task, because a pipelined `WATCH` may still be reading its keys.
     Ok(Action::Task(Box::pin(async move {
         let reply = execute(&hands, &watched, &commands, failed).await;
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
@@ -208,7 +206,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// The database that a command selects.
+/// Returns the database if the command is a valid `SELECT`.
 fn selects(command: &[Bytes]) -> Option<Database> {
     match command {
         [name, typed] if args::is(name, "SELECT") => Database::parse(typed).ok(),
@@ -230,7 +228,7 @@ async fn execute(hands: &Executor, set: &WatchSet, commands: &[Vec<Bytes>], fail
     if commands.is_empty() && watched.is_empty() {
         return Frame::Array(Vec::new());
     }
-    // A key that was deleted longer ago may count its versions from the start.
+    // After this long a tombstone may have been collected, which restarts the key's versions.
     let age = hands.shared.clock.now().steady.saturating_sub(set.since.get());
     if !watched.is_empty() && Duration::from_millis(age) > hands.shared.node.tombstone_grace / 2 {
         return Frame::NilArray;
@@ -264,7 +262,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 impl WatchSet {
-    /// Reads the keys that are not watched yet.
+    /// Reads and adds the keys that are not watched yet.
     async fn add(&self, hands: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
         let database = Some(hands.database);
         names.sort_unstable();
@@ -277,7 +275,7 @@ impl WatchSet {
         let count = self.keys.borrow().len();
         if count + names.len() > WATCHED_MAX {
             self.refused.set(true);
-            return Err(format!("ERR a connection watches {WATCHED_MAX} keys at most").into());
+            return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
         }
         if !hands.shared.node.peers.all_read(COLLECTIONS) {
             self.refused.set(true);

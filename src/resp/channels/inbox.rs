@@ -1,8 +1,8 @@
-//! A connection's inbox: its subscriptions, and the messages that it has not been sent yet.
+//! Pub/sub inbox: a connection's subscriptions and undelivered messages.
 //!
 //! A message is encoded once and shared by all its subscribers. A subscriber is disconnected when
-//! its messages exceed its own limit. When the messages of all subscribers exceed the limit of the
-//! [`Backlog`], the subscriber with the most unread bytes is disconnected.
+//! its messages exceed the per-connection limit. When the messages of all subscribers exceed the
+//! limit of the [`Backlog`], the subscriber with the most unread bytes is disconnected.
 
 use super::Subscription;
 use crate::resp::frame::Frame;
@@ -16,17 +16,16 @@ use std::{
     task::{Poll, Waker},
 };
 
-/// Memory of a message beside its text, bytes.
+/// The memory of a message in addition to its text, in bytes.
 const MESSAGE_OVERHEAD: usize = 96;
-/// Memory of a message in one inbox: a pointer, in a queue that doubles when it grows. Bytes.
+/// The memory of one inbox entry: a pointer, in a queue that grows by doubling.
 const ENTRY_BYTES: usize = 2 * size_of::<usize>();
 
-/// Wakes the task of a connection. It is looked at with every request, for which `tokio::sync::Notify`, made for many
-/// threads, takes too long.
+/// A single-threaded notification for one task. It is polled on every request, where the
+/// thread-safe `tokio::sync::Notify` is too slow.
 #[derive(Debug, Default)]
 struct Bell {
     has_rung: Cell<bool>,
-    /// The task that waits: there is one.
     waker: RefCell<Option<Waker>>,
 }
 
@@ -38,7 +37,7 @@ impl Bell {
         }
     }
 
-    /// Ready once it has rung since the last time.
+    /// Waits for a notification and consumes it.
     async fn rung(&self) {
         poll_fn(|cx| {
             if self.has_rung.take() {
@@ -57,12 +56,10 @@ impl Bell {
 /// The unread messages of all connections of a node.
 #[derive(Debug)]
 pub(in crate::resp) struct Backlog {
-    /// The limit of one connection, bytes.
     each: usize,
-    /// The limit of all connections, bytes.
     most: usize,
     bytes: Cell<usize>,
-    /// The inboxes that have had a message, by connection id.
+    /// The inboxes that have ever received a message, by connection id.
     inboxes: RefCell<BTreeMap<u64, Weak<Inbox>>>,
 }
 
@@ -114,23 +111,22 @@ pub(in crate::resp) struct Inbox {
     id: u64,
     backlog: Rc<Backlog>,
     waiting: RefCell<VecDeque<Rc<SharedMessage>>>,
-    /// Bytes of the messages in `waiting`.
+    /// The total size of the messages in `queue`.
     bytes: Cell<usize>,
     is_registered: Cell<bool>,
     /// Whether messages were dropped. No later message may follow the gap.
     has_overflowed: Cell<bool>,
     came: Bell,
     end: Bell,
-    /// Whether the connection is to end because the node stops.
+    /// Whether the close was requested because the node is stopping.
     stops: Cell<bool>,
     pub(in crate::resp) listens: RefCell<BTreeSet<(Subscription, Bytes)>>,
-    /// The numbers of `listens` by kind.
+    /// The number of `subscriptions` of each kind.
     pub(super) counts: SubscriptionCounts,
-    /// Whether it is shown what others send, by `MONITOR`.
+    /// Whether the connection has run `MONITOR`.
     pub(in crate::resp) monitors: Cell<bool>,
 }
 
-/// A counter for each kind of subscription.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionCounts {
     channels: Cell<usize>,
@@ -149,7 +145,6 @@ impl SubscriptionCounts {
 }
 
 impl Inbox {
-    /// The inbox of the connection with this id.
     pub(in crate::resp) fn new(id: u64, backlog: Rc<Backlog>) -> Inbox {
         Inbox {
             id,
@@ -167,35 +162,35 @@ impl Inbox {
         }
     }
 
-    /// The connection is to end.
+    /// Closes the connection immediately.
     pub(in crate::resp) fn end(&self) {
         self.end.ring();
     }
 
-    /// The node stops: the connection is to end once it has the replies that it waits for.
+    /// Closes the connection after its commands in flight have been answered.
     pub(in crate::resp) fn stop(&self) {
         self.stops.set(true);
         self.end.ring();
     }
 
-    /// Ready once the connection is to end; whether because the node stops.
+    /// Waits for a close request. Returns whether the cause is that the node is stopping.
     pub(in crate::resp) async fn ended(&self) -> bool {
         self.end.rung().await;
         self.stops.get()
     }
 
-    /// Ready once there is a message.
+    /// Waits until the inbox is not empty.
     pub(in crate::resp) async fn has_message(&self) {
         while self.bytes.get() == 0 {
             self.came.rung().await;
         }
     }
 
-    /// The oldest message, packed.
+    /// Removes the oldest message and returns it in encoded form.
     pub(in crate::resp) fn pop(&self) -> Option<Value> {
         let mut waiting = self.waiting.borrow_mut();
         let message = waiting.pop_front()?;
-        // The queue's capacity must stay near what the backlog counts for it.
+        // Keep the queue's capacity close to what the backlog accounts for.
         if waiting.capacity() > 64.max(4 * waiting.len()) {
             waiting.shrink_to_fit();
         }
@@ -204,7 +199,7 @@ impl Inbox {
         Some(message.packed.clone())
     }
 
-    /// All unread messages.
+    /// Removes and returns all messages.
     pub(in crate::resp) fn take(&self) -> Vec<Frame> {
         std::iter::from_fn(|| self.pop()).map(Frame::Packed).collect()
     }
@@ -224,18 +219,17 @@ impl Inbox {
         self.end();
     }
 
-    /// Whether there is anything to listen to.
     pub(in crate::resp) fn is_listening(&self) -> bool {
         !self.listens.borrow().is_empty()
     }
 
-    /// To how many channels, patterns and shard channels.
+    /// Returns the numbers of subscribed channels, patterns and shard channels.
     pub(in crate::resp) fn subscriptions(&self) -> (usize, usize, usize) {
         let SubscriptionCounts { channels, patterns, shards } = &self.counts;
         (channels.get(), patterns.get(), shards.get())
     }
 
-    /// Queues a message for this connection alone.
+    /// Queues a message for this connection only.
     pub(in crate::resp) fn put(self: &Rc<Self>, frame: Frame) {
         self.put_shared(&self.backlog.message(&frame));
     }

@@ -1,11 +1,11 @@
-//! SUBSCRIBE, PUBLISH and their kin, and what other nodes tell of keys that somebody waits for.
+//! Pub/sub registry: the subscribers of this node, and message delivery.
 //!
-//! A message goes from the node that took it to all others, and each node gives it to its own subscribers. So it
-//! arrives at most once, and all subscribers see the messages of one node in one order; those of different nodes may
-//! come in different orders.
+//! The node that receives a `PUBLISH` broadcasts it, and each node delivers it to its own
+//! subscribers. Delivery is at most once. All subscribers see one node's messages in the same
+//! order, but messages from different nodes may interleave differently.
 //!
-//! Subscriptions, patterns and unread messages ([`inbox`]) each have a limit at a node. A message
-//! whose channel is too long to match against a node's patterns reaches no pattern there.
+//! Subscriptions, patterns and unread messages each have a per-node limit. If a channel name is too
+//! long to match against a node's patterns, the message reaches no pattern subscriber there.
 
 mod inbox;
 
@@ -34,76 +34,76 @@ use tokio::sync::broadcast;
 
 const GROUP: &str = "pubsub";
 const FLAGS: &[&str] = &["pubsub", "noscript", "loading", "stale"];
-/// Memory of a subscription beside its name, bytes.
+/// The memory of a subscription in addition to its name, in bytes.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
 /// The limit on the patterns of a node: about 37,000 patterns of 20 bytes.
 const PATTERN_WEIGHT_MAX: usize = 1024 * 1024;
-/// Steps of pattern matching for one command. A channel name of 256 bytes is always within them.
+/// The limit on pattern matching steps per command. A channel name of 256 bytes never exceeds it.
 const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
 
 pub(super) const COMMANDS: &[Spec] =
     &[
         Spec::plain("subscribe", -2, |call| subscribe(call, Subscription::Channel))
             .flags(FLAGS)
-            .about(GROUP, "2.0.0", "Listens to channels."),
+            .about(GROUP, "2.0.0", "Subscribes to channels."),
         Spec::plain("psubscribe", -2, |call| subscribe(call, Subscription::Pattern))
             .flags(FLAGS)
-            .about(GROUP, "2.0.0", "Listens to all channels that match patterns."),
+            .about(GROUP, "2.0.0", "Subscribes to channel patterns."),
         Spec::plain("ssubscribe", -2, |call| subscribe(call, Subscription::Shard))
             .flags(FLAGS)
-            .about(GROUP, "7.0.0", "Listens to shard channels."),
+            .about(GROUP, "7.0.0", "Subscribes to shard channels."),
         Spec::plain("unsubscribe", -1, |call| unsubscribe(call, Subscription::Channel))
             .flags(FLAGS)
-            .about(GROUP, "2.0.0", "Listens to channels no longer."),
+            .about(GROUP, "2.0.0", "Unsubscribes from channels."),
         Spec::plain("punsubscribe", -1, |call| unsubscribe(call, Subscription::Pattern))
             .flags(FLAGS)
-            .about(GROUP, "2.0.0", "Listens to patterns no longer."),
+            .about(GROUP, "2.0.0", "Unsubscribes from patterns."),
         Spec::plain("sunsubscribe", -1, |call| unsubscribe(call, Subscription::Shard))
             .flags(FLAGS)
-            .about(GROUP, "7.0.0", "Listens to shard channels no longer."),
+            .about(GROUP, "7.0.0", "Unsubscribes from shard channels."),
         Spec::plain("publish", 3, |call| publish(call, Topic::Channel)).about(
             GROUP,
             "2.0.0",
-            "Sends a message to all who listen to a channel.",
+            "Publishes a message to a channel.",
         ),
         Spec::plain("spublish", 3, |call| publish(call, Topic::Shard)).about(
             GROUP,
             "7.0.0",
-            "Sends a message to all who listen to a shard channel.",
+            "Publishes a message to a shard channel.",
         ),
-        Spec::container("pubsub", SUBCOMMANDS).about(GROUP, "2.8.0", "Describes who listens here."),
+        Spec::container("pubsub", SUBCOMMANDS).about(GROUP, "2.8.0", "Inspects subscriptions."),
     ];
 
 const SUBCOMMANDS: &[Spec] = &[
     Spec::tells("pubsub|channels", -2, |call| channels(call, Subscription::Channel)).about(
         GROUP,
         "2.8.0",
-        "Returns the channels that have listeners at this node.",
+        "Returns this node's active channels.",
     ),
     Spec::tells("pubsub|numsub", -2, |call| counts(call, Subscription::Channel)).about(
         GROUP,
         "2.8.0",
-        "Counts the listeners of channels at this node.",
+        "Counts the subscribers of channels at this node.",
     ),
     Spec::tells("pubsub|numpat", 2, numpat).about(
         GROUP,
         "2.8.0",
-        "Counts the patterns that have listeners at this node.",
+        "Counts this node's active patterns.",
     ),
     Spec::tells("pubsub|shardchannels", -2, |call| channels(call, Subscription::Shard)).about(
         GROUP,
         "7.0.0",
-        "Returns the shard channels that have listeners at this node.",
+        "Returns this node's active shard channels.",
     ),
     Spec::tells("pubsub|shardnumsub", -2, |call| counts(call, Subscription::Shard)).about(
         GROUP,
         "7.0.0",
-        "Counts the listeners of shard channels at this node.",
+        "Counts the subscribers of shard channels at this node.",
     ),
     Spec::tells("pubsub|help", 2, help).about(GROUP, "6.2.0", "Lists the subcommands."),
 ];
 
-/// What a connection listens to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subscription {
     Channel,
@@ -112,7 +112,7 @@ pub(super) enum Subscription {
 }
 
 impl Subscription {
-    /// The first word of what a subscriber is told.
+    /// The first element of the pushes for subscribe, unsubscribe and message.
     fn words(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Subscription::Channel => ("subscribe", "unsubscribe", "message"),
@@ -122,22 +122,22 @@ impl Subscription {
     }
 }
 
-/// Subscribers by the number of their connection.
+/// Subscribers by connection id.
 type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
 /// The subscribers of a node.
 pub(super) struct Channels {
     listeners: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
-    /// The numbers of names in `listeners`.
+    /// The number of names of each kind in `subscribers`.
     counts: SubscriptionCounts,
-    /// Memory of all subscriptions, bytes.
+    /// The memory of all subscriptions.
     bytes: Cell<usize>,
     /// The sum of [`pattern_weight`] of all patterns.
     pattern_weight: Cell<usize>,
     pub(super) backlog: Rc<Backlog>,
 }
 
-/// The most steps that a pattern needs for one byte of a channel's name.
+/// The worst-case number of matching steps that a pattern needs per byte of a channel name.
 fn pattern_weight(kind: Subscription, name: &[u8]) -> usize {
     if kind == Subscription::Pattern { name.len() + 8 } else { 0 }
 }
@@ -153,7 +153,7 @@ impl Channels {
         self.pattern_weight.get().saturating_mul(channel.len()) <= MATCH_STEPS_MAX
     }
 
-    /// Gives a message to the subscribers of this node. Returns their number.
+    /// Delivers a message to this node's subscribers. Returns their number.
     fn deliver(&self, topic: Topic, channel: &[u8], body: &Value) -> u64 {
         let listeners = self.listeners.borrow();
         let kind = if topic == Topic::Shard { Subscription::Shard } else { Subscription::Channel };
@@ -185,12 +185,12 @@ impl Channels {
         told
     }
 
-    /// The channels, or the patterns, that have listeners here.
+    /// Returns the number of channels, or of patterns, that have subscribers at this node.
     pub(super) fn count(&self, patterns: bool) -> usize {
         self.counts.of(if patterns { Subscription::Pattern } else { Subscription::Channel }).get()
     }
 
-    /// Refuses subscriptions that would exceed `most` bytes or the limit on patterns.
+    /// Refuses subscriptions that would exceed `max` bytes or the limit on patterns.
     fn check_room(&self, kind: Subscription, names: &[Bytes], most: usize) -> Result<(), Failure> {
         let (mut bytes, mut weight) = (self.bytes.get(), self.pattern_weight.get());
         for name in names {
@@ -204,13 +204,13 @@ impl Channels {
         }
         if bytes > most {
             return Err(format!(
-                "ERR the subscriptions of this node would take more than {most} bytes: subscribe at another node, or raise limits.client_output_bytes"
+                "ERR the subscriptions of this node would exceed {most} bytes: subscribe at another node, or raise limits.client_output_bytes"
             )
             .into());
         }
         if weight > PATTERN_WEIGHT_MAX {
             return Err(format!(
-                "ERR the patterns of this node would have more than {PATTERN_WEIGHT_MAX} bytes: subscribe to channels by name"
+                "ERR the patterns of this node would exceed {PATTERN_WEIGHT_MAX} bytes: subscribe to channels by name"
             )
             .into());
         }
@@ -256,14 +256,14 @@ impl Channels {
     }
 }
 
-/// The number in the reply to a subscription: channels and patterns count together.
+/// The count in a subscription reply. As in Redis, channels and patterns count together.
 fn subscribed(inbox: &Inbox, kind: Subscription) -> Frame {
     let (channels, patterns, shards) = inbox.subscriptions();
     Frame::length(if kind == Subscription::Shard { shards } else { channels + patterns })
 }
 
 impl Shared {
-    /// Publishes a message. Returns how many listen at this node.
+    /// Publishes a message at all nodes. Returns the number of subscribers at this node.
     pub(super) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) -> u64 {
         let body = Value::from(body);
         let told = self.channels.deliver(topic, channel, &body);
@@ -271,7 +271,8 @@ impl Shared {
         told
     }
 
-    /// Takes in what other nodes tell, until the node stops.
+    /// Handles notifications from other nodes: published messages, and wake-ups for blocked
+    /// clients. Runs until the node stops.
     pub(super) async fn listen(&self) {
         let mut news = self.node.news.subscribe();
         loop {
@@ -281,7 +282,7 @@ impl Shared {
                 }
                 Ok(News { topic: Topic::Written, name, .. }) => self.waiters.wake(&name),
                 Ok(News { topic: Topic::Awaited, name, body }) => self.waiters.heard(&name, &body),
-                // More came at once than is kept: the eldest are gone.
+                // The broadcast buffer has overflowed, and the oldest notifications are lost.
                 Err(broadcast::error::RecvError::Lagged(_)) => {}
                 Err(broadcast::error::RecvError::Closed) => return,
             }
@@ -311,7 +312,7 @@ fn unsubscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failur
         names = of_kind.map(|(_, name)| name.clone()).collect();
     }
     let word = || Frame::text(kind.words().1);
-    // What came before goes out before: nobody expects it afterwards.
+    // Flush pending messages first, because clients expect none after the confirmation.
     let mut replies = inbox.take();
     for name in &names {
         call.shared.channels.remove(id, inbox, kind, name);
@@ -379,14 +380,14 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
     dispatch::help("PUBSUB", &lines)
 }
 
-/// Whether a connection that listens in RESP2 may send this command; its replies could not be told from messages.
+/// Whether a subscribed RESP2 connection may send this command. The replies of other commands would
+/// be indistinguishable from messages.
 pub(super) fn may_send(name: &str) -> bool {
     let subscriptions =
         ["subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe"];
     subscriptions.contains(&name) || matches!(name, "ping" | "quit" | "reset")
 }
 
-/// The error for any other command.
 pub(super) fn refused(name: &str) -> Failure {
     format!(
         "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
@@ -394,7 +395,7 @@ pub(super) fn refused(name: &str) -> Failure {
     .into()
 }
 
-/// PING of a connection that listens in RESP2.
+/// The reply to `PING` on a subscribed RESP2 connection.
 pub(super) fn pong(args: &[Bytes]) -> Frame {
     let message =
         args.get(1).map_or_else(|| Frame::text(""), |message| Frame::text(args::text(message)));

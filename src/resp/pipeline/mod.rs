@@ -1,17 +1,15 @@
-//! Many commands of one connection in flight, replies in order.
+//! Pipelining: runs the commands of one connection concurrently, and replies in order.
 //!
-//! A command starts at once unless that could change what the client sees: not while an earlier one
-//! on its key is in flight, and work of its own (multi-key commands, SCAN, …) not
-//! before everything earlier has ended, nor anything after it before it has. A command that must not
-//! start yet is held, and with it all that follows: so there is one at most.
+//! A command starts immediately unless the client could observe the reordering. A single-key
+//! command waits for earlier commands on its key. A task (a multi-key command, `SCAN`, …) waits for
+//! all earlier commands, and all later commands wait for it. The command that must wait is
+//! deferred, and no further command is accepted until it starts.
 //!
-//! Reads of one key are the exception: concurrent reads could overtake each other, so a read also
-//! waits for the earlier one, but it holds nothing back. All reads that have waited then share one
-//! operation ([`reads`]).
+//! Concurrent reads of one key could overtake each other, so a read also waits for an earlier read,
+//! but without holding up later commands. All waiting reads of a key then share one operation.
 //!
-//! No task is spawned for a command: its end is a oneshot channel, polled by the connection. Only the
-//! front of the queue is polled, as nothing behind it can be told to the client before, unless a
-//! command waits for one further back.
+//! Commands are not spawned: the connection polls their futures. It polls only the oldest, unless a
+//! deferred command or a queued read depends on a later one.
 
 mod reads;
 
@@ -37,16 +35,16 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// Bytes of values of one connection on their way to the node, from which no further command starts:
-/// a pipeline of the largest values must not cost [`WINDOW`] of them.
+/// The limit on the value bytes that one connection has in flight, so that a pipeline of
+/// maximum-size values does not hold [`WINDOW`] of them.
 const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// One command between its start and its reply.
+/// One command in flight.
 struct Slot {
     state: State,
     protocol: Protocol,
     silent: bool,
-    /// None where nobody keeps account of it any more.
+    /// `None` if the command is not counted in the statistics, or has been counted already.
     ticket: Option<Ticket>,
 }
 
@@ -62,19 +60,18 @@ enum State {
         command: Command,
         of: OfKey,
     },
-    /// One key's command that has to wait for a transaction, became one, or was queued.
+    /// A single-key command that waits for a transaction, has become one, or is a batched read.
     Later {
         work: LocalBoxFuture<'static, Frame>,
         of: OfKey,
-        /// When that turned out, and how long it had taken until then.
+        /// When the command entered this state, and how long it had taken until then.
         since: (Instant, Duration),
     },
     Task(LocalBoxFuture<'static, Frame>, Instant),
-    /// It may last for ever.
     Wait(LocalBoxFuture<'static, Frame>, Instant),
 }
 
-/// One key's command in flight.
+/// The bookkeeping of a single-key command.
 #[derive(Clone)]
 struct OfKey {
     key: Key,
@@ -84,10 +81,10 @@ struct OfKey {
     size: usize,
 }
 
-/// What is in flight on a key: reads, or one write.
+/// The commands in flight on one key: reads, or one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
-    /// The running reads share one operation; the queued ones wait for its end.
+    /// The running reads share one operation. The queued reads wait for it.
     Reads {
         running: usize,
         queued: usize,
@@ -95,7 +92,7 @@ enum Use {
     Write,
 }
 
-/// A command that must not start yet.
+/// A command that has not started yet.
 struct Held {
     action: Action,
     protocol: Protocol,
@@ -103,22 +100,20 @@ struct Held {
     ticket: Option<Ticket>,
 }
 
-/// The commands of one connection in flight.
 pub(super) struct Pipeline {
     hands: Executor,
     slots: VecDeque<Slot>,
     keys: BTreeMap<Key, Use>,
-    /// Bytes of values on their way to the node.
+    /// The value bytes in flight.
     bytes: usize,
-    /// Reads that were queued and have not ended.
+    /// The number of unfinished reads that were queued behind another read.
     queued: usize,
-    /// Whether work of its own runs; it is then the last slot.
+    /// Whether a task is running. No other command may start then, except an immediate reply.
     alone: bool,
     held: Option<Held>,
 }
 
 impl Pipeline {
-    /// Nothing in flight.
     pub(super) fn new(hands: Executor) -> Pipeline {
         Pipeline {
             hands,
@@ -131,29 +126,27 @@ impl Pipeline {
         }
     }
 
-    /// Whether a further command may come.
     pub(super) fn has_room(&self) -> bool {
         self.held.is_none() && self.slots.len() < WINDOW && self.bytes < VALUE_BYTES
     }
 
-    /// Commands that have no reply yet.
+    /// Returns the number of unanswered commands.
     pub(super) fn len(&self) -> usize {
         self.slots.len() + usize::from(self.held.is_some())
     }
 
-    /// Whether nothing is in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.slots.is_empty() && self.held.is_none()
     }
 
-    /// Whether nothing is in flight but a command that waits until there is something.
+    /// Whether a blocking command is the only command in flight.
     pub(super) fn only_waits(&self) -> bool {
         self.held.is_none()
             && self.slots.len() == 1
             && matches!(self.slots.front(), Some(Slot { state: State::Wait(..), .. }))
     }
 
-    /// Takes a command on: starts it, or holds it back. Only while there is room.
+    /// Starts a command, or defers it. Requires [`Pipeline::has_capacity`].
     pub(super) fn push(
         &mut self,
         action: Action,
@@ -213,7 +206,7 @@ impl Pipeline {
                 let end = self.hands.asking.start(of.key.clone(), command.clone());
                 State::Single { end, command, of }
             }
-            // Only a read behind reads is not held.
+            // `must_wait` lets only a read behind other reads get here.
             Entry::Occupied(mut used) => {
                 if let Use::Reads { queued, .. } = used.get_mut() {
                     *queued += 1;
@@ -241,8 +234,8 @@ impl Pipeline {
         }
     }
 
-    /// Gives the next replies to `reply`, in order, while it says that there is room. Ready once
-    /// anything has changed; `reply` gets each frame with the protocol of its command.
+    /// Passes finished replies to `reply` in order, each with its command's protocol, until `reply`
+    /// returns false. Returns `Ready` if any progress was made.
     pub(super) fn progress(
         &mut self,
         cx: &mut Context<'_>,
@@ -279,7 +272,7 @@ impl Pipeline {
         changed
     }
 
-    /// The reply of a slot that has ended; its key is free from then on.
+    /// Polls a slot. If its command has finished, releases its key and returns its reply.
     fn poll_slot(&mut self, at: usize, cx: &mut Context<'_>) -> Option<Frame> {
         let slot = self.slots.get_mut(at)?;
         let (frame, took) = match &mut slot.state {
@@ -326,7 +319,7 @@ impl Pipeline {
         Some(frame)
     }
 
-    /// A command on this key has ended.
+    /// Releases the key of a finished command, and starts the reads queued behind it.
     fn free(&mut self, of: &OfKey) {
         let OfKey { key, read, was_queued, size, .. } = of;
         self.bytes -= *size;

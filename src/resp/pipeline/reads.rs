@@ -1,8 +1,8 @@
 //! Read batching: pipelined reads of one key share one operation.
 //!
-//! All reads of a batch were received before the operation begins, so its state is a linearizable
-//! answer to each of them. Equal commands share the reply. Different commands are evaluated here,
-//! on one copy of the key's content.
+//! All reads of a batch were received before the operation starts, so its result is a linearizable
+//! answer to each of them. Equal commands share the reply. Different commands are evaluated
+//! locally, on one copy of the key's value.
 
 use crate::resp::{
     data::Executor,
@@ -17,7 +17,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::message::status::COLLECTIONS;
 use tokio::sync::oneshot;
 
-/// One future for the reply of each read. The first future does the work of all.
+/// Returns one future per read. The first future does the work for all.
 pub(super) fn batch(
     hands: &Executor,
     key: &Key,
@@ -27,7 +27,7 @@ pub(super) fn batch(
     let (hands, key) = (hands.clone(), key.clone());
     let mut work = Some(Box::pin(async move {
         for (sender, reply) in senders.into_iter().zip(replies(&hands, &key, &reads).await) {
-            // Err: the connection is gone.
+            // Sending fails only if the connection has closed.
             let _ = sender.send(reply);
         }
     }));
@@ -49,7 +49,7 @@ async fn replies(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec
     if !all_equal && hands.shared.node.peers.all_read(COLLECTIONS) {
         replies = from_one_copy(hands, key, reads).await;
     }
-    // The rest goes to the key's nodes, in order.
+    // The remaining reads go to the key's coordinator, in order.
     for equal in reads.get(replies.len()..).unwrap_or_default().chunk_by(PartialEq::eq) {
         let [(command, shape), copies @ ..] = equal else { continue };
         let reply = hands.ask(key.clone(), command.clone(), *shape).await;
@@ -62,8 +62,8 @@ async fn replies(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec
     replies
 }
 
-/// The replies to the first reads, up to one that only the key's nodes can answer: a script, a
-/// message to an entity, or a read that finds the value expired.
+/// Answers the leading reads from one copy of the value. Stops at the first read that needs the
+/// coordinator: a script, an entity message, or a read that finds the value expired.
 async fn from_one_copy(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
     let keep = hands.asking.mark.keep.get();
     let (datum, version) = match hands.shared.transactions.read(vec![key.clone()], keep).await {

@@ -11,7 +11,7 @@ async fn until_info(wire: &mut Wire, field: &str, count: usize) {
     tokio::time::timeout(std::time::Duration::from_secs(20), seen).await.expect(&line);
 }
 
-/// Connections that have sent these commands and blocked, one after the other.
+/// Sends each command on a new connection, waiting until it has blocked before sending the next.
 async fn block_all(front: &Front, admin: &mut Wire, lines: &[&str]) -> Vec<Wire> {
     let mut wires = Vec::new();
     for line in lines {
@@ -157,11 +157,11 @@ async fn the_operations_of_a_job_do_not_grow_with_the_waiters() {
     assert!(operations <= 6 * WAITERS as u64, "{operations} operations");
 }
 
-/// Sends `line`, lets `steps` of its operations end, and runs a transaction while the others are
-/// delayed. Returns the reply to `line`.
+/// Sends `line`, lets `steps` of its operations finish, and applies a transaction while the others
+/// are delayed. Returns the reply to `line`.
 async fn interleaved(line: &str, steps: usize, transaction: &[&str]) -> String {
     let front = Front::start(settings()).await;
-    // Transactions of one node take turns, so the writer needs a front end of its own.
+    // One node serializes transactions on the same keys, so the writer needs a separate server.
     let (node, shelf) = super::Fake::start(settings().ring);
     let other = Front::of(node, shelf, settings()).await;
     let (mut reader, mut writer) = (front.connect().await, other.connect().await);

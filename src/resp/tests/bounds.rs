@@ -1,4 +1,4 @@
-//! Order, bounds, and the end of connections.
+//! Connections: pipelining, backpressure, size limits and closing.
 
 use super::{Front, Wire, request, settings};
 use crate::resp::{ClientSettings, WINDOW};
@@ -6,14 +6,16 @@ use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
-/// Lets everything that can run do so, until `done` holds.
+/// Waits until `done` returns true. Panics after 20 seconds.
 pub(super) async fn until(mut done: impl FnMut() -> bool) {
     let waited = async {
         while !done() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), waited).await.expect("it never came");
+    tokio::time::timeout(Duration::from_secs(20), waited)
+        .await
+        .expect("the condition did not become true");
 }
 
 #[actix::test]
@@ -44,9 +46,9 @@ async fn one_keys_commands_take_effect_in_order() {
         let shelf = &front.shelf;
         until(move || shelf.borrow().waiting.len() == count)
     };
-    // The second read of a waits for the first, the write for both, and everything behind it, too.
+    // The second read of `a` waits for the first. The write waits for both, and holds up the rest.
     waiting(2).await;
-    // They start although the front of the queue, GET b, has not ended.
+    // They start although the oldest command, `GET b`, has not finished.
     for _ in 0..2 {
         front.shelf.borrow_mut().waiting.rotate_left(1);
         front.shelf.borrow_mut().release(1);
@@ -110,14 +112,14 @@ async fn a_pipeline_may_be_written_before_its_replies_are_read() {
     let pair = [request(&[b"SET", b"k", &value]), request(&[b"GET", b"k"])].concat();
     let written = wire.send(pair.repeat(COMMANDS));
     let written = tokio::time::timeout(Duration::from_secs(20), written).await;
-    written.expect("client and server wait for each other");
+    written.expect("client and server are deadlocked");
     for _ in 0..COMMANDS {
         assert_eq!(wire.reply().await, "+OK\r\n");
         assert_eq!(wire.reply().await.len(), value.len() + "$10000\r\n\r\n".len());
     }
 }
 
-/// A client that asks and never reads is not read from any more; once it reads, all is there.
+/// The server stops reading from a client that does not read, and loses no reply.
 #[actix::test]
 async fn unread_replies_stop_the_reading() {
     const COMMANDS: usize = 20_000;
@@ -134,7 +136,8 @@ async fn unread_replies_stop_the_reading() {
         }
         write
     });
-    // The kernel's buffers take a part, the rest stands still: the count of operations stops growing.
+    // The kernel buffers some replies. Then the connection stalls, and the operation count stops
+    // growing.
     let mut before = 0;
     let mut still = 0;
     let shelf = std::rc::Rc::clone(&front.shelf);
@@ -226,7 +229,7 @@ async fn large_pipelined_values_are_bounded_in_bytes() {
 async fn all_unfinished_commands_together_are_bounded() {
     let limits = Limits { value_bytes: 1_000, key_bytes: 100, ..Limits::default() };
     let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    // Most of an MSET: 14 values, just below what one command may hold.
+    // An incomplete `MSET` with 14 values, just below the limit of one command.
     let mut half = b"*41\r\n$4\r\nMSET\r\n".to_vec();
     for _ in 0..14 {
         half.extend_from_slice(b"$1\r\nk\r\n$1000\r\n");
@@ -244,14 +247,14 @@ async fn all_unfinished_commands_together_are_bounded() {
             Ok(1) => break wire.rest().await,
             _ => open.push(wire),
         }
-        assert!(open.len() < 100, "nobody is turned away");
+        assert!(open.len() < 100, "no client was rejected");
     };
     assert_eq!(
         turned_away,
-        "BUSY not applied: too many large commands are under way, try again\r\n"
+        "BUSY not applied: too many large commands are in progress, try again\r\n"
     );
     drop(open);
-    // There is room again once the front end has seen their ends.
+    // The memory is free again once the server has noticed the closes.
     let whole = [half, b"$1\r\nk\r\n$1\r\nv\r\n".repeat(6)].concat();
     loop {
         let mut wire = front.connect().await;
@@ -285,7 +288,7 @@ async fn lost_protocol_gets_an_error_and_an_end() {
         wire.send(bytes).await;
         assert_eq!(wire.rest().await, reply, "{}", bytes.escape_ascii());
     }
-    // However much follows, the error can be read.
+    // The error stays readable, however much input follows.
     let mut wire = front.connect().await;
     wire.send([&b"*1\r\n$3000000000\r\n"[..], &[b'x'; 300_000]].concat()).await;
     assert_eq!(wire.rest().await, "-ERR Protocol error: invalid bulk length\r\n");
@@ -313,7 +316,7 @@ async fn connections_are_counted() {
     assert_eq!(three.rest().await, "-ERR max number of clients reached\r\n");
     one.expect("QUIT", "+OK\r\n").await;
     assert_eq!(one.rest().await, "");
-    // The place is free once the front end has seen its end.
+    // The slot is free once the server has noticed the close.
     loop {
         let mut next = front.connect().await;
         next.send("PING\r\n").await;
@@ -340,7 +343,7 @@ async fn a_stop_finishes_what_is_in_flight() {
     assert!(tokio::net::TcpStream::connect(front.address).await.is_err());
 }
 
-/// A node that dies under its front end drops what it was asked.
+/// A stopping node drops the requests that it has not answered.
 #[actix::test]
 async fn a_dropped_request_is_an_honest_error() {
     let front = Front::start(settings()).await;
@@ -354,7 +357,7 @@ async fn a_dropped_request_is_an_honest_error() {
 }
 
 impl Wire {
-    /// One reply, or nothing where the other side closes before.
+    /// Returns the next reply, or an empty string if the server closes first.
     async fn rest_or_reply(&mut self) -> String {
         use tokio::io::AsyncReadExt;
         while !self.unread.ends_with(b"\r\n") {
@@ -376,5 +379,5 @@ async fn a_client_does_not_wait_for_ever_for_a_transactions_turn() {
     let asked = front.shelf.borrow().waiting.len();
     let refused = second.ask("MSETNX a 3 b 4").await;
     assert!(refused.starts_with("-BUSY - not applied: "), "{refused}");
-    assert_eq!(front.shelf.borrow().waiting.len(), asked, "nothing was asked for it");
+    assert_eq!(front.shelf.borrow().waiting.len(), asked, "the refused command sent a request");
 }

@@ -1,4 +1,4 @@
-//! What one client does to others.
+//! `CLIENT KILL`, `PAUSE` and `UNBLOCK`.
 
 use super::{Front, Wire, bounds::until, field, request, settings};
 use crate::resp::client::READ_BYTES;
@@ -38,7 +38,7 @@ async fn a_client_ends_others_and_itself() {
     me.expect("CLIENT KILL TYPE pubsub", ":1\r\n").await;
     assert_eq!(listens.rest().await, "");
     me.expect("PUBSUB NUMSUB news", "*2\r\n$4\r\nnews\r\n:0\r\n").await;
-    // All but itself, and then itself after the answer.
+    // First all other clients, then the caller itself after its reply.
     me.expect("CLIENT KILL SKIPME yes", ":1\r\n").await;
     assert_eq!(last.rest().await, "");
     me.send("CLIENT KILL SKIPME no\r\nPING\r\n").await;
@@ -47,7 +47,7 @@ async fn a_client_ends_others_and_itself() {
     assert_eq!(next.ask("CLIENT LIST").await.matches("id=").count(), 1);
 }
 
-/// It waits for a reply of which its node will not hear.
+/// The killed client still waits for a reply that never arrives.
 #[actix::test]
 async fn a_node_does_not_wait_for_a_client_that_ended_itself() {
     let front = Front::start(settings()).await;
@@ -99,7 +99,7 @@ async fn a_pause_holds_back_what_writes_until_it_is_over() {
     waits.send("BLPOP l 0\r\n").await;
     until(|| front.shelf.borrow().operations() > 0).await;
     me.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
-    // A shorter one changes nothing.
+    // A shorter pause changes nothing.
     me.expect("CLIENT PAUSE 0 WRITE", "+OK\r\n").await;
     other.send("GET a\r\nSET a 1\r\nGET a\r\n").await;
     assert_eq!(other.reply().await, "$-1\r\n");
@@ -110,7 +110,7 @@ async fn a_pause_holds_back_what_writes_until_it_is_over() {
     assert_eq!(other.reply().await, "$1\r\n1\r\n");
     me.expect("RPUSH l x", ":1\r\n").await;
     assert_eq!(waits.reply().await, "*2\r\n$1\r\nl\r\n$1\r\nx\r\n");
-    // A client that leaves meanwhile has written nothing.
+    // The write of a client that disconnects during the pause is dropped.
     me.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
     other.send("DEL a\r\n").await;
     while !me.ask("INFO clients").await.contains("blocked_clients:1\r\n") {}

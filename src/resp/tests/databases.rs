@@ -1,10 +1,10 @@
-//! Numbered databases: what a client does in one is not seen in another.
+//! Numbered databases and their isolation.
 
 use super::{Fake, Front, Wire, bounds::until, request, settings};
 use simpledynamo_actors::{common::peer_status::PeerStatuses, settings::KEY_BYTES_MAX};
 use simpledynamo_data::value::database::{Database, PREFIX_BYTES};
 
-/// A front end with two clients: one stays in database 0, the other is in 3.
+/// Starts a server with two clients, in databases 0 and 3.
 async fn two() -> (Front, Wire, Wire) {
     let front = Front::start(settings()).await;
     let (zero, mut three) = (front.connect().await, front.connect().await);
@@ -13,14 +13,14 @@ async fn two() -> (Front, Wire, Wire) {
 }
 
 impl Wire {
-    /// Sends lines and compares the reply of each.
+    /// Sends each command and checks its reply.
     async fn play(&mut self, lines: &[(&str, &str)]) {
         for (line, reply) in lines {
             self.expect(line, reply).await;
         }
     }
 
-    /// The keys that a command tells.
+    /// Returns the sorted elements of a command's array reply.
     async fn names(&mut self, line: &str) -> Vec<String> {
         let reply = self.ask(line).await;
         let mut names: Vec<_> = reply.split("\r\n").skip(2).step_by(2).map(str::to_owned).collect();
@@ -51,12 +51,12 @@ async fn a_key_is_in_one_database() {
         let shelf = front.shelf.borrow();
         shelf.rows.keys().any(|(_, key)| &key[..] == name.as_bytes())
     };
-    assert!(stored("k") && stored("a"), "database 0 is stored as ever");
+    assert!(stored("k") && stored("a"), "keys of database 0 have no prefix");
     three.expect("SELECT 0", "+OK\r\n").await;
     three.expect("GET k", "$4\r\nzero\r\n").await;
 }
 
-/// A node of 0.1.0 would list and flush keys of all databases as keys of database 0.
+/// A node of version 0.1.0 would list and flush the keys of all databases as keys of database 0.
 #[actix::test]
 async fn there_is_one_database_until_all_nodes_know_more() {
     let (mut node, shelf) = Fake::start(settings().ring);
@@ -65,7 +65,7 @@ async fn there_is_one_database_until_all_nodes_know_more() {
     let front = Front::of(node, shelf, settings()).await;
     let mut wire = front.connect().await;
     wire.expect("SELECT 0", "+OK\r\n").await;
-    assert!(wire.ask("SELECT 1").await.contains("databases 1 to 15 are off until"));
+    assert!(wire.ask("SELECT 1").await.contains("databases 1 to 15 are disabled until"));
     assert!(wire.ask("CLIENT INFO").await.contains(" db=0 "));
     peers.allow(simpledynamo_protocol::message::status::COLLECTIONS);
     wire.expect("SELECT 1", "+OK\r\n").await;
@@ -80,7 +80,7 @@ async fn a_connection_shows_its_database() {
     three.expect("RESET", "+RESET\r\n").await;
     assert!(three.ask("CLIENT INFO").await.contains(" db=0 "));
     zero.expect("CONFIG GET databases", "*2\r\n$9\r\ndatabases\r\n$2\r\n16\r\n").await;
-    assert!(zero.ask("SWAPDB 0 1").await.starts_with("-ERR SWAPDB is not there: "));
+    assert!(zero.ask("SWAPDB 0 1").await.starts_with("-ERR SWAPDB is not supported: "));
 }
 
 #[actix::test]
@@ -144,11 +144,11 @@ async fn scripts_name_keys_as_their_client_does() {
     three
         .play(&[
             ("EVAL \"redis.call('set',KEYS[1],'3') return KEYS[1]\" 1 k", "$1\r\nk\r\n"),
-            // Keys that are not declared, one and several.
+            // Undeclared keys, alone and beside a declared key.
             ("EVAL \"return redis.call('get','k')\" 0", "$1\r\n3\r\n"),
             ("EVAL \"redis.call('set','n',redis.call('get',KEYS[1])) return 1\" 1 k", ":1\r\n"),
             ("GET n", "$1\r\n3\r\n"),
-            // What a script selects is for itself.
+            // A `SELECT` in a script affects only that script.
             (
                 "EVAL \"redis.call('select',0) return redis.call('get',KEYS[1])\" 1 k",
                 "$4\r\nzero\r\n",
@@ -174,7 +174,7 @@ async fn scripts_name_keys_as_their_client_does() {
 #[actix::test]
 async fn transactions_select_for_what_follows() {
     let (_front, mut zero, mut three) = two().await;
-    // All in one go: what comes after EXEC is in the new database.
+    // Pipelined commands after `EXEC` use the new database.
     three.send("MULTI\r\nSET a 3\r\nSELECT 5\r\nSET a 5\r\nEXEC\r\nGET a\r\nCLIENT INFO\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "+QUEUED\r\n"] {
         assert_eq!(three.reply().await, reply);
@@ -184,7 +184,7 @@ async fn transactions_select_for_what_follows() {
     assert!(three.reply().await.contains(" db=5 "));
     three.play(&[("SELECT 3", "+OK\r\n"), ("GET a", "$1\r\n3\r\n")]).await;
     zero.expect("EXISTS a", ":0\r\n").await;
-    // One that does not take place selects nothing.
+    // An aborted transaction selects nothing.
     three.expect("WATCH a", "+OK\r\n").await;
     zero.play(&[("SELECT 3", "+OK\r\n"), ("SET a x", "+OK\r\n")]).await;
     three.send("MULTI\r\nSELECT 5\r\nEXEC\r\nGET a\r\n").await;
@@ -235,7 +235,7 @@ async fn keys_move_between_databases() {
     three.play(&[("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"), ("TTL a", ":1000\r\n")]).await;
     zero.play(&[("COPY a a DB 3 REPLACE", ":1\r\n"), ("GET a", "$1\r\n2\r\n")]).await;
     three.play(&[("GET a", "$1\r\n2\r\n"), ("COPY a c", ":1\r\n"), ("TTL a", ":-1\r\n")]).await;
-    // As a part of a transaction.
+    // `MOVE` inside a transaction.
     three.send("MULTI\r\nMOVE c 0\r\nEXISTS c\r\nEXEC\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "*2\r\n:1\r\n:0\r\n"] {
         assert_eq!(three.reply().await, reply);

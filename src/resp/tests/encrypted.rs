@@ -1,11 +1,11 @@
-//! Clients that encrypt.
+//! TLS on the client port.
 
 use super::*;
 use crate::tls::{self, Dialer, MaybeTlsStream, TlsFiles, TlsPorts, authority};
 use simpledynamo_actors::settings::address::{Address, Host};
 use std::path::Path;
 
-/// The files of a new authority.
+/// Creates a certificate authority and a node certificate.
 fn files(folder: &Path) -> TlsFiles {
     let tls = folder.join("tls");
     authority::found(&tls, &[Host::read("127.0.0.1").unwrap()]).unwrap();
@@ -62,7 +62,7 @@ async fn only_who_is_trusted_is_spoken_to() {
     let front = front(&ours).await;
     let error = connect(front.address, &theirs).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("invalid peer certificate"), "{error}");
-    // Who does not encrypt gets no reply that could be mistaken for one.
+    // A plaintext client gets nothing that looks like a reply.
     let mut plain = front.connect().await;
     plain.send("PING\r\n").await;
     assert!(!plain.rest().await.contains("PONG"));
@@ -71,7 +71,7 @@ async fn only_who_is_trusted_is_spoken_to() {
     let without = TlsFiles { key: "none".into(), ..ours.clone() };
     for (files, lets_in) in [(&ours, true), (&without, false)] {
         let mut link = connect(strict.address, files).await.unwrap();
-        // Err: the other side has closed already.
+        // The write fails if the server has already closed.
         let _ = link.write_all(b"PING\r\n").await;
         let _ = link.flush().await;
         let mut reply = Vec::new();

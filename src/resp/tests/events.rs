@@ -1,9 +1,10 @@
-//! Keyspace notifications: what subscribers hear of commands, and of keys that have expired.
+//! Keyspace notifications of commands and of expired keys.
 
 use super::{Front, Wire, settings};
 use simpledynamo_data::value::Key;
 
-/// What the subscriber hears until now: `EVENT KEY@DATABASE`, or `KEY EVENT` where it listens to keys.
+/// Returns the notifications so far: `EVENT KEY@DATABASE` for keyevent channels, and `KEY EVENT`
+/// for keyspace channels.
 async fn heard(subscriber: &mut Wire, wire: &mut Wire) -> String {
     wire.ask("PUBLISH __key_end .").await;
     let mut all = Vec::new();

@@ -1,4 +1,5 @@
-//! A node that keeps everything in one map and answers at once, or when the test lets it.
+//! A fake node that stores all keys in one map. It answers immediately, or when the test releases a
+//! request.
 
 use crate::resp::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
@@ -26,20 +27,20 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc};
 use tokio::sync::broadcast;
 
-/// What the stand-in holds, and how it is to behave; tests look into it.
+/// The fake node's data and behavior, which tests inspect and change.
 #[derive(Default)]
 pub(super) struct Shelf {
     pub(super) rows: BTreeMap<(u64, Key), Record>,
     pub(super) phase: Phase,
-    /// Keys whose commands end with this verdict, unapplied.
+    /// Commands on these keys are not applied, and end with the given verdict.
     pub(super) verdicts: BTreeMap<Key, Verdict>,
-    /// Whether commands are kept waiting in `waiting`.
+    /// Whether commands are held in `waiting` instead of being executed.
     pub(super) hold: bool,
     pub(super) waiting: Vec<Execute>,
     pub(super) most_waiting: usize,
-    /// How long every command is said to have taken.
+    /// The duration reported for every command.
     pub(super) takes: std::time::Duration,
-    /// Where it is told that a key has expired.
+    /// The channel for reporting expired keys.
     pub(super) expired: Option<broadcast::Sender<Key>>,
     operations: u64,
 }
@@ -75,12 +76,12 @@ impl Shelf {
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(said), took: self.takes });
     }
 
-    /// Commands executed.
+    /// Returns the number of commands executed.
     pub(super) fn operations(&self) -> u64 {
         self.operations
     }
 
-    /// Lets the oldest waiting commands end, so many.
+    /// Executes the oldest `count` held commands.
     pub(super) fn release(&mut self, count: usize) {
         for execute in self.waiting.drain(..count).collect::<Vec<_>>() {
             self.execute(execute);
@@ -88,7 +89,6 @@ impl Shelf {
     }
 }
 
-/// The actor before the shelf.
 pub(super) struct Fake {
     shelf: Rc<RefCell<Shelf>>,
     ring: Ring,
@@ -163,7 +163,7 @@ impl Handler<AskChosen> for Fake {
         let shelf = self.shelf.borrow();
         let mut found = shelf.live(from).filter(|(at, _)| *at <= to).peekable();
         let (mut chosen, mut doubtful) = (Vec::new(), Vec::new());
-        // Every other key is doubtful.
+        // Every second key is reported as doubtful.
         for (at, key) in found.by_ref().take(4) {
             if chosen.len() > doubtful.len() {
                 doubtful.push(key);

@@ -1,4 +1,4 @@
-//! The whole front end over real sockets, with a small stand-in for the node behind it.
+//! Tests of the whole RESP server over real sockets, against a fake node.
 
 mod blocking;
 mod bounds;
@@ -27,7 +27,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// The settings of the shipped ring, without a password.
+/// The settings of the default five-node cluster, without a password.
 fn settings() -> ClientSettings {
     ClientSettings {
         tls: None,
@@ -40,7 +40,7 @@ fn settings() -> ClientSettings {
     }
 }
 
-/// A front end on a port of its own.
+/// A server on a free port.
 struct Front {
     address: SocketAddr,
     shelf: Rc<RefCell<Shelf>>,
@@ -67,7 +67,7 @@ impl Front {
     }
 }
 
-/// A client that knows nothing but bytes.
+/// A client that exchanges raw bytes.
 struct Wire {
     stream: TcpStream,
     unread: Vec<u8>,
@@ -82,7 +82,7 @@ impl Wire {
         self.stream.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// The next whole reply, as text.
+    /// Returns the next complete reply as text.
     async fn reply(&mut self) -> String {
         loop {
             if let Some(length) = frame_length(&self.unread) {
@@ -95,7 +95,7 @@ impl Wire {
         }
     }
 
-    /// Sends a line and gives its reply.
+    /// Sends an inline command and returns its reply.
     async fn ask(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\n")).await;
         self.reply().await
@@ -105,15 +105,15 @@ impl Wire {
         assert_eq!(self.ask(line).await, reply, "{line}");
     }
 
-    /// All that comes before the other side closes.
+    /// Returns everything that arrives until the server closes.
     async fn rest(&mut self) -> String {
-        // A reset after the last byte is an end, too.
+        // A reset after the last byte also counts as a close.
         let _ = self.stream.read_to_end(&mut self.unread).await;
         String::from_utf8_lossy(&self.unread).into_owned()
     }
 }
 
-/// A request as clients send it.
+/// Encodes a request as a RESP array.
 fn request(words: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -124,7 +124,7 @@ fn request(words: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// The length of the reply at the start of `bytes`, if it is whole.
+/// Returns the length of the reply at the start of `bytes`, or `None` if it is incomplete.
 fn frame_length(bytes: &[u8]) -> Option<usize> {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n")? + 2;
     let number = || std::str::from_utf8(&bytes[1..end - 2]).unwrap().parse::<i64>().unwrap();

@@ -1,4 +1,4 @@
-//! Replies, byte by byte.
+//! Exact replies, including the golden file recorded from Redis.
 
 use super::{Front, Wire, bounds::until, request, settings};
 use crate::{
@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, fmt::Write, net::SocketAddr};
 const GOLDEN: &str = include_str!("redis-7.0.golden");
 const GOLDEN_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resp/tests/redis-7.0.golden");
 
-/// Plays the golden file's commands and writes the file anew from what comes back.
+/// Sends the golden file's commands, and returns the file's text with the replies received.
 async fn play(address: SocketAddr) -> String {
     let mut wire = Wire::connect(address).await;
     let mut played = String::new();
@@ -36,7 +36,7 @@ async fn play(address: SocketAddr) -> String {
     played
 }
 
-/// The file was recorded from a real Redis, see its head.
+/// The file was recorded from a real Redis; see its header.
 #[actix::test]
 async fn replies_are_those_of_redis() {
     let front = Front::start(settings()).await;
@@ -51,7 +51,7 @@ async fn replies_are_those_of_redis() {
     assert_eq!(played, GOLDEN);
 }
 
-/// Records the golden file from the empty Redis at `REDIS_ADDRESS`; see the file's head.
+/// Records the golden file from the empty Redis at `REDIS_ADDRESS`.
 #[actix::test]
 #[ignore = "needs a redis-server"]
 async fn record_the_golden_file() {
@@ -119,7 +119,7 @@ async fn a_watched_key_that_changed_stops_the_transaction() {
         assert_eq!(wire.reply().await, "+QUEUED\r\n");
         assert_eq!(wire.reply().await, reply, "{change}");
     }
-    // All in one go: what WATCH saw is known before EXEC.
+    // In a pipeline, `WATCH` finishes before `EXEC` starts.
     wire.send("WATCH a\r\nMULTI\r\nSET a 3\r\nEXEC\r\nGET a\r\n").await;
     for reply in ["+OK\r\n", "+OK\r\n", "+QUEUED\r\n", "*1\r\n+OK\r\n", "$1\r\n3\r\n"] {
         assert_eq!(wire.reply().await, reply);
@@ -148,7 +148,7 @@ async fn commands_on_several_keys_are_one() {
     ] {
         wire.expect(line, reply).await;
     }
-    // Nothing of a transaction is left, but for the version of what it wrote.
+    // No intent or refusal of a transaction remains.
     let is_free = |row: &Record| match &row.datum {
         Datum::Held(held) => held.intentions.is_empty() && held.refused.is_empty(),
         _ => true,
@@ -156,7 +156,7 @@ async fn commands_on_several_keys_are_one() {
     until(|| front.shelf.borrow().rows.values().all(is_free)).await;
 }
 
-/// A node that stored such a key would end.
+/// Storing an empty or oversized key would crash the node.
 #[actix::test]
 async fn no_command_names_a_key_that_cannot_be_stored() {
     let front = Front::start(settings()).await;
@@ -245,7 +245,7 @@ async fn keys_and_scan_find_every_key_once() {
     assert!(wire.ask("RANDOMKEY").await.starts_with('$'));
 }
 
-/// Libraries keep cursors in doubles; and a scan may go on at another node, which knows nothing of it.
+/// Libraries store cursors in doubles, and may continue a scan at another node.
 #[actix::test]
 async fn a_scan_survives_doubles_and_other_nodes() {
     let fronts = [Front::start(settings()).await, Front::start(settings()).await];
@@ -254,7 +254,7 @@ async fn a_scan_survives_doubles_and_other_nodes() {
     for key in &keys {
         wires[0].expect(&format!("SET {key} 1"), "+OK\r\n").await;
     }
-    // Keys whose positions differ in their last bits only, or not even there.
+    // Keys whose positions differ only in bits that a cursor drops.
     let row = fronts[0].shelf.borrow().rows.first_key_value().map(|(_, record)| record.clone());
     let row = row.unwrap();
     let beside = [0, 1, 2_047, 1 << 40, (1 << 40) + 5, u64::MAX - 5, u64::MAX];
@@ -370,7 +370,7 @@ async fn a_password_is_asked_for_before_anything_else() {
     wire.expect("GET a", "_\r\n").await;
     wire.expect("RESET", "+RESET\r\n").await;
     wire.expect("GET a", NOAUTH).await;
-    // What follows AUTH in the same packet already has its rights.
+    // A command that follows `AUTH` in the same packet is already authenticated.
     let value = vec![b'v'; 20_000];
     wire.send([&b"AUTH secret\r\n"[..], &request(&[b"SET", b"a", &value])].concat()).await;
     assert_eq!(wire.reply().await, "+OK\r\n");
@@ -417,7 +417,7 @@ async fn figures_that_clients_look_at() {
     assert!(keyspace.contains("\r\ndb0:keys=3,expires=1,avg_ttl=0\r\n"), "{keyspace}");
 }
 
-/// What a real redis-server 7.0.15 shows, and 7.2 beside it (`lib-name`, `lib-ver`).
+/// The fields of redis-server 7.0.15, plus `lib-name` and `lib-ver` of 7.2.
 #[actix::test]
 async fn a_connection_has_the_fields_of_redis_in_their_order() {
     const FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free \

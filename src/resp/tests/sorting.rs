@@ -1,8 +1,9 @@
-//! SORT with BY and GET, on both sides of the number of keys that a transaction may have.
+//! `SORT` with `BY` and `GET`, below and above the key limit of a transaction.
 
 use super::{Front, Wire, request, settings};
 
-/// A list `l` or a set `s` of so many numbers in a row, from one up. The larger the number, the smaller what it is to be sorted by.
+/// Fills the list `l` and the set `s` with 1 to `count`. The weights `w:N` and `h:N` decrease as N
+/// grows.
 async fn fill(wire: &mut Wire, count: usize) {
     let ask = async |wire: &mut Wire, words: &[String]| {
         let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
@@ -48,11 +49,11 @@ async fn sort_looks_up_any_number_of_keys() {
         let mut by_bytes: Vec<String> = (0..count).map(text).collect();
         by_bytes.sort_unstable();
         wire.expect("SORT l BY w:* ALPHA GET w:*", &array(by_bytes)).await;
-        // What is not there, and what has no place for an element, is nil.
+        // A missing key, and a pattern without `*`, yield nil.
         let one = format!("${}\r\n{count}\r\n$1\r\n0\r\n$-1\r\n$-1\r\n", text(count).len());
         let most = wire.ask("SORT l DESC GET # GET h:*->f GET none GET h:*").await;
         assert!(most.starts_with(&format!("*{}\r\n{one}", 4 * count)), "{count}: {most:.99}");
-        // The order of the key itself.
+        // `nosort` keeps the list's order.
         let pairs = (1..=count).flat_map(|number| [text(number), text(count - number)]);
         wire.expect("SORT l BY nosort GET # GET w:*", &array(pairs)).await;
         wire.expect("SORT l BY w:* STORE l", &format!(":{count}\r\n")).await;

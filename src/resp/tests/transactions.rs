@@ -1,4 +1,4 @@
-//! Atomicity and order at the front end: MULTI, WATCH, pipelined reads, commands with several steps.
+//! Atomicity and ordering: `MULTI`, `WATCH`, pipelined reads, and multi-step commands.
 
 use super::{Front, Wire, bounds::until, request, settings};
 use crate::resp::{ClientSettings, wall_millis};
@@ -25,7 +25,7 @@ async fn exec(wire: &mut Wire, command: &str) -> String {
     wire.ask("EXEC").await
 }
 
-/// Sends lines in one piece, and returns their replies.
+/// Sends commands in one write, and returns their replies.
 async fn pipeline(wire: &mut Wire, lines: &[&str]) -> Vec<String> {
     wire.send(lines.iter().flat_map(|line| [line, "\r\n"]).collect::<String>()).await;
     let mut replies = Vec::new();
@@ -97,13 +97,13 @@ async fn exec_after_a_failed_watch_executes_nothing() {
     for (keys, error, end) in [
         (" a down", "-NOQUORUM ", CONFLICT),
         (" a \"\"", "-ERR key is empty", "-EXECABORT "),
-        (&too_many, "-ERR a connection watches", "-EXECABORT "),
+        (&too_many, "-ERR a connection can watch", "-EXECABORT "),
     ] {
         let watch = format!("WATCH{keys}");
         assert_starts(&wire.ask(&watch).await, error);
         assert_starts(&exec(&mut wire, "SET a 1").await, end);
         wire.expect("GET a", NIL).await;
-        // The failure concerns one transaction, and UNWATCH clears it.
+        // The failure affects only one transaction, and `UNWATCH` clears it.
         assert_eq!(exec(&mut wire, "SET b 1").await, COMMITTED);
         pipeline(&mut wire, &[&watch, "UNWATCH"]).await;
         assert_eq!(exec(&mut wire, "SET b 1").await, COMMITTED);
@@ -168,7 +168,7 @@ async fn watch_sees_writes_that_leave_the_same_value() {
         ("k", &["INCR k", "DECR k"], CONFLICT),
         ("k", &["MSET k 1 other 1"], CONFLICT),
         ("absent", &["SET absent 1", "DEL absent"], CONFLICT),
-        // As in Redis, these are no writes.
+        // As in Redis, these do not count as writes.
         ("k", &["SET k 2 NX", "SETBIT k 0 0"], COMMITTED),
         ("none", &["DEL none", "SREM none x"], COMMITTED),
     ] {

@@ -1,9 +1,9 @@
-//! Users with rights: every way to a key, a command or a channel.
+//! ACL enforcement on every path to a key, a command or a channel.
 
 use super::{Front, Wire, settings};
 use crate::{resp::ClientSettings, users::Users};
 
-/// A front end with an administrator and a user of these rules, who has come in.
+/// Starts a server with an administrator and an authenticated user that has these rules.
 async fn with_user(rules: &str) -> (Front, Wire, Wire) {
     let front = Front::start(settings()).await;
     let (mut admin, mut user) = (front.connect().await, front.connect().await);
@@ -12,7 +12,7 @@ async fn with_user(rules: &str) -> (Front, Wire, Wire) {
     (front, admin, user)
 }
 
-/// How a reply begins, where it matters which.
+/// Classifies a reply by the kind of denial. Other errors are returned unchanged.
 fn kind(reply: &str) -> &str {
     let lacks = [
         "-NOPERM User app has no permissions to run",
@@ -28,7 +28,7 @@ fn kind(reply: &str) -> &str {
     known.map_or(if reply.starts_with('-') { reply } else { "ok" }, |(_, name)| name)
 }
 
-/// A user who may only read `app:*` finds no way to another key, and none to write.
+/// A user that may only read `app:*` can neither reach another key nor write.
 #[actix::test]
 async fn who_reads_some_keys_finds_no_way_round() {
     let rules = "%R~app:* +@read +@scripting +@transaction +@connection +publish +dynamo -keys";
@@ -50,7 +50,7 @@ async fn who_reads_some_keys_finds_no_way_round() {
         ("SET app:1 2", "command"),
         ("KEYS *", "command"),
         ("PUBLISH news hello", "channel"),
-        // Names are seen as in Redis.
+        // As in Redis, key names are visible.
         ("SCAN 0", "ok"),
         ("RANDOMKEY", "ok"),
         ("WATCH other", "key"),
@@ -117,7 +117,7 @@ async fn a_script_does_no_more_than_its_user() {
     }
     let may = "return {redis.acl_check_cmd('get', 'app:1') and 1, redis.acl_check_cmd('get', 'x')}";
     assert_eq!(script(&mut user, may, "0").await, "*2\r\n:1\r\n$-1\r\n");
-    // By its name, and within a transaction.
+    // The same holds for `EVALSHA`, also inside a transaction.
     let name = admin.ask("SCRIPT LOAD \"return redis.call('get', 'other')\"").await;
     let name = name.lines().nth(1).unwrap().to_owned();
     assert_eq!(kind(&user.ask(&format!("EVALSHA {name} 0")).await), "script's key");
@@ -153,14 +153,14 @@ async fn changed_rights_hold_at_once() {
     user.expect("SET a 1", "+OK\r\n").await;
     admin.expect("ACL SETUSER app resetkeys ~b", "+OK\r\n").await;
     assert_eq!(kind(&user.ask("GET a").await), "key");
-    // Also for a command that waits.
+    // A blocked command is checked again.
     user.send("BLPOP b 0\r\n").await;
     while !admin.ask("INFO clients").await.contains("blocked_clients:1\r\n") {}
     admin.expect("ACL SETUSER app resetkeys", "+OK\r\n").await;
     admin.expect("RPUSH b 1", ":1\r\n").await;
     assert_eq!(kind(&user.reply().await), "key");
     admin.expect("LLEN b", ":1\r\n").await;
-    // Who listens to what he may hear no more is ended, the others stay.
+    // Only subscribers and monitors that have lost their permission are disconnected.
     let (mut hears, mut monitor) = (front.connect().await, front.connect().await);
     for wire in [&mut hears, &mut monitor] {
         wire.expect("AUTH app secret", "+OK\r\n").await;
@@ -190,7 +190,7 @@ async fn the_connections_of_users_who_are_gone_or_off_are_ended() {
     user.expect("AUTH app secret", "+OK\r\n").await;
     admin.expect("CLIENT KILL USER app", ":1\r\n").await;
     assert_eq!(user.rest().await, "");
-    // Who switches himself off by mistake can mend it, and who deletes himself still hears of it.
+    // A user that disables itself can undo it, and a user that deletes itself still gets the reply.
     admin.expect("ACL SETUSER default off", "+OK\r\n").await;
     admin.expect("ACL SETUSER default on", "+OK\r\n").await;
     let mut user = front.connect().await;
@@ -206,7 +206,7 @@ async fn a_default_user_may_be_limited_or_off() {
     let users = Users::new(vec!["secret".into()]);
     let front = Front::start(ClientSettings { users, ..settings() }).await;
     let mut ring = front.connect().await;
-    // The ring's own commands go on.
+    // The cluster's own user is unaffected.
     ring.expect("AUTH (ring) secret", "+OK\r\n").await;
     ring.expect("ACL SETUSER default off", "+OK\r\n").await;
     let mut client = front.connect().await;
@@ -219,7 +219,7 @@ async fn a_default_user_may_be_limited_or_off() {
     client.expect("ACL WHOAMI", "$6\r\n(ring)\r\n").await;
 }
 
-/// Texts and forms as Redis 7.2 has them.
+/// The texts and formats are those of Redis 7.2.
 #[actix::test]
 async fn acl_answers_as_redis_does() {
     let (_front, mut admin, mut user) = with_user("%R~r &c -@all +get (~s +set)").await;
@@ -319,7 +319,7 @@ async fn a_file_of_users_is_followed() {
     assert!(broken.contains("users.acl:1: user 'app', 'what': Syntax error"), "{broken}");
     assert!(broken.contains("no change to the previously active ACL rules was performed"));
     user.expect("PING", "+PONG\r\n").await;
-    // Without a word from anybody.
+    // The file is reloaded without a command.
     std::fs::write(&file, "user new on nopass\n").unwrap();
     assert_eq!(user.rest().await, "");
     admin.expect("ACL USERS", "*2\r\n$7\r\ndefault\r\n$3\r\nnew\r\n").await;

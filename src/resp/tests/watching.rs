@@ -1,11 +1,11 @@
-//! What a node shows of its clients' commands: MONITOR, SLOWLOG, LATENCY, INFO's figures, and CONFIG SET.
+//! Observability: `MONITOR`, `SLOWLOG`, `LATENCY`, `INFO` and `CONFIG SET`.
 
 use super::{Front, Wire, bounds::until, request, settings};
 use crate::{resp::ClientSettings, users::Users};
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
 
-/// What a monitor is shown next, without its time.
+/// Returns the next command that a monitor receives, without its timestamp and address.
 async fn shown(monitor: &mut Wire) -> String {
     let line = monitor.reply().await;
     let (time, rest) = line.trim_end().split_once(" [").unwrap_or_else(|| panic!("{line}"));
@@ -79,7 +79,7 @@ async fn a_subscriber_that_does_not_read_is_disconnected() {
 async fn nothing_is_heard_after_the_end_of_a_subscription() {
     let front = Front::start(settings()).await;
     let mut wire = front.connect().await;
-    // One write, so that the message still waits when the subscription ends.
+    // One write, so that the message is still queued when the subscription ends.
     wire.send("HELLO 3\r\nSUBSCRIBE news\r\nPUBLISH news a\r\nUNSUBSCRIBE news\r\nQUIT\r\n").await;
     let message = ">3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\na\r\n";
     let end = ">3\r\n$11\r\nunsubscribe\r\n$4\r\nnews\r\n:0\r\n";
@@ -143,7 +143,7 @@ async fn latency_events_are_the_slow_commands() {
     wire.expect("LATENCY HISTORY command", "*0\r\n").await;
     wire.expect("LATENCY GRAPH foo", "-ERR No samples available for event 'foo'\r\n").await;
     assert!(wire.ask("LATENCY GRAPH fast-command").await.contains("high 30 ms"));
-    assert!(wire.ask("LATENCY DOCTOR").await.contains("fast-command: slow in 1 seconds, 30 ms"));
+    assert!(wire.ask("LATENCY DOCTOR").await.contains("fast-command: 1 latency spikes, 30 ms"));
     wire.expect("LATENCY RESET command", ":0\r\n").await;
     wire.expect("LATENCY RESET", ":1\r\n").await;
     let histogram = "*2\r\n$3\r\nget\r\n*4\r\n$5\r\ncalls\r\n:3\r\n$14\r\nhistogram_usec\r\n*2\r\n:32768\r\n:3\r\n";
@@ -209,7 +209,7 @@ async fn settings_change_all_or_none() {
             "-ERR Unknown option or number of arguments for CONFIG SET - 'nosuch'\r\n".into(),
         ),
         ("CONFIG GET slowlog-max-len", "*2\r\n$15\r\nslowlog-max-len\r\n$3\r\n128\r\n".into()),
-        // What holds anyway can be set.
+        // A fixed setting accepts its current value.
         ("CONFIG SET appendonly yes maxmemory 0", "+OK\r\n".into()),
         ("CONFIG SET maxclients 1", "+OK\r\n".into()),
     ] {

@@ -1,4 +1,4 @@
-//! The driver of the wait queues: one task that executes their probes and sends their messages.
+//! Wait queue driver: one task that executes the queues' probes and sends their messages.
 
 use super::{
     is_busy,
@@ -24,24 +24,24 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-/// Probes in flight: a small part of `Limits::requests`.
+/// The limit on probes in flight: a small part of `Limits::requests`.
 const PROBES_MAX: usize = 256;
-/// Notifications in one batch of messages, and as many announcements.
+/// The limit on notifications per batch of messages, and also on announcements.
 const BATCH_MAX: usize = 64;
 /// The pause after a batch. Writes to one key during the pause share a notification.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
-/// The interval at which ended leases are removed.
+/// The interval at which expired leases are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Memory of a waiter for each of its keys, beside the key itself, bytes.
+/// The memory of a waiter per key, in addition to the key itself, in bytes.
 const KEY_OVERHEAD: usize = 512;
 
 /// The blocked clients of a node.
 #[derive(Default)]
 pub(in crate::resp) struct Waiters {
     queues: RefCell<WaitQueues>,
-    /// Memory of all waiters, bytes.
+    /// The memory of all waiters.
     bytes: Cell<usize>,
-    /// The gates that are in use, by the client's name of a key.
+    /// The key locks in use, by client-visible key name.
     gates: RefCell<BTreeMap<Bytes, Weak<Mutex<()>>>>,
     probes_due: Notify,
     messages_due: Notify,
@@ -66,7 +66,7 @@ impl Waiters {
         self.queues.borrow_mut().admit(ids)
     }
 
-    /// The lock at which the transactions of blocking commands with this first key queue.
+    /// Returns the lock that serializes the transactions of blocking commands with this first key.
     pub(super) fn gate(&self, key: &Bytes) -> KeyGate<'_> {
         let mut gates = self.gates.borrow_mut();
         let lock = gates.get(key).and_then(Weak::upgrade).unwrap_or_default();
@@ -74,18 +74,18 @@ impl Waiters {
         KeyGate { waiters: self, key: key.clone(), lock }
     }
 
-    /// Another node reports a write to a key.
+    /// Handles another node's notification of a write to a key.
     pub(in crate::resp) fn wake(&self, key: &[u8]) {
         self.update(|queues| queues.wake(&Key::from(key)));
     }
 
-    /// Another node announces waiters for a key.
+    /// Handles another node's announcement of waiters for a key.
     pub(in crate::resp) fn heard(&self, key: &[u8], announcement: &[u8]) {
         self.update(|queues| queues.heard(Key::from(key), announcement, Instant::now()));
     }
 }
 
-/// A reference to a key's gate. The last reference removes the gate.
+/// A reference to a key's lock. Dropping the last reference removes the lock.
 pub(super) struct KeyGate<'a> {
     waiters: &'a Waiters,
     key: Bytes,
@@ -101,7 +101,7 @@ impl Drop for KeyGate<'_> {
 }
 
 impl Shared {
-    /// A key was written through this node. Wakes its waiters at all nodes.
+    /// Wakes a key's waiters at all nodes, after a write through this node.
     pub(in crate::resp) fn written(&self, key: &Key) {
         if !self.waiters.queues.borrow().is_empty() {
             self.waiters.update(|queues| queues.written(key));
@@ -131,7 +131,7 @@ impl<'a> Registration<'a> {
         let (waiters, most) = (&shared.waiters, shared.settings.registry_bytes());
         if waiters.bytes.get() + bytes > most {
             return Err(format!(
-                "BUSY - not applied: the blocked commands of this node would take more than {most} bytes; wait for fewer keys, or raise limits.client_output_bytes"
+                "BUSY - not applied: the blocked commands of this node would exceed {most} bytes; wait for fewer keys, or raise limits.client_output_bytes"
             )
             .into());
         }
@@ -144,14 +144,15 @@ impl<'a> Registration<'a> {
         self.waiter.woken.notified().await;
     }
 
-    /// Uses the turns given so far. Returns how many keys an attempt needs to cover them.
+    /// Claims the turns granted so far. Returns how many leading keys an attempt needs to cover
+    /// them.
     pub(super) fn begin_turns(&mut self) -> Result<Option<usize>, Failure> {
         self.turns.extend(self.waiter.turns.take());
         let keys = self.turns.iter().max().map(|position| position + 1);
         self.waiter.failure.take().map_or(Ok(keys), Err)
     }
 
-    /// The attempt took nothing.
+    /// Ends the turns of an attempt that took nothing.
     pub(super) fn end_futile_turns(&mut self) {
         self.end_turns(true);
     }
@@ -229,7 +230,7 @@ async fn send_messages(shared: &Shared) {
         }
         let messages = queues.borrow_mut().messages(shared.settings.me, BATCH_MAX, now);
         if messages.is_empty() {
-            // Err: the next sweep is due.
+            // A timeout means that the next sweep is due.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
             messages.into_iter().for_each(|news| shared.node.tell_all.do_send(TellAll(news)));

@@ -1,15 +1,16 @@
-//! Leases: the wait queues of other nodes, as their announcements describe them.
+//! Leases: this node's view of the wait queues of other nodes.
 //!
-//! A node announces a queue when the queue's oldest waiter changes. While this node holds a lease
-//! on a key, it notifies the other nodes of each write to the key. It also answers a new lease with
-//! a notification, which covers a write that preceded the announcement.
+//! A node announces a queue when the queue's oldest waiter changes. An announcement creates or
+//! renews a lease. While this node holds a lease on a key, it notifies the other nodes of each
+//! write to the key. It also answers a new lease with a notification, which covers a write that
+//! preceded the announcement.
 //!
-//! An announcement says how long the oldest waiter has waited. This node leaves an element to each
-//! node whose oldest waiter is older than its own, so a node near the producer cannot starve the
-//! others. A node that does not take its element within [`GRACE`] loses that priority until its
+//! An announcement states how long the oldest waiter has waited. This node leaves an element to
+//! each node whose oldest waiter is older than its own, so a node near the producer cannot starve
+//! the others. A node that does not take its element within [`GRACE`] loses that priority until its
 //! next announcement.
 //!
-//! Leases only decide when a node reads a key. A lost or late announcement delays a waiter, and
+//! Leases only decide when a node reads a key. A lost or late announcement delays a waiter, but
 //! cannot lose or duplicate an element.
 
 use super::{
@@ -27,9 +28,9 @@ use tokio::time::Instant;
 pub(super) const GRACE: Duration = Duration::from_millis(100);
 /// How long a lease outlasts its queue. A worker that blocks again soon needs no new lease.
 const LINGER: Duration = Duration::from_secs(2);
-/// Memory of a lease beside its key and group, bytes.
+/// The memory of a lease in addition to its key and group.
 const LEASE_BYTES: usize = 256;
-/// Memory of all leases, bytes. A queue without a lease depends on its periodic probe.
+/// The memory limit of all leases. A queue without a lease relies on its periodic probe.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The body of an `Awaited` notification.
@@ -37,13 +38,13 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) struct Announcement {
     pub(super) node: NodeId,
     pub(super) demand: Demand,
-    /// How long the oldest waiter has waited. None: the queue is empty.
+    /// How long the oldest waiter has waited. `None` if the queue is empty.
     pub(super) waited: Option<Duration>,
 }
 
 impl Announcement {
-    /// A byte for the demand, the node, microseconds (all ones for none), and the group's name.
-    /// The announcement of an entity is empty.
+    /// The format is one byte for the demand, the node id, the wait in microseconds (`u64::MAX` for
+    /// `None`), and the group name. The announcement for an entity is empty.
     pub(super) fn encode(&self) -> Value {
         let (kind, group): (u8, &[u8]) = match &self.demand {
             Demand::List => (b'l', b""),
@@ -57,7 +58,8 @@ impl Announcement {
         [&[kind][..], &node.to_le_bytes(), &micros.to_le_bytes(), group].concat().into()
     }
 
-    /// None for the empty body of an entity's watcher or of an older version, and for other bytes.
+    /// Returns `None` for a malformed body, and for the empty body that entity watchers and older
+    /// versions send.
     pub(super) fn decode(body: &[u8]) -> Option<Announcement> {
         let (kind, rest) = body.split_first()?;
         let (node, rest) = rest.split_first_chunk()?;
@@ -81,7 +83,7 @@ type LeaseId = (QueueId, Option<NodeId>);
 
 struct Lease {
     until: Instant,
-    /// When the oldest waiter arrived. None: the node has no priority.
+    /// When the oldest waiter arrived. `None` if the node has no priority.
     since: Option<Instant>,
     /// The end of the grace period, while an element is left to the node.
     grace_until: Option<Instant>,
@@ -104,7 +106,6 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    /// Records an announcement.
     pub(super) fn heard(&mut self, key: Key, announcement: Option<Announcement>, now: Instant) {
         let (id, waited, is_over) = match announcement {
             Some(Announcement { node, demand, waited }) => {
@@ -126,7 +127,7 @@ impl Leases {
         self.leases.insert(id, Lease { until, since, grace_until: None });
     }
 
-    /// A key was written through this node.
+    /// Queues a notification if another node waits for this key.
     pub(super) fn written(&mut self, key: &Key) {
         if self.leases.is_empty() {
             return;
@@ -146,7 +147,7 @@ impl Leases {
         !self.notifications.is_empty()
     }
 
-    /// The next key of which the other nodes are to be notified.
+    /// Returns the next key to notify the other nodes about.
     pub(super) fn next_notification(&mut self) -> Option<Key> {
         self.notifications.pop()
     }
@@ -158,8 +159,8 @@ impl Leases {
         leases.any(|(_, lease)| lease.since.is_some() && lease.grace_until.is_some())
     }
 
-    /// Divides `elements` by age among the local waiters, whose arrivals come oldest first, and the
-    /// oldest waiter of each other node. Returns the local share and the other nodes' share.
+    /// Divides `elements` by age among the local waiters, whose `arrivals` are oldest first, and
+    /// the oldest waiter of each other node. Returns the local share and the remote share.
     pub(super) fn divide(
         &mut self,
         queue: &QueueId,
@@ -193,7 +194,7 @@ impl Leases {
         (local, remote)
     }
 
-    /// Removes the leases that have ended.
+    /// Removes the expired leases.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.leases.retain(|_, lease| lease.until > now);
         self.bytes = self.leases.keys().map(bytes_of).sum();

@@ -1,15 +1,12 @@
-//! Blocking commands: BLPOP and its variants, XREAD and XREADGROUP with BLOCK, and DYNAMO WATCH.
+//! Blocking commands: `BLPOP` and its variants, `XREAD` and `XREADGROUP` with `BLOCK`, and
+//! `DYNAMO WATCH`.
 //!
 //! A blocking command is a series of attempts. Each attempt is an ordinary atomic operation, so an
 //! element is taken once, whatever the wait queues do. The command ends only between attempts, so
 //! the reply of an attempt is never discarded.
 //!
-//! | module | what it does |
-//! |---|---|
-//! | `plan` | parses a command and makes its attempts |
-//! | `queues` | decides which waiter of this node makes the next attempt |
-//! | `leases` | tracks the waiters of other nodes |
-//! | `driver` | executes the probes of the queues and sends their messages |
+//! `plan` parses a command and makes its attempts. The wait queues in `state::waiters` decide which
+//! client makes the next attempt, and `driver` does their I/O.
 
 mod driver;
 mod fifo;
@@ -37,9 +34,10 @@ use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The longest time that DYNAMO WATCH waits.
+/// The longest time that `DYNAMO WATCH` blocks.
 pub(crate) const WATCHED_FOR: Duration = Duration::from_secs(1);
-/// The first interval at which DYNAMO WATCH polls. The replicas may not know of the watcher yet.
+/// The initial polling interval of `DYNAMO WATCH`. It polls because the replicas may not know of
+/// the watcher yet.
 const WATCH_POLL: Duration = Duration::from_millis(5);
 /// The pause after an attempt that was refused as busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -49,17 +47,18 @@ const OVERRUN: Failure = Failure::Borrowed(
     "ERR not applied: too many bytes of commands are queued behind this blocking command; send it on its own connection",
 );
 
-/// DYNAMO WATCH: waits until an entity has another version than the one that the client has seen.
+/// `DYNAMO WATCH`: waits until an entity's version differs from the one that the client has seen.
 pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, seen @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let name = Value::from(&call.key(key)?[..]);
-    // For this node's replica; the wait queue informs the other nodes. Err: no receiver exists.
+    // Informs this node's replica; the wait queue informs the other nodes. Sending fails only if
+    // there is no receiver.
     let _ = call.shared.node.news.send(News { topic: Topic::Awaited, name, body: "".into() });
     let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCHED_FOR);
     start(call, plan, owned(call.args))
 }
 
-/// The action for a command that has the flag `blocking`.
+/// The handler of the commands with the `blocking` flag.
 pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (args, hands) = (owned(call.args), Executor::of(call));
     Ok(match WaitPlan::parse(&args)? {
@@ -85,7 +84,7 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
     Ok(Action::Wait(Box::pin(async { command.run(queues).await.unwrap_or_else(Frame::Error) })))
 }
 
-/// Whether an error says that nothing was applied and that a retry may succeed.
+/// Whether an error means that nothing was applied and that a retry may succeed.
 fn is_busy(error: &str) -> bool {
     error.starts_with("BUSY ")
 }
@@ -138,8 +137,8 @@ impl BlockingCommand {
         self.block(registration, deadline, was_empty).await
     }
 
-    /// Does some work, behind the gate of the first key if it is a transaction. A transaction cannot
-    /// be cancelled, so commands wait for each other here. None: the connection closed meanwhile.
+    /// Runs `work`, under the lock of the first key if it is a transaction. A transaction cannot be
+    /// canceled, so commands queue here instead. Returns `None` if the connection closed meanwhile.
     async fn gated<T>(&self, is_transaction: bool, work: impl Future<Output = T>) -> Option<T> {
         let Some(key) = self.plan.keys.first().filter(|_| is_transaction) else {
             return Some(work.await);
@@ -152,7 +151,7 @@ impl BlockingCommand {
         Some(work.await)
     }
 
-    /// An attempt with the first `keys` keys. None: the connection has closed.
+    /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
     async fn attempt(&self, keys: usize) -> Option<Frame> {
         self.gated(self.plan.needs_transaction(keys), self.plan.attempt(&self.hands, keys)).await
     }
@@ -168,7 +167,7 @@ impl BlockingCommand {
         self.attempt(self.plan.keys.len()).await
     }
 
-    /// An attempt of a blocked command. A pop ignores a key that has changed its type meanwhile.
+    /// Makes an attempt after a wake-up. A pop ignores a key that has changed its type meanwhile.
     async fn later_attempt(&self, keys: usize) -> Option<Frame> {
         let is_wrong_type =
             |reply: &Frame| matches!(reply, Frame::Error(text) if text.starts_with("WRONGTYPE"));
@@ -180,9 +179,11 @@ impl BlockingCommand {
         Some(if is_wrong_type(&reply) { Frame::NilArray } else { reply })
     }
 
-    /// Makes an attempt at each wake-up. `was_empty`: all keys were empty at one moment since the
-    /// command arrived. Without such a moment a nil reply would be wrong, so the timeout leads to a
-    /// last attempt, which is repeated while it is refused as busy.
+    /// Makes an attempt at each wake-up.
+    ///
+    /// `was_empty` means that all keys were empty at one moment since the command arrived. Without
+    /// such a moment a nil reply would be wrong, so the timeout triggers a last attempt, which is
+    /// repeated while it is refused as busy.
     async fn block(
         &self,
         mut registration: Registration<'_>,
@@ -222,7 +223,7 @@ impl BlockingCommand {
             (self.check_permission)()?;
             let keys = registration.begin_turns()?.filter(|_| !timed_out);
             if keys.is_none() && !timed_out && plan.demand.consumes() {
-                // The last attempt has used the turn of this wake-up.
+                // The previous attempt has already used the turn of this wake-up.
                 continue;
             }
             let Some(reply) = self.later_attempt(keys.unwrap_or(plan.keys.len())).await else {
@@ -233,7 +234,8 @@ impl BlockingCommand {
                 reply if is_nothing(&reply) => {}
                 Frame::Error(text) if is_busy(&text) => {
                     sleep(BUSY_PAUSE).await;
-                    // A queue of readers gives no turns, so it does not repeat the wake-up.
+                    // A queue of nonconsuming readers grants no turns, so it does not repeat the
+                    // wake-up.
                     is_woken = !plan.demand.consumes();
                 }
                 reply => return Ok(reply),
@@ -255,7 +257,7 @@ impl BlockingCommand {
     }
 }
 
-/// Counts a client that waits, until it is dropped.
+/// Counts a client in `blocked_clients` until it is dropped.
 pub(super) struct Blocked(Rc<Shared>);
 
 impl Blocked {

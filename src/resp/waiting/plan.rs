@@ -1,10 +1,10 @@
-//! A blocking command, split into its keys and the arguments around them.
+//! Wait plans: a blocking command, split into its keys and the arguments around them.
 //!
-//! An attempt executes the command without waiting, as a transaction if it has several keys. A pop
-//! takes from its first key that has an element, so an attempt may leave out the keys behind a key
-//! that is known to have one.
+//! An attempt executes the command without blocking, as a transaction if it has several keys. A pop
+//! takes from its first nonempty key, so an attempt may omit the keys after one that is known to
+//! have an element.
 //!
-//! A command with more keys than a transaction may have is executed in several transactions.
+//! A command with more keys than a transaction allows is executed in several transactions.
 
 use super::queues::Demand;
 use crate::resp::{
@@ -24,22 +24,22 @@ use simpledynamo_data::{
 use simpledynamo_protocol::transaction::KEYS_MAX;
 use std::{ops::Range, time::Duration};
 
-/// The longest timeout, seconds.
+/// The longest timeout, in seconds.
 const TIMEOUT_MAX: f64 = 1e15;
 
 /// A parsed blocking command.
 pub(super) struct WaitPlan {
     /// The name and the arguments before the keys.
     head: Vec<Bytes>,
-    /// Whether the number of keys precedes them.
+    /// Whether a `numkeys` argument precedes the keys.
     counted: bool,
     pub(super) keys: Vec<Bytes>,
     /// One id for each key, if the keys are streams.
     ids: Vec<Bytes>,
-    /// The arguments behind the keys.
+    /// The arguments after the keys.
     tail: Vec<Bytes>,
     pub(super) demand: Demand,
-    /// None: no limit. Zero: the command does not block.
+    /// `None` blocks forever. Zero does not block.
     pub(super) timeout: Option<Duration>,
 }
 
@@ -61,12 +61,11 @@ fn millis(typed: &[u8]) -> Result<Option<Duration>, Failure> {
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// Whether a reply says that the keys had nothing.
+/// Whether a reply means that the keys were empty.
 pub(super) fn is_nothing(reply: &Frame) -> bool {
     matches!(reply, Frame::Nil | Frame::NilArray)
 }
 
-/// The bytes of a bulk string.
 pub(super) fn bulk(reply: &Frame) -> Option<&[u8]> {
     match reply {
         Frame::Bulk(value) => Some(value),
@@ -75,7 +74,7 @@ pub(super) fn bulk(reply: &Frame) -> Option<&[u8]> {
     }
 }
 
-/// A stream id, `5-1` or `5`.
+/// Parses a stream id, `5-1` or `5`.
 pub(super) fn entry_id(typed: &[u8]) -> Option<EntryId> {
     let text = std::str::from_utf8(typed).ok()?;
     let (millis, number) = text.split_once('-').unwrap_or((text, "0"));
@@ -83,8 +82,8 @@ pub(super) fn entry_id(typed: &[u8]) -> Option<EntryId> {
 }
 
 impl WaitPlan {
-    /// The plan of a command that has the flag `blocking`. None: the arguments are malformed, and
-    /// executing the command gives the error.
+    /// Parses a command with the `blocking` flag. Returns `None` if the arguments are malformed;
+    /// executing the command then yields the error.
     pub(super) fn parse(args: &[Bytes]) -> Result<Option<WaitPlan>, Failure> {
         let [name, rest @ ..] = args else { return Err(SYNTAX) };
         let is = |names: &[&str]| names.iter().any(|one| args::is(name, one));
@@ -119,7 +118,7 @@ impl WaitPlan {
         WaitPlan::of_streams(args)
     }
 
-    /// XREAD and XREADGROUP.
+    /// Parses `XREAD` and `XREADGROUP`.
     fn of_streams(args: &[Bytes]) -> Result<Option<WaitPlan>, Failure> {
         let parts = keys_of_streams_at(args).and_then(|at| args.split_at_checked(at));
         let Some((head, streams)) = parts else { return Ok(None) };
@@ -152,7 +151,7 @@ impl WaitPlan {
         Ok(Some(WaitPlan { head, counted: false, keys, ids, tail: Vec::new(), demand, timeout }))
     }
 
-    /// DYNAMO WATCH of an entity, of which the client has `seen` a version.
+    /// The plan of `DYNAMO WATCH`. `seen` holds the version that the client knows, if any.
     pub(super) fn of_entity(key: Bytes, seen: Vec<Bytes>, timeout: Duration) -> WaitPlan {
         WaitPlan {
             head: vec![Bytes::from_static(entity::STATE.as_bytes())],
@@ -165,12 +164,12 @@ impl WaitPlan {
         }
     }
 
-    /// The id behind which XREAD wants entries of its key at `position`.
+    /// Returns the id after which `XREAD` wants entries from its key at `position`.
     pub(super) fn after(&self, position: usize) -> EntryId {
         self.ids.get(position).and_then(|id| entry_id(id)).unwrap_or(EntryId::FIRST)
     }
 
-    /// The command for a range of its keys.
+    /// Builds the command for a range of its keys.
     fn command(&self, range: Range<usize>) -> Vec<Bytes> {
         let mut args = self.head.clone();
         args.extend(self.counted.then(|| Bytes::from(range.len().to_string())));
@@ -180,7 +179,8 @@ impl WaitPlan {
         args
     }
 
-    /// Replaces each `$` of XREAD by the stream's last id, so that all attempts mean the same id.
+    /// Replaces each `$` of `XREAD` with the stream's last id, so that all attempts use the same
+    /// id.
     pub(super) async fn resolve_ids(&mut self, hands: &Executor) -> Result<(), Failure> {
         if self.demand != Demand::Entries {
             return Ok(());
@@ -201,9 +201,9 @@ impl WaitPlan {
         self.ids.is_empty() && self.keys.len() > 1
     }
 
-    /// Whether an [attempt](WaitPlan::attempt) with so many keys is a transaction.
+    /// Whether an [attempt](WaitPlan::attempt) with this many keys is a transaction.
     pub(super) fn needs_transaction(&self, keys: usize) -> bool {
-        // Behind its source a move has a destination and a timeout, where a pop has only a timeout.
+        // The tail of a move has a destination and a timeout. The tail of a pop has only a timeout.
         let is_move = self.demand == Demand::List && !self.counted && self.tail.len() > 1;
         is_move || if self.ids.is_empty() { keys > 1 } else { self.keys.len() > 1 }
     }
@@ -213,7 +213,7 @@ impl WaitPlan {
         hands.execute(&self.command(position..position + 1)).await
     }
 
-    /// Executes the command without waiting. A pop uses its first `keys` keys; a read of streams
+    /// Executes the command without blocking. A pop uses its first `keys` keys; a stream read
     /// always uses all.
     pub(super) async fn attempt(&self, hands: &Executor, keys: usize) -> Frame {
         let is_pop = self.ids.is_empty();
@@ -229,7 +229,8 @@ impl WaitPlan {
             match hands.execute(&self.command(range)).await {
                 reply if is_nothing(&reply) => {}
                 reply if is_pop => return reply,
-                // The client must get the entries that earlier batches gave to its consumer.
+                // The client must receive the entries that earlier batches assigned to its
+                // consumer.
                 Frame::Error(text)
                     if self.demand.consumes()
                         && !parts.is_empty()
@@ -262,7 +263,7 @@ impl WaitPlan {
         Ok(true)
     }
 
-    /// Executes a pop on an empty key of its own.
+    /// Validates a pop's arguments by executing it locally on an empty key.
     fn check_syntax(&self, hands: &Executor) -> Result<(), Failure> {
         let mut run = Execution::new(hands.context(), 0);
         run.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
@@ -272,8 +273,8 @@ impl WaitPlan {
         }
     }
 
-    /// Reads the consumer's history behind the largest id. The read returns no entry, but it checks
-    /// the group and creates the consumer, as each XREADGROUP does.
+    /// Reads the consumer's history after the largest id. The read returns no entry, but it checks
+    /// the group and creates the consumer, as every `XREADGROUP` does.
     async fn register_consumer(&self, hands: &Executor) -> Result<(), Failure> {
         let largest = Bytes::from(EntryId::LAST.to_string());
         for keys in self.keys.chunks(KEYS_MAX) {
@@ -286,15 +287,14 @@ impl WaitPlan {
     }
 }
 
-const UNREADABLE: Failure =
-    Failure::Borrowed("ERR the node that replied sent a reply that cannot be read");
+const UNREADABLE: Failure = Failure::Borrowed("ERR another node sent a malformed reply");
 
-/// Ranges of so many keys, each small enough for a transaction.
+/// Splits `0..keys` into ranges that each fit into a transaction.
 fn batches(keys: usize) -> impl Iterator<Item = Range<usize>> {
     (0..keys).step_by(KEYS_MAX).map(move |start| start..keys.min(start + KEYS_MAX))
 }
 
-/// The read that tells what a key has for a demand: a count, or the last id of a stream.
+/// Builds the read that shows what a key offers for a demand: a count, or a stream's last id.
 pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
     let (name, group) = match demand {
         Demand::List => ("LLEN", None),

@@ -1,9 +1,9 @@
 //! Wait queues: the blocked clients of this node, by key, in order of arrival.
 //!
-//! A write to a key schedules one probe of its queue, however long the queue is. The probe counts
-//! the elements, and so many of the oldest waiters get a turn: each makes one attempt. When all
-//! turns have ended, the queue is probed again. An idle queue is probed periodically, because a
-//! notification can be lost.
+//! A write to a key schedules one probe of its queue, however long the queue is. The probe is a
+//! read that counts the elements. That many of the oldest waiters get a turn, which is the right to
+//! make one attempt. When all turns have ended, the queue is probed again. An idle queue is probed
+//! periodically, because a notification can be lost.
 //!
 //! This is a state machine without I/O: the caller executes the probes and sends the messages.
 
@@ -30,19 +30,19 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// The shortest interval of an idle queue's probes.
+/// The shortest probe interval of an idle queue.
 const POLL_MIN: Duration = Duration::from_secs(1);
-/// The interval grows by this for each queue, so a node makes about 500 idle probes a second.
+/// The interval grows by this much per queue, so a node makes about 500 idle probes per second.
 const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
-/// The longest interval, and the age at which an announcement is repeated. Both together are
+/// The longest probe interval, and the age at which an announcement is repeated. Their sum is
 /// shorter than a lease.
 const POLL_MAX: Duration = Duration::from_secs(AWAITED_FOR.as_secs() / 3);
-/// Rounds of turns in a row that may serve no waiter before the queue backs off.
+/// A queue backs off after this many consecutive rounds of turns that serve no waiter.
 const FUTILE_MAX: u32 = 3;
-/// Probes in a row that must fail before the waiters get the error. One slow read must not unblock
-/// all workers, but the clients of an isolated node must learn of it.
+/// The waiters get the error after this many consecutive failed probes. One slow read must not
+/// unblock all workers, but the clients of an isolated node must learn of the failure.
 const FAILURES_MAX: u32 = 3;
-/// The interval of the probes of a queue that backs off, or whose probe has failed.
+/// The probe interval of a queue that backs off, or whose probe has failed.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// What the waiters of a queue need from their key.
@@ -52,19 +52,19 @@ pub(super) enum Demand {
     List,
     /// A member of a sorted set.
     SortedSet,
-    /// An entry that this consumer group has not been given.
+    /// An entry that has not been delivered to this consumer group.
     Group(Bytes),
-    /// An entry of a stream behind the waiter's id.
+    /// A stream entry after the waiter's id.
     Entries,
     /// Any write to an entity.
     Change,
 }
 
 impl Demand {
-    /// The least value, from which a range over a key's queues starts.
+    /// The smallest value, which starts a range over a key's queues.
     pub(super) const FIRST: Demand = Demand::List;
 
-    /// Whether a waiter takes what it finds from the other waiters.
+    /// Whether serving a waiter takes the element away from the other waiters.
     pub(super) fn consumes(&self) -> bool {
         match self {
             Demand::List | Demand::SortedSet | Demand::Group(_) => true,
@@ -72,7 +72,7 @@ impl Demand {
         }
     }
 
-    /// Bytes of the group's name.
+    /// Returns the length of the group name.
     pub(super) fn bytes(&self) -> usize {
         if let Demand::Group(group) = self { group.len() } else { 0 }
     }
@@ -89,7 +89,7 @@ pub(super) struct BlockedClient {
     pub(super) arrival: Arrival,
     /// The queue of each key of the command.
     pub(super) queues: Vec<QueueId>,
-    /// The positions of the keys at which it has been given a turn.
+    /// The positions of the keys for which the command has been granted a turn.
     pub(super) turns: RefCell<Vec<usize>>,
     /// The error of a probe, which ends the command.
     pub(super) failure: RefCell<Option<Failure>>,
@@ -103,12 +103,11 @@ impl BlockedClient {
     }
 }
 
-/// The result of a probe.
 #[derive(Debug)]
 pub(super) enum ProbeResult {
     Elements(usize),
     LastId(EntryId),
-    /// The read was refused for now.
+    /// The read was refused temporarily.
     Busy,
     Failed(Failure),
 }
@@ -117,7 +116,7 @@ struct QueueEntry {
     waiter: Rc<BlockedClient>,
     /// The key's position in the command.
     position: usize,
-    /// The id behind which XREAD wants entries.
+    /// The id after which `XREAD` wants entries.
     after: EntryId,
 }
 
@@ -130,7 +129,7 @@ enum QueueState {
     Probing {
         stale: bool,
     },
-    /// So many turns have not ended.
+    /// The number of turns that have not ended.
     Serving(usize),
 }
 
@@ -141,7 +140,7 @@ struct WaitQueue {
     surplus: usize,
     /// Rounds of turns since a waiter was served or the key was empty.
     futile: u32,
-    /// Probes in a row that have failed.
+    /// Consecutive failed probes.
     failures: u32,
     announced: Instant,
 }
@@ -175,7 +174,7 @@ impl WaitQueues {
         })
     }
 
-    /// Adds a waiter to its queues. `after` gives XREAD's id for a position.
+    /// Adds a waiter to its queues. `after` returns the `XREAD` id for a key position.
     pub(super) fn join(&mut self, waiter: &Rc<BlockedClient>, after: impl Fn(usize) -> EntryId) {
         for (position, id) in waiter.queues.iter().enumerate() {
             let queue = self.queues.entry(id.clone()).or_insert_with(|| WaitQueue {
@@ -219,7 +218,7 @@ impl WaitQueues {
         }
     }
 
-    /// Ends a turn. `futile`: the waiter's attempt found nothing.
+    /// Ends a turn. `futile` means that the waiter's attempt found nothing.
     pub(super) fn end_turn(&mut self, id: &QueueId, futile: bool, now: Instant) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         let QueueState::Serving(turns) = queue.state else { return };
@@ -238,13 +237,13 @@ impl WaitQueues {
         }
     }
 
-    /// A key was written through this node.
+    /// Handles a write through this node.
     pub(super) fn written(&mut self, key: &Key) {
         self.leases.written(key);
         self.wake(key);
     }
 
-    /// A key may have changed.
+    /// Schedules the probes, and wakes the watchers, of a key that may have changed.
     pub(super) fn wake(&mut self, key: &Key) {
         let queues = self.queues.range((key.clone(), Demand::FIRST)..);
         let mut ids = Vec::new();
@@ -258,7 +257,7 @@ impl WaitQueues {
         ids.iter().for_each(|id| self.schedule(id));
     }
 
-    /// Another node has announced a queue.
+    /// Handles another node's announcement of a queue.
     pub(super) fn heard(&mut self, key: Key, body: &[u8], now: Instant) {
         let announcement = Announcement::decode(body);
         if let Some(Announcement { demand, .. }) = &announcement {
@@ -301,12 +300,12 @@ impl WaitQueues {
         !self.scheduled.is_empty()
     }
 
-    /// When the next idle queue is to be probed.
+    /// Returns when the next idle queue is due for a probe.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// The next queue to probe. Queues with a write go before idle queues.
+    /// Starts the next probe, if one is due. Written queues go before idle queues.
     pub(super) fn next_probe(&mut self, now: Instant) -> Option<QueueId> {
         let is_scheduled = |id: &QueueId| {
             self.queues.get(id).is_some_and(|queue| queue.state == QueueState::Scheduled)
@@ -318,7 +317,7 @@ impl WaitQueues {
         Some(id)
     }
 
-    /// Applies the result of a probe that [`WaitQueues::next_probe`] asked for.
+    /// Applies the result of a probe that [`WaitQueues::next_probe`] started.
     pub(super) fn probed(&mut self, id: &QueueId, result: ProbeResult, now: Instant) {
         let count = u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
         let mut interval = POLL_PER_QUEUE.saturating_mul(count).clamp(POLL_MIN, POLL_MAX);
@@ -369,7 +368,7 @@ impl WaitQueues {
         self.leases.has_notifications() || !self.announcements.is_empty()
     }
 
-    /// Messages for all other nodes: at most `most` notifications and `most` announcements.
+    /// Returns messages for all other nodes: up to `max` notifications and `max` announcements.
     pub(super) fn messages(&mut self, me: NodeId, most: usize, now: Instant) -> Vec<News> {
         let mut messages = Vec::new();
         for id in std::iter::from_fn(|| self.announcements.pop()).take(most) {
@@ -389,14 +388,14 @@ impl WaitQueues {
         messages
     }
 
-    /// Removes the leases that have ended.
+    /// Removes the expired leases.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.leases.sweep(now);
     }
 }
 
 impl WaitQueue {
-    /// Gives a turn to each of the oldest `turns` waiters.
+    /// Grants a turn to each of the oldest `turns` waiters.
     fn give_turns(&mut self, turns: usize) {
         for QueueEntry { waiter, position, .. } in self.entries.values().take(turns) {
             waiter.turns.borrow_mut().push(*position);
@@ -442,7 +441,7 @@ mod tests {
         assert_eq!(probe(&mut queues, 2, now), 1);
         let served: Vec<_> = (0..500).filter(|n| has_turn(&waiters[*n])).collect();
         assert_eq!(served, [0, 1]);
-        assert!(!queues.admit(&[id("q")]), "a new command would take an element of theirs");
+        assert!(!queues.admit(&[id("q")]), "a new command must not overtake the waiters");
         assert_eq!(probe(&mut queues, 0, now + 2 * POLL_MIN), 0, "many queues poll less often");
         assert_eq!(probe(&mut queues, 0, now + POLL_MAX), 1_500);
     }
