@@ -3,55 +3,48 @@
 //! Changes apply to this node only. `ACL SAVE` writes them to the users file, and other nodes that
 //! share the file reload it.
 
-use super::{
-    Shared,
-    args::{self, Failure},
-    dispatch::{self, Action, Call, Spec, TABLE},
-    frame::Frame,
-    permission,
+use super::{Action, Call, Failure, Frame, Spec, args, help_reply, reply, spec};
+use crate::{
+    resp::{execute::acl, state::Shared},
+    users::{User, UserRules},
 };
-use crate::users::{User, UserRules};
 use simpledynamo_data::acl::{Categories, Selector};
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
 const GROUP: &str = "server";
 /// How often the users file is checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that `ACL LOG` returns by default.
-const SHOWN: usize = 10;
+const DEFAULT_COUNT: usize = 10;
 /// The default and maximum password size of `ACL GENPASS`.
 const PASSWORD_BITS: (i64, i64) = (256, 4096);
 
 pub(super) const COMMANDS: &[Spec] =
-    &[Spec::container("acl", SUBCOMMANDS).about(GROUP, "6.0.0", "Manages users.")];
+    &[spec::container("acl", SUBCOMMANDS).about(GROUP, "6.0.0", "Manages users.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::own("acl|cat", -2, categories).about(
+    spec::noscript("acl|cat", -2, categories).about(
         GROUP,
         "6.0.0",
         "Lists the ACL categories, or the commands in one.",
     ),
-    Spec::admin("acl|deluser", -3, delete).about(
+    spec::admin("acl|deluser", -3, delete).about(GROUP, "6.0.0", "Deletes users."),
+    spec::admin("acl|dryrun", -4, dry_run).about(GROUP, "7.0.0", "Checks a user's permission."),
+    spec::noscript("acl|genpass", -2, generate_password).about(
         GROUP,
         "6.0.0",
-        "Deletes users and closes their connections.",
+        "Generates a password.",
     ),
-    Spec::admin("acl|dryrun", -4, try_out).about(
-        GROUP,
-        "7.0.0",
-        "Checks whether a user may run a command.",
-    ),
-    Spec::own("acl|genpass", -2, make_password).about(GROUP, "6.0.0", "Generates a password."),
-    Spec::admin("acl|getuser", 3, show).about(GROUP, "6.0.0", "Returns the rules of a user."),
-    Spec::admin("acl|list", 2, list).about(GROUP, "6.0.0", "Returns all users and their rules."),
-    Spec::admin("acl|load", 2, load).about(GROUP, "6.0.0", "Reloads the users file."),
-    Spec::admin("acl|log", -2, log).about(GROUP, "6.0.0", "Lists recent denials."),
-    Spec::admin("acl|save", 2, save).about(GROUP, "6.0.0", "Writes the users file."),
-    Spec::admin("acl|setuser", -3, set).about(GROUP, "6.0.0", "Creates or changes a user."),
-    Spec::admin("acl|users", 2, names).about(GROUP, "6.0.0", "Returns the names of all users."),
-    Spec::own("acl|whoami", 2, whoami).about(GROUP, "6.0.0", "Returns the connection's user."),
-    Spec::tells("acl|help", 2, help).about(GROUP, "6.0.0", "Lists the subcommands."),
+    spec::admin("acl|getuser", 3, show).about(GROUP, "6.0.0", "Returns the rules of a user."),
+    spec::admin("acl|list", 2, list).about(GROUP, "6.0.0", "Returns all users and their rules."),
+    spec::admin("acl|load", 2, load).about(GROUP, "6.0.0", "Reloads the users file."),
+    spec::admin("acl|log", -2, log).about(GROUP, "6.0.0", "Lists recent denials."),
+    spec::admin("acl|save", 2, save).about(GROUP, "6.0.0", "Writes the users file."),
+    spec::admin("acl|setuser", -3, set).about(GROUP, "6.0.0", "Creates or changes a user."),
+    spec::admin("acl|users", 2, names).about(GROUP, "6.0.0", "Returns the names of all users."),
+    spec::noscript("acl|whoami", 2, whoami).about(GROUP, "6.0.0", "Returns the connection's user."),
+    spec::query("acl|help", 2, help).about(GROUP, "6.0.0", "Lists the subcommands."),
 ];
 
 const NO_FILE: Failure = Failure::Borrowed(
@@ -62,23 +55,18 @@ const NOT_SAVED: Failure = Failure::Borrowed(
     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
 );
 
-fn reply(frame: Frame) -> Result<Action, Failure> {
-    Ok(Action::Reply(frame))
-}
-
-fn unknown_form(call: &Call<'_>) -> Failure {
-    let typed = call.args.get(1).map(|typed| args::text(typed)).unwrap_or_default();
-    format!("ERR unknown subcommand or wrong number of arguments for '{typed}'. Try ACL HELP.")
-        .into()
+fn unknown_subcommand(call: &Call<'_>) -> Failure {
+    let raw = call.args.get(1).map(|raw| args::text(raw)).unwrap_or_default();
+    format!("ERR unknown subcommand or wrong number of arguments for '{raw}'. Try ACL HELP.").into()
 }
 
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let [_, _, name, words @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    call.shared.settings.users.set(name, words).map_err(|why| format!("ERR {why}"))?;
-    let ends = call.shared.enforce(Some(call.session.id));
+    let [_, _, name, rules @ ..] = call.args else { return Err(call.wrong_arguments()) };
+    call.shared.settings.users.set(name, rules).map_err(|reason| format!("ERR {reason}"))?;
+    let must_close = call.shared.enforce_acl(Some(call.session.id));
     // A user that has disabled itself keeps this connection, so that it can undo the mistake.
     let is_on = call.session.user.rules().is_on;
-    Ok(if ends && is_on { Action::Close(Frame::Ok) } else { Action::Reply(Frame::Ok) })
+    Ok(if must_close && is_on { Action::Close(Frame::Ok) } else { Action::Reply(Frame::Ok) })
 }
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -88,8 +76,8 @@ fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let users = &call.shared.settings.users;
     let deleted = Frame::length(names.iter().filter(|name| users.delete(name)).count());
-    let ends = call.shared.enforce(Some(call.session.id));
-    Ok(if ends { Action::Close(deleted) } else { Action::Reply(deleted) })
+    let must_close = call.shared.enforce_acl(Some(call.session.id));
+    Ok(if must_close { Action::Close(deleted) } else { Action::Reply(deleted) })
 }
 
 fn show(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -137,30 +125,30 @@ fn whoami(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn categories(call: &mut Call<'_>) -> Result<Action, Failure> {
     match call.args {
         [_, _] => reply(Frame::Array(Categories::ALL.names().map(Frame::text).collect())),
-        [_, _, typed] => {
-            let category = Categories::named(typed).ok_or_else(|| {
-                let typed: String = args::text(typed).chars().take(128).collect();
-                format!("ERR Unknown category '{typed}'")
+        [_, _, raw] => {
+            let category = Categories::named(raw).ok_or_else(|| {
+                let raw: String = args::text(raw).chars().take(128).collect();
+                format!("ERR Unknown category '{raw}'")
             })?;
-            let all = TABLE.iter().flat_map(|spec| std::iter::once(*spec).chain(spec.subcommands));
-            let has = |spec: &&Spec| permission::categories(spec).have(category);
+            let all = call.shared.table.with_subcommands();
+            let has = |spec: &&Spec| acl::categories(spec).have(category);
             reply(Frame::Array(all.filter(has).map(|spec| Frame::text(spec.name)).collect()))
         }
-        _ => Err(unknown_form(call)),
+        _ => Err(unknown_subcommand(call)),
     }
 }
 
-fn try_out(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let [_, _, name, typed @ ..] = call.args else { return Err(call.wrong_arguments()) };
+fn dry_run(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name, raw @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let user = call.shared.settings.users.get(name);
     let user = user.ok_or_else(|| format!("ERR User '{}' not found", args::text(name)))?;
-    let command = typed.first().ok_or_else(|| call.wrong_arguments())?;
-    let spec = dispatch::look_up(command, typed);
+    let command = raw.first().ok_or_else(|| call.wrong_arguments())?;
+    let spec = call.shared.table.look_up(command, raw);
     let spec = spec.map_err(|_| format!("ERR Command '{}' not found", args::text(command)))?;
-    if !spec.takes(typed.len()) {
+    if !spec.takes(raw.len()) {
         return Err(args::wrong_arguments(spec.name));
     }
-    let touched = permission::touched(spec, typed);
+    let touched = acl::touched(spec, raw);
     if spec.has("no_auth") {
         return reply(Frame::Ok);
     }
@@ -170,17 +158,17 @@ fn try_out(call: &mut Call<'_>) -> Result<Action, Failure> {
     })
 }
 
-fn make_password(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (usual, most) = PASSWORD_BITS;
+fn generate_password(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let (default_bits, max) = PASSWORD_BITS;
     let bits = match call.args {
-        [_, _] => usual,
+        [_, _] => default_bits,
         [_, _, bits] => args::need_integer(bits)?,
-        _ => return Err(unknown_form(call)),
+        _ => return Err(unknown_subcommand(call)),
     };
-    let digits = usize::try_from((bits.min(most + 1) + 3) / 4).unwrap_or(0);
-    if bits <= 0 || bits > most {
+    let digits = usize::try_from((bits.min(max + 1) + 3) / 4).unwrap_or(0);
+    if bits <= 0 || bits > max {
         return Err(format!(
-            "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to {most}"
+            "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to {max}"
         )
         .into());
     }
@@ -192,16 +180,16 @@ fn make_password(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn log(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let most = match call.args {
-        [_, _] => SHOWN,
+    let max = match call.args {
+        [_, _] => DEFAULT_COUNT,
         [_, _, word] if args::is(word, "RESET") => {
             call.shared.denials.clear();
             return reply(Frame::Ok);
         }
         [_, _, count] => usize::try_from(args::need_integer(count)?).unwrap_or(0),
-        _ => return Err(unknown_form(call)),
+        _ => return Err(unknown_subcommand(call)),
     };
-    reply(call.shared.denials.show(most))
+    reply(call.shared.denials.show(max))
 }
 
 fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -210,10 +198,10 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let shared = Rc::clone(call.shared);
     Ok(Action::Task(Box::pin(async move {
-        match shared.read_users().await {
+        match shared.reload_users().await {
             Ok(()) => Frame::Ok,
-            Err(why) => Frame::error(format!(
-                "ERR {why}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
+            Err(reason) => Frame::error(format!(
+                "ERR {reason}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
             )),
         }
     })))
@@ -241,31 +229,33 @@ fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 impl Shared {
     /// Reloads the users file, and closes the connections that have lost their access.
-    async fn read_users(&self) -> Result<(), String> {
+    async fn reload_users(&self) -> Result<(), String> {
         let users = self.settings.users.clone();
         let read = tokio::task::spawn_blocking(move || users.read_file());
         read.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))?;
-        self.enforce(None);
+        self.enforce_acl(None);
         Ok(())
     }
 
     /// Reloads the users file whenever it changes. Runs until the node stops.
-    pub(super) async fn follow_users(&self) {
+    pub(crate) async fn watch_users_file(&self) {
         let Some(file) = self.settings.users.file() else { return };
-        let mut look = interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut before = None;
         loop {
-            look.tick().await;
+            ticker.tick().await;
             let state = self.settings.users.file_state();
             // A file that is still being written is incomplete, so wait until two checks see the
             // same state.
-            let is_whole = std::mem::replace(&mut before, state) == state;
-            if is_whole && self.settings.users.file_has_changed() {
-                match self.read_users().await {
+            let is_stable = std::mem::replace(&mut before, state) == state;
+            if is_stable && self.settings.users.file_has_changed() {
+                match self.reload_users().await {
                     Ok(()) => log::info!("reloaded the users file {}", file.display()),
-                    Err(why) => {
-                        log::warn!("cannot reload the users file, keeping the current users: {why}")
+                    Err(reason) => {
+                        log::warn!(
+                            "cannot reload the users file, keeping the current users: {reason}"
+                        )
                     }
                 }
             }
@@ -274,7 +264,7 @@ impl Shared {
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "ACL",
         &[
             "CAT [<category>]: lists the ACL categories, or the commands in one",

@@ -1,14 +1,8 @@
 //! `CLIENT`: names, describes and lists connections. The subcommands that act on other connections
 //! are in `client_control`.
 
-use super::{
-    Shared,
-    args::{self, Failure},
-    control,
-    dispatch::{self, Action, Call, Spec},
-    frame::Frame,
-    session::{Replies, Session},
-};
+use super::{Action, Call, Failure, Frame, Spec, args, client_control, help_reply, reply, spec};
+use crate::resp::state::{Session, session::Replies};
 use bytes::Bytes;
 
 /// The limit on the length of a client name or library name.
@@ -24,57 +18,52 @@ const NO_CACHING: Failure = Failure::Borrowed(
 );
 
 pub(super) const COMMANDS: &[Spec] =
-    &[Spec::container("client", SUBCOMMANDS).about(GROUP, "2.4.0", "Manages connections.")];
+    &[spec::container("client", SUBCOMMANDS).about(GROUP, "2.4.0", "Manages connections.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::own("client|id", 2, id).about(GROUP, "5.0.0", "Returns the connection's id."),
-    Spec::own("client|info", 2, info).about(GROUP, "6.2.0", "Describes the connection."),
-    Spec::admin("client|list", -2, list).about(GROUP, "2.4.0", "Describes all connections."),
-    Spec::own("client|getname", 2, get_name).about(
-        GROUP,
-        "2.6.9",
-        "Returns the connection's name.",
-    ),
-    Spec::own("client|setname", 3, set_name).about(GROUP, "2.6.9", "Names the connection."),
-    Spec::own("client|setinfo", 4, set_info).about(GROUP, "7.2.0", "Names the client's library."),
-    Spec::own("client|reply", 3, set_replies).about(GROUP, "3.2.0", "Turns replies on or off."),
-    Spec::admin("client|no-evict", 3, no_evict).about(
-        GROUP,
-        "7.0.0",
-        "Sets a flag without effect.",
-    ),
-    Spec::own("client|no-touch", 3, no_touch).about(GROUP, "7.2.0", "Sets a flag without effect."),
-    Spec::admin("client|kill", -3, control::kill).about(GROUP, "2.4.0", "Closes connections."),
-    Spec::admin("client|pause", -3, control::pause).about(
+    spec::noscript("client|id", 2, id).about(GROUP, "5.0.0", "Returns the connection's id."),
+    spec::noscript("client|info", 2, info).about(GROUP, "6.2.0", "Describes the connection."),
+    spec::admin("client|list", -2, list).about(GROUP, "2.4.0", "Describes all connections."),
+    spec::noscript("client|getname", 2, get_name).about(GROUP, "2.6.9", "Returns the name."),
+    spec::noscript("client|setname", 3, set_name).about(GROUP, "2.6.9", "Names the connection."),
+    spec::noscript("client|setinfo", 4, set_info).about(GROUP, "7.2.0", "Names the library."),
+    spec::noscript("client|reply", 3, set_replies).about(GROUP, "3.2.0", "Sets the reply mode."),
+    spec::admin("client|no-evict", 3, no_evict).about(GROUP, "7.0.0", "Has no effect."),
+    spec::noscript("client|no-touch", 3, no_touch).about(GROUP, "7.2.0", "Has no effect."),
+    spec::admin("client|kill", -3, client_control::kill).about(GROUP, "2.4.0", "Closes clients."),
+    spec::admin("client|pause", -3, client_control::pause).about(
         GROUP,
         "3.0.0",
         "Pauses this node's clients.",
     ),
-    Spec::admin("client|unpause", 2, control::unpause).about(GROUP, "6.2.0", "Ends a pause."),
-    Spec::admin("client|unblock", -3, control::unblock).about(GROUP, "5.0.0", "Unblocks a client."),
-    Spec::own("client|tracking", -3, tracking).about(GROUP, "6.0.0", "Accepts only OFF."),
-    Spec::own("client|trackinginfo", 2, tracking_info).about(
+    spec::admin("client|unpause", 2, client_control::unpause).about(
+        GROUP,
+        "6.2.0",
+        "Ends a pause.",
+    ),
+    spec::admin("client|unblock", -3, client_control::unblock).about(
+        GROUP,
+        "5.0.0",
+        "Unblocks a client.",
+    ),
+    spec::noscript("client|tracking", -3, tracking).about(GROUP, "6.0.0", "Accepts only OFF."),
+    spec::noscript("client|trackinginfo", 2, tracking_info).about(
         GROUP,
         "6.2.0",
         "Reports that tracking is off.",
     ),
-    Spec::own("client|getredir", 2, |_| reply(Frame::Int(-1))).about(
+    spec::noscript("client|getredir", 2, |_| reply(Frame::Int(-1))).about(
         GROUP,
         "6.0.0",
         "Reports that tracking is off.",
     ),
-    Spec::own("client|caching", 3, |_| Err(NO_CACHING)).about(GROUP, "6.0.0", "Not supported."),
-    Spec::tells("client|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
+    spec::noscript("client|caching", 3, |_| Err(NO_CACHING)).about(
+        GROUP,
+        "6.0.0",
+        "Not supported.",
+    ),
+    spec::query("client|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
-
-fn reply(frame: Frame) -> Result<Action, Failure> {
-    Ok(Action::Reply(frame))
-}
-
-/// Updates the copy of a session that other connections see, for example in `CLIENT LIST`.
-pub(super) fn publish(shared: &Shared, session: &Session) {
-    shared.clients.borrow_mut().insert(session.id, session.clone());
-}
 
 /// Validates a client name. Spaces and control characters would make `CLIENT LIST` unparsable.
 pub(super) fn name_of(given: &[u8]) -> Result<Bytes, Failure> {
@@ -104,7 +93,7 @@ fn get_name(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn set_name(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
     call.session.name = name_of(name)?;
-    publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::Ok)
 }
 
@@ -122,7 +111,7 @@ fn set_info(call: &mut Call<'_>) -> Result<Action, Failure> {
     } else {
         return Err(format!("ERR Unrecognized option '{which_text}'").into());
     }
-    publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::Ok)
 }
 
@@ -154,13 +143,13 @@ fn switch(call: &Call<'_>) -> Result<bool, Failure> {
 
 fn no_evict(call: &mut Call<'_>) -> Result<Action, Failure> {
     call.session.no_evict = switch(call)?;
-    publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::Ok)
 }
 
 fn no_touch(call: &mut Call<'_>) -> Result<Action, Failure> {
     call.session.no_touch = switch(call)?;
-    publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::Ok)
 }
 
@@ -174,18 +163,18 @@ pub(super) enum ClientKind {
 }
 
 impl ClientKind {
-    pub(super) fn parse(typed: &Bytes) -> Result<ClientKind, Failure> {
-        let is = |names: &[&str]| names.iter().any(|name| args::is(typed, name));
+    pub(super) fn parse(raw: &Bytes) -> Result<ClientKind, Failure> {
+        let is = |names: &[&str]| names.iter().any(|name| args::is(raw, name));
         match () {
             () if is(&["normal"]) => Ok(ClientKind::Normal),
             () if is(&["pubsub"]) => Ok(ClientKind::Subscriber),
             () if is(&["master", "replica", "slave"]) => Ok(ClientKind::Server),
-            () => Err(format!("ERR Unknown client type '{}'", args::text(typed)).into()),
+            () => Err(format!("ERR Unknown client type '{}'", args::text(raw)).into()),
         }
     }
 
     pub(super) fn of(session: &Session) -> ClientKind {
-        if session.inbox.is_listening() { ClientKind::Subscriber } else { ClientKind::Normal }
+        if session.inbox.is_subscribed() { ClientKind::Subscriber } else { ClientKind::Normal }
     }
 }
 
@@ -228,7 +217,7 @@ fn list(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "CLIENT",
         &[
             "GETNAME | SETNAME <name> | ID | INFO",

@@ -1,13 +1,10 @@
 //! `COMMAND`: describes the command table to clients.
 
-use super::{
-    args::{self, Failure},
-    dispatch::{self, Action, Call, Spec, TABLE},
-    frame::Frame,
-    glob, permission,
-};
+use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
+use crate::resp::execute::acl;
 use simpledynamo_data::{
     acl::{Categories, Touched},
+    common::glob,
     dispatch::table,
 };
 
@@ -15,37 +12,38 @@ const GROUP: &str = "server";
 
 pub(super) const COMMANDS: &[Spec] = &[Spec {
     subcommands: SUBCOMMANDS,
-    ..Spec::plain("command", -1, |_| {
-        Ok(Action::Reply(Frame::Array(TABLE.iter().map(|spec| info(spec)).collect())))
+    ..spec::keyless("command", -1, |call| {
+        Ok(Action::Reply(Frame::Array(
+            call.shared.table.commands().iter().map(|spec| info(spec)).collect(),
+        )))
     })
     .flags(&["loading", "stale"])
     .about(GROUP, "2.8.13", "Describes the commands.")
 }];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::tells("command|count", 2, |_| Ok(Action::Reply(Frame::count(TABLE.len() as u64)))).about(
-        GROUP,
-        "2.8.13",
-        "Returns the number of commands.",
-    ),
-    Spec::tells("command|info", -2, infos).about(GROUP, "2.8.13", "Describes commands."),
-    Spec::tells("command|docs", -2, all_docs).about(GROUP, "7.0.0", "Documents commands."),
-    Spec::tells("command|list", -2, names).about(GROUP, "7.0.0", "Returns the commands' names."),
-    Spec::tells("command|getkeys", -4, getkeys).about(GROUP, "2.8.13", "Returns a command's keys."),
-    Spec::tells("command|help", 2, command_help).about(GROUP, "5.0.0", "Lists the subcommands."),
+    spec::query("command|count", 2, |call| {
+        Ok(Action::Reply(Frame::count(call.shared.table.commands().len() as u64)))
+    })
+    .about(GROUP, "2.8.13", "Returns the number of commands."),
+    spec::query("command|info", -2, infos).about(GROUP, "2.8.13", "Describes commands."),
+    spec::query("command|docs", -2, all_docs).about(GROUP, "7.0.0", "Documents commands."),
+    spec::query("command|list", -2, names).about(GROUP, "7.0.0", "Returns the commands' names."),
+    spec::query("command|getkeys", -4, getkeys).about(GROUP, "2.8.13", "Returns a command's keys."),
+    spec::query("command|help", 2, command_help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
 fn infos(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let chosen = chosen(call)?.map(|found| found.map_or(Frame::Nil, info));
-    Ok(Action::Reply(Frame::Array(chosen.collect())))
+    let selected_specs = selected_specs(call)?.map(|found| found.map_or(Frame::Nil, info));
+    Ok(Action::Reply(Frame::Array(selected_specs.collect())))
 }
 
 fn all_docs(call: &mut Call<'_>) -> Result<Action, Failure> {
-    Ok(Action::Reply(Frame::Map(chosen(call)?.flatten().map(docs).collect())))
+    Ok(Action::Reply(Frame::Map(selected_specs(call)?.flatten().map(docs).collect())))
 }
 
 fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "COMMAND",
         &[
             "(no subcommand) | COUNT | INFO [<name> ...] | DOCS [<name> ...]",
@@ -56,22 +54,22 @@ fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// Returns the specs of the named commands, or all specs if no name is given.
-fn chosen(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
+fn selected_specs(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
     /// Limits the reply, which is far longer than the names. The table has fewer entries.
     const NAMES_MAX: usize = 1_024;
-    let chosen: Vec<_> = match call.args.get(2..).unwrap_or_default() {
-        [] => TABLE.iter().copied().map(Some).collect(),
+    let selected_specs: Vec<_> = match call.args.get(2..).unwrap_or_default() {
+        [] => call.shared.table.commands().iter().copied().map(Some).collect(),
         names if names.len() <= NAMES_MAX => {
-            names.iter().map(|name| dispatch::find(name)).collect()
+            names.iter().map(|name| call.shared.table.find(name)).collect()
         }
         _ => return Err(format!("ERR more than {NAMES_MAX} command names: ask for fewer").into()),
     };
-    Ok(chosen.into_iter())
+    Ok(selected_specs.into_iter())
 }
 
 fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
     let list = |fits: &dyn Fn(&Spec) -> bool| {
-        let all = TABLE.iter().flat_map(|spec| std::iter::once(*spec).chain(spec.subcommands));
+        let all = call.shared.table.with_subcommands();
         let names = all.filter(|spec| fits(spec)).map(|spec| Frame::text(spec.name));
         Ok(Action::Reply(Frame::Array(names.collect())))
     };
@@ -83,7 +81,7 @@ fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
                 list(&|spec| glob::matches(wanted, spec.name.as_bytes(), true))
             } else if args::is(kind, "ACLCAT") {
                 let category = Categories::named(wanted).unwrap_or_default();
-                list(&|spec| permission::categories(spec).have(category))
+                list(&|spec| acl::categories(spec).have(category))
             } else if args::is(kind, "MODULE") {
                 list(&|_| false)
             } else {
@@ -107,7 +105,7 @@ fn info(spec: &Spec) -> Frame {
         Frame::Int(first),
         Frame::Int(last),
         Frame::Int(step),
-        Frame::Set(permission::categories(spec).names().map(category).collect()),
+        Frame::Set(acl::categories(spec).names().map(category).collect()),
         Frame::Array(Vec::new()),
         Frame::Array(Vec::new()),
         Frame::Array(spec.subcommands.iter().map(info).collect()),
@@ -128,8 +126,8 @@ fn docs(spec: &'static Spec) -> (Frame, Frame) {
 }
 
 fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let typed = call.args.get(2..).unwrap_or_default();
-    let spec = typed.first().and_then(|name| dispatch::find(name));
+    let raw = call.args.get(2..).unwrap_or_default();
+    let spec = raw.first().and_then(|name| call.shared.table.find(name));
     let spec = spec.ok_or("ERR Invalid command specified")?;
     // `EVALSHA` has the same key positions as `EVAL`.
     let data = table::find(spec.name.replace("evalsha", "eval").as_bytes());
@@ -137,11 +135,11 @@ fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
     if first == 0 && !data.is_some_and(|data| data.has("movablekeys")) {
         return Err("ERR The command has no key arguments".into());
     }
-    if !spec.takes(typed.len()) {
+    if !spec.takes(raw.len()) {
         return Err("ERR Invalid number of arguments specified for command".into());
     }
     if let Some(data) = data {
-        let keys = Touched::of(data, typed).keys;
+        let keys = Touched::of(data, raw).keys;
         if keys.is_empty() && !data.has("no_mandatory_keys") {
             return Err("ERR Invalid arguments specified for command".into());
         }
@@ -149,9 +147,9 @@ fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
             keys.iter().map(|(key, _)| Frame::bulk(key)).collect(),
         )));
     }
-    let place = |at: i64| usize::try_from(at).unwrap_or(0);
-    let end = if last < 0 { typed.len() } else { place(last) + 1 };
-    let range = typed.get(place(first)..end).unwrap_or_default();
-    let keys = range.iter().step_by(place(step).max(1));
+    let index = |at: i64| usize::try_from(at).unwrap_or(0);
+    let end = if last < 0 { raw.len() } else { index(last) + 1 };
+    let range = raw.get(index(first)..end).unwrap_or_default();
+    let keys = range.iter().step_by(index(step).max(1));
     Ok(Action::Reply(Frame::Array(keys.map(|key| Frame::Bulk((&key[..]).into())).collect())))
 }

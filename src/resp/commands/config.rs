@@ -3,34 +3,26 @@
 //! `CONFIG SET` affects only this node, until it restarts. Cluster-wide settings, and those that
 //! size memory or disk, are in `cluster.toml`.
 
-use super::{
-    Shared,
-    args::{self, Failure},
-    denials,
-    dispatch::{self, Action, Call, Spec},
-    events::Wanted,
-    frame::Frame,
-    glob, slowlog,
-};
+use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
+use crate::resp::state::{Shared, acl_log, notifications::EventMask, slowlog};
 use bytes::Bytes;
 use simpledynamo_actors::bridge::net::KEEPALIVE;
-use simpledynamo_data::{common::number, value::database::DATABASES};
+use simpledynamo_data::{
+    common::{glob, number},
+    value::database::DATABASES,
+};
 
 const GROUP: &str = "server";
 
 pub(super) const COMMANDS: &[Spec] =
-    &[Spec::container("config", SUBCOMMANDS).about(GROUP, "2.0.0", "Manages settings.")];
+    &[spec::container("config", SUBCOMMANDS).about(GROUP, "2.0.0", "Manages settings.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::admin("config|get", -3, get).about(GROUP, "2.0.0", "Returns settings."),
-    Spec::admin("config|set", -4, set).about(GROUP, "2.0.0", "Changes run-time settings."),
-    Spec::admin("config|rewrite", 2, |_| Err(NO_REWRITE)).about(GROUP, "2.8.0", "Not supported."),
-    Spec::admin("config|resetstat", 2, reset_figures).about(
-        GROUP,
-        "2.0.0",
-        "Resets the statistics.",
-    ),
-    Spec::tells("config|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
+    spec::admin("config|get", -3, get).about(GROUP, "2.0.0", "Returns settings."),
+    spec::admin("config|set", -4, set).about(GROUP, "2.0.0", "Changes run-time settings."),
+    spec::admin("config|rewrite", 2, |_| Err(NO_REWRITE)).about(GROUP, "2.8.0", "Not supported."),
+    spec::admin("config|resetstat", 2, reset_stats).about(GROUP, "2.0.0", "Resets the statistics."),
+    spec::query("config|help", 2, help).about(GROUP, "5.0.0", "Lists the subcommands."),
 ];
 
 const NO_REWRITE: Failure = Failure::Borrowed(
@@ -49,12 +41,12 @@ struct Setting {
 const SETTINGS: &[Setting] = &[
     Setting {
         name: "acllog-max-len",
-        get: |shared| shared.denials.length.get(),
+        get: |shared| shared.denials.max_len.get(),
         set: |shared, entries| {
-            shared.denials.length.set(entries);
+            shared.denials.max_len.set(entries);
             shared.denials.trim();
         },
-        range: |_| (0, denials::ENTRIES_MAX),
+        range: |_| (0, acl_log::ENTRIES_MAX),
     },
     Setting {
         name: "latency-monitor-threshold",
@@ -77,9 +69,9 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "slowlog-max-len",
-        get: |shared| shared.slow_log.length.get(),
+        get: |shared| shared.slow_log.max_len.get(),
         set: |shared, entries| {
-            shared.slow_log.length.set(entries);
+            shared.slow_log.max_len.set(entries);
             shared.slow_log.trim();
         },
         range: |_| (0, slowlog::ENTRIES_MAX),
@@ -91,7 +83,7 @@ const NOTIFY: &str = "notify-keyspace-events";
 
 /// Redis tuning settings that have no effect here, with their defaults. Values are stored so that
 /// `CONFIG GET` returns what a client has set.
-const WITHOUT_EFFECT: &[(&str, &str)] = &[
+const INERT_SETTINGS: &[(&str, &str)] = &[
     ("busy-reply-threshold", "5000"),
     ("hash-max-listpack-entries", "128"),
     ("hash-max-listpack-value", "64"),
@@ -132,7 +124,7 @@ fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
 }
 
 /// Explains why a [`fixed`] setting cannot be set, naming the `cluster.toml` field if there is one.
-fn instead_of(setting: &str) -> &'static str {
+fn why_fixed(setting: &str) -> &'static str {
     match setting {
         "appendonly" | "save" => {
             "every write is logged; `durability` in cluster.toml controls when the log is synced"
@@ -153,13 +145,13 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = call.shared;
     let patterns = call.args.get(2..).unwrap_or_default();
     glob::check_length(patterns.iter().map(|pattern| pattern.len().max(1)).sum())?;
-    let settled = shared.settled.borrow();
-    let without_effect = WITHOUT_EFFECT.iter().map(|(name, usual)| {
-        (*name, settled.get(name).cloned().unwrap_or_else(|| (*usual).to_owned()))
+    let inert_settings = shared.inert_settings.borrow();
+    let inert = INERT_SETTINGS.iter().map(|(name, default)| {
+        (*name, inert_settings.get(name).cloned().unwrap_or_else(|| (*default).to_owned()))
     });
     let settings = SETTINGS.iter().map(|setting| (setting.name, (setting.get)(shared).to_string()));
-    let notify = (NOTIFY, shared.notifications.wanted().letters());
-    let all = fixed(shared).into_iter().chain([notify]).chain(settings).chain(without_effect);
+    let notify = (NOTIFY, shared.notifications.mask().flags());
+    let all = fixed(shared).into_iter().chain([notify]).chain(settings).chain(inert);
     let wanted = |(name, _): &(&str, String)| {
         patterns.iter().any(|pattern| glob::matches(pattern, name.as_bytes(), true))
     };
@@ -170,8 +162,8 @@ fn get(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// One validated name and value of `CONFIG SET`.
 enum ConfigChange {
     Setting(&'static Setting, i64),
-    Notify(Wanted),
-    WithoutEffect(&'static str, String),
+    Notify(EventMask),
+    Inert(&'static str, String),
     /// A fixed setting is set to the value that it already has.
     None,
 }
@@ -194,9 +186,9 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     for change in changes {
         match change {
             ConfigChange::Setting(setting, value) => (setting.set)(call.shared, value),
-            ConfigChange::Notify(wanted) => call.shared.notify(wanted),
-            ConfigChange::WithoutEffect(name, value) => {
-                call.shared.settled.borrow_mut().insert(name, value);
+            ConfigChange::Notify(mask) => call.shared.set_event_mask(mask),
+            ConfigChange::Inert(name, value) => {
+                call.shared.inert_settings.borrow_mut().insert(name, value);
             }
             ConfigChange::None => {}
         }
@@ -210,24 +202,26 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
         number.ok_or_else(|| refused(name, "argument couldn't be parsed into an integer"))
     };
     if let Some(setting) = SETTINGS.iter().find(|setting| args::is(name, setting.name)) {
-        let (number, (least, most)) = (number(setting.name)?, (setting.range)(shared));
-        if !(least..=most).contains(&number) {
-            let why = format!("argument must be between {least} and {most} inclusive");
-            return Err(refused(setting.name, &why));
+        let (number, (min, max)) = (number(setting.name)?, (setting.range)(shared));
+        if !(min..=max).contains(&number) {
+            let reason = format!("argument must be between {min} and {max} inclusive");
+            return Err(refused(setting.name, &reason));
         }
         return Ok(ConfigChange::Setting(setting, number));
     }
     if args::is(name, NOTIFY) {
-        let why = "Invalid event class character. Use 'Ag$lshzxeKEtd'.";
-        return Ok(ConfigChange::Notify(Wanted::parse(value).ok_or_else(|| refused(NOTIFY, why))?));
+        let reason = "Invalid event class character. Use 'Ag$lshzxeKEtd'.";
+        return Ok(ConfigChange::Notify(
+            EventMask::parse(value).ok_or_else(|| refused(NOTIFY, reason))?,
+        ));
     }
-    if let Some((known, _)) = WITHOUT_EFFECT.iter().find(|(known, _)| args::is(name, known)) {
+    if let Some((known, _)) = INERT_SETTINGS.iter().find(|(known, _)| args::is(name, known)) {
         number(known)?;
-        return Ok(ConfigChange::WithoutEffect(known, args::text(value)));
+        return Ok(ConfigChange::Inert(known, args::text(value)));
     }
     match fixed(shared).into_iter().find(|(known, _)| args::is(name, known)) {
-        Some((_, holds)) if args::is(value, &holds) => Ok(ConfigChange::None),
-        Some((known, _)) => Err(refused(known, instead_of(known))),
+        Some((_, current)) if args::is(value, &current) => Ok(ConfigChange::None),
+        Some((known, _)) => Err(refused(known, why_fixed(known))),
         None => {
             let name = args::text(name);
             let text = "Unknown option or number of arguments for CONFIG SET";
@@ -236,17 +230,17 @@ fn change(shared: &Shared, name: &Bytes, value: &Bytes) -> Result<ConfigChange, 
     }
 }
 
-fn refused(name: &str, why: &str) -> Failure {
-    format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}").into()
+fn refused(name: &str, reason: &str) -> Failure {
+    format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}").into()
 }
 
-fn reset_figures(call: &mut Call<'_>) -> Result<Action, Failure> {
-    call.shared.reset_figures();
+fn reset_stats(call: &mut Call<'_>) -> Result<Action, Failure> {
+    call.shared.reset_stats();
     Ok(Action::Reply(Frame::Ok))
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "CONFIG",
         &[
             "GET <pattern> [<pattern> ...]",

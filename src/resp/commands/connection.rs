@@ -1,17 +1,16 @@
 //! Connection commands: `HELLO`, `AUTH`, `SELECT`, `PING`, `ECHO`, `RESET` and `QUIT`.
 
-use super::{
-    REDIS_VERSION,
-    args::{self, Failure},
-    channels, clients,
-    data::OLD_NODES,
-    denials::{DenialContext, DenialReason},
-    dispatch::{Action, Call, Spec},
-    frame::{Frame, Protocol},
+use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, client, pubsub, reply, spec};
+use crate::{
+    resp::{
+        execute::UPGRADE_NEEDED,
+        state::acl_log::{DenialContext, DenialReason},
+    },
+    users::DEFAULT,
 };
-use crate::users::DEFAULT;
-use simpledynamo_data::value::database::Database;
+use simpledynamo_data::{frame::Protocol, value::database::Database};
 
+const GROUP: &str = "connection";
 const OPEN: &[&str] = &["noscript", "loading", "stale", "fast", "no_auth"];
 const WRONG_PASSWORD: Failure =
     Failure::Borrowed("WRONGPASS invalid username-password pair or user is disabled.");
@@ -22,42 +21,22 @@ const NO_PASSWORD: Failure = Failure::Borrowed(
 
 pub(super) const COMMANDS: &[Spec] = &[
     // Refused during startup, because health checks take a PONG to mean that the node is serving.
-    Spec::plain("ping", -1, ping).flags(&["fast"]).about(
-        "connection",
-        "1.0.0",
-        "Returns PONG or the message.",
-    ),
-    Spec::plain("echo", 2, echo).about("connection", "1.0.0", "Returns the message."),
-    Spec::plain("hello", -1, hello).flags(OPEN).about(
-        "connection",
-        "6.0.0",
-        "Negotiates the protocol version.",
-    ),
-    Spec::plain("auth", -2, auth).flags(OPEN).about(
-        "connection",
-        "1.0.0",
-        "Authenticates the connection.",
-    ),
-    Spec::plain("select", 2, select).about("connection", "1.0.0", "Selects one of 16 databases."),
-    Spec::plain("quit", -1, |_| Ok(Action::Close(Frame::Ok))).flags(OPEN).about(
-        "connection",
+    spec::keyless("ping", -1, ping).flags(&["fast"]).about(GROUP, "1.0.0", "Returns PONG."),
+    spec::keyless("echo", 2, echo).about(GROUP, "1.0.0", "Returns the message."),
+    spec::keyless("hello", -1, hello).flags(OPEN).about(GROUP, "6.0.0", "Selects the protocol."),
+    spec::keyless("auth", -2, auth).flags(OPEN).about(GROUP, "1.0.0", "Authenticates a user."),
+    spec::keyless("select", 2, select).about(GROUP, "1.0.0", "Selects one of 16 databases."),
+    spec::keyless("quit", -1, |_| Ok(Action::Close(Frame::Ok))).flags(OPEN).about(
+        GROUP,
         "1.0.0",
         "Closes the connection.",
     ),
-    Spec::plain("reset", 1, reset).flags(OPEN).about(
-        "connection",
-        "6.2.0",
-        "Resets the connection.",
-    ),
+    spec::keyless("reset", 1, reset).flags(OPEN).about(GROUP, "6.2.0", "Resets the connection."),
 ];
 
-fn reply(frame: Frame) -> Result<Action, Failure> {
-    Ok(Action::Reply(frame))
-}
-
 fn ping(call: &mut Call<'_>) -> Result<Action, Failure> {
-    if call.session.inbox.is_listening() && call.session.protocol == Protocol::Resp2 {
-        return reply(channels::pong(call.args));
+    if call.session.inbox.is_subscribed() && call.session.protocol == Protocol::Resp2 {
+        return reply(pubsub::pong(call.args));
     }
     match call.args {
         [_] => reply(Frame::Status("PONG".into())),
@@ -85,16 +64,16 @@ fn auth(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failure> {
     let Some(user) = call.shared.settings.users.log_in(name, password) else {
-        let peer = call.session.ends.peer;
-        call.shared.lines.password.warn(|| format!("client {peer} gave a wrong password"));
+        let peer = call.session.endpoints.peer;
+        call.shared.log_limits.password.warn(|| format!("client {peer} gave a wrong password"));
         let context = DenialContext::of(call.session);
-        call.shared.denials.note(call.session, context, DenialReason::Password(args::text(name)));
+        call.shared.denials.record(call.session, context, DenialReason::Password(args::text(name)));
         return Err(WRONG_PASSWORD);
     };
     call.session.user = user;
     call.session.authenticated = true;
     // `CLIENT KILL USER` and ACL changes must see the new user.
-    clients::publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     Ok(())
 }
 
@@ -117,7 +96,7 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
                     after
                 }
                 [given, after @ ..] if args::is(option, "SETNAME") => {
-                    name = Some(clients::name_of(given)?);
+                    name = Some(client::name_of(given)?);
                     after
                 }
                 _ => {
@@ -142,7 +121,7 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let Some(name) = name {
         call.session.name = name;
     }
-    clients::publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::map([
         ("server", Frame::text("simpledynamo")),
         ("version", Frame::text(REDIS_VERSION)),
@@ -161,19 +140,19 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
     if database != Database::ZERO
         && !call.shared.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
     {
-        return Err(OLD_NODES);
+        return Err(UPGRADE_NEEDED);
     }
     call.session.activity.database.set(database);
     reply(Frame::Ok)
 }
 
 fn reset(call: &mut Call<'_>) -> Result<Action, Failure> {
-    call.shared.channels.leave(call.session.id, &call.session.inbox);
+    call.shared.pubsub.leave(call.session.id, &call.session.inbox);
     call.shared.monitors.leave(call.session.id);
-    call.session.inbox.monitors.set(false);
+    call.session.inbox.is_monitor.set(false);
     // Discard the undelivered messages.
     call.session.inbox.take();
     call.session.reset(call.shared.settings.users.default_user());
-    clients::publish(call.shared, call.session);
+    call.shared.update_session(call.session);
     reply(Frame::Status("RESET".into()))
 }

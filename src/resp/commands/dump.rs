@@ -1,15 +1,10 @@
 //! `DYNAMO DUMP`: returns the keys and values between two ring positions, for `dynamo backup`.
 
-use super::{
-    args::Failure,
-    data::Executor,
-    dispatch::{Action, Call},
-    execute::{self, KEYS_IN_FLIGHT},
-    frame::Frame,
-};
+use super::{Action, Call, Executor, Failure, Frame};
+use crate::resp::execute::KEYS_IN_FLIGHT;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use simpledynamo_actors::messages::{AskChosen, ChosenPage};
+use simpledynamo_actors::messages::{AskChosen, ChosenPage, errors};
 use simpledynamo_data::{
     commands::execution::LiveKey,
     rdb::KeysInFile,
@@ -22,18 +17,20 @@ const READ: &str = "return {redis.call('DUMP', KEYS[1]), redis.call('PEXPIRETIME
 /// Replies with the next position (nil at the end), the number of keys, and the keys in RDB format.
 pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, from, to] = call.args else { return Err(call.wrong_arguments()) };
-    let position = |typed: &Bytes| {
-        let number = std::str::from_utf8(typed).ok().and_then(|text| text.parse::<u64>().ok());
+    let position = |raw: &Bytes| {
+        let number = std::str::from_utf8(raw).ok().and_then(|text| text.parse::<u64>().ok());
         number.ok_or("ERR a position must be a number from 0 to 18446744073709551615")
     };
     let ask = AskChosen { from: position(from)?, to: position(to)? };
-    let hands = Executor::of(call);
-    Ok(Action::Task(Box::pin(async move { page(&hands, ask).await.unwrap_or_else(Frame::Error) })))
+    let executor = Executor::of(call);
+    Ok(Action::Task(Box::pin(
+        async move { page(&executor, ask).await.unwrap_or_else(Frame::Error) },
+    )))
 }
 
-async fn page(hands: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
-    let page = hands.shared.node.chosen.send(ask).await.map_err(|_| execute::STOPPING)?;
-    let page = page.map_err(|reason| execute::not_applied(None, reason))?;
+async fn page(executor: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
+    let page = executor.shared.node.chosen.send(ask).await.map_err(|_| errors::STOPPING)?;
+    let page = page.map_err(|reason| errors::not_applied(None, reason))?;
     let ChosenPage { chosen, doubtful, next } = page;
     let mut found = KeysInFile::default();
     for (key, datum) in chosen {
@@ -42,7 +39,7 @@ async fn page(hands: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
             found.add(database, name, &mut live);
         }
     }
-    let reads = stream::iter(doubtful).map(|key| read(hands, key));
+    let reads = stream::iter(doubtful).map(|key| read(executor, key));
     let mut reads = std::pin::pin!(reads.buffered(KEYS_IN_FLIGHT));
     while let Some((key, reply)) = reads.next().await {
         let (database, name) = Database::of(&key);
@@ -63,11 +60,11 @@ async fn page(hands: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
     Ok(Frame::Array(vec![next, Frame::count(keys), Frame::Bulk(bytes.into())]))
 }
 
-async fn read(hands: &Executor, key: Key) -> (Key, Frame) {
+async fn read(executor: &Executor, key: Key) -> (Key, Frame) {
     let (database, name) = Database::of(&key);
     let name = Bytes::copy_from_slice(name);
-    let hands = Executor { database, ..hands.clone() };
+    let executor = Executor { database, ..executor.clone() };
     let args = [Bytes::from("EVAL_RO"), Bytes::from(READ), Bytes::from("1"), name];
-    let reply = hands.execute_untold(&args).await;
+    let reply = executor.execute_without_events(&args).await;
     (key, reply)
 }

@@ -1,22 +1,18 @@
 //! `DYNAMO`: inspects the cluster and this node's store, and sends messages to entities.
 
 use super::{
-    Shared,
-    args::{self, Failure},
-    data::Executor,
-    dispatch::{self, Action, Call, Spec},
-    dump, execute,
-    frame::Frame,
-    keys, waiting, wall_millis,
+    Action, Call, Executor, Failure, Frame, Spec, args, blocking, dump, help_reply, keyspace, spec,
+};
+use crate::resp::{
+    execute,
+    state::{Shared, wall_millis},
 };
 use futures::StreamExt;
 use simpledynamo_actors::messages::{
-    AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status,
+    AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
 };
 use simpledynamo_data::{
-    dispatch::table::Shape,
-    entity::{self, MessageWay},
-    value::database::Database,
+    dispatch::table::Shape, entity, entity::MessageWay, value::database::Database,
 };
 use simpledynamo_protocol::{
     command::Command,
@@ -33,58 +29,58 @@ const ALL_ROWS: u32 = 1_000;
 const GROUP: &str = "server";
 const READS: &[&str] = &["readonly", "loading", "stale"];
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::container("dynamo", SUBCOMMANDS).flags(READS).about(
+pub(super) const COMMANDS: &[Spec] = &[spec::container("dynamo", SUBCOMMANDS).flags(READS).about(
     GROUP,
     "1.0.0",
     "Inspects the cluster.",
 )];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::tells("dynamo|local", -2, local).flags(READS).about(
+    spec::query("dynamo|local", -2, local).flags(READS).about(
         GROUP,
         "1.0.0",
         "Reads this node's own store.",
     ),
-    Spec::tells("dynamo|all", 2, all).flags(&["readonly"]).about(
+    spec::query("dynamo|all", 2, all).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
         "Returns every key and value of the database.",
     ),
-    Spec::tells("dynamo|dump", 4, dump::dump).flags(&["readonly"]).about(
+    spec::query("dynamo|dump", 4, dump::dump).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
         "Dumps the keys between two ring positions.",
     ),
-    Spec::tells("dynamo|where", 3, place).about(GROUP, "1.0.0", "Returns a key's replicas."),
-    Spec::tells("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
-    Spec::tells("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),
-    Spec::tells("dynamo|flow", 3, flow).about(GROUP, "1.0.0", "Traces the connection's requests."),
-    Spec::tells("dynamo|last", 2, last).about(GROUP, "1.0.0", "Returns the last request's id."),
-    Spec::tells("dynamo|call", -4, ask).flags(&["write"]).about(
+    spec::query("dynamo|where", 3, replicas).about(GROUP, "1.0.0", "Returns a key's replicas."),
+    spec::query("dynamo|ring", 2, ring).about(GROUP, "1.0.0", "Describes all nodes."),
+    spec::query("dynamo|status", 2, status).about(GROUP, "1.0.0", "Describes this node."),
+    spec::query("dynamo|flow", 3, flow).about(GROUP, "1.0.0", "Traces the connection's requests."),
+    spec::query("dynamo|last", 2, last).about(GROUP, "1.0.0", "Returns the last request's id."),
+    spec::query("dynamo|call", -4, ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
         "Sends a JSON message to an entity.",
     ),
-    Spec::tells("dynamo|ask", -5, ask).flags(&["write"]).about(
+    spec::query("dynamo|ask", -5, ask).flags(&["write"]).about(
         GROUP,
         "1.0.0",
         "Sends a binary message to an entity.",
     ),
-    Spec::tells("dynamo|look", 5, ask).flags(READS).about(
+    spec::query("dynamo|look", 5, ask).flags(READS).about(
         GROUP,
         "1.0.0",
         "Sends a read-only binary message to an entity.",
     ),
-    Spec::tells("dynamo|watch", -3, waiting::watch).flags(READS).about(
+    spec::query("dynamo|watch", -3, blocking::watch).flags(READS).about(
         GROUP,
         "1.0.0",
         "Blocks until an entity changes.",
     ),
-    Spec::tells("dynamo|help", 2, help).about(GROUP, "1.0.0", "Lists the subcommands."),
+    spec::query("dynamo|help", 2, help).about(GROUP, "1.0.0", "Lists the subcommands."),
 ];
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "DYNAMO",
         &[
             "LOCAL: every live key and value of the database that this node stores",
@@ -119,11 +115,11 @@ fn local(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn all(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let hands = Executor::of(call);
-    Ok(task(async move { all_of_ring(&hands).await }))
+    let executor = Executor::of(call);
+    Ok(task(async move { all_of_cluster(&executor).await }))
 }
 
-fn place(call: &mut Call<'_>) -> Result<Action, Failure> {
+fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key] = call.args else { return Err(call.wrong_arguments()) };
     let nodes = call.shared.settings.ring.replicas_of(&call.key(key)?);
     let ids = nodes.into_iter().map(|id| Frame::Int(id.0.into()));
@@ -159,15 +155,15 @@ fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {
                     [logging] in its cluster.toml and restart it"
             .into());
     }
-    call.session.mark.keep.set(on);
+    call.session.tracker.keep.set(on);
     Ok(Action::Reply(Frame::Ok))
 }
 
 fn last(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let mark = Rc::clone(&call.session.mark);
+    let tracker = Rc::clone(&call.session.tracker);
     // A task, so that it runs after all earlier commands have finished.
     Ok(task(
-        async move { Ok(mark.last.get().map_or(Frame::Nil, |op| Frame::text(op.to_string()))) },
+        async move { Ok(tracker.last.get().map_or(Frame::Nil, |op| Frame::text(op.to_string()))) },
     ))
 }
 
@@ -176,23 +172,23 @@ fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action 
 }
 
 /// A map reply with a size limit.
-struct Pairs {
+struct MapReply {
     pairs: Vec<(Frame, Frame)>,
     bytes: usize,
-    most: usize,
+    max: usize,
 }
 
-impl Pairs {
-    fn new(shared: &Shared) -> Pairs {
-        Pairs { pairs: Vec::new(), bytes: 0, most: shared.settings.limits.client_output_bytes }
+impl MapReply {
+    fn new(shared: &Shared) -> MapReply {
+        MapReply { pairs: Vec::new(), bytes: 0, max: shared.settings.limits.client_output_bytes }
     }
 
     fn push(&mut self, name: &[u8], value: Frame, length: usize) -> Result<(), Failure> {
         self.bytes += name.len() + length;
-        if self.bytes > self.most {
-            let most = self.most;
+        if self.bytes > self.max {
+            let max = self.max;
             return Err(format!(
-                "ERR the reply would be larger than {most} bytes: use SCAN and GET"
+                "ERR the reply would be larger than {max} bytes: use SCAN and GET"
             )
             .into());
         }
@@ -202,14 +198,14 @@ impl Pairs {
 }
 
 async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure> {
-    let mut pairs = Pairs::new(shared);
+    let mut pairs = MapReply::new(shared);
     let mut from = Some(0);
     while let Some(at) = from {
         let page = LocalPage { from: at, rows: LOCAL_ROWS };
-        let page = shared.node.local_page.send(page).await.map_err(|_| execute::STOPPING)?;
+        let page = shared.node.local_page.send(page).await.map_err(|_| errors::STOPPING)?;
         let wall = wall_millis();
         for (key, Record { datum, .. }) in page.rows {
-            let Some(name) = keys::name_in(database, &key) else { continue };
+            let Some(name) = keyspace::name_in(database, &key) else { continue };
             if let Some(value) = datum.value().filter(|_| !datum.expired(wall)) {
                 pairs.push(name, Frame::Bulk(value.clone()), value.len())?;
             }
@@ -222,7 +218,7 @@ async fn all_local(shared: &Shared, database: Database) -> Result<Frame, Failure
 /// Returns a key's local record. A tombstone has no value, but has a version and a ballot.
 async fn one_local(shared: &Shared, key: Key) -> Result<Frame, Failure> {
     let record = shared.node.local_get.send(LocalGet { key }).await;
-    let Some(Record { stamp, datum, .. }) = record.map_err(|_| execute::STOPPING)? else {
+    let Some(Record { stamp, datum, .. }) = record.map_err(|_| errors::STOPPING)? else {
         return Ok(Frame::NilArray);
     };
     let value = datum.value().map_or(Frame::Nil, |value| Frame::Bulk(value.clone()));
@@ -230,17 +226,17 @@ async fn one_local(shared: &Shared, key: Key) -> Result<Frame, Failure> {
     Ok(Frame::Array(vec![value, Frame::count(stamp.version), ballot]))
 }
 
-async fn all_of_ring(hands: &Executor) -> Result<Frame, Failure> {
-    let shared = &hands.shared;
-    let mut pairs = Pairs::new(shared);
+async fn all_of_cluster(executor: &Executor) -> Result<Frame, Failure> {
+    let shared = &executor.shared;
+    let mut pairs = MapReply::new(shared);
     let mut from = Some(0);
     while let Some(at) = from {
-        let Page { mut keys, next } = keys::page(&shared.node, at, ALL_ROWS).await?;
-        keys.retain(|key| keys::name_in(hands.database, key).is_some());
+        let Page { mut keys, next } = keyspace::page(&shared.node, at, ALL_ROWS).await?;
+        keys.retain(|key| keyspace::name_in(executor.database, key).is_some());
         let commands = keys.iter().map(|key| (key.clone(), Command::Get)).collect();
-        let mut ends = std::pin::pin!(execute::each(hands, commands));
-        for name in keys.iter().filter_map(|key| keys::name_in(hands.database, key)) {
-            match ends.next().await.unwrap_or(Frame::Nil) {
+        let mut replies = std::pin::pin!(execute::each(executor, commands));
+        for name in keys.iter().filter_map(|key| keyspace::name_in(executor.database, key)) {
+            match replies.next().await.unwrap_or(Frame::Nil) {
                 Frame::Bulk(value) => {
                     let length = value.len();
                     pairs.push(name, Frame::Bulk(value), length)?;
@@ -261,7 +257,7 @@ async fn all_of_ring(hands: &Executor) -> Result<Frame, Failure> {
 fn ring(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
     Ok(task(async move {
-        let table = shared.node.table.send(AskTable).await.map_err(|_| execute::STOPPING)?;
+        let table = shared.node.table.send(AskTable).await.map_err(|_| errors::STOPPING)?;
         Ok(Frame::Array(table.nodes.into_iter().map(row).collect()))
     }))
 }
@@ -282,9 +278,9 @@ fn status(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 async fn own_status(shared: &Shared) -> Result<Frame, Failure> {
-    let status = shared.node.status.send(AskStatus).await.map_err(|_| execute::STOPPING)?;
+    let status = shared.node.status.send(AskStatus).await.map_err(|_| errors::STOPPING)?;
     let Status { phase, level, .. } = status;
-    let figures = [
+    let counters = [
         ("incarnation", status.incarnation),
         ("rows", status.rows),
         ("live", status.live),
@@ -300,13 +296,13 @@ async fn own_status(shared: &Shared) -> Result<Frame, Failure> {
         ("commits", status.commits),
         ("committed", status.committed),
     ];
-    let words = [
+    let texts = [
         ("node", Frame::Int(shared.settings.me.0.into())),
         ("phase", Frame::text(phase.name())),
         ("level", Frame::text(if level { "yes" } else { "no" })),
         ("store", Frame::text(format!("{:016x}", status.store))),
     ];
-    let figures = figures.into_iter().map(|(name, figure)| (name, Frame::count(figure)));
-    let pairs = words.into_iter().chain(figures);
+    let counters = counters.into_iter().map(|(name, counter)| (name, Frame::count(counter)));
+    let pairs = texts.into_iter().chain(counters);
     Ok(Frame::Map(pairs.map(|(name, frame)| (Frame::text(name), frame)).collect()))
 }

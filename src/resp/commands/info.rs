@@ -4,24 +4,17 @@
 //! by this project's own fields. Features that do not exist, such as eviction and snapshots, report
 //! zero. Values that are not measured are omitted.
 
-use super::{
-    REDIS_VERSION, Shared,
-    account::CommandFigures,
-    args::{self, Failure},
-    dispatch::{Action, Call, Spec},
-    execute,
-    frame::Frame,
-    wall_millis,
-};
+use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, spec};
+use crate::resp::state::{Shared, command_stats::CommandCounters, wall_millis};
 use nix::sys::{
     resource::{UsageWho, getrusage},
     time::TimeVal,
 };
-use simpledynamo_actors::messages::{AskStatus, CountKeys, Phase, Status};
+use simpledynamo_actors::messages::{AskStatus, CountKeys, Phase, Status, errors};
 use std::{fmt::Write, rc::Rc, time::Duration};
 use tokio::time::timeout;
 
-pub(super) const COMMANDS: &[Spec] = &[Spec::plain("info", -1, info)
+pub(super) const COMMANDS: &[Spec] = &[spec::keyless("info", -1, info)
     .flags(&["loading", "stale"])
     .about("server", "1.0.0", "Returns node statistics.")];
 
@@ -30,10 +23,10 @@ type Section = fn(&Shared, &Status) -> String;
 
 /// How long `INFO` waits for the cluster's key count. Client libraries send `INFO` when they
 /// connect, so it must answer even if other nodes are down.
-const COUNT_TIME: Duration = Duration::from_millis(200);
+const COUNT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The sections that appear only on request, or with `all` or `everything`.
-const LONG: [&str; 2] = ["Commandstats", "Latencystats"];
+const OPTIONAL_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];
 
 const SECTIONS: [(&str, Section); 13] = [
     ("Server", server),
@@ -42,7 +35,7 @@ const SECTIONS: [(&str, Section); 13] = [
     ("Persistence", persistence),
     ("Stats", stats),
     ("Replication", replication),
-    ("CPU", processor),
+    ("CPU", cpu),
     ("Modules", |_, _| String::new()),
     ("Commandstats", command_stats),
     ("Errorstats", error_stats),
@@ -56,20 +49,20 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
     Ok(Action::Task(Box::pin(async move {
         let Ok(status) = shared.node.status.send(AskStatus).await else {
-            return Frame::Error(execute::STOPPING);
+            return Frame::Error(errors::STOPPING);
         };
         let has = |name: &str| wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(name));
         let everything = ["all", "everything"].into_iter().any(has);
         let all = everything || wanted.is_empty() || has("default");
         if (all || has("keyspace")) && status.phase != Phase::Starting {
             let count = shared.node.count.send(CountKeys);
-            if let Ok(Ok(Ok(count))) = timeout(COUNT_TIME, count).await {
+            if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
                 shared.keys.set(count);
             }
         }
         let mut text = String::new();
         for (name, section) in SECTIONS {
-            if has(name) || everything || (all && !LONG.contains(&name)) {
+            if has(name) || everything || (all && !OPTIONAL_SECTIONS.contains(&name)) {
                 let gap = if text.is_empty() { "" } else { "\r\n" };
                 let _ = write!(text, "{gap}# {name}\r\n");
                 for line in section(&shared, &status).lines() {
@@ -156,9 +149,9 @@ fn persistence(_: &Shared, status: &Status) -> String {
 }
 
 fn stats(shared: &Shared, status: &Status) -> String {
-    let figures = shared.recent_figures();
-    let errors: u64 = shared.account.errors().values().sum();
-    let denials = &shared.denials.figures;
+    let counters = shared.totals_since_reset();
+    let errors: u64 = shared.stats.errors().values().sum();
+    let denials = &shared.denials.counters;
     format!(
         "total_connections_received:{}\ntotal_commands_processed:{}\ninstantaneous_ops_per_sec:{}\n\
          total_net_input_bytes:{}\ntotal_net_output_bytes:{}\nrejected_connections:{}\n\
@@ -169,16 +162,16 @@ fn stats(shared: &Shared, status: &Status) -> String {
          operations:{}\noperations_in_flight:{}\noperations_not_applied:{}\n\
          operations_unknown:{}\noperations_retried:{}\noperations_hedged:{}\ncoordinators:{}\n\
          peer_messages_dropped:{}",
-        figures.accepted,
-        figures.commands,
-        shared.pace(),
-        figures.bytes_in,
-        figures.bytes_out,
-        figures.turned_away,
-        shared.account.hits.get(),
-        shared.account.misses.get(),
-        shared.channels.count(false),
-        shared.channels.count(true),
+        counters.accepted,
+        counters.commands,
+        shared.ops_per_second(),
+        counters.bytes_in,
+        counters.bytes_out,
+        counters.rejected,
+        shared.stats.hits.get(),
+        shared.stats.misses.get(),
+        shared.pubsub.count(false),
+        shared.pubsub.count(true),
         denials.passwords.get(),
         denials.commands.get(),
         denials.keys.get(),
@@ -195,34 +188,33 @@ fn stats(shared: &Shared, status: &Status) -> String {
 }
 
 fn command_stats(shared: &Shared, _: &Status) -> String {
-    let line = |(name, figures): (&str, Rc<CommandFigures>)| {
-        let (calls, micros) = (figures.calls.get(), figures.times().sum);
-        let each = micros as f64 / calls.max(1) as f64;
+    let line = |(name, counters): (&str, Rc<CommandCounters>)| {
+        let (calls, micros) = (counters.calls.get(), counters.times().sum);
+        let per_call = micros as f64 / calls.max(1) as f64;
         format!(
-            "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={each:.2},rejected_calls={},failed_calls={}\n",
-            figures.rejected.get(),
-            figures.failed.get()
+            "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={per_call:.2},rejected_calls={},failed_calls={}\n",
+            counters.rejected.get(),
+            counters.failed.get()
         )
     };
-    shared.account.commands().into_iter().map(line).collect()
+    shared.stats.commands().into_iter().map(line).collect()
 }
 
 fn error_stats(shared: &Shared, _: &Status) -> String {
-    let errors = shared.account.errors().into_iter();
+    let errors = shared.stats.errors().into_iter();
     errors.map(|(code, count)| format!("errorstat_{code}:count={count}\n")).collect()
 }
 
 fn latency_stats(shared: &Shared, _: &Status) -> String {
-    let line = |(name, figures): (&str, Rc<CommandFigures>)| {
-        let times = figures.times();
-        let [half, most, nearly_all] =
-            [0.5, 0.99, 0.999].map(|part| times.quantile(part).unwrap_or(0));
+    let line = |(name, counters): (&str, Rc<CommandCounters>)| {
+        let times = counters.times();
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|part| times.quantile(part).unwrap_or(0));
         let line = format!(
-            "latency_percentiles_usec_{name}:p50={half}.000,p99={most}.000,p99.9={nearly_all}.000\n"
+            "latency_percentiles_usec_{name}:p50={p50}.000,p99={p99}.000,p99.9={p999}.000\n"
         );
         if times.count() == 0 { String::new() } else { line }
     };
-    shared.account.commands().into_iter().map(line).collect()
+    shared.stats.commands().into_iter().map(line).collect()
 }
 
 /// Every node accepts writes, so it reports itself as a master without replicas.
@@ -241,7 +233,7 @@ fn replication(shared: &Shared, status: &Status) -> String {
     )
 }
 
-fn processor(_: &Shared, _: &Status) -> String {
+fn cpu(_: &Shared, _: &Status) -> String {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) else { return String::new() };
     let seconds = |time: TimeVal| format!("{}.{:06}", time.tv_sec(), time.tv_usec());
     format!(
@@ -279,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_for_people() {
+    fn sizes_are_formatted_as_in_redis() {
         for (bytes, shown) in [
             (0, "0B"),
             (1_023, "1023B"),

@@ -1,17 +1,12 @@
 //! Commands on a whole keyspace: `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
 
-use super::{
-    args::{self, Failure},
-    data::Executor,
-    dispatch::{Action, Call, Spec},
-    execute,
-    frame::Frame,
-    glob,
-};
+use super::{Action, Call, Executor, Failure, Frame, Spec, args, spec};
+use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
-use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage};
+use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage, errors};
 use simpledynamo_data::{
+    common::glob,
     operation::Command,
     value::{Key, database::Database},
 };
@@ -26,28 +21,28 @@ const SCAN_ROWS: u32 = 10;
 const READ: &[&str] = &["readonly"];
 
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec::read("keys", 2, keys).keys(0, 0, 0).flags(READ).about(
+    spec::read("keys", 2, keys).keys(0, 0, 0).flags(READ).about(
         "generic",
         "1.0.0",
         "Lists matching keys, not atomically.",
     ),
-    Spec::read("scan", -2, scan).keys(0, 0, 0).flags(READ).about(
+    spec::read("scan", -2, scan).keys(0, 0, 0).flags(READ).about(
         "generic",
         "2.8.0",
         "Iterates over the keys.",
     ),
-    Spec::write("flushall", -1, |call| flush(call, None)).keys(0, 0, 0).flags(&["write"]).about(
+    spec::write("flushall", -1, |call| flush(call, None)).keys(0, 0, 0).flags(&["write"]).about(
         "server",
         "1.0.0",
         "Deletes all keys of all databases, not atomically.",
     ),
-    Spec::write("flushdb", -1, |call| flush(call, Some(call.database())))
+    spec::write("flushdb", -1, |call| flush(call, Some(call.database())))
         .keys(0, 0, 0)
         .flags(&["write"])
         .about("server", "1.0.0", "Deletes all keys of the database, not atomically."),
-    Spec::write("swapdb", 3, swap).keys(0, 0, 0).about("server", "4.0.0", "Not supported."),
-    Spec::read("dbsize", 1, dbsize).keys(0, 0, 0).about("server", "1.0.0", "Counts the keys."),
-    Spec::read("randomkey", 1, randomkey).keys(0, 0, 0).flags(READ).about(
+    spec::write("swapdb", 3, swap).keys(0, 0, 0).about("server", "4.0.0", "Not supported."),
+    spec::read("dbsize", 1, dbsize).keys(0, 0, 0).about("server", "1.0.0", "Counts the keys."),
+    spec::read("randomkey", 1, randomkey).keys(0, 0, 0).flags(READ).about(
         "generic",
         "1.0.0",
         "Returns a random key.",
@@ -64,8 +59,8 @@ fn pattern(bytes: &Bytes) -> Result<Bytes, Failure> {
 pub(super) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page, Failure> {
     match node.scan.send(ScanPage { from, rows }).await {
         Ok(Ok(page)) => Ok(page),
-        Ok(Err(reason)) => Err(execute::not_applied(None, reason)),
-        Err(_) => Err(execute::STOPPING),
+        Ok(Err(reason)) => Err(errors::not_applied(None, reason)),
+        Err(_) => Err(errors::STOPPING),
     }
 }
 
@@ -73,9 +68,9 @@ fn keys(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, wanted] = call.args else { return Err(call.wrong_arguments()) };
     let wanted = pattern(wanted)?;
     let (node, database) = (call.shared.node.clone(), call.database());
-    let most = call.shared.settings.limits.client_output_bytes;
+    let max = call.shared.settings.limits.client_output_bytes;
     Ok(Action::Task(Box::pin(async move {
-        all_keys(&node, database, &wanted, most).await.unwrap_or_else(Frame::Error)
+        all_keys(&node, database, &wanted, max).await.unwrap_or_else(Frame::Error)
     })))
 }
 
@@ -89,7 +84,7 @@ async fn all_keys(
     node: &NodeHandle,
     database: Database,
     wanted: &[u8],
-    most: usize,
+    max: usize,
 ) -> Result<Frame, Failure> {
     let mut found = Vec::new();
     let (mut from, mut bytes) = (Some(0), 0);
@@ -99,8 +94,8 @@ async fn all_keys(
         let names = page.keys.iter().filter_map(|key| name_in(database, key));
         for name in names.filter(|name| matcher.matches(name)) {
             bytes += name.len();
-            if bytes > most {
-                return Ok(execute::too_long(most, "use SCAN, or a narrower pattern"));
+            if bytes > max {
+                return Ok(execute::too_long(max, "use SCAN, or a narrower pattern"));
             }
             found.push(Frame::bulk(name));
         }
@@ -119,21 +114,21 @@ struct Cursor(u64);
 
 impl Cursor {
     /// The number of low position bits that a cursor drops.
-    const CUT: u32 = u64::BITS - 53;
+    const DROPPED_BITS: u32 = u64::BITS - 53;
 
     fn of(position: u64) -> Cursor {
-        Cursor(position >> Cursor::CUT)
+        Cursor(position >> Cursor::DROPPED_BITS)
     }
 
     fn position(self) -> u64 {
-        self.0 << Cursor::CUT
+        self.0 << Cursor::DROPPED_BITS
     }
 
     /// Parses a cursor into a position. A number above 53 bits is a full position, which older
     /// versions use as their cursor.
-    fn read(typed: &[u8]) -> Option<u64> {
-        let typed = std::str::from_utf8(typed).ok().filter(|text| !text.starts_with('+'))?;
-        let number: u64 = typed.parse().ok()?;
+    fn read(raw: &[u8]) -> Option<u64> {
+        let raw = std::str::from_utf8(raw).ok().filter(|text| !text.starts_with('+'))?;
+        let number: u64 = raw.parse().ok()?;
         let is_cursor = Cursor::of(u64::MAX).0 >= number;
         Some(if is_cursor { Cursor(number).position() } else { number })
     }
@@ -150,14 +145,14 @@ async fn scan_page(
     rows: u32,
 ) -> Result<(Cursor, Vec<Key>), Failure> {
     let mut keys = Vec::new();
-    let (mut at, mut rows, mut passed) = (from, rows, 0);
+    let (mut at, mut rows, mut skipped) = (from, rows, 0);
     loop {
         let Page { keys: mut more, next } = page(node, at, rows).await?;
         let all = more.len();
         more.retain(|key| name_in(database, key).is_some());
-        passed += all - more.len();
+        skipped += all - more.len();
         keys.extend(more);
-        let is_enough = !keys.is_empty() || passed == 0 || passed >= SCAN_ROWS_MAX as usize;
+        let is_enough = !keys.is_empty() || skipped == 0 || skipped >= SCAN_ROWS_MAX as usize;
         match next {
             None => return Ok((Cursor(0), keys)),
             Some(next) if is_enough && Cursor::of(next) > Cursor::of(from) => {
@@ -194,16 +189,16 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
     if !odd.is_empty() {
         return Err(args::SYNTAX);
     }
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     let step = async move {
-        let database = hands.database;
-        let (next, mut keys) = scan_page(&hands.shared.node, database, from, rows).await?;
+        let database = executor.database;
+        let (next, mut keys) = scan_page(&executor.shared.node, database, from, rows).await?;
         if let Some(wanted) = wanted {
             let mut matcher = glob::Matcher::new(&wanted, false);
             keys.retain(|key| matcher.matches(Database::of(key).1));
         }
         if let Some(kind) = kind {
-            keys = of_type(&hands, keys, &kind).await?;
+            keys = of_type(&executor, keys, &kind).await?;
         }
         let found = keys.iter().filter_map(|key| name_in(database, key)).map(Frame::bulk).collect();
         Ok(Frame::Array(vec![Frame::text(next.0.to_string()), Frame::Array(found)]))
@@ -212,9 +207,9 @@ fn scan(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// Filters keys by type. A listing has no types, so each key is read.
-async fn of_type(hands: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
+async fn of_type(executor: &Executor, keys: Vec<Key>, kind: &Bytes) -> Result<Vec<Key>, Failure> {
     let commands = keys.iter().map(|key| (key.clone(), Command::Type)).collect();
-    let mut types = std::pin::pin!(execute::each(hands, commands));
+    let mut types = std::pin::pin!(execute::each(executor, commands));
     let mut found = Vec::new();
     for key in keys {
         match types.next().await {
@@ -233,8 +228,8 @@ fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
             Ok(Ok(counts)) => {
                 Frame::count(counts.get(database.number()).map_or(0, |count| count.live))
             }
-            Ok(Err(reason)) => Frame::Error(execute::not_applied(None, reason)),
-            Err(_) => Frame::Error(execute::STOPPING),
+            Ok(Err(reason)) => Frame::Error(errors::not_applied(None, reason)),
+            Err(_) => Frame::Error(errors::STOPPING),
         }
     })))
 }
@@ -242,7 +237,7 @@ fn dbsize(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// Returns the first key at or after a random position. Keys after a wide gap are more likely.
 fn randomkey(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (node, database) = (call.shared.node.clone(), call.database());
-    let from = call.shared.roll();
+    let from = call.shared.random();
     Ok(Action::Task(Box::pin(async move {
         let mut tries = [from, 0].into_iter();
         let (mut at, mut rows) = (tries.next(), 1);
@@ -270,10 +265,10 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
         [_, how] if args::is(how, "ASYNC") || args::is(how, "SYNC") => {}
         _ => return Err(args::SYNTAX),
     }
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         let mut has_deleted = false;
-        match delete_all(&hands, only, &mut has_deleted).await {
+        match delete_all(&executor, only, &mut has_deleted).await {
             Ok(()) => Frame::Ok,
             Err(text) if has_deleted => Frame::Error(execute::partly_applied(text, "the keys")),
             Err(text) => Frame::Error(text),
@@ -283,16 +278,16 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
 
 /// Deletes keys page by page. An error concerns the last page only.
 async fn delete_all(
-    hands: &Executor,
+    executor: &Executor,
     only: Option<Database>,
     has_deleted: &mut bool,
 ) -> Result<(), Failure> {
     let mut from = Some(0);
     while let Some(at) = from {
-        let Page { keys, next } = page(&hands.shared.node, at, PAGE_ROWS).await?;
+        let Page { keys, next } = page(&executor.shared.node, at, PAGE_ROWS).await?;
         let wanted = |key: &Key| only.is_none_or(|only| Database::of(key).0 == only);
         let deletions = keys.into_iter().filter(wanted).map(|key| (key, Command::Del)).collect();
-        *has_deleted |= execute::write_each(hands.clone(), deletions).await? > 0;
+        *has_deleted |= execute::write_each(executor.clone(), deletions).await? > 0;
         from = next;
     }
     Ok(())

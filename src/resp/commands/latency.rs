@@ -1,87 +1,29 @@
 //! `LATENCY`: reports the latency monitor's events, and per-command latency histograms.
 
-use super::{
-    args::{self, Failure},
-    dispatch::{self, Action, Call, Spec},
-    frame::Frame,
+use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
+use crate::resp::state::{
+    latency::{LatencyMonitor, LatencySamples},
     wall_millis,
 };
 use simpledynamo_actors::common::metrics::Reading;
-use std::{
-    cell::{Cell, RefCell},
-    collections::{BTreeMap, VecDeque},
-    fmt::Write,
-    time::Duration,
-};
+use std::fmt::Write;
 
 const GROUP: &str = "server";
-/// The number of samples kept per event.
-const SECONDS_MAX: usize = 160;
 /// The width and height of `LATENCY GRAPH`, in characters.
 const GRAPH: (usize, u64) = (80, 4);
 
 pub(super) const COMMANDS: &[Spec] =
-    &[Spec::container("latency", SUBCOMMANDS).about(GROUP, "2.8.13", "Reports latency.")];
+    &[spec::container("latency", SUBCOMMANDS).about(GROUP, "2.8.13", "Reports latency.")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    Spec::admin("latency|latest", 2, latest).about(GROUP, "2.8.13", "Returns the latest samples."),
-    Spec::admin("latency|history", 3, history).about(
-        GROUP,
-        "2.8.13",
-        "Returns an event's samples.",
-    ),
-    Spec::admin("latency|reset", -2, reset).about(GROUP, "2.8.13", "Clears events."),
-    Spec::admin("latency|graph", 3, graph).about(GROUP, "2.8.13", "Draws an event's samples."),
-    Spec::admin("latency|doctor", 2, doctor).about(GROUP, "2.8.13", "Summarizes the events."),
-    Spec::admin("latency|histogram", -2, histogram).about(
-        GROUP,
-        "7.0.0",
-        "Returns latency histograms.",
-    ),
-    Spec::tells("latency|help", 2, help).about(GROUP, "2.8.13", "Lists the subcommands."),
+    spec::admin("latency|latest", 2, latest).about(GROUP, "2.8.13", "Returns the latest samples."),
+    spec::admin("latency|history", 3, history).about(GROUP, "2.8.13", "Returns samples."),
+    spec::admin("latency|reset", -2, reset).about(GROUP, "2.8.13", "Clears events."),
+    spec::admin("latency|graph", 3, graph).about(GROUP, "2.8.13", "Draws an event's samples."),
+    spec::admin("latency|doctor", 2, doctor).about(GROUP, "2.8.13", "Summarizes the events."),
+    spec::admin("latency|histogram", -2, histogram).about(GROUP, "7.0.0", "Returns histograms."),
+    spec::query("latency|help", 2, help).about(GROUP, "2.8.13", "Lists the subcommands."),
 ];
-
-/// The samples of one event: the slowest command of each second, and the all-time maximum.
-#[derive(Default)]
-struct SlowSeconds {
-    /// Pairs of Unix time in seconds and latency in milliseconds.
-    seconds: VecDeque<(u64, u64)>,
-    longest: u64,
-}
-
-#[derive(Default)]
-pub(super) struct LatencyMonitor {
-    events: RefCell<BTreeMap<&'static str, SlowSeconds>>,
-    /// `latency-monitor-threshold`, in milliseconds. 0 disables the monitor.
-    pub(super) threshold: Cell<i64>,
-}
-
-impl LatencyMonitor {
-    pub(super) fn ended(&self, spec: &Spec, took: Duration) {
-        let threshold = u64::try_from(self.threshold.get()).unwrap_or(0);
-        if threshold == 0 {
-            return;
-        }
-        let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        if millis >= threshold {
-            let event = if spec.has("fast") { "fast-command" } else { "command" };
-            self.note(event, wall_millis() / 1_000, millis);
-        }
-    }
-
-    fn note(&self, event: &'static str, at: u64, millis: u64) {
-        let mut events = self.events.borrow_mut();
-        let event = events.entry(event).or_default();
-        event.longest = event.longest.max(millis);
-        match event.seconds.back_mut() {
-            Some((second, longest)) if *second == at => *longest = millis.max(*longest),
-            _ => event.seconds.push_back((at, millis)),
-        }
-        if event.seconds.len() > SECONDS_MAX {
-            event.seconds.pop_front();
-        }
-    }
-}
 
 fn latest(call: &mut Call<'_>) -> Result<Action, Failure> {
     let events = call.shared.latency.events.borrow();
@@ -94,7 +36,7 @@ fn latest(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// Returns the samples of the event that the command names, oldest first.
-fn seconds_of(call: &Call<'_>) -> Vec<(u64, u64)> {
+fn samples_of(call: &Call<'_>) -> Vec<(u64, u64)> {
     let events = call.shared.latency.events.borrow();
     let name = call.args.get(2).map(|name| args::text(name)).unwrap_or_default();
     events.get(&*name).map(|event| event.seconds.iter().copied().collect()).unwrap_or_default()
@@ -102,7 +44,7 @@ fn seconds_of(call: &Call<'_>) -> Vec<(u64, u64)> {
 
 fn history(call: &mut Call<'_>) -> Result<Action, Failure> {
     let pair = |(at, millis)| Frame::Array(vec![Frame::count(at), Frame::count(millis)]);
-    Ok(Action::Reply(Frame::Array(seconds_of(call).into_iter().map(pair).collect())))
+    Ok(Action::Reply(Frame::Array(samples_of(call).into_iter().map(pair).collect())))
 }
 
 fn reset(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -114,7 +56,7 @@ fn reset(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn graph(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let seconds = seconds_of(call);
+    let seconds = samples_of(call);
     let name = call.args.get(2).map(|name| args::text(name)).unwrap_or_default();
     if seconds.is_empty() {
         return Err(format!("ERR No samples available for event '{name}'").into());
@@ -160,7 +102,7 @@ fn doctor(call: &mut Call<'_>) -> Result<Action, Failure> {
     } else if events.is_empty() {
         let _ = writeln!(text, "No command has taken {threshold} ms or more.");
     }
-    for (name, SlowSeconds { seconds, longest }) in &*events {
+    for (name, LatencySamples { seconds, longest }) in &*events {
         let mean =
             seconds.iter().map(|(_, millis)| millis).sum::<u64>() / seconds.len().max(1) as u64;
         let _ = writeln!(
@@ -178,7 +120,7 @@ fn doctor(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn histogram(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let commands = call.shared.account.commands();
+    let commands = call.shared.stats.commands();
     let wanted: Vec<_> = call.args.iter().skip(2).collect();
     let is_wanted = |name: &str| {
         let of = |wanted: &&bytes::Bytes| {
@@ -188,8 +130,8 @@ fn histogram(call: &mut Call<'_>) -> Result<Action, Failure> {
         wanted.is_empty() || wanted.iter().any(of)
     };
     let shown =
-        commands.into_iter().filter(|(name, _)| is_wanted(name)).filter_map(|(name, figures)| {
-            let times = figures.times();
+        commands.into_iter().filter(|(name, _)| is_wanted(name)).filter_map(|(name, counters)| {
+            let times = counters.times();
             (times.count() > 0).then(|| (Frame::text(name), distribution(&times)))
         });
     Ok(Action::Reply(Frame::Map(shown.collect())))
@@ -214,7 +156,7 @@ fn distribution(times: &Reading) -> Frame {
 }
 
 fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
-    dispatch::help(
+    help_reply(
         "LATENCY",
         &[
             "LATEST | HISTORY <event> | GRAPH <event> | RESET [<event> ...] | DOCTOR",
@@ -229,25 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_of_each_second_is_kept_and_not_too_many() {
-        let monitor = LatencyMonitor::default();
-        for at in 0..1_000 {
-            monitor.note("command", at, 5);
-            monitor.note("command", at, 7);
-            monitor.note("command", at, 6);
-        }
-        monitor.note("command", 1_000, 3);
-        let events = monitor.events.borrow();
-        let event = &events["command"];
-        assert_eq!((event.seconds.len(), event.longest), (SECONDS_MAX, 7));
-        assert_eq!(
-            event.seconds.iter().rev().take(2).collect::<Vec<_>>(),
-            [&(1_000, 3), &(999, 7)]
-        );
-    }
-
-    #[test]
-    fn a_graph_is_as_high_as_the_times() {
+    fn bar_heights_follow_the_samples() {
         let drawn = draw("command", &[(100, 10), (160, 40), (4_000, 20)], 4_005);
         assert_eq!(drawn, "command: low 10 ms, high 40 ms\n # \n # \n ##\n###\n115\nhhs\n");
     }

@@ -1,55 +1,51 @@
 //! Multi-key commands that run key by key, not atomically: `MGET`, `MSET`, `DEL` and `EXISTS`.
 
-use super::{
-    args::Failure,
-    data::Executor,
-    dispatch::{Action, Call, Spec},
-    execute::{self, Shape},
-    frame::Frame,
-};
+use super::{Action, Call, Executor, Failure, Frame, Spec, spec};
+use crate::resp::execute;
 use futures::StreamExt;
 use simpledynamo_data::{
+    dispatch::table::Shape,
     operation::{Command, Condition, Expiry},
     value::Key,
 };
 use std::collections::BTreeMap;
 
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec::read("mget", -2, mget).keys(1, -1, 1).about(
+    spec::read("mget", -2, mget).keys(1, -1, 1).about(
         "string",
         "1.0.0",
         "Gets several keys, not atomically.",
     ),
-    Spec::write("mset", -3, mset).keys(1, -1, 2).about(
+    spec::write("mset", -3, mset).keys(1, -1, 2).about(
         "string",
         "1.0.1",
         "Sets several keys, not atomically.",
     ),
-    Spec::write("del", -2, delete).keys(1, -1, 1).about(
+    spec::write("del", -2, delete).keys(1, -1, 1).about(
         "generic",
         "1.0.0",
         "Deletes keys, not atomically.",
     ),
-    Spec::write("unlink", -2, delete).keys(1, -1, 1).about("generic", "4.0.0", "The same as DEL."),
-    Spec::read("exists", -2, exists).keys(1, -1, 1).about(
+    spec::write("unlink", -2, delete).keys(1, -1, 1).about("generic", "4.0.0", "The same as DEL."),
+    spec::read("exists", -2, exists).keys(1, -1, 1).about(
         "generic",
         "1.0.0",
         "Counts the keys that exist.",
     ),
-    Spec::read("touch", -2, exists).keys(1, -1, 1).about("generic", "3.2.1", "The same as EXISTS."),
+    spec::read("touch", -2, exists).keys(1, -1, 1).about("generic", "3.2.1", "The same as EXISTS."),
 ];
 
 fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, keys @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let keys = keys.iter().map(|key| Ok((call.key(key)?, Command::Get)));
     let commands = keys.collect::<Result<Vec<_>, Failure>>()?;
-    let hands = Executor::of(call);
-    let most = call.shared.settings.limits.client_output_bytes;
+    let executor = Executor::of(call);
+    let max = call.shared.settings.limits.client_output_bytes;
     Ok(Action::Task(Box::pin(async move {
         let mut values = Vec::new();
         let mut bytes = 0;
-        let mut ends = std::pin::pin!(execute::each(&hands, commands));
-        while let Some(frame) = ends.next().await {
+        let mut replies = std::pin::pin!(execute::each(&executor, commands));
+        while let Some(frame) = replies.next().await {
             match &frame {
                 // As in Redis, a key of another type yields nil.
                 Frame::Error(text) if text.starts_with("WRONGTYPE") => {
@@ -60,8 +56,8 @@ fn mget(call: &mut Call<'_>) -> Result<Action, Failure> {
                 Frame::Bulk(value) => bytes += value.len(),
                 _ => {}
             }
-            if bytes > most {
-                return execute::too_long(most, "ask for fewer keys at a time");
+            if bytes > max {
+                return execute::too_long(max, "ask for fewer keys at a time");
             }
             values.push(frame);
         }
@@ -83,9 +79,9 @@ fn mset(call: &mut Call<'_>) -> Result<Action, Failure> {
         let command = Command::Set { value, condition, expiry, get: false };
         commands.insert(call.new_key(key)?, command);
     }
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
-        match execute::write_each(hands, commands.into_iter().collect()).await {
+        match execute::write_each(executor, commands.into_iter().collect()).await {
             Ok(_) => Frame::Ok,
             Err(text) => Frame::Error(text),
         }
@@ -98,14 +94,14 @@ fn on_each(call: &Call<'_>, command: &Command) -> Result<Vec<(Key, Command)>, Fa
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let [_, key] = call.args
-        && !call.shared.watches_commands()
+        && !call.shared.tracks_key_events()
     {
         return call.single(key, Command::Del, Shape::Plain);
     }
     let commands = on_each(call, &Command::Del)?;
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
-        execute::write_each(hands, commands).await.map_or_else(Frame::Error, Frame::Int)
+        execute::write_each(executor, commands).await.map_or_else(Frame::Error, Frame::Int)
     })))
 }
 
@@ -114,12 +110,12 @@ fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
         return call.single(key, Command::Exists, Shape::Plain);
     }
     let commands = on_each(call, &Command::Exists)?;
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
         let mut sum = 0;
-        let mut ends = std::pin::pin!(execute::each(&hands, commands));
-        while let Some(end) = ends.next().await {
-            match end {
+        let mut replies = std::pin::pin!(execute::each(&executor, commands));
+        while let Some(reply) = replies.next().await {
+            match reply {
                 Frame::Int(found) => sum += found,
                 other => return other,
             }

@@ -1,20 +1,16 @@
 //! Server commands: `ROLE`, `TIME` and `WAIT`.
 
-use super::{
-    args::{self, Failure},
-    dispatch::{Action, Call, Spec},
-    frame::Frame,
-    wall_millis,
-};
+use super::{Action, Call, Failure, Frame, Spec, args, spec};
+use crate::resp::state::wall_millis;
 
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec::plain("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
+    spec::keyless("role", 1, role).flags(&["noscript", "loading", "stale", "fast"]).about(
         "server",
         "2.8.12",
         "Always reports a master.",
     ),
-    Spec::plain("time", 1, time).about("server", "2.6.0", "Returns the node's clock."),
-    Spec::plain("wait", 3, wait).flags(&["noscript"]).about(
+    spec::keyless("time", 1, time).about("server", "2.6.0", "Returns the node's clock."),
+    spec::keyless("wait", 3, wait).flags(&["noscript"]).about(
         "generic",
         "3.0.0",
         "Returns the write quorum minus one.",

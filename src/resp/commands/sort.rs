@@ -4,17 +4,14 @@
 //! value is read separately, as in `MGET`. That needs memory for the elements and their weights,
 //! but not for the key names or for whole hashes.
 
-use super::{
-    args::Failure,
-    data::{Executor, owned},
-    dispatch::{Action, Call},
-    execute::{self, Shape},
-    frame::Frame,
-};
+use super::{Action, Call, Executor, Failure, Frame, owned};
+use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_data::{
-    Sorting, Sought, Weighed, exec_arguments,
+    Sorting, Sought, Weighed,
+    dispatch::table::Shape,
+    exec_arguments,
     operation::{Command, TypedCommand},
     sought,
     value::Value,
@@ -29,11 +26,11 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     if !sorting.looks_up() {
         return None;
     }
-    let (hands, args) = (Executor::of(call), owned(call.args));
+    let (executor, args) = (Executor::of(call), owned(call.args));
     Some(Action::Task(Box::pin(async move {
-        match hands.execute(&args).await {
+        match executor.execute(&args).await {
             Frame::Error(text) if text == TOO_MANY_KEYS => {
-                hands.sort_key_by_key(&args).await.unwrap_or_else(Frame::Error)
+                executor.sort_key_by_key(&args).await.unwrap_or_else(Frame::Error)
             }
             reply => reply,
         }
@@ -47,18 +44,18 @@ impl Executor {
         if let Some(by) = sorting.weights() {
             elements = sorting.arrange(self.weigh(&sorting, by, &elements).await?);
         }
-        let (mut found, mut room) = (Vec::new(), self.room());
+        let (mut found, mut budget) = (Vec::new(), self.budget());
         let mut values = pin!(self.look_up(sorting.wanted(), &elements));
         while let Some(value) = values.next().await.transpose()? {
-            room.take(value.as_ref().map_or(0, |value| value.len()))?;
+            budget.take(value.as_ref().map_or(0, |value| value.len()))?;
             found.push(value);
         }
         let Some(store) = sorting.store() else {
-            let frames = found.into_iter().map(|one| one.map_or(Frame::Nil, Frame::Bulk));
+            let frames = found.into_iter().map(|item| item.map_or(Frame::Nil, Frame::Bulk));
             return Ok(Frame::Array(frames.collect()));
         };
         let reply = self.store_list(store, found).await?;
-        self.tell_sorted(args, &reply);
+        self.notify_sorted(args, &reply);
         Ok(reply)
     }
 
@@ -68,7 +65,7 @@ impl Executor {
             Frame::Bulk(value) => Some(Bytes::from_owner(value)),
             _ => None,
         };
-        match self.execute_untold(&sorting.elements()).await {
+        match self.execute_without_events(&sorting.elements()).await {
             Frame::Error(text) => Err(text),
             reply => {
                 Ok(reply.into_parts().unwrap_or_default().into_iter().filter_map(element).collect())
@@ -82,13 +79,13 @@ impl Executor {
         by: &[u8],
         elements: &[Bytes],
     ) -> Result<Vec<Weighed>, Failure> {
-        let (mut weighed, mut room) = (Vec::with_capacity(elements.len()), self.room());
+        let (mut weighed, mut budget) = (Vec::with_capacity(elements.len()), self.budget());
         let mut weights = pin!(self.look_up(std::iter::once(by), elements));
         for element in elements {
             let weight = weights.next().await.transpose()?.flatten();
-            let one = sorting.weigh(element.clone(), weight)?;
-            room.take(one.bytes())?;
-            weighed.push(one);
+            let item = sorting.weigh(element.clone(), weight)?;
+            budget.take(item.bytes())?;
+            weighed.push(item);
         }
         Ok(weighed)
     }
@@ -99,12 +96,12 @@ impl Executor {
         patterns: impl Iterator<Item = &'a [u8]> + Clone + 'a,
         elements: &'a [Bytes],
     ) -> impl futures::Stream<Item = Result<Option<Value>, Failure>> + 'a {
-        let hands = self.clone();
+        let executor = self.clone();
         let each = elements.iter().flat_map(move |element| {
             patterns.clone().map(move |pattern| (element, sought(pattern, element)))
         });
-        let look = move |(element, sought): (&'a Bytes, Sought<'a>)| {
-            let hands = hands.clone();
+        let fetch = move |(element, sought): (&'a Bytes, Sought<'a>)| {
+            let executor = executor.clone();
             async move {
                 let (name, command) = match sought {
                     Sought::Element => return Ok(Some(Value::from(&element[..]))),
@@ -112,12 +109,15 @@ impl Executor {
                     Sought::Text(name) => (name, Command::Get),
                     Sought::Field(name, field) => {
                         let args = [&b"HGET"[..], &name, field];
-                        let seed = hands.shared.roll();
+                        let seed = executor.shared.random();
                         let command = Command::Call(TypedCommand::new(&args, seed));
                         (name, command)
                     }
                 };
-                match hands.ask(hands.database.key(&name), command, Shape::Plain).await {
+                match executor
+                    .execute_on_key(executor.database.key(&name), command, Shape::Plain)
+                    .await
+                {
                     Frame::Bulk(value) => Ok(Some(value)),
                     // As in Redis, a key of another type yields nil.
                     Frame::Error(text) if !text.starts_with("WRONGTYPE") => Err(text),
@@ -125,49 +125,50 @@ impl Executor {
                 }
             }
         };
-        futures::stream::iter(each).map(look).buffered(execute::KEYS_IN_FLIGHT)
+        futures::stream::iter(each).map(fetch).buffered(execute::KEYS_IN_FLIGHT)
     }
 
     /// Replaces a key with this list, or deletes the key if the list is empty.
     async fn store_list(&self, key: &Bytes, list: Vec<Option<Value>>) -> Result<Frame, Failure> {
-        let (length, most) = (list.len(), self.context().value_bytes_max);
+        let (length, max) = (list.len(), self.context().value_bytes_max);
         // A lower bound: each element has at least one byte of overhead. The key's coordinator
         // checks the exact size.
-        let bytes: usize = list.iter().map(|one| 1 + one.as_ref().map_or(0, |one| one.len())).sum();
-        if bytes > most {
+        let bytes: usize =
+            list.iter().map(|item| 1 + item.as_ref().map_or(0, |item| item.len())).sum();
+        if bytes > max {
             let text = format!(
-                "ERR the list would have {bytes} bytes: the limit is {most} (limits.value_bytes)"
+                "ERR the list would have {bytes} bytes: the limit is {max} (limits.value_bytes)"
             );
             return Err(text.into());
         }
         let mut push = vec![Bytes::from("RPUSH"), key.clone()];
-        push.extend(list.into_iter().map(|one| one.map_or_else(Bytes::new, Bytes::from_owner)));
+        push.extend(list.into_iter().map(|item| item.map_or_else(Bytes::new, Bytes::from_owner)));
         let mut commands = vec![vec![Bytes::from("DEL"), key.clone()]];
         commands.extend((length > 0).then_some(push));
-        match self.execute_untold(&exec_arguments(&[], &commands)).await {
+        match self.execute_without_events(&exec_arguments(&[], &commands)).await {
             Frame::Error(text) => Err(text),
             _ => Ok(Frame::length(length)),
         }
     }
 
-    fn room(&self) -> ReplyRoom {
-        let most = self.shared.settings.limits.client_output_bytes;
-        ReplyRoom { left: most, most }
+    fn budget(&self) -> SortBudget {
+        let max = self.shared.settings.limits.client_output_bytes;
+        SortBudget { left: max, max }
     }
 }
 
 /// The memory that a key-by-key `SORT` may still use, in bytes.
-struct ReplyRoom {
+struct SortBudget {
     left: usize,
-    most: usize,
+    max: usize,
 }
 
-impl ReplyRoom {
+impl SortBudget {
     fn take(&mut self, bytes: usize) -> Result<(), Failure> {
         // An empty or missing value takes memory too.
         let left = self.left.checked_sub(bytes + size_of::<Option<Value>>());
         self.left = left.ok_or_else(|| {
-            format!("ERR SORT would look up more than {} bytes: sort fewer elements", self.most)
+            format!("ERR SORT would look up more than {} bytes: sort fewer elements", self.max)
         })?;
         Ok(())
     }

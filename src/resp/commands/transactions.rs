@@ -6,23 +6,18 @@
 //! `WATCH` cannot fail in Redis, so programs ignore its reply. After a failed `WATCH`, `EXEC`
 //! therefore executes nothing.
 
-use super::{
-    args::Failure,
-    data::{Executor, OLD_NODES, owned},
-    dispatch::{Action, Call, Spec},
-    execute::KEYS_IN_FLIGHT,
-    frame::Frame,
-    permission, scripts,
-    session::Session,
+use super::{Action, Call, Executor, Failure, Frame, Spec, args, owned, scripting, spec};
+use crate::resp::{
+    execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
+    state::{
+        Session,
+        transaction::{QueuedCommand, WatchSet},
+    },
 };
 use bytes::Bytes;
-use simpledynamo_data::{WatchedKey, common::args, dispatch::table, value::database::Database};
-use simpledynamo_protocol::{message::status::COLLECTIONS, time::WallMillis};
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::Duration,
-};
+use simpledynamo_data::{dispatch::table, value::database::Database};
+use simpledynamo_protocol::message::status::COLLECTIONS;
+use std::{rc::Rc, time::Duration};
 
 /// The reply to `EXEC` if a command was refused inside `MULTI`.
 const DISCARDED: Failure =
@@ -33,99 +28,32 @@ const UNGUARDED: Failure =
 /// The limit on the keys that one connection watches.
 const WATCHED_MAX: usize = 1_024;
 
+const GROUP: &str = "transactions";
 const FLAGS: &[&str] = &["noscript", "loading", "stale", "fast"];
 
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec::plain("multi", 1, multi).flags(FLAGS).about(
-        "transactions",
-        "1.2.0",
-        "Begins a transaction.",
-    ),
-    Spec::plain("exec", 1, exec).flags(FLAGS).about(
-        "transactions",
-        "1.2.0",
-        "Executes the transaction.",
-    ),
-    Spec::plain("discard", 1, discard).flags(FLAGS).about(
-        "transactions",
+    spec::keyless("multi", 1, multi).flags(FLAGS).about(GROUP, "1.2.0", "Begins a transaction."),
+    spec::keyless("exec", 1, exec).flags(FLAGS).about(GROUP, "1.2.0", "Executes the transaction."),
+    spec::keyless("discard", 1, discard).flags(FLAGS).about(
+        GROUP,
         "2.0.0",
         "Discards the transaction.",
     ),
-    Spec::plain("watch", -2, watch).keys(1, -1, 1).flags(FLAGS).about(
-        "transactions",
+    spec::keyless("watch", -2, watch).keys(1, -1, 1).flags(FLAGS).about(
+        GROUP,
         "2.2.0",
         "Aborts the next EXEC if a key changes.",
     ),
-    Spec::plain("unwatch", 1, unwatch).flags(FLAGS).about(
-        "transactions",
-        "2.2.0",
-        "Stops watching all keys.",
-    ),
+    spec::keyless("unwatch", 1, unwatch).flags(FLAGS).about(GROUP, "2.2.0", "Unwatches all keys."),
 ];
 
-#[derive(Debug)]
-pub(super) struct QueuedCommand {
-    /// The spec of the command that the client sent.
-    pub(super) spec: &'static Spec,
-    /// The name and arguments to execute. `EVALSHA` has been rewritten as `EVAL`.
-    pub(super) args: Vec<Bytes>,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Transaction {
-    commands: RefCell<Vec<QueuedCommand>>,
-    bytes: Cell<usize>,
-    /// Whether a command was refused inside `MULTI`.
-    failed: Cell<bool>,
-    /// Replaced when the command that ends the watch is parsed. A `WATCH` or `EXEC` that is still
-    /// in the pipeline keeps the set that it was parsed with.
-    watched: RefCell<Rc<WatchSet>>,
-}
-
-/// The keys that guard one transaction.
-#[derive(Debug, Default)]
-struct WatchSet {
-    keys: RefCell<Vec<WatchedKey>>,
-    /// When the first key was read, on the node's monotonic clock.
-    since: Cell<WallMillis>,
-    /// A `WATCH` was refused because of its keys, their number, or the user's permissions.
-    refused: Cell<bool>,
-    /// A `WATCH` could not read its keys. They count as changed.
-    unread: Cell<bool>,
-}
-
-impl Transaction {
-    pub(super) fn clear(&self) {
-        self.commands.take();
-        self.bytes.set(0);
-        self.failed.set(false);
-        self.watched.take();
-    }
-
-    /// Whether the name of any queued command satisfies the predicate.
-    pub(super) fn has(&self, is: impl Fn(&[u8]) -> bool) -> bool {
-        let is = |queued: &QueuedCommand| queued.args.first().is_some_and(|name| is(name));
-        self.commands.borrow().iter().any(is)
-    }
-
-    /// Visits the name and arguments of each queued command.
-    pub(super) fn each(&self, mut show: impl FnMut(&Vec<Bytes>)) {
-        self.commands.borrow().iter().for_each(|queued| show(&queued.args));
-    }
-
-    /// Makes the next `EXEC` abort.
-    pub(super) fn fail(&self) {
-        self.failed.set(true);
-    }
-}
-
 /// Whether a command is executed immediately inside `MULTI`, instead of being queued.
-pub(super) fn acts_at_once(name: &str) -> bool {
+pub(crate) fn is_immediate(name: &str) -> bool {
     matches!(name, "multi" | "exec" | "discard" | "reset" | "quit" | "watch")
 }
 
 /// Updates the transaction state after the parser has refused an oversized command.
-pub(super) fn refused_as_too_large(session: &Session, name: &Bytes) {
+pub(crate) fn refused_as_too_large(session: &Session, name: &Bytes) {
     session.refuse_command();
     if args::is(name, "WATCH") && !session.in_transaction() {
         session.transaction.watched.borrow().refused.set(true);
@@ -133,15 +61,15 @@ pub(super) fn refused_as_too_large(session: &Session, name: &Bytes) {
 }
 
 /// Updates the transaction state after a refused command, and returns the error for the client.
-pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: Failure) -> Failure {
+pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: Failure) -> Failure {
     session.refuse_command();
     match (spec.name, session.in_transaction()) {
         // As in Redis, a refused `EXEC` ends the transaction.
         ("exec", true) => {
             session.activity.queued.set(None);
             session.transaction.clear();
-            let why = failure.strip_prefix("ERR ").unwrap_or(&failure);
-            return format!("EXECABORT Transaction discarded because of: {why}").into();
+            let reason = failure.strip_prefix("ERR ").unwrap_or(&failure);
+            return format!("EXECABORT Transaction discarded because of: {reason}").into();
         }
         ("watch", false) if args.len() > 1 => {
             session.transaction.watched.borrow().refused.set(true)
@@ -152,9 +80,9 @@ pub(super) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
 }
 
 /// Queues a command for `EXEC`.
-pub(super) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
+pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     let transaction = &call.session.transaction;
-    let args = match scripts::with_text(call)? {
+    let args = match scripting::with_text(call)? {
         Some(args) => args,
         None => owned(call.args),
     };
@@ -163,10 +91,10 @@ pub(super) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
         return Err(format!("ERR '{name}' is not supported inside a transaction").into());
     }
     let bytes = args.iter().map(Bytes::len).sum::<usize>() + transaction.bytes.get();
-    let most = call.shared.settings.limits.frame_bytes;
-    if bytes > most {
+    let max = call.shared.settings.limits.frame_bytes;
+    if bytes > max {
         return Err(format!(
-            "ERR the commands of the transaction exceed {most} bytes (limits.frame_bytes)"
+            "ERR the commands of the transaction exceed {max} bytes (limits.frame_bytes)"
         )
         .into());
     }
@@ -188,16 +116,16 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR EXEC without MULTI".into());
     }
     let transaction = Rc::clone(&call.session.transaction);
-    let commands = permission::at_exec(call, transaction.commands.take());
+    let commands = acl::recheck_at_exec(call, transaction.commands.take());
     let (failed, watched) = (transaction.failed.get(), transaction.watched.take());
     transaction.clear();
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     let selected = commands.iter().rev().find_map(|command| selects(command));
     let activity = Rc::clone(&call.session.activity);
     activity.selecting.set(selected.is_some());
     // A task, because a pipelined `WATCH` may still be reading its keys.
     Ok(Action::Task(Box::pin(async move {
-        let reply = execute(&hands, &watched, &commands, failed).await;
+        let reply = execute(&executor, &watched, &commands, failed).await;
         if let (Some(selected), Frame::Array(_)) = (selected, &reply) {
             activity.database.set(selected);
         }
@@ -209,12 +137,17 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
 /// Returns the database if the command is a valid `SELECT`.
 fn selects(command: &[Bytes]) -> Option<Database> {
     match command {
-        [name, typed] if args::is(name, "SELECT") => Database::parse(typed).ok(),
+        [name, raw] if args::is(name, "SELECT") => Database::parse(raw).ok(),
         _ => None,
     }
 }
 
-async fn execute(hands: &Executor, set: &WatchSet, commands: &[Vec<Bytes>], failed: bool) -> Frame {
+async fn execute(
+    executor: &Executor,
+    set: &WatchSet,
+    commands: &[Vec<Bytes>],
+    failed: bool,
+) -> Frame {
     let mut watched = set.keys.take();
     if failed {
         return Frame::Error(DISCARDED);
@@ -229,14 +162,15 @@ async fn execute(hands: &Executor, set: &WatchSet, commands: &[Vec<Bytes>], fail
         return Frame::Array(Vec::new());
     }
     // After this long a tombstone may have been collected, which restarts the key's versions.
-    let age = hands.shared.clock.now().steady.saturating_sub(set.since.get());
-    if !watched.is_empty() && Duration::from_millis(age) > hands.shared.node.tombstone_grace / 2 {
+    let age = executor.shared.clock.now().steady.saturating_sub(set.since.get());
+    if !watched.is_empty() && Duration::from_millis(age) > executor.shared.node.tombstone_grace / 2
+    {
         return Frame::NilArray;
     }
     for watched in &mut watched {
-        watched.database = watched.database.filter(|database| *database != hands.database);
+        watched.database = watched.database.filter(|database| *database != executor.database);
     }
-    hands.transact(&watched, commands).await
+    executor.transact(&watched, commands).await
 }
 
 fn discard(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -255,16 +189,16 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let names = owned(call.args.get(1..).unwrap_or_default());
     let checked = names.iter().try_for_each(|name| call.key(name).map(drop));
     checked.inspect_err(|_| set.refused.set(true))?;
-    let hands = Executor::of(call);
+    let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(async move {
-        set.add(&hands, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
+        set.add(&executor, names).await.map_or_else(Frame::Error, |()| Frame::Ok)
     })))
 }
 
 impl WatchSet {
     /// Reads and adds the keys that are not watched yet.
-    async fn add(&self, hands: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
-        let database = Some(hands.database);
+    async fn add(&self, executor: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
+        let database = Some(executor.database);
         names.sort_unstable();
         names.dedup();
         for known in self.keys.borrow().iter().filter(|known| known.database == database) {
@@ -277,15 +211,15 @@ impl WatchSet {
             self.refused.set(true);
             return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
         }
-        if !hands.shared.node.peers.all_read(COLLECTIONS) {
+        if !executor.shared.node.peers.all_read(COLLECTIONS) {
             self.refused.set(true);
-            return Err(OLD_NODES);
+            return Err(UPGRADE_NEEDED);
         }
         if count == 0 {
-            self.since.set(hands.shared.clock.now().steady);
+            self.since.set(executor.shared.clock.now().steady);
         }
         for names in names.chunks(KEYS_IN_FLIGHT) {
-            let read = hands.read_for_watch(names).await;
+            let read = executor.read_for_watch(names).await;
             let read = read.inspect_err(|_| self.unread.set(true))?;
             self.keys.borrow_mut().extend(read);
         }

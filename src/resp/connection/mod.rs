@@ -1,7 +1,7 @@
 //! Client connections: the event loop of one connection, from accept to close.
 //!
 //! Each iteration, or turn, starts the buffered commands as far as their replies have space, and
-//! writes all finished replies at once. It then waits for a reply or for socket readiness. A
+//! sends all finished replies together. It then waits for a reply or for socket readiness. A
 //! connection is not read while its pipeline or its output is full, so TCP applies backpressure.
 //!
 //! No command starts behind a blocking command. The socket is still read meanwhile to detect a
@@ -9,30 +9,34 @@
 //!
 //! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
+mod output;
+pub(super) mod parser;
+pub(super) mod pipeline;
+mod read_batch;
+mod socket;
+
 use super::{
-    STOP_GRACE, Shared,
-    account::Ticket,
-    control::Unblocking,
-    data::Executor,
-    dispatch::{self, Action, Spec},
-    execute::Asking,
-    frame::Frame,
-    output::Output,
-    parser::{Bounds, Lost, Parser, Request},
-    pipeline::Pipeline,
-    session::Session,
-    socket::Socket,
-    transactions,
-    waiting::Blocked,
+    commands::transactions,
+    dispatch,
+    execute::{Executor, RouterClient},
+    state::{
+        Action, READ_BYTES, Session, Shared, Spec, command_stats::CallRecord, inbox::Inbox,
+        increment, session::Endpoints, unblock::UnblockReason, waiters::Blocked,
+    },
 };
 use bytes::BytesMut;
+use output::Output;
+use parser::{Parser, ProtocolError, Request, RequestLimits};
+use pipeline::Pipeline;
 use simpledynamo_actors::settings::KEY_BYTES_MAX;
-use simpledynamo_data::{may_amplify, operation::Command, value::database::Database};
-use std::{future::poll_fn, io, rc::Rc, time::Duration};
-use tokio::time::Instant;
+use simpledynamo_data::{frame::Frame, may_amplify, operation::Command, value::database::Database};
+use socket::Socket;
+use std::{future::poll_fn, io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
+use tokio::{net::TcpStream, task::JoinSet, time::Instant};
 
-/// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
-pub(super) const READ_BYTES: usize = 64 * 1024;
+/// How long a stopping node waits for a connection's commands in flight. This is longer than the
+/// request deadline.
+const STOP_GRACE: Duration = Duration::from_secs(3);
 /// How many maximum-size values one command may carry. This limits the memory of a large `MSET`.
 const VALUES_PER_COMMAND: usize = 16;
 /// The limit on the partially received commands of all connections, in maximum-size commands. Above
@@ -46,12 +50,12 @@ const SLOW_COMMAND: Duration = Duration::from_millis(1);
 /// makes the kernel send a reset, and the client would never see the final error.
 const LINGER: (Duration, usize) = (Duration::from_millis(500), 1024 * 1024);
 
-pub(super) struct Client {
+struct Client {
     shared: Rc<Shared>,
     socket: Socket,
     session: Session,
     parser: Parser,
-    bounds: Bounds,
+    request_limits: RequestLimits,
     input: BytesMut,
     /// This connection's share of `Shared::unfinished`, in bytes.
     unfinished: usize,
@@ -66,36 +70,36 @@ pub(super) struct Client {
     draining: bool,
     /// Whether reading ahead has found the end of the input.
     input_closed: bool,
-    starved: bool,
+    needs_input: bool,
     /// Whether the connection accepts no more commands.
-    ending: bool,
-    hung_up: bool,
+    closing: bool,
+    closed_by_server: bool,
     /// Commands started since the connection last yielded.
-    taken: usize,
+    commands_this_turn: usize,
     /// Whether input has arrived since `Activity::last_input` was updated.
-    hears: bool,
+    has_new_input: bool,
     /// The start time of the next command.
     now: Instant,
 }
 
 impl Client {
-    pub(super) fn new(shared: Rc<Shared>, socket: Socket, session: Session) -> Client {
+    fn new(shared: Rc<Shared>, socket: Socket, session: Session) -> Client {
         let limits = &shared.settings.limits;
-        let bounds = Bounds {
+        let request_limits = RequestLimits {
             argument_bytes: limits.value_bytes.max(KEY_BYTES_MAX),
             command_bytes: VALUES_PER_COMMAND * (limits.value_bytes + limits.key_bytes),
         };
-        let asking = Asking { node: shared.node.clone(), mark: Rc::clone(&session.mark) };
+        let router = RouterClient::new(&shared, Rc::clone(&session.tracker));
         Client {
             pipeline: Pipeline::new(Executor {
                 shared: Rc::clone(&shared),
-                asking,
+                router,
                 database: Database::ZERO,
             }),
-            parser: Parser::new(bounds),
-            bounds,
+            parser: Parser::new(request_limits),
+            request_limits,
             unfinished: 0,
-            output: Output::new(Rc::clone(&shared.output_room)),
+            output: Output::new(Rc::clone(&shared.output_budget)),
             shared,
             socket,
             session,
@@ -104,52 +108,52 @@ impl Client {
             blocking: false,
             draining: false,
             input_closed: false,
-            starved: true,
-            ending: false,
-            hung_up: false,
-            taken: 0,
-            hears: false,
+            needs_input: true,
+            closing: false,
+            closed_by_server: false,
+            commands_this_turn: 0,
+            has_new_input: false,
             now: Instant::now(),
         }
     }
 
     /// Serves the client until one side ends the connection or the node stops. Then finishes the
     /// commands in flight.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         let inbox = Rc::clone(&self.session.inbox);
         let stopped = tokio::select! {
             biased;
-            stops = inbox.ended() => {
-                self.hung_up &= stops;
-                stops
+            is_graceful = inbox.closed() => {
+                self.closed_by_server &= is_graceful;
+                is_graceful
             }
             () = self.serve() => false,
         };
         if stopped {
-            self.ending = true;
-            self.session.unblocker.interrupt(Unblocking::Closed);
+            self.closing = true;
+            self.session.unblocker.interrupt(UnblockReason::Closed);
             if tokio::time::timeout(STOP_GRACE, self.turns()).await.is_err() {
-                let peer = self.session.ends.peer;
-                self.shared.lines.closed.warn(|| {
+                let peer = self.session.endpoints.peer;
+                self.shared.log_limits.closed.warn(|| {
                     format!("client {peer} closed with commands in flight: the node is stopping")
                 });
             }
         }
         self.shared.clients.borrow_mut().remove(&self.session.id);
-        self.shared.channels.leave(self.session.id, &self.session.inbox);
+        self.shared.pubsub.leave(self.session.id, &self.session.inbox);
         self.shared.monitors.leave(self.session.id);
         self.shared.node.metrics.clients_closed.increment();
         self.count_unfinished(0);
-        if self.hung_up {
+        if self.closed_by_server {
             self.linger().await;
         }
     }
 
     async fn serve(&mut self) {
         if let Some(acceptor) = self.shared.settings.tls.clone()
-            && let Err(error) = self.socket.encrypt(&acceptor).await
+            && let Err(error) = self.socket.start_tls(&acceptor).await
         {
-            return log::debug!("client {}: {error}", self.session.ends.peer);
+            return log::debug!("client {}: {error}", self.session.endpoints.peer);
         }
         self.turns().await;
     }
@@ -160,9 +164,9 @@ impl Client {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
-                    log::debug!("client {}: {error}", self.session.ends.peer);
-                    self.ending = true;
-                    self.hung_up = false;
+                    log::debug!("client {}: {error}", self.session.endpoints.peer);
+                    self.closing = true;
+                    self.closed_by_server = false;
                     return;
                 }
             }
@@ -172,26 +176,26 @@ impl Client {
     /// Runs one turn. Returns false when the connection is closing and every reply has been sent.
     async fn turn(&mut self) -> io::Result<bool> {
         if self.shared.loading.get() && !self.input.is_empty() {
-            self.shared.ask_phase().await;
+            self.shared.refresh_loading().await;
         }
         if self.draining && self.pipeline.is_empty() {
             (self.draining, self.blocking) = (false, false);
-            self.ending |= self.session.unblocker.abandoned.get();
+            self.closing |= self.session.unblocker.abandoned.get();
             self.session.unblocker.reset();
         }
         self.take_commands();
         self.output.flush(&mut self.socket, &self.shared.node.metrics)?;
         self.socket.flush()?;
-        self.note_activity();
+        self.update_activity();
         if let overdraft @ 1.. = self.output.take_overdraft() {
             self.evict_others(overdraft);
         }
         let is_done = self.pipeline.is_empty();
-        if self.ending && is_done && self.output.is_empty() && !self.socket.has_unsent() {
+        if self.closing && is_done && self.output.is_empty() && !self.socket.has_unsent() {
             return Ok(false);
         }
-        if self.taken >= COMMANDS_PER_TURN {
-            self.taken = 0;
+        if self.commands_this_turn >= COMMANDS_PER_TURN {
+            self.commands_this_turn = 0;
             tokio::task::yield_now().await;
             return Ok(true);
         }
@@ -199,7 +203,7 @@ impl Client {
             self.input = BytesMut::new();
         }
         let is_idle = self.pipeline.is_empty() && self.output.is_empty();
-        if !self.starved && !self.ending && is_idle && self.postponed.is_none() {
+        if !self.needs_input && !self.closing && is_idle && self.postponed.is_none() {
             // The buffered commands were waiting for output space, and the output has just been
             // flushed, so there is nothing to wait for.
             return Ok(true);
@@ -208,11 +212,11 @@ impl Client {
         let (inbox, protocol) = (Rc::clone(&self.session.inbox), self.session.protocol);
         let Client { shared, socket, pipeline, output, .. } = self;
         let socket = &*socket;
-        let hears = output.takes_messages();
+        let takes_messages = output.takes_messages();
         // A blocked command proceeds even if its output is full: other waiters queue behind it.
-        let work = !pipeline.is_empty() && (output.has_room(0) || pipeline.only_waits());
+        let work = !pipeline.is_empty() && (output.has_capacity(0) || pipeline.is_only_blocked());
         let unsent = !output.is_empty() || socket.has_unsent();
-        let crowded = output.waits_for_others(pipeline.len());
+        let awaits_budget = output.waits_for_budget(pipeline.len());
         let postponed = self.postponed.is_some();
         tokio::select! {
             biased;
@@ -223,19 +227,19 @@ impl Client {
             }
             () = poll_fn(|cx| pipeline.progress(cx, |frame, protocol| {
                 output.push(&frame, protocol);
-                output.has_room(0)
+                output.has_capacity(0)
             })), if work => {}
-            () = shared.output_room.freed(), if crowded => {}
+            () = shared.output_budget.freed(), if awaits_budget => {}
             () = shared.pause.changed(), if postponed => {}
-            () = inbox.has_message(), if hears => {
+            () = inbox.has_message(), if takes_messages => {
                 while output.takes_messages() && let Some(message) = inbox.pop() {
                     output.push_message(message, protocol);
                 }
                 // A subscriber that keeps up with a long backlog must not monopolize the thread.
-                self.taken += COMMANDS_PER_TURN / 16;
+                self.commands_this_turn += COMMANDS_PER_TURN / 16;
             }
             ready = socket.writable(), if unsent => ready?,
-            ready = socket.readable(), if self.starved && !self.ending => {
+            ready = socket.readable(), if self.needs_input && !self.closing => {
                 ready?;
                 self.read()?;
             }
@@ -245,19 +249,20 @@ impl Client {
 
     /// Whether input may be read while a command waits. If not, a blocking command is interrupted.
     fn may_read_ahead(&mut self) -> bool {
-        if self.input_closed || self.ending {
-            self.session.unblocker.interrupt(Unblocking::Closed);
+        if self.input_closed || self.closing {
+            self.session.unblocker.interrupt(UnblockReason::Closed);
             return false;
         }
         if !self.blocking {
             // A pause must hold a bulk writer back, not fill the buffer for unfinished commands.
             return self.input.len() < READ_BYTES;
         }
-        let has_room = self.input.len() < self.bounds.command_bytes && !self.is_over_shared_limit();
-        if !has_room {
-            self.session.unblocker.interrupt(Unblocking::Overrun);
+        let has_capacity =
+            self.input.len() < self.request_limits.command_bytes && !self.is_over_shared_limit();
+        if !has_capacity {
+            self.session.unblocker.interrupt(UnblockReason::Overrun);
         }
-        has_room
+        has_capacity
     }
 
     /// Disconnects the other clients with the most unread replies, until `bytes` are freed.
@@ -270,12 +275,10 @@ impl Client {
             && let Some(other) = others.pop()
         {
             bytes = bytes.saturating_sub(other.activity.unsent.take().0);
-            let peer = other.ends.peer;
-            self.shared
-                .lines
-                .closed
-                .warn(|| format!("client {peer} closed: too many unread replies"));
-            other.inbox.end();
+            let peer = other.endpoints.peer;
+            let line = || format!("client {peer} closed: too many unread replies");
+            self.shared.log_limits.closed.warn(line);
+            other.inbox.close();
         }
     }
 
@@ -284,10 +287,10 @@ impl Client {
         match self.socket.read(&mut buffer) {
             // The commands behind a blocking command still run if it does not have to block.
             Ok(0) if self.blocking => self.input_closed = true,
-            Ok(0) => self.ending = true,
+            Ok(0) => self.closing = true,
             Ok(count) => {
-                self.starved = false;
-                self.hears = true;
+                self.needs_input = false;
+                self.has_new_input = true;
                 self.input.extend_from_slice(buffer.get(..count).unwrap_or_default());
                 self.shared.node.metrics.client_bytes_in.add(count);
             }
@@ -299,65 +302,68 @@ impl Client {
     }
 
     /// Updates the buffer sizes that `CLIENT LIST` shows.
-    fn note_activity(&self) {
+    fn update_activity(&self) {
         let activity = &self.session.activity;
         activity.unread.set(self.input.len());
-        activity.unsent.set((self.output.unsent(), self.output.pieces()));
+        activity.unsent.set((self.output.unsent(), self.output.chunks()));
     }
 
     fn take_commands(&mut self) {
         if !self.input.is_empty() {
             self.now = Instant::now();
-            if std::mem::take(&mut self.hears) {
-                self.session.activity.heard.set(self.now);
+            if std::mem::take(&mut self.has_new_input) {
+                self.session.activity.last_input.set(self.now);
             }
         }
         if let Some((request, _)) = self.postponed.take()
-            && !self.ending
+            && !self.closing
         {
             self.take(request);
         }
-        while !self.ending
+        while !self.closing
             && !self.draining
-            && self.taken < COMMANDS_PER_TURN
+            && self.commands_this_turn < COMMANDS_PER_TURN
             && self.postponed.is_none()
             && !self.session.activity.selecting.get()
-            && self.pipeline.has_room()
-            && self.output.has_room(self.pipeline.len())
+            && self.pipeline.has_capacity()
+            && self.output.has_capacity(self.pipeline.len())
         {
             match self.parser.next(&mut self.input, !self.session.authenticated) {
                 Ok(None) => {
-                    self.starved = true;
-                    self.ending = self.input_closed;
-                    self.bound_unfinished();
+                    self.needs_input = true;
+                    self.closing = self.input_closed;
+                    self.limit_unfinished();
                     return;
                 }
                 Ok(Some(request)) => self.take(request),
-                Err(Lost(text)) => self.close(text),
+                Err(ProtocolError(text)) => self.close(text),
             }
         }
     }
 
     fn take(&mut self, request: Request) {
-        if self.shared.pause.is_on() && self.shared.pause.holds(&self.session, &request) {
+        if self.shared.pause.is_on()
+            && let Request::Command(args) = &request
+            && dispatch::is_paused(&self.shared, &self.session, args)
+        {
             self.postponed = Some((request, Blocked::new(&self.shared)));
-            self.ending = self.input_closed;
-            self.bound_unfinished();
+            self.closing = self.input_closed;
+            self.limit_unfinished();
             return;
         }
-        self.taken += 1;
+        self.commands_this_turn += 1;
         self.session.replies.begin();
-        let (action, begun) = match &request {
+        let (action, started) = match &request {
             Request::Command(args) => dispatch::dispatch(&self.shared, &mut self.session, args),
             Request::TooLarge { name, error } => {
                 transactions::refused_as_too_large(&self.session, name);
                 (Action::Reply(Frame::error(error.clone())), None)
             }
         };
-        if matches!(action, Action::Close(_) | Action::Hang) {
+        if matches!(action, Action::Close(_) | Action::Disconnect) {
             self.hang_up();
         }
-        match (&action, begun, &request) {
+        match (&action, started, &request) {
             (Action::Wait(_), ..) => (self.blocking, self.draining) = (true, true),
             (
                 Action::Single { command: Command::Call(_), .. },
@@ -369,83 +375,86 @@ impl Client {
             _ => {}
         }
         let silent = self.session.replies.end();
-        let ticket = begun.and_then(|spec| self.ticket(spec, request, &action));
-        self.pipeline.push(action, self.session.protocol, silent, ticket);
+        let record = started.and_then(|spec| self.call_record(spec, request, &action));
+        self.pipeline.push(action, self.session.protocol, silent, record);
     }
 
     /// Returns the record for the command's statistics, or records them now if it has already
     /// finished.
-    fn ticket(&mut self, spec: &'static Spec, request: Request, action: &Action) -> Option<Ticket> {
+    fn call_record(
+        &mut self,
+        spec: &'static Spec,
+        request: Request,
+        action: &Action,
+    ) -> Option<CallRecord> {
         let args = match request {
             Request::Command(args) if self.shared.slow_log.is_on() => Some(args),
             _ => None,
         };
-        let lasts = matches!(action, Action::Wait(_));
-        let ticket = Ticket::new(spec, self.session.id, args, lasts);
+        let may_block = matches!(action, Action::Wait(_));
+        let record = CallRecord::new(spec, self.session.id, args, may_block);
         if let Action::Reply(reply) | Action::Close(reply) = action {
             let now = Instant::now();
             let took = now - std::mem::replace(&mut self.now, now);
             if took > SLOW_COMMAND {
-                self.taken = COMMANDS_PER_TURN;
+                self.commands_this_turn = COMMANDS_PER_TURN;
             }
-            self.shared.ended(ticket, took, reply);
+            self.shared.record_call(record, took, reply);
             return None;
         }
-        Some(ticket)
+        Some(record)
     }
 
     /// Closes this connection if it holds a large partial command and the node's total is over its
     /// limit.
-    fn bound_unfinished(&mut self) {
+    fn limit_unfinished(&mut self) {
         if self.is_over_shared_limit() {
-            self.close(
-                "BUSY not applied: too many large commands are in progress, try again".into(),
-            );
+            self.close("BUSY not applied: too many large commands in progress, try again".into());
         }
     }
 
     fn is_over_shared_limit(&mut self) -> bool {
         let postponed = self.postponed.as_ref().map_or(0, |(request, _)| request.size());
-        let held = self.input.len() + self.parser.kept() + postponed;
-        let total = self.count_unfinished(held);
+        let buffered = self.input.len() + self.parser.kept() + postponed;
+        let total = self.count_unfinished(buffered);
         let limits = &self.shared.settings.limits;
         let ordinary = limits.value_bytes.max(limits.key_bytes);
-        held > ordinary && total > UNFINISHED_COMMANDS * self.bounds.command_bytes
+        buffered > ordinary && total > UNFINISHED_COMMANDS * self.request_limits.command_bytes
     }
 
-    fn count_unfinished(&mut self, held: usize) -> usize {
-        let total = self.shared.unfinished.get() - self.unfinished + held;
+    fn count_unfinished(&mut self, buffered: usize) -> usize {
+        let total = self.shared.unfinished.get() - self.unfinished + buffered;
         self.shared.unfinished.set(total);
-        self.unfinished = held;
+        self.unfinished = buffered;
         total
     }
 
     /// Sends an error after all earlier replies, and closes the connection.
-    fn close(&mut self, why: String) {
-        let peer = self.session.ends.peer;
-        self.shared.lines.closed.info(|| format!("client {peer} closed: {why}"));
+    fn close(&mut self, reason: String) {
+        let peer = self.session.endpoints.peer;
+        self.shared.log_limits.closed.info(|| format!("client {peer} closed: {reason}"));
         self.session.replies.begin();
         let silent = self.session.replies.end();
-        let reply = Action::Reply(Frame::error(why));
+        let reply = Action::Reply(Frame::error(reason));
         self.pipeline.push(reply, self.session.protocol, silent, None);
         self.hang_up();
     }
 
     fn hang_up(&mut self) {
-        self.ending = true;
-        self.hung_up = true;
+        self.closing = true;
+        self.closed_by_server = true;
         self.postponed = None;
     }
 
     /// Shuts down the sending side, and discards what the client still sends.
     async fn linger(self) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let (time, most) = LINGER;
+        let (time, max) = LINGER;
         let mut stream = self.socket.end();
         let read = async {
             let _ = stream.shutdown().await;
             let mut input = BytesMut::with_capacity(READ_BYTES);
-            let mut left = most;
+            let mut left = max;
             while let Ok(count @ 1..) = stream.read_buf(&mut input).await {
                 left = left.saturating_sub(count);
                 if left == 0 {
@@ -457,4 +466,34 @@ impl Client {
         // Best effort: the connection is dropped in any case.
         let _ = tokio::time::timeout(time, read).await;
     }
+}
+
+/// Starts serving a new connection, or rejects it if `maxclients` is reached.
+pub(super) fn accept(
+    shared: &Rc<Shared>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    connections: &mut JoinSet<()>,
+) {
+    if connections.len() >= shared.clients_max.get() {
+        increment(&shared.rejected);
+        shared.node.metrics.clients_turned_away.increment();
+        if shared.settings.tls.is_none() {
+            // Best effort: the accept loop must not wait for a rejected client.
+            let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
+        }
+        return;
+    }
+    increment(&shared.accepted);
+    shared.node.metrics.clients_opened.increment();
+    // The output buffer already batches replies, so Nagle's algorithm would only add delay.
+    let _ = stream.set_nodelay(true);
+    let local = stream.local_addr().unwrap_or(peer);
+    let endpoints = Endpoints { peer, local, descriptor: stream.as_raw_fd() };
+    let user = shared.settings.users.default_user();
+    let inbox = Inbox::new(shared.accepted.get(), Rc::clone(&shared.pubsub.backlog));
+    let session = Session::new(shared.accepted.get(), endpoints, user, inbox);
+    shared.update_session(&session);
+    let client = Client::new(Rc::clone(shared), Socket::plain(stream), session);
+    connections.spawn_local(client.run());
 }

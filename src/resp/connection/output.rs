@@ -8,70 +8,28 @@
 //! buffer [`MIN_BYTES`], so every client that reads makes progress. The last reply can be far
 //! larger than that, so beyond the budget's hard limit a large reply evicts other clients.
 
-use super::{
-    frame::{Frame, Protocol},
-    socket::Socket,
-};
+use super::socket::Socket;
+use crate::resp::state::output_budget::{HARD_LIMIT, OutputBudget};
 use bytes::Bytes;
 use simpledynamo_actors::common::metrics::Metrics;
-use simpledynamo_data::value::Value;
-use std::{cell::Cell, collections::VecDeque, io, rc::Rc};
-use tokio::sync::Notify;
+use simpledynamo_data::{
+    frame::{Frame, Protocol},
+    value::Value,
+};
+use std::{collections::VecDeque, io, rc::Rc};
 
 /// The unsent bytes that a connection may always buffer.
-pub(super) const LEAST_BYTES: usize = 16 * 1024;
-/// The soft limit of all outputs, in multiples of `Limits::client_output_bytes`.
-pub(super) const FULL_OUTPUTS: usize = 8;
-/// The hard limit of all outputs, in the same unit. Above it, a large reply evicts other clients.
-const HARD_OUTPUTS: usize = FULL_OUTPUTS + 2;
+pub(super) const MIN_BYTES: usize = 16 * 1024;
 /// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, and is
 /// never copied as a whole.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The capacity that an empty output keeps.
 const IDLE_BYTES: usize = 4 * 1024;
 
-pub(super) struct Room {
-    each: usize,
-    /// A reply up to this size never evicts a client.
-    ordinary: usize,
-    /// The unsent bytes of all connections.
-    used: Cell<usize>,
-    /// Wakes the connections that wait for the budget.
-    freed: Notify,
-}
-
-impl Room {
-    pub(super) fn new(each: usize, ordinary: usize) -> Room {
-        Room { each, ordinary, used: Cell::new(0), freed: Notify::new() }
-    }
-
-    fn is_free(&self) -> bool {
-        self.used.get() < self.each.saturating_mul(FULL_OUTPUTS)
-    }
-
-    fn take(&self, bytes: usize) {
-        self.used.set(self.used.get() + bytes);
-    }
-
-    fn compact(&self, bytes: usize) {
-        let was_free = self.is_free();
-        self.used.set(self.used.get() - bytes);
-        if !was_free && self.is_free() {
-            self.freed.notify_waiters();
-        }
-    }
-
-    /// Waits until usage falls below the soft limit. Await it right after finding the budget used
-    /// up.
-    pub(super) async fn freed(&self) {
-        self.freed.notified().await;
-    }
-}
-
 pub(super) struct Output {
-    room: Rc<Room>,
+    budget: Rc<OutputBudget>,
     /// Sealed chunks, oldest first.
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// The chunk that the next reply is appended to.
     open: Vec<u8>,
     /// The bytes of the oldest chunk that have been sent.
@@ -84,10 +42,10 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn new(room: Rc<Room>) -> Output {
+    pub(super) fn new(budget: Rc<OutputBudget>) -> Output {
         Output {
-            room,
-            pieces: VecDeque::new(),
+            budget,
+            chunks: VecDeque::new(),
             open: Vec::new(),
             sent: 0,
             unsent: 0,
@@ -104,22 +62,22 @@ impl Output {
         self.unsent
     }
 
-    pub(super) fn pieces(&self) -> usize {
-        self.pieces.len() + usize::from(!self.open.is_empty())
+    pub(super) fn chunks(&self) -> usize {
+        self.chunks.len() + usize::from(!self.open.is_empty())
     }
 
     /// Whether another reply fits, in addition to `expected` replies that are still in flight.
-    pub(super) fn has_room(&self, expected: usize) -> bool {
-        let held = self.held(expected);
-        held < LEAST_BYTES || (held < self.room.each && self.room.is_free())
+    pub(super) fn has_capacity(&self, expected: usize) -> bool {
+        let committed = self.committed(expected);
+        committed < MIN_BYTES || (committed < self.budget.connection_max && self.budget.is_free())
     }
 
     /// Whether the shared budget is used up and this output is over its guaranteed minimum.
-    pub(super) fn waits_for_others(&self, expected: usize) -> bool {
-        self.held(expected) >= LEAST_BYTES && !self.room.is_free()
+    pub(super) fn waits_for_budget(&self, expected: usize) -> bool {
+        self.committed(expected) >= MIN_BYTES && !self.budget.is_free()
     }
 
-    fn held(&self, expected: usize) -> usize {
+    fn committed(&self, expected: usize) -> usize {
         self.unsent.saturating_add(expected.saturating_mul(self.typical))
     }
 
@@ -127,16 +85,16 @@ impl Output {
         let before = self.open.len();
         frame.encode(protocol, &mut self.open);
         let bytes = self.open.len() - before;
-        let Room { each, ordinary, used, .. } = &*self.room;
-        if bytes > *ordinary && used.get() >= each.saturating_mul(HARD_OUTPUTS) {
+        let OutputBudget { connection_max, ordinary, used, .. } = &*self.budget;
+        if bytes > *ordinary && used.get() >= connection_max.saturating_mul(HARD_LIMIT) {
             self.overdraft += bytes;
         }
         self.unsent += bytes;
-        self.room.take(bytes);
+        self.budget.charge(bytes);
         // The estimate rises immediately and decays slowly.
         self.typical = bytes.max(self.typical - self.typical / 8);
-        if self.open.len() >= PIECE_BYTES {
-            self.close_piece();
+        if self.open.len() >= CHUNK_BYTES {
+            self.seal_chunk();
         }
     }
 
@@ -148,46 +106,47 @@ impl Output {
     /// Whether a published message may be appended. Other messages wait in the inbox, where their
     /// subscribers share them.
     pub(super) fn takes_messages(&self) -> bool {
-        self.unsent < PIECE_BYTES && self.has_room(0)
+        self.unsent < CHUNK_BYTES && self.has_capacity(0)
     }
 
-    /// Appends a packed message of bulk strings, or a line for a monitor. A large one is not copied.
+    /// Appends a packed message of bulk strings, or a line for a monitor. A large one is not
+    /// copied.
     pub(super) fn push_message(&mut self, packed: Value, protocol: Protocol) {
         let Some((kind, rest)) = packed.split_first() else { return };
         self.unsent += packed.len();
-        self.room.take(packed.len());
+        self.budget.charge(packed.len());
         self.open.push(if (*kind, protocol) == (b'>', Protocol::Resp2) { b'*' } else { *kind });
-        if rest.len() < LEAST_BYTES {
+        if rest.len() < MIN_BYTES {
             self.open.extend_from_slice(rest);
-            if self.open.len() >= PIECE_BYTES {
-                self.close_piece();
+            if self.open.len() >= CHUNK_BYTES {
+                self.seal_chunk();
             }
         } else {
-            self.close_piece();
-            self.pieces.push_back(Bytes::from_owner(packed).slice(1..));
+            self.seal_chunk();
+            self.chunks.push_back(Bytes::from_owner(packed).slice(1..));
         }
     }
 
-    fn close_piece(&mut self) {
-        self.pieces.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
+    fn seal_chunk(&mut self) {
+        self.chunks.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
     }
 
     /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self, socket: &mut Socket, metrics: &Metrics) -> io::Result<()> {
         while self.unsent > 0 {
-            let piece = self.pieces.front().map_or(&self.open[..], |piece| piece);
-            let rest = piece.get(self.sent..).unwrap_or_default();
-            let whole = rest.len();
+            let chunk = self.chunks.front().map_or(&self.open[..], |chunk| chunk);
+            let rest = chunk.get(self.sent..).unwrap_or_default();
+            let remaining = rest.len();
             match socket.write(rest) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => {
                     metrics.client_bytes_out.add(count);
                     self.unsent -= count;
-                    self.room.compact(count);
+                    self.budget.release(count);
                     self.sent += count;
-                    if count == whole {
+                    if count == remaining {
                         self.sent = 0;
-                        if self.pieces.pop_front().is_none() {
+                        if self.chunks.pop_front().is_none() {
                             self.open.clear();
                             self.open.shrink_to(IDLE_BYTES);
                         }
@@ -203,33 +162,34 @@ impl Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        self.room.compact(self.unsent);
+        self.budget.release(self.unsent);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::resp::state::output_budget::SOFT_LIMIT;
 
     fn reply(bytes: usize) -> Frame {
         Frame::Bulk(vec![b'v'; bytes].as_slice().into())
     }
 
     #[test]
-    fn one_connection_keeps_no_more_than_its_bound() {
-        let room = Rc::new(Room::new(100_000, 100_000));
-        let mut output = Output::new(Rc::clone(&room));
-        while output.has_room(0) {
+    fn one_output_stays_within_its_limit() {
+        let budget = Rc::new(OutputBudget::new(100_000, 100_000));
+        let mut output = Output::new(Rc::clone(&budget));
+        while output.has_capacity(0) {
             output.push(&reply(1_000), Protocol::Resp2);
         }
         assert!((100_000..102_000).contains(&output.unsent()), "{}", output.unsent());
-        assert!(!output.waits_for_others(0), "only the per-connection limit is reached");
+        assert!(!output.waits_for_budget(0), "only the per-connection limit is reached");
     }
 
     #[test]
     fn only_a_large_reply_beyond_the_hard_limit_is_an_overdraft() {
-        let mut output = Output::new(Rc::new(Room::new(100_000, 5_000)));
-        (0..HARD_OUTPUTS).for_each(|_| output.push(&reply(100_000), Protocol::Resp2));
+        let mut output = Output::new(Rc::new(OutputBudget::new(100_000, 5_000)));
+        (0..HARD_LIMIT).for_each(|_| output.push(&reply(100_000), Protocol::Resp2));
         output.push(&reply(4_000), Protocol::Resp2);
         assert_eq!(output.take_overdraft(), 0);
         output.push(&reply(90_000), Protocol::Resp2);
@@ -237,35 +197,35 @@ mod tests {
     }
 
     #[test]
-    fn replies_that_are_expected_count_as_large_as_the_last_ones() {
-        let mut output = Output::new(Rc::new(Room::new(100_000, 100_000)));
-        assert!(output.has_room(1_000), "there is no size estimate yet");
+    fn expected_replies_are_estimated_from_recent_ones() {
+        let mut output = Output::new(Rc::new(OutputBudget::new(100_000, 100_000)));
+        assert!(output.has_capacity(1_000), "there is no size estimate yet");
         output.push(&reply(10_000), Protocol::Resp2);
-        assert!(output.has_room(8));
-        assert!(!output.has_room(9));
+        assert!(output.has_capacity(8));
+        assert!(!output.has_capacity(9));
     }
 
     #[test]
-    fn all_connections_together_are_bounded_and_each_still_gets_on() {
-        let room = Rc::new(Room::new(100_000, 100_000));
-        let mut outputs: Vec<_> = (0..20).map(|_| Output::new(Rc::clone(&room))).collect();
+    fn the_shared_budget_is_limited_and_each_output_keeps_its_minimum() {
+        let budget = Rc::new(OutputBudget::new(100_000, 100_000));
+        let mut outputs: Vec<_> = (0..20).map(|_| Output::new(Rc::clone(&budget))).collect();
         for output in &mut outputs {
-            while output.has_room(0) {
+            while output.has_capacity(0) {
                 output.push(&reply(1_000), Protocol::Resp2);
             }
         }
-        let most = FULL_OUTPUTS * 101_100 + 20 * (LEAST_BYTES + 1_100);
-        assert!(room.used.get() < most, "{}", room.used.get());
+        let max = SOFT_LIMIT * 101_100 + 20 * (MIN_BYTES + 1_100);
+        assert!(budget.used.get() < max, "{}", budget.used.get());
         let last = outputs.last().unwrap();
-        assert!(last.unsent() >= LEAST_BYTES && last.waits_for_others(0));
-        let mut freed = Box::pin(room.freed());
+        assert!(last.unsent() >= MIN_BYTES && last.waits_for_budget(0));
+        let mut freed = Box::pin(budget.freed());
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(freed.as_mut().poll(&mut context).is_pending());
         // Dropping the largest outputs lets the others continue.
-        drop(outputs.drain(..FULL_OUTPUTS));
+        drop(outputs.drain(..SOFT_LIMIT));
         assert!(freed.as_mut().poll(&mut context).is_ready());
-        assert!(outputs.last().unwrap().has_room(0));
+        assert!(outputs.last().unwrap().has_capacity(0));
         outputs.clear();
-        assert_eq!(room.used.get(), 0);
+        assert_eq!(budget.used.get(), 0);
     }
 }

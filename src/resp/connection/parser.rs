@@ -11,8 +11,8 @@
 //! Arguments are slices of the input buffer and keep it alive. Copy those that outlive their
 //! command.
 
-use super::args;
 use bytes::{Buf, Bytes, BytesMut};
+use simpledynamo_data::common::args;
 
 /// The longest inline request, array header or bulk string header, as in Redis.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -23,12 +23,12 @@ const ARGUMENT_OVERHEAD: usize = 64;
 /// The longest bulk string that is skipped. A longer one is a protocol error, as in Redis.
 const BULK_BYTES_MAX: i64 = 512 * 1024 * 1024;
 /// The limit on arguments before authentication, as in Redis.
-const STRANGER_ARGUMENTS_MAX: i64 = 10;
+const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 /// The limit on an argument's length before authentication, as in Redis.
-const STRANGER_BULK_BYTES_MAX: i64 = 16 * 1024;
+const UNAUTHENTICATED_BULK_BYTES_MAX: i64 = 16 * 1024;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
+pub(super) struct RequestLimits {
     /// The longest argument. The payload of `RESTORE` is limited only by `command_bytes`.
     pub(super) argument_bytes: usize,
     /// The limit on all arguments of one command, including their overhead.
@@ -58,15 +58,15 @@ impl Request {
 
 /// Malformed input, with the error to send before the connection closes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Lost(pub(super) String);
+pub(super) struct ProtocolError(pub(super) String);
 
-fn lost<T>(what: &str) -> Result<T, Lost> {
-    Err(Lost(format!("ERR Protocol error: {what}")))
+fn protocol_error<T>(reason: &str) -> Result<T, ProtocolError> {
+    Err(ProtocolError(format!("ERR Protocol error: {reason}")))
 }
 
 /// The position within a request. `left` is the number of arguments that are still incomplete.
 #[derive(Debug)]
-enum State {
+enum ParserState {
     Start,
     /// Before the `$5` header of an argument.
     Head {
@@ -89,16 +89,22 @@ enum State {
 
 #[derive(Debug)]
 pub(super) struct Parser {
-    bounds: Bounds,
-    state: State,
+    limits: RequestLimits,
+    state: ParserState,
     arguments: Vec<Bytes>,
     kept: usize,
     too_large: Option<String>,
 }
 
 impl Parser {
-    pub(super) fn new(bounds: Bounds) -> Parser {
-        Parser { bounds, state: State::Start, arguments: Vec::new(), kept: 0, too_large: None }
+    pub(super) fn new(limits: RequestLimits) -> Parser {
+        Parser {
+            limits,
+            state: ParserState::Start,
+            arguments: Vec::new(),
+            kept: 0,
+            too_large: None,
+        }
     }
 
     /// Returns the memory of the partial request, including the overhead of its arguments.
@@ -111,17 +117,17 @@ impl Parser {
     pub(super) fn next(
         &mut self,
         input: &mut BytesMut,
-        stranger: bool,
-    ) -> Result<Option<Request>, Lost> {
+        unauthenticated: bool,
+    ) -> Result<Option<Request>, ProtocolError> {
         loop {
             match self.state {
-                State::Start => match input.first() {
+                ParserState::Start => match input.first() {
                     None => return Ok(None),
                     Some(b'*') => {
                         let Some(count) = line(input, "too big mbulk count string", number)? else {
                             return Ok(None);
                         };
-                        self.begin(count, stranger)?;
+                        self.begin(count, unauthenticated)?;
                     }
                     Some(_) => {
                         let Some(words) = line(input, "too big inline request", words)? else {
@@ -133,62 +139,67 @@ impl Parser {
                         }
                     }
                 },
-                State::Head { left: 0 } => return Ok(Some(self.finish())),
-                State::Head { left } => {
-                    if !self.head(input, left, stranger)? {
+                ParserState::Head { left: 0 } => return Ok(Some(self.finish())),
+                ParserState::Head { left } => {
+                    if !self.head(input, left, unauthenticated)? {
                         return Ok(None);
                     }
                 }
-                State::Body { left, length } => {
+                ParserState::Body { left, length } => {
                     if input.len() < length {
                         return Ok(None);
                     }
                     self.arguments.push(input.split_to(length).freeze());
-                    self.state = State::End { left };
+                    self.state = ParserState::End { left };
                 }
-                State::Skip { left, bytes } => {
-                    let gone = bytes.min(input.len());
-                    input.advance(gone);
-                    if gone < bytes {
-                        self.state = State::Skip { left, bytes: bytes - gone };
+                ParserState::Skip { left, bytes } => {
+                    let skipped = bytes.min(input.len());
+                    input.advance(skipped);
+                    if skipped < bytes {
+                        self.state = ParserState::Skip { left, bytes: bytes - skipped };
                         return Ok(None);
                     }
-                    self.state = State::End { left };
+                    self.state = ParserState::End { left };
                 }
-                State::End { left } => {
+                ParserState::End { left } => {
                     if input.len() < 2 {
                         return Ok(None);
                     }
                     if !input.starts_with(b"\r\n") {
-                        return lost("expected CRLF after a bulk string");
+                        return protocol_error("expected CRLF after a bulk string");
                     }
                     input.advance(2);
-                    self.state = State::Head { left: left - 1 };
+                    self.state = ParserState::Head { left: left - 1 };
                 }
             }
         }
     }
 
     /// Begins an array of `count` arguments. A count of 0 or less is ignored.
-    fn begin(&mut self, count: Option<i64>, stranger: bool) -> Result<(), Lost> {
+    fn begin(&mut self, count: Option<i64>, unauthenticated: bool) -> Result<(), ProtocolError> {
         let Some(left) = count.filter(|count| *count <= ARGUMENTS_MAX) else {
-            return lost("invalid multibulk length");
+            return protocol_error("invalid multibulk length");
         };
-        if stranger && left > STRANGER_ARGUMENTS_MAX {
-            return lost("unauthenticated multibulk length");
+        if unauthenticated && left > UNAUTHENTICATED_ARGUMENTS_MAX {
+            return protocol_error("unauthenticated multibulk length");
         }
         if left > 0 {
-            self.state = State::Head { left };
+            self.state = ParserState::Head { left };
         }
         Ok(())
     }
 
     /// Reads the `$5` header of an argument. Returns false if the line is incomplete.
-    fn head(&mut self, input: &mut BytesMut, left: i64, stranger: bool) -> Result<bool, Lost> {
+    fn head(
+        &mut self,
+        input: &mut BytesMut,
+        left: i64,
+        unauthenticated: bool,
+    ) -> Result<bool, ProtocolError> {
         if let Some(other) = input.first().filter(|first| **first != b'$') {
             let shown = char::from(*other);
             let shown = if shown.is_ascii_graphic() { shown } else { '?' };
-            return lost(&format!("expected '$', got '{shown}'"));
+            return protocol_error(&format!("expected '$', got '{shown}'"));
         }
         let Some(declared) = line(input, "too big bulk count string", number)? else {
             return Ok(false);
@@ -198,16 +209,16 @@ impl Parser {
                 || usize::try_from(*length).is_ok_and(|length| self.fits_as_payload(length))
         };
         let Some(declared) = declared.filter(is_valid) else {
-            return lost("invalid bulk length");
+            return protocol_error("invalid bulk length");
         };
-        if stranger && declared > STRANGER_BULK_BYTES_MAX {
-            return lost("unauthenticated bulk length");
+        if unauthenticated && declared > UNAUTHENTICATED_BULK_BYTES_MAX {
+            return protocol_error("unauthenticated bulk length");
         }
         let length = usize::try_from(declared).unwrap_or(usize::MAX);
         self.state = if self.keeps(length) {
-            State::Body { left, length }
+            ParserState::Body { left, length }
         } else {
-            State::Skip { left, bytes: length }
+            ParserState::Skip { left, bytes: length }
         };
         Ok(true)
     }
@@ -219,7 +230,7 @@ impl Parser {
             return false;
         }
         self.kept += length + ARGUMENT_OVERHEAD;
-        let Bounds { argument_bytes, command_bytes } = self.bounds;
+        let RequestLimits { argument_bytes, command_bytes } = self.limits;
         if length > argument_bytes && !self.fits_as_payload(length) {
             self.too_large = Some(format!(
                 "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
@@ -240,12 +251,12 @@ impl Parser {
     /// Whether the next argument is the payload of `RESTORE` and may have this length. The payload
     /// has a higher limit because the dump of a value is longer than the value.
     fn fits_as_payload(&self, length: usize) -> bool {
-        length <= self.bounds.command_bytes
+        length <= self.limits.command_bytes
             && matches!(&self.arguments[..], [name, _key, _ttl] if args::is(name, "RESTORE"))
     }
 
     fn finish(&mut self) -> Request {
-        self.state = State::Start;
+        self.state = ParserState::Start;
         self.kept = 0;
         let arguments = std::mem::take(&mut self.arguments);
         match self.too_large.take() {
@@ -263,10 +274,10 @@ fn line<T>(
     input: &mut BytesMut,
     too_big: &str,
     read: impl FnOnce(&[u8]) -> T,
-) -> Result<Option<T>, Lost> {
+) -> Result<Option<T>, ProtocolError> {
     let seen = input.get(..LINE_BYTES_MAX).unwrap_or(input);
     let Some(end) = seen.iter().position(|byte| *byte == b'\n') else {
-        return if input.len() >= LINE_BYTES_MAX { lost(too_big) } else { Ok(None) };
+        return if input.len() >= LINE_BYTES_MAX { protocol_error(too_big) } else { Ok(None) };
     };
     let (bare, _) = seen.split_at(end);
     let read = read(bare.strip_suffix(b"\r").unwrap_or(bare));
@@ -281,7 +292,7 @@ fn number(line: &[u8]) -> Option<i64> {
 
 /// Splits an inline request into words. Double quotes allow escapes (`\n`, `\x41`), and single
 /// quotes allow only `\'`.
-fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
+fn words(line: &[u8]) -> Result<Vec<Bytes>, ProtocolError> {
     const UNBALANCED: &str = "unbalanced quotes in request";
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -291,10 +302,10 @@ fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
             quote @ (b'"' | b'\'') => {
                 let after = rest.get(1..).unwrap_or_default();
                 let Some(after) = quoted(after, *quote, &mut word) else {
-                    return lost(UNBALANCED);
+                    return protocol_error(UNBALANCED);
                 };
                 if after.first().is_some_and(|next| !next.is_ascii_whitespace()) {
-                    return lost(UNBALANCED);
+                    return protocol_error(UNBALANCED);
                 }
                 after
             }
@@ -310,10 +321,10 @@ fn words(line: &[u8]) -> Result<Vec<Bytes>, Lost> {
                     Some(quote @ (b'"' | b'\'')) => {
                         let after = after.get(1..).unwrap_or_default();
                         let Some(after) = quoted(after, *quote, &mut word) else {
-                            return lost(UNBALANCED);
+                            return protocol_error(UNBALANCED);
                         };
                         if after.first().is_some_and(|next| !next.is_ascii_whitespace()) {
-                            return lost(UNBALANCED);
+                            return protocol_error(UNBALANCED);
                         }
                         after
                     }
@@ -370,19 +381,19 @@ fn hex(digit: u8) -> u8 {
 /// Fuzz target: parsing `bytes` at once and in chunks of `step` must yield the same requests,
 /// within the memory limit.
 pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
-    const BOUNDS: Bounds = Bounds { argument_bytes: 64, command_bytes: 1_024 };
-    let read = |pieces: std::slice::Chunks<'_, u8>| {
+    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 64, command_bytes: 1_024 };
+    let read = |chunks: std::slice::Chunks<'_, u8>| {
         let (mut parser, mut input, mut requests) =
-            (Parser::new(BOUNDS), BytesMut::new(), Vec::new());
-        for piece in pieces {
-            input.extend_from_slice(piece);
+            (Parser::new(LIMITS), BytesMut::new(), Vec::new());
+        for chunk in chunks {
+            input.extend_from_slice(chunk);
             loop {
                 let next = parser.next(&mut input, false);
-                assert!(parser.kept() <= BOUNDS.command_bytes, "{} bytes kept", parser.kept());
+                assert!(parser.kept() <= LIMITS.command_bytes, "{} bytes kept", parser.kept());
                 match next {
                     Ok(Some(request)) => requests.push(request),
                     Ok(None) => break,
-                    Err(lost) => return (requests, Some(lost)),
+                    Err(error) => return (requests, Some(error)),
                 }
             }
         }
@@ -393,8 +404,8 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
 
 /// Consumes `input` and counts its requests, for the microbenchmarks.
 pub(crate) fn count(input: &mut BytesMut) -> usize {
-    const BOUNDS: Bounds = Bounds { argument_bytes: 1 << 20, command_bytes: 2 << 20 };
-    let mut parser = Parser::new(BOUNDS);
+    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 1 << 20, command_bytes: 2 << 20 };
+    let mut parser = Parser::new(LIMITS);
     std::iter::from_fn(|| parser.next(input, false).ok().flatten()).count()
 }
 
@@ -403,21 +414,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const BOUNDS: Bounds = Bounds { argument_bytes: 100, command_bytes: 1_000 };
+    const LIMITS: RequestLimits = RequestLimits { argument_bytes: 100, command_bytes: 1_000 };
 
-    type Outcome = (Vec<Request>, Option<Lost>);
+    type Outcome = (Vec<Request>, Option<ProtocolError>);
 
-    fn feed(parts: &[&[u8]], stranger: bool) -> Outcome {
-        let mut parser = Parser::new(BOUNDS);
+    fn feed(parts: &[&[u8]], unauthenticated: bool) -> Outcome {
+        let mut parser = Parser::new(LIMITS);
         let mut input = BytesMut::new();
         let mut requests = Vec::new();
         for part in parts {
             input.extend_from_slice(part);
             loop {
-                match parser.next(&mut input, stranger) {
+                match parser.next(&mut input, unauthenticated) {
                     Ok(Some(request)) => requests.push(request),
                     Ok(None) => break,
-                    Err(lost) => return (requests, Some(lost)),
+                    Err(error) => return (requests, Some(error)),
                 }
             }
         }
@@ -451,7 +462,10 @@ mod tests {
                 command(&["PING"]),
             ]
         );
-        assert_eq!(whole.1, Some(Lost("ERR Protocol error: expected '$', got '%'".into())));
+        assert_eq!(
+            whole.1,
+            Some(ProtocolError("ERR Protocol error: expected '$', got '%'".into()))
+        );
         for at in 0..STREAM.len() {
             let (one, two) = STREAM.split_at(at);
             assert_eq!(feed(&[one, two], false), whole, "split at {at}");
@@ -461,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_named_and_ends_the_connection() {
+    fn malformed_input_is_a_protocol_error() {
         let long = vec![b'a'; LINE_BYTES_MAX];
         let long_head = [b"*", &vec![b'1'; LINE_BYTES_MAX][..]].concat();
         let long_bulk = [b"*1\r\n$", &vec![b'1'; LINE_BYTES_MAX][..]].concat();
@@ -479,14 +493,14 @@ mod tests {
             (&long_head, "too big mbulk count string"),
             (&long_bulk, "too big bulk count string"),
         ] {
-            let (requests, lost) = feed(&[bytes], false);
-            assert_eq!(lost, Some(Lost(format!("ERR Protocol error: {text}"))));
+            let (requests, error) = feed(&[bytes], false);
+            assert_eq!(error, Some(ProtocolError(format!("ERR Protocol error: {text}"))));
             assert_eq!(requests, []);
         }
     }
 
     #[test]
-    fn strangers_may_send_little() {
+    fn unauthenticated_clients_have_lower_limits() {
         assert_eq!(feed(&[b"*10\r\n$16384\r\n"], true).1, None);
         let text = |bytes: &[u8]| feed(&[bytes], true).1.unwrap().0;
         assert_eq!(text(b"*11\r\n"), "ERR Protocol error: unauthenticated multibulk length");
@@ -494,14 +508,14 @@ mod tests {
     }
 
     #[test]
-    fn a_command_of_many_arguments_is_bounded_and_read_past() {
+    fn an_oversized_command_is_skipped() {
         let mut bytes = b"*20\r\n".to_vec();
         for _ in 0..20 {
             bytes.extend_from_slice(b"$10\r\n0123456789\r\n");
         }
         bytes.extend_from_slice(b"PING\r\n");
-        let (requests, lost) = feed(&[&bytes], false);
-        assert_eq!(lost, None);
+        let (requests, error) = feed(&[&bytes], false);
+        assert_eq!(error, None);
         assert_eq!(
             requests,
             [
@@ -516,7 +530,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_neither_panics_nor_costs_more_than_the_bound(
+        fn garbage_neither_panics_nor_exceeds_the_memory_limit(
             parts in proptest::collection::vec(
                 proptest::collection::vec(
                     prop_oneof![
@@ -528,7 +542,7 @@ mod tests {
             ),
             head in prop_oneof![Just(&b""[..]), Just(&b"*3\r\n$90\r\n"[..]), Just(&b"*9\r\n$1000\r\n"[..])],
         ) {
-            let mut parser = Parser::new(BOUNDS);
+            let mut parser = Parser::new(LIMITS);
             let mut input = BytesMut::from(head);
             'parts: for part in parts {
                 input.extend_from_slice(&part);
@@ -539,8 +553,8 @@ mod tests {
                         Err(_) => break 'parts,
                     }
                 }
-                prop_assert!(parser.kept() <= BOUNDS.command_bytes);
-                prop_assert!(input.len() <= LINE_BYTES_MAX.max(BOUNDS.argument_bytes));
+                prop_assert!(parser.kept() <= LIMITS.command_bytes);
+                prop_assert!(input.len() <= LINE_BYTES_MAX.max(LIMITS.argument_bytes));
             }
         }
     }

@@ -11,19 +11,16 @@
 //! Commands are not spawned: the connection polls their futures. It polls only the oldest, unless a
 //! deferred command or a queued read depends on a later one.
 
-mod reads;
-
-use super::{
-    WINDOW,
-    account::Ticket,
-    data::Executor,
-    dispatch::Action,
-    execute::{self, Shape},
-    frame::{Frame, Protocol},
+use super::read_batch;
+use crate::resp::{
+    execute::{self, Executor},
+    state::{Action, command_stats::CallRecord},
 };
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
+    dispatch::table::Shape,
+    frame::{Frame, Protocol},
     operation::{Command, Reply},
     value::Key,
 };
@@ -35,35 +32,38 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
+/// How many commands of one connection may be in flight. This is enough to hide the round trips of
+/// a deep pipeline.
+pub(crate) const WINDOW: usize = 128;
 /// The limit on the value bytes that one connection has in flight, so that a pipeline of
 /// maximum-size values does not hold [`WINDOW`] of them.
 const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
 /// One command in flight.
 struct Slot {
-    state: State,
+    state: SlotState,
     protocol: Protocol,
     silent: bool,
     /// `None` if the command is not counted in the statistics, or has been counted already.
-    ticket: Option<Ticket>,
+    record: Option<CallRecord>,
 }
 
-enum State {
+enum SlotState {
     Done(Frame),
     Single {
-        end: oneshot::Receiver<Completed>,
+        result: oneshot::Receiver<Completed>,
         command: Command,
-        of: OfKey,
+        op: KeyOperation,
     },
     /// A read that waits for an earlier read of its key.
     Queued {
         command: Command,
-        of: OfKey,
+        op: KeyOperation,
     },
     /// A single-key command that waits for a transaction, has become one, or is a batched read.
-    Later {
+    Continued {
         work: LocalBoxFuture<'static, Frame>,
-        of: OfKey,
+        op: KeyOperation,
         /// When the command entered this state, and how long it had taken until then.
         since: (Instant, Duration),
     },
@@ -73,7 +73,7 @@ enum State {
 
 /// The bookkeeping of a single-key command.
 #[derive(Clone)]
-struct OfKey {
+struct KeyOperation {
     key: Key,
     shape: Shape,
     read: bool,
@@ -83,7 +83,7 @@ struct OfKey {
 
 /// The commands in flight on one key: reads, or one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
+enum KeyAccess {
     /// The running reads share one operation. The queued reads wait for it.
     Reads {
         running: usize,
@@ -93,57 +93,57 @@ enum Use {
 }
 
 /// A command that has not started yet.
-struct Held {
+struct DeferredCommand {
     action: Action,
     protocol: Protocol,
     silent: bool,
-    ticket: Option<Ticket>,
+    record: Option<CallRecord>,
 }
 
 pub(super) struct Pipeline {
-    hands: Executor,
+    executor: Executor,
     slots: VecDeque<Slot>,
-    keys: BTreeMap<Key, Use>,
+    keys: BTreeMap<Key, KeyAccess>,
     /// The value bytes in flight.
     bytes: usize,
     /// The number of unfinished reads that were queued behind another read.
     queued: usize,
     /// Whether a task is running. No other command may start then, except an immediate reply.
-    alone: bool,
-    held: Option<Held>,
+    runs_task: bool,
+    deferred: Option<DeferredCommand>,
 }
 
 impl Pipeline {
-    pub(super) fn new(hands: Executor) -> Pipeline {
+    pub(super) fn new(executor: Executor) -> Pipeline {
         Pipeline {
-            hands,
+            executor,
             slots: VecDeque::new(),
             keys: BTreeMap::new(),
             bytes: 0,
             queued: 0,
-            alone: false,
-            held: None,
+            runs_task: false,
+            deferred: None,
         }
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.held.is_none() && self.slots.len() < WINDOW && self.bytes < VALUE_BYTES
+    pub(super) fn has_capacity(&self) -> bool {
+        self.deferred.is_none() && self.slots.len() < WINDOW && self.bytes < VALUE_BYTES
     }
 
     /// Returns the number of unanswered commands.
     pub(super) fn len(&self) -> usize {
-        self.slots.len() + usize::from(self.held.is_some())
+        self.slots.len() + usize::from(self.deferred.is_some())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.held.is_none()
+        self.slots.is_empty() && self.deferred.is_none()
     }
 
     /// Whether a blocking command is the only command in flight.
-    pub(super) fn only_waits(&self) -> bool {
-        self.held.is_none()
+    pub(super) fn is_only_blocked(&self) -> bool {
+        self.deferred.is_none()
             && self.slots.len() == 1
-            && matches!(self.slots.front(), Some(Slot { state: State::Wait(..), .. }))
+            && matches!(self.slots.front(), Some(Slot { state: SlotState::Wait(..), .. }))
     }
 
     /// Starts a command, or defers it. Requires [`Pipeline::has_capacity`].
@@ -152,67 +152,68 @@ impl Pipeline {
         action: Action,
         protocol: Protocol,
         silent: bool,
-        ticket: Option<Ticket>,
+        record: Option<CallRecord>,
     ) {
-        let held = Held { action, protocol, silent, ticket };
-        if self.must_wait(&held.action) {
-            self.held = Some(held);
+        let deferred = DeferredCommand { action, protocol, silent, record };
+        if self.must_wait(&deferred.action) {
+            self.deferred = Some(deferred);
         } else {
-            self.start(held);
+            self.start(deferred);
         }
     }
 
     fn must_wait(&self, action: &Action) -> bool {
         match action {
-            Action::Reply(_) | Action::Close(_) | Action::Hang => false,
+            Action::Reply(_) | Action::Close(_) | Action::Disconnect => false,
             Action::Single { key, command, .. } => {
-                self.alone
+                self.runs_task
                     || match self.keys.get(key) {
                         None => false,
-                        Some(Use::Reads { .. }) => !command.is_read(),
-                        Some(Use::Write) => true,
+                        Some(KeyAccess::Reads { .. }) => !command.is_read(),
+                        Some(KeyAccess::Write) => true,
                     }
             }
-            Action::Task(_) | Action::Wait(_) => self.alone || !self.keys.is_empty(),
+            Action::Task(_) | Action::Wait(_) => self.runs_task || !self.keys.is_empty(),
         }
     }
 
-    fn start(&mut self, held: Held) {
-        let Held { action, protocol, silent, ticket } = held;
+    fn start(&mut self, deferred: DeferredCommand) {
+        let DeferredCommand { action, protocol, silent, record } = deferred;
         let state = match action {
-            Action::Reply(frame) | Action::Close(frame) => State::Done(frame),
-            Action::Hang => return,
+            Action::Reply(frame) | Action::Close(frame) => SlotState::Done(frame),
+            Action::Disconnect => return,
             Action::Single { key, command, shape } => self.start_single(key, command, shape),
             Action::Task(work) => {
-                self.alone = true;
-                State::Task(work, Instant::now())
+                self.runs_task = true;
+                SlotState::Task(work, Instant::now())
             }
             Action::Wait(work) => {
-                self.alone = true;
-                self.hands.asking.mark.waited.set(Duration::ZERO);
-                State::Wait(work, Instant::now())
+                self.runs_task = true;
+                self.executor.router.tracker.waited.set(Duration::ZERO);
+                SlotState::Wait(work, Instant::now())
             }
         };
-        self.slots.push_back(Slot { state, protocol, silent, ticket });
+        self.slots.push_back(Slot { state, protocol, silent, record });
     }
 
-    fn start_single(&mut self, key: Key, command: Command, shape: Shape) -> State {
+    fn start_single(&mut self, key: Key, command: Command, shape: Shape) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
-        let of = OfKey { key, shape, read, was_queued: false, size };
-        match self.keys.entry(of.key.clone()) {
-            Entry::Vacant(free) => {
-                free.insert(if read { Use::Reads { running: 1, queued: 0 } } else { Use::Write });
-                let end = self.hands.asking.start(of.key.clone(), command.clone());
-                State::Single { end, command, of }
+        let op = KeyOperation { key, shape, read, was_queued: false, size };
+        match self.keys.entry(op.key.clone()) {
+            Entry::Vacant(entry) => {
+                let reads = KeyAccess::Reads { running: 1, queued: 0 };
+                entry.insert(if read { reads } else { KeyAccess::Write });
+                let result = self.executor.router.start(op.key.clone(), command.clone());
+                SlotState::Single { result, command, op }
             }
             // `must_wait` lets only a read behind other reads get here.
-            Entry::Occupied(mut used) => {
-                if let Use::Reads { queued, .. } = used.get_mut() {
+            Entry::Occupied(mut access) => {
+                if let KeyAccess::Reads { queued, .. } = access.get_mut() {
                     *queued += 1;
                 }
                 self.queued += 1;
-                State::Queued { command, of: OfKey { was_queued: true, ..of } }
+                SlotState::Queued { command, op: KeyOperation { was_queued: true, ..op } }
             }
         }
     }
@@ -221,16 +222,17 @@ impl Pipeline {
     fn start_queued(&mut self, key: &Key) {
         let (mut slots, mut commands) = (Vec::new(), Vec::new());
         for slot in &mut self.slots {
-            if let State::Queued { command, of } = &slot.state
-                && of.key == *key
+            if let SlotState::Queued { command, op } = &slot.state
+                && op.key == *key
             {
-                commands.push((command.clone(), of.shape));
-                slots.push((of.clone(), slot));
+                commands.push((command.clone(), op.shape));
+                slots.push((op.clone(), slot));
             }
         }
         let since = (Instant::now(), Duration::ZERO);
-        for ((of, slot), work) in slots.into_iter().zip(reads::batch(&self.hands, key, commands)) {
-            slot.state = State::Later { work, of, since };
+        let batch = read_batch::batch(&self.executor, key, commands);
+        for ((op, slot), work) in slots.into_iter().zip(batch) {
+            slot.state = SlotState::Continued { work, op, since };
         }
     }
 
@@ -242,29 +244,29 @@ impl Pipeline {
         mut reply: impl FnMut(Frame, Protocol) -> bool,
     ) -> Poll<()> {
         let mut changed = Poll::Pending;
-        let mut room = true;
-        while room && let Some(frame) = self.poll_slot(0, cx) {
+        let mut has_space = true;
+        while has_space && let Some(frame) = self.poll_slot(0, cx) {
             changed = Poll::Ready(());
             if let Frame::Error(text) = &frame {
-                self.hands.shared.account.error(text);
+                self.executor.shared.stats.record_error(text);
             }
             if let Some(Slot { protocol, silent: false, .. }) = self.slots.pop_front() {
-                room = reply(frame, protocol);
+                has_space = reply(frame, protocol);
             }
         }
-        if self.held.is_some() || self.queued > 0 {
+        if self.deferred.is_some() || self.queued > 0 {
             for at in 0..self.slots.len() {
                 if let Some(frame) = self.poll_slot(at, cx)
                     && let Some(slot) = self.slots.get_mut(at)
                 {
-                    slot.state = State::Done(frame);
+                    slot.state = SlotState::Done(frame);
                 }
             }
-            if let Some(held) = self.held.take() {
-                if self.must_wait(&held.action) {
-                    self.held = Some(held);
+            if let Some(deferred) = self.deferred.take() {
+                if self.must_wait(&deferred.action) {
+                    self.deferred = Some(deferred);
                 } else {
-                    self.start(held);
+                    self.start(deferred);
                     changed = Poll::Ready(());
                 }
             }
@@ -276,60 +278,61 @@ impl Pipeline {
     fn poll_slot(&mut self, at: usize, cx: &mut Context<'_>) -> Option<Frame> {
         let slot = self.slots.get_mut(at)?;
         let (frame, took) = match &mut slot.state {
-            State::Done(frame) => return Some(std::mem::replace(frame, Frame::Nil)),
-            State::Queued { .. } => return None,
-            State::Task(work, since) => {
+            SlotState::Done(frame) => return Some(std::mem::replace(frame, Frame::Nil)),
+            SlotState::Queued { .. } => return None,
+            SlotState::Task(work, since) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
-                self.alone = false;
+                self.runs_task = false;
                 (frame, since.elapsed())
             }
-            State::Wait(work, since) => {
+            SlotState::Wait(work, since) => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
-                self.alone = false;
-                (frame, since.elapsed().saturating_sub(self.hands.asking.mark.waited.get()))
+                self.runs_task = false;
+                (frame, since.elapsed().saturating_sub(self.executor.router.tracker.waited.get()))
             }
-            State::Single { end, command, of } => {
-                let Poll::Ready(end) = Pin::new(end).poll(cx) else { return None };
-                let end = end.ok();
-                let took = end.as_ref().map_or(Duration::ZERO, |end| end.took);
-                self.hands.asking.ended(end.as_ref());
-                if let Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) = end {
-                    let (of, command) = (of.clone(), command.clone());
-                    let work = self.hands.clone().after(of.key.clone(), command, *word, of.shape);
+            SlotState::Single { result, command, op } => {
+                let Poll::Ready(result) = Pin::new(result).poll(cx) else { return None };
+                let result = result.ok();
+                let took = result.as_ref().map_or(Duration::ZERO, |result| result.took);
+                self.executor.router.record_last(result.as_ref());
+                if let Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) = result {
+                    let (op, command) = (op.clone(), command.clone());
+                    let work =
+                        self.executor.clone().resume(op.key.clone(), command, *word, op.shape);
                     let since = (Instant::now(), took);
-                    slot.state = State::Later { work: Box::pin(work), of, since };
+                    slot.state = SlotState::Continued { work: Box::pin(work), op, since };
                     return self.poll_slot(at, cx);
                 }
-                let (of, shape) = (of.clone(), of.shape);
-                let frame = execute::ended(end, shape, of.read);
-                self.hands.shared.account.looked_up(command, &frame);
-                self.free(&of);
+                let (op, shape) = (op.clone(), op.shape);
+                let frame = execute::reply_of(result, shape, op.read);
+                self.executor.shared.stats.record_lookup(command, &frame);
+                self.release_key(&op);
                 (frame, took)
             }
-            State::Later { work, of, since: (since, before) } => {
+            SlotState::Continued { work, op, since: (since, before) } => {
                 let Poll::Ready(frame) = work.as_mut().poll(cx) else { return None };
-                let (of, took) = (of.clone(), *before + since.elapsed());
-                self.free(&of);
+                let (op, took) = (op.clone(), *before + since.elapsed());
+                self.release_key(&op);
                 (frame, took)
             }
         };
-        if let Some(ticket) = self.slots.get_mut(at).and_then(|slot| slot.ticket.take()) {
-            self.hands.shared.ended(ticket, took, &frame);
+        if let Some(record) = self.slots.get_mut(at).and_then(|slot| slot.record.take()) {
+            self.executor.shared.record_call(record, took, &frame);
         }
         Some(frame)
     }
 
     /// Releases the key of a finished command, and starts the reads queued behind it.
-    fn free(&mut self, of: &OfKey) {
-        let OfKey { key, read, was_queued, size, .. } = of;
+    fn release_key(&mut self, op: &KeyOperation) {
+        let KeyOperation { key, read, was_queued, size, .. } = op;
         self.bytes -= *size;
         self.queued -= usize::from(*was_queued);
         if !*read {
-            self.hands.shared.written(key);
+            self.executor.shared.wake_waiters(key);
         }
         match self.keys.get_mut(key) {
-            Some(Use::Reads { running, .. }) if *running > 1 => *running -= 1,
-            Some(Use::Reads { running, queued }) if *queued > 0 => {
+            Some(KeyAccess::Reads { running, .. }) if *running > 1 => *running -= 1,
+            Some(KeyAccess::Reads { running, queued }) if *queued > 0 => {
                 *running = std::mem::take(queued);
                 self.start_queued(key);
             }

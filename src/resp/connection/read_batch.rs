@@ -4,13 +4,12 @@
 //! answer to each of them. Equal commands share the reply. Different commands are evaluated
 //! locally, on one copy of the key's value.
 
-use crate::resp::{
-    data::Executor,
-    execute::{STOPPING, Shape},
-    frame::Frame,
-};
+use crate::resp::execute::Executor;
 use futures::{FutureExt, future::LocalBoxFuture};
+use simpledynamo_actors::messages::errors::STOPPING;
 use simpledynamo_data::{
+    dispatch::table::Shape,
+    frame::Frame,
     operation::{Applied, Command, Context, Reply, apply},
     value::Key,
 };
@@ -19,14 +18,14 @@ use tokio::sync::oneshot;
 
 /// Returns one future per read. The first future does the work for all.
 pub(super) fn batch(
-    hands: &Executor,
+    executor: &Executor,
     key: &Key,
     reads: Vec<(Command, Shape)>,
 ) -> impl Iterator<Item = LocalBoxFuture<'static, Frame>> + use<> {
     let (senders, receivers): (Vec<_>, Vec<_>) = reads.iter().map(|_| oneshot::channel()).unzip();
-    let (hands, key) = (hands.clone(), key.clone());
+    let (executor, key) = (executor.clone(), key.clone());
     let mut work = Some(Box::pin(async move {
-        for (sender, reply) in senders.into_iter().zip(replies(&hands, &key, &reads).await) {
+        for (sender, reply) in senders.into_iter().zip(replies(&executor, &key, &reads).await) {
             // Sending fails only if the connection has closed.
             let _ = sender.send(reply);
         }
@@ -43,18 +42,18 @@ pub(super) fn batch(
     })
 }
 
-async fn replies(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+async fn replies(executor: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
     let all_equal = reads.windows(2).all(|pair| pair.first() == pair.last());
     let mut replies = Vec::with_capacity(reads.len());
-    if !all_equal && hands.shared.node.peers.all_read(COLLECTIONS) {
-        replies = from_one_copy(hands, key, reads).await;
+    if !all_equal && executor.shared.node.peers.all_read(COLLECTIONS) {
+        replies = from_one_copy(executor, key, reads).await;
     }
     // The remaining reads go to the key's coordinator, in order.
     for equal in reads.get(replies.len()..).unwrap_or_default().chunk_by(PartialEq::eq) {
         let [(command, shape), copies @ ..] = equal else { continue };
-        let reply = hands.ask(key.clone(), command.clone(), *shape).await;
+        let reply = executor.execute_on_key(key.clone(), command.clone(), *shape).await;
         for _ in copies {
-            hands.shared.account.looked_up(command, &reply);
+            executor.shared.stats.record_lookup(command, &reply);
             replies.push(reply.clone());
         }
         replies.push(reply);
@@ -64,13 +63,13 @@ async fn replies(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec
 
 /// Answers the leading reads from one copy of the value. Stops at the first read that needs the
 /// coordinator: a script, an entity message, or a read that finds the value expired.
-async fn from_one_copy(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
-    let keep = hands.asking.mark.keep.get();
-    let (datum, version) = match hands.shared.transactions.read(vec![key.clone()], keep).await {
+async fn from_one_copy(executor: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+    let keep = executor.router.tracker.keep.get();
+    let (datum, version) = match executor.shared.transactions.read(vec![key.clone()], keep).await {
         Ok(mut read) => read.remove(key).unwrap_or_default(),
         Err(text) => return vec![Frame::Error(text); reads.len()],
     };
-    let context = Context { version, ..hands.context() };
+    let context = Context { version, ..executor.context() };
     let reply = |(command, shape): &(Command, Shape)| {
         if let Command::Call(call) = command
             && matches!(call.spec()?.group, "scripting" | "entity")
@@ -81,7 +80,7 @@ async fn from_one_copy(hands: &Executor, key: &Key, reads: &[(Command, Shape)]) 
             Applied { next: Some(_), .. } | Applied { reply: Reply::Word(_), .. } => None,
             Applied { next: None, reply } => {
                 let reply = shape.of(reply.into());
-                hands.shared.account.looked_up(command, &reply);
+                executor.shared.stats.record_lookup(command, &reply);
                 Some(reply)
             }
         }

@@ -26,15 +26,15 @@ struct TlsSession {
 }
 
 /// Adapts the nonblocking TCP stream to the `Read` and `Write` traits that rustls needs.
-struct EncryptedBytes<'a>(&'a TcpStream);
+struct CiphertextIo<'a>(&'a TcpStream);
 
-impl Read for EncryptedBytes<'_> {
+impl Read for CiphertextIo<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         read_plain(self.0, to)
     }
 }
 
-impl Write for EncryptedBytes<'_> {
+impl Write for CiphertextIo<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }
@@ -51,7 +51,7 @@ impl Socket {
 
     /// Switches to TLS, unless the port also allows plaintext and the first byte is not a TLS
     /// handshake.
-    pub(super) async fn encrypt(&mut self, acceptor: &TlsPort) -> io::Result<()> {
+    pub(super) async fn start_tls(&mut self, acceptor: &TlsPort) -> io::Result<()> {
         if acceptor.plain {
             let mut first = [0];
             self.stream.peek(&mut first).await?;
@@ -97,10 +97,10 @@ impl Socket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
-            session.tls.read_tls(&mut EncryptedBytes(&self.stream))?;
+            session.tls.read_tls(&mut CiphertextIo(&self.stream))?;
             if let Err(error) = session.tls.process_new_packets() {
                 // Best effort: send the TLS alert.
-                let _ = session.tls.write_tls(&mut EncryptedBytes(&self.stream));
+                let _ = session.tls.write_tls(&mut CiphertextIo(&self.stream));
                 let error = io::Error::new(io::ErrorKind::InvalidData, error);
                 if session.tls.is_handshaking() {
                     log_failed_handshake(self.stream.peer_addr().ok(), &error);
@@ -125,7 +125,7 @@ impl Socket {
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let Some(session) = &mut self.session else { return Ok(()) };
         while session.tls.wants_write() {
-            match session.tls.write_tls(&mut EncryptedBytes(&self.stream)) {
+            match session.tls.write_tls(&mut CiphertextIo(&self.stream)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,

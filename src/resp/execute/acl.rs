@@ -5,47 +5,52 @@
 //! blocking command. The commands of a script are checked where the script runs, against rules that
 //! are sent with it.
 
-use super::{
-    Shared,
-    args::Failure,
-    channels::Subscription,
-    denials::{DenialContext, DenialReason},
-    dispatch::{self, Call, Spec},
-    session::Session,
-    transactions::QueuedCommand,
+use crate::{
+    resp::state::{
+        Call, Session, Shared, Spec,
+        acl_log::{DenialContext, DenialReason},
+        inbox::Subscription,
+        spec::Handler,
+        transaction::QueuedCommand,
+    },
+    users::User,
 };
-use crate::users::User;
 use bytes::Bytes;
 use simpledynamo_data::{
     acl::{AnyKey, Categories, Denial, KeyUse, Touched},
+    common::args::Failure,
     dispatch::{script, table},
     refused_in_exec,
 };
 use std::sync::Arc;
 
 /// Returns the ACL categories of a command.
-pub(super) fn categories(spec: &Spec) -> Categories {
+pub(crate) fn categories(spec: &Spec) -> Categories {
     // As in Redis, a container command belongs to no group.
     let group = if spec.subcommands.is_empty() { spec.group } else { "" };
     Categories::of(spec.name, spec.flags, group)
 }
 
 /// Returns the command, keys and channels that a call needs permission for.
-pub(super) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
+pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
     // `EVALSHA` has the same key positions as `EVAL`.
     let name = match spec.name {
         "evalsha" => "eval",
         "evalsha_ro" => "eval_ro",
         name => name,
     };
-    let on_keys = spec.data.or_else(|| table::find(name.as_bytes()));
-    let mut touched = on_keys.map(|data| Touched::of(data, args)).unwrap_or_default();
+    let data_spec = match spec.run {
+        Handler::Data(data) => Some(data),
+        Handler::Function(_) => table::find(name.as_bytes()),
+    };
+    let mut touched = data_spec.map(|data| Touched::of(data, args)).unwrap_or_default();
     touched.categories = categories(spec);
-    if on_keys.is_none_or(|data| data.name != spec.name) {
+    if data_spec.is_none_or(|data| data.name != spec.name) {
         touched.name = spec.name.into();
     }
     let rest = args.get(1..).unwrap_or_default();
-    let keys = |names: &[Bytes], does| names.iter().map(|name| (name.clone(), does)).collect();
+    let keys =
+        |names: &[Bytes], key_use| names.iter().map(|name| (name.clone(), key_use)).collect();
     let channels =
         |names: &[Bytes], is_pattern| names.iter().map(|name| (name.clone(), is_pattern)).collect();
     // The key of a `DYNAMO` subcommand.
@@ -77,7 +82,7 @@ fn check(user: &User, touched: &Touched) -> Result<(), (Denial, Failure)> {
 
 impl Shared {
     /// Checks a call against the permissions of the session's user, and logs a denial.
-    pub(super) fn permit(
+    pub(crate) fn authorize(
         &self,
         session: &Session,
         spec: &'static Spec,
@@ -91,62 +96,43 @@ impl Shared {
             } else {
                 DenialContext::Command
             };
-            self.denials.note(session, context, DenialReason::of(&denial, &touched.name));
+            self.denials.record(session, context, DenialReason::of(&denial, &touched.name));
             text
         })
     }
 
     /// Closes the connections of deleted or disabled users, and subscribers and monitors that have
     /// lost their permission. Returns whether the calling connection `me` must close too.
-    pub(super) fn enforce(&self, me: Option<u64>) -> bool {
-        let (_, with_me) = self.end_connections(me, |session| {
+    pub(crate) fn enforce_acl(&self, me: Option<u64>) -> bool {
+        let (_, includes_me) = self.close_connections(me, |session| {
             if !session.authenticated {
                 return false;
             }
             let rules = session.user.rules();
-            let may_hear = |(kind, name): &(Subscription, Bytes)| {
+            let may_subscribe = |(kind, name): &(Subscription, Bytes)| {
                 rules.rights.allow_channel(name, *kind == Subscription::Pattern)
             };
-            let hears = || session.inbox.listens.borrow().iter().all(may_hear);
-            let monitors = || {
-                let call = dispatch::find(b"monitor").map(|spec| touched(spec, &[]));
-                !session.inbox.monitors.get()
+            let keeps_subscriptions =
+                || session.inbox.subscriptions.borrow().iter().all(may_subscribe);
+            let keeps_monitor = || {
+                let call = self.table.find(b"monitor").map(|spec| touched(spec, &[]));
+                !session.inbox.is_monitor.get()
                     || call.is_some_and(|call| rules.rights.check(&call).is_ok())
             };
-            !rules.is_on || !hears() || !monitors()
+            !rules.is_on || !keeps_subscriptions() || !keeps_monitor()
         });
-        with_me
-    }
-
-    /// Closes the connections that match. Returns their number, and whether the calling connection
-    /// `me` is among them.
-    ///
-    /// The caller closes `me` after its reply. Until then it stays registered, so that a stopping
-    /// node still finds it.
-    pub(super) fn end_connections(
-        &self,
-        me: Option<u64>,
-        ends: impl Fn(&Session) -> bool,
-    ) -> (usize, bool) {
-        let mut clients = self.clients.borrow_mut();
-        let before = clients.len();
-        clients.retain(|id, session| {
-            let ends = Some(*id) != me && ends(session);
-            if ends {
-                session.inbox.end();
-            }
-            !ends
-        });
-        let with_me = me.and_then(|me| clients.get(&me)).is_some_and(ends);
-        (before - clients.len() + usize::from(with_me), with_me)
+        includes_me
     }
 }
 
 /// Returns a closure that checks a running call against the user's current permissions.
-pub(super) fn later(call: &Call<'_>, args: Vec<Bytes>) -> impl Fn() -> Result<(), Failure> + use<> {
+pub(crate) fn recheck(
+    call: &Call<'_>,
+    args: Vec<Bytes>,
+) -> impl Fn() -> Result<(), Failure> + use<> {
     let (user, spec) = (Arc::clone(&call.session.user), call.spec);
     move || {
-        if user.may_all() {
+        if user.is_unrestricted() {
             return Ok(());
         }
         check(&user, &touched(spec, &args)).map_err(|(_, text)| text)
@@ -154,30 +140,34 @@ pub(super) fn later(call: &Call<'_>, args: Vec<Bytes>) -> impl Fn() -> Result<()
 }
 
 /// Attaches a restricted user's rules to an `EVAL` or `EVAL_RO`.
-pub(super) fn script_of(user: &User, args: Vec<Bytes>) -> Vec<Bytes> {
-    if user.may_all() { args } else { script::for_user(&args, user.name(), &user.rules().rights) }
+pub(crate) fn with_user_rules(user: &User, args: Vec<Bytes>) -> Vec<Bytes> {
+    if user.is_unrestricted() {
+        args
+    } else {
+        script::for_user(&args, user.name(), &user.rules().rights)
+    }
 }
 
 /// Rechecks the queued commands at `EXEC`, because permissions may have changed. A denied command
 /// is replaced by one that returns the error.
-pub(super) fn at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Vec<Vec<Bytes>> {
+pub(crate) fn recheck_at_exec(call: &Call<'_>, queued: Vec<QueuedCommand>) -> Vec<Vec<Bytes>> {
     let user = &call.session.user;
-    if user.may_all() {
+    if user.is_unrestricted() {
         return queued.into_iter().map(|queued| queued.args).collect();
     }
     let allowed = |QueuedCommand { spec, args }: QueuedCommand| {
         let touched = touched(spec, &args);
         let Err((denial, _)) = check(user, &touched) else {
-            return if spec.name.starts_with("eval") { script_of(user, args) } else { args };
+            return if spec.name.starts_with("eval") { with_user_rules(user, args) } else { args };
         };
-        let why = match &denial {
+        let detail = match &denial {
             Denial::Command => "no permission to execute the command or subcommand",
             Denial::Key(_) | Denial::SortOption(_) => "no permission to touch the specified keys",
             Denial::Channel(_) => "no permission to access one of the channels used as arguments",
         };
         let reason = DenialReason::of(&denial, &touched.name);
-        call.shared.denials.note(call.session, DenialContext::Transaction, reason);
-        refused_in_exec(format!("{CHANGED}{why}"))
+        call.shared.denials.record(call.session, DenialContext::Transaction, reason);
+        refused_in_exec(format!("{CHANGED}{detail}"))
     };
     queued.into_iter().map(allowed).collect()
 }

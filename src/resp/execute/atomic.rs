@@ -1,13 +1,15 @@
 //! Atomic execution: multi-key commands and `EXEC` as transactions, and the reads of `WATCH`.
 
-use super::{args::Failure, data::Executor, frame::Frame};
+use super::Executor;
 use bytes::Bytes;
 use simpledynamo_actors::transaction::AtomicCommand;
 use simpledynamo_data::{
     WatchedKey,
     commands::execution::Publication,
+    common::args::Failure,
     dispatch::table::{self, Shape},
     exec_arguments,
+    frame::Frame,
     operation::{Command, Reply},
     value::{
         Datum, Key,
@@ -17,23 +19,33 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
 impl Executor {
+    /// Executes commands atomically unless a watched key has changed, and publishes their keyspace
+    /// notifications. Every `EXEC` passes through here.
+    pub(crate) async fn transact(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
+        if self.shared.tracks_key_events() {
+            self.exec_with_events(watched, commands).await
+        } else {
+            self.exec(watched, commands).await
+        }
+    }
+
     /// Executes a data command on several keys as one transaction. The transaction runs to its end
     /// even if the client disconnects.
-    pub(super) async fn as_a_whole(
+    pub(crate) async fn execute_atomically(
         &self,
         args: &[Bytes],
         keys: Vec<Key>,
     ) -> Result<Frame, Failure> {
         let (database, context, keep) =
-            (self.database, self.context(), self.asking.mark.keep.get());
+            (self.database, self.context(), self.router.tracker.keep.get());
         let command = AtomicCommand { args: args.to_vec(), database, keys, context, keep };
-        let whole = self.shared.transactions.execute(command, self.told()).await;
-        whole.map(|whole| self.publish(whole))
+        let result = self.shared.transactions.execute(command, self.waiter_callback()).await;
+        result.map(|result| self.publish(result))
     }
 
     /// Reads the current versions of keys, which `EXEC` later compares.
-    pub(super) async fn read_for_watch(&self, names: &[Bytes]) -> Result<Vec<WatchedKey>, Failure> {
-        let (transactions, keep) = (&self.shared.transactions, self.asking.mark.keep.get());
+    pub(crate) async fn read_for_watch(&self, names: &[Bytes]) -> Result<Vec<WatchedKey>, Failure> {
+        let (transactions, keep) = (&self.shared.transactions, self.router.tracker.keep.get());
         let keys: Vec<Key> = names.iter().map(|name| self.database.key(name)).collect();
         let mut read = transactions.read(keys.clone(), keep).await?;
         // Delete expired values first, or their later deletion would count as a change.
@@ -42,7 +54,9 @@ impl Executor {
         let expired = read.iter().filter(|(_, (datum, _))| is_expired(datum));
         let expired: Vec<Key> = expired.map(|(key, _)| key.clone()).collect();
         for key in &expired {
-            if let Frame::Error(text) = self.ask(key.clone(), Command::Exists, Shape::Plain).await {
+            if let Frame::Error(text) =
+                self.execute_on_key(key.clone(), Command::Exists, Shape::Plain).await
+            {
                 return Err(text);
             }
         }
@@ -55,44 +69,48 @@ impl Executor {
         Ok(names.iter().zip(keys).map(watched).collect())
     }
 
-    /// Executes commands atomically if no watched key has changed.
-    pub(super) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
+    /// Like [`Executor::transact`], without keyspace notifications.
+    pub(crate) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         let args = exec_arguments(watched, commands);
         // A key's coordinator compares plain versions, which do not identify a tombstone.
         let has_tombstone = watched.iter().any(|watched| intent::is_of_tombstone(watched.version));
         let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))
         else {
-            return self.execute_untold(&args).await;
+            return self.execute_without_events(&args).await;
         };
         let keys = spec.stored_keys(&args, self.database).into_iter().collect();
-        self.as_a_whole(&args, keys).await.unwrap_or_else(Frame::Error)
+        self.execute_atomically(&args, keys).await.unwrap_or_else(Frame::Error)
     }
 
     /// Hands a single-key command to the transaction layer, after its coordinator has returned a
     /// [`TxnReply`].
-    pub(super) async fn go_on(
+    pub(crate) async fn continue_as_transaction(
         &self,
         key: &Key,
         command: Command,
-        word: TxnReply,
+        txn_reply: TxnReply,
     ) -> Result<Reply, Failure> {
-        let way = (self.context(), self.asking.mark.keep.get());
-        let whole = self.shared.transactions.go_on(key, &command, word, way, self.told()).await;
-        whole.map(|whole| self.publish(whole).into())
+        let options = (self.context(), self.router.tracker.keep.get());
+        let result = self
+            .shared
+            .transactions
+            .go_on(key, &command, txn_reply, options, self.waiter_callback())
+            .await;
+        result.map(|result| self.publish(result).into())
     }
 
     /// Returns a callback that wakes the clients blocked on the written keys.
-    fn told(&self) -> impl FnOnce(&[Key]) + 'static {
+    fn waiter_callback(&self) -> impl FnOnce(&[Key]) + 'static {
         let shared = self.shared.clone();
-        move |keys| keys.iter().for_each(|key| shared.written(key))
+        move |keys| keys.iter().for_each(|key| shared.wake_waiters(key))
     }
 
-    fn publish(&self, whole: TxnResult) -> Frame {
-        self.publish_all(&whole.published);
-        whole.reply
+    fn publish(&self, result: TxnResult) -> Frame {
+        self.publish_all(&result.published);
+        result.reply
     }
 
-    pub(super) fn publish_all(&self, publications: &[Publication]) {
+    pub(crate) fn publish_all(&self, publications: &[Publication]) {
         for Publication { is_sharded, channel, message } in publications {
             let topic = if *is_sharded { Topic::Shard } else { Topic::Channel };
             self.shared.publish(topic, channel, message);

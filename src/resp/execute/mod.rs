@@ -1,61 +1,154 @@
 //! Command execution: sends data commands to the node's router, and converts the results to
 //! replies.
 
-use super::{args::Failure, data::Executor, frame::Frame};
-use futures::{StreamExt, stream};
-pub(super) use simpledynamo_actors::messages::errors::{
-    STOPPING, check_key, check_length, not_applied,
+pub(super) mod acl;
+mod atomic;
+mod key_events;
+mod multi_key;
+pub(super) mod notifications;
+mod router_client;
+
+pub(super) use multi_key::{KEYS_IN_FLIGHT, each, partly_applied, write_each};
+pub(super) use router_client::RouterClient;
+
+use super::state::{Call, Shared};
+use bytes::Bytes;
+use notifications::written_keys;
+use simpledynamo_actors::messages::{Completed, Verdict, errors};
+use simpledynamo_data::{
+    commands::execution::{Execution, Stop},
+    common::args::Failure,
+    dispatch::table::{self, How, Shape},
+    frame::Frame,
+    operation::{self, Command, Context, Reply},
+    value::{Key, database::Database, intent::TxnReply},
 };
-use simpledynamo_actors::messages::{Completed, Execute, NodeHandle, errors};
-pub(super) use simpledynamo_data::dispatch::table::Shape;
-use simpledynamo_protocol::{
-    command::Command,
-    record::{Key, dedup::OpId},
-};
-use std::{cell::Cell, rc::Rc, time::Duration};
-use tokio::sync::oneshot;
+use simpledynamo_protocol::message::status::COLLECTIONS;
+use std::rc::Rc;
 
-/// How many keys of one multi-key command are in flight at a time.
-pub(super) const KEYS_IN_FLIGHT: usize = 64;
+pub(crate) const UPGRADE_NEEDED: Failure = Failure::Borrowed(
+    "ERR collections, scripts, transactions and databases 1 to 15 are disabled until every node has reported a version that supports them: upgrade all nodes",
+);
 
-/// Tracing and timing state that a connection shares with its requests in flight.
-#[derive(Debug, Default)]
-pub(super) struct Mark {
-    /// `DYNAMO FLOW ON`: the flow records of every request are written to disk.
-    pub(super) keep: Cell<bool>,
-    /// `DYNAMO LAST`: the most recently completed request.
-    pub(super) last: Cell<Option<OpId>>,
-    /// How long the current command has been blocked.
-    pub(super) waited: Cell<Duration>,
-}
-
-/// A connection's handle to the node's router.
+/// Executes data commands on behalf of one connection.
 #[derive(Clone)]
-pub(super) struct Asking {
-    pub(super) node: NodeHandle,
-    pub(super) mark: Rc<Mark>,
+pub(crate) struct Executor {
+    pub(crate) shared: Rc<Shared>,
+    pub(crate) router: RouterClient,
+    /// The database of the commands' keys.
+    pub(crate) database: Database,
 }
 
-impl Asking {
-    /// Sends one command to the router, and returns the receiver of its result.
-    pub(super) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
-        let (reply, end) = oneshot::channel();
-        let keep = self.mark.keep.get();
-        self.node.execute.do_send(Execute { key, command, keep, reply });
-        end
+impl Executor {
+    pub(crate) fn of(call: &Call<'_>) -> Executor {
+        let database = call.database();
+        let router = RouterClient::new(call.shared, Rc::clone(&call.session.tracker));
+        Executor { shared: Rc::clone(call.shared), router, database }
     }
 
-    /// Remembers a completed request for `DYNAMO LAST`.
-    pub(super) fn ended(&self, completed: Option<&Completed>) {
-        if let Some(Completed { op, .. }) = completed {
-            self.mark.last.set(Some(*op));
+    pub(crate) fn context(&self) -> Context {
+        self.shared.settings.context()
+    }
+
+    /// Executes a data command, with keyspace notifications if they are enabled.
+    pub(crate) async fn execute(&self, args: &[Bytes]) -> Frame {
+        if self.shared.tracks_key_events() && !written_keys(args).is_empty() {
+            return self.execute_with_events(args).await;
+        }
+        self.execute_without_events(args).await
+    }
+
+    /// Executes a data command without keyspace notifications.
+    pub(crate) async fn execute_without_events(&self, args: &[Bytes]) -> Frame {
+        match self.try_execute(args).await {
+            Ok(reply) => reply,
+            Err(text) => Frame::Error(text),
+        }
+    }
+
+    async fn try_execute(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+        let spec = args.first().and_then(|name| table::find(name));
+        let spec = spec.ok_or("ERR unknown command")?;
+        if let (How::Alone(parse, shape), Some(key)) = (spec.run, args.get(1)) {
+            let command = parse(args, self.context())?;
+            return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
+        }
+        if !self.shared.node.peers.all_read(COLLECTIONS) {
+            return Err(UPGRADE_NEEDED);
+        }
+        let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
+        match &keys[..] {
+            [] => self.execute_keyless(args).await,
+            // A coordinator resolves the key names of a command in the database of its own key.
+            [key] if Database::of(key).0 == self.database => {
+                let typed = operation::TypedCommand::new(args, self.shared.random());
+                Ok(self.execute_on_key(key.clone(), Command::Call(typed), Shape::Plain).await)
+            }
+            _ => self.execute_atomically(args, keys).await,
+        }
+    }
+
+    /// Executes one command on one stored key.
+    pub(crate) async fn execute_on_key(&self, key: Key, command: Command, shape: Shape) -> Frame {
+        if let Err(text) = errors::check_key(&key) {
+            return Frame::Error(text);
+        }
+        let read = command.is_read();
+        let completed = self.router.start(key.clone(), command.clone()).await.ok();
+        self.router.record_last(completed.as_ref());
+        let reply = match completed {
+            Some(Completed { verdict: Verdict::Reply(Reply::Word(txn_reply)), .. }) => {
+                self.clone().resume(key.clone(), command.clone(), *txn_reply, shape).await
+            }
+            completed => reply_of(completed, shape, read),
+        };
+        // Wake waiters only now: a write that hit a transaction takes effect in the retry above.
+        if !read {
+            self.shared.wake_waiters(&key);
+        }
+        self.shared.stats.record_lookup(&command, &reply);
+        if self.shared.tracks_key_events() {
+            self.shared.notify_simple(&key, &command, &reply);
+        }
+        reply
+    }
+
+    /// Finishes a single-key command for which the coordinator returned a [`TxnReply`] instead of a
+    /// result.
+    pub(crate) async fn resume(
+        self,
+        key: Key,
+        command: Command,
+        txn_reply: TxnReply,
+        shape: Shape,
+    ) -> Frame {
+        match self.continue_as_transaction(&key, command, txn_reply).await {
+            Ok(reply) => shape.of(reply.into()),
+            Err(text) => Frame::Error(text),
+        }
+    }
+
+    /// Executes a command that declares no key. A script may still turn out to need keys.
+    async fn execute_keyless(&self, args: &[Bytes]) -> Result<Frame, Failure> {
+        let exec = Execution::new(self.context(), self.shared.random()).publishing();
+        let mut exec = exec.in_database(self.database);
+        // `changes` fails if a script inside the command has aborted the execution.
+        match exec.execute(args).and_then(|reply| exec.changes().map(|_| reply)) {
+            Ok(reply) => {
+                self.publish_all(&exec.published());
+                Ok(reply)
+            }
+            Err(Stop::Error(text)) => Err(text),
+            Err(Stop::Look(keys)) => self.execute_atomically(args, keys).await,
+            Err(Stop::Unsupported) => Err("ERR this node does not support the command".into()),
+            Err(Stop::Alone) => self.execute_atomically(args, Vec::new()).await,
         }
     }
 }
 
 /// Converts a request's result to a reply. `None` means that a stopping node has dropped the
 /// request.
-pub(super) fn ended(completed: Option<Completed>, shape: Shape, read: bool) -> Frame {
+pub(crate) fn reply_of(completed: Option<Completed>, shape: Shape, read: bool) -> Frame {
     match errors::told(completed, read) {
         Ok(reply) => shape.of(reply.into()),
         Err(text) => Frame::Error(text),
@@ -63,62 +156,6 @@ pub(super) fn ended(completed: Option<Completed>, shape: Shape, read: bool) -> F
 }
 
 /// The error for a reply that would exceed `max` bytes.
-pub(super) fn too_long(most: usize, mend: &str) -> Frame {
-    Frame::error(format!("ERR the reply would be larger than {most} bytes: {mend}"))
-}
-
-/// Executes single-key commands concurrently, at most [`KEYS_IN_FLIGHT`] at a time, and yields
-/// their replies in order.
-pub(super) fn each(
-    hands: &Executor,
-    commands: Vec<(Key, Command)>,
-) -> impl futures::Stream<Item = Frame> {
-    let hands = hands.clone();
-    stream::iter(commands)
-        .map(move |(key, command)| {
-            let hands = hands.clone();
-            async move { hands.ask(key, command, Shape::Plain).await }
-        })
-        .buffered(KEYS_IN_FLIGHT)
-}
-
-/// Executes single-key writes, and returns the sum of their integer replies or the first error. If
-/// some writes may have been applied and another failed, the error is `UNKNOWN`.
-pub(super) async fn write_each(
-    hands: Executor,
-    commands: Vec<(Key, Command)>,
-) -> Result<i64, Failure> {
-    let keys = commands.len();
-    let mut ends = std::pin::pin!(each(&hands, commands));
-    let (mut sum, mut applied, mut failed) = (0, false, None);
-    while let Some(end) = ends.next().await {
-        match end {
-            Frame::Error(text) => {
-                applied |= text.starts_with("UNKNOWN");
-                failed.get_or_insert(text);
-            }
-            Frame::Int(number) => {
-                sum += number;
-                applied = true;
-            }
-            _ => applied = true,
-        }
-    }
-    match failed {
-        None => Ok(sum),
-        Some(text) if applied => Err(partly_applied(text, &format!("the {keys} keys"))),
-        Some(text) => Err(text),
-    }
-}
-
-/// Converts the error of one step to `UNKNOWN`, because other steps may have changed some of
-/// `keys`.
-pub(super) fn partly_applied(text: Failure, keys: &str) -> Failure {
-    let op = match text.split(' ').take(2).collect::<Vec<_>>()[..] {
-        ["UNKNOWN", ..] => return text,
-        ["NOQUORUM" | "BUSY", op] => op,
-        _ => "-",
-    };
-    format!("UNKNOWN {op} the outcome is not known for all of {keys}, some were written: {text}")
-        .into()
+pub(crate) fn too_long(max: usize, advice: &str) -> Frame {
+    Frame::error(format!("ERR the reply would be larger than {max} bytes: {advice}"))
 }

@@ -1,7 +1,11 @@
 //! ACL log: denied commands and failed logins, for `ACL LOG`.
 
-use super::{Shared, args, count, frame::Frame, session::Session, wall_millis};
-use simpledynamo_data::acl::{self, Denial};
+use super::{Session, Shared, increment, wall_millis};
+use simpledynamo_data::{
+    acl::{Denial, IN_SCRIPT},
+    common::args,
+    frame::Frame,
+};
 use simpledynamo_protocol::time::WallMillis;
 use std::{
     cell::{Cell, RefCell},
@@ -9,24 +13,24 @@ use std::{
 };
 
 /// Equal denials at most this many milliseconds apart share one entry.
-const TOGETHER: WallMillis = 60_000;
+const MERGE_WINDOW: WallMillis = 60_000;
 /// How many recent entries are searched for an equal denial.
-const COMPARED: usize = 10;
+const MERGE_DEPTH: usize = 10;
 /// The maximum of `acllog-max-len`. With the longest names, the log then takes 50 MB.
-pub(super) const ENTRIES_MAX: i64 = 10_000;
+pub(crate) const ENTRIES_MAX: i64 = 10_000;
 /// The limit on the logged length of a key, channel or user name.
 const NAME_CHARS_MAX: usize = 1_024;
 
 /// Where a denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DenialContext {
+pub(crate) enum DenialContext {
     Command,
     Transaction,
     Script,
 }
 
 impl DenialContext {
-    pub(super) fn of(session: &Session) -> DenialContext {
+    pub(crate) fn of(session: &Session) -> DenialContext {
         if session.in_transaction() { DenialContext::Transaction } else { DenialContext::Command }
     }
 
@@ -41,7 +45,7 @@ impl DenialContext {
 
 /// What was denied, with the name of the command, key or channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum DenialReason {
+pub(crate) enum DenialReason {
     Command(String),
     Key(String),
     Channel(String),
@@ -50,11 +54,11 @@ pub(super) enum DenialReason {
 }
 
 impl DenialReason {
-    pub(super) fn of(denial: &Denial, command: &str) -> DenialReason {
+    pub(crate) fn of(denial: &Denial, command: &str) -> DenialReason {
         match denial {
             Denial::Command | Denial::SortOption(_) => DenialReason::Command(command.to_owned()),
-            Denial::Key(key) => DenialReason::Key(short(args::text(key))),
-            Denial::Channel(channel) => DenialReason::Channel(short(args::text(channel))),
+            Denial::Key(key) => DenialReason::Key(truncate_name(args::text(key))),
+            Denial::Channel(channel) => DenialReason::Channel(truncate_name(args::text(channel))),
         }
     }
 
@@ -68,7 +72,7 @@ impl DenialReason {
     }
 }
 
-fn short(mut name: String) -> String {
+fn truncate_name(mut name: String) -> String {
     if let Some((at, _)) = name.char_indices().nth(NAME_CHARS_MAX) {
         name.truncate(at);
     }
@@ -89,20 +93,20 @@ struct DenialEntry {
 
 /// The number of denials per reason, for `INFO`.
 #[derive(Default)]
-pub(super) struct DenialFigures {
-    pub(super) commands: Cell<u64>,
-    pub(super) keys: Cell<u64>,
-    pub(super) channels: Cell<u64>,
-    pub(super) passwords: Cell<u64>,
+pub(crate) struct DenialCounters {
+    pub(crate) commands: Cell<u64>,
+    pub(crate) keys: Cell<u64>,
+    pub(crate) channels: Cell<u64>,
+    pub(crate) passwords: Cell<u64>,
 }
 
-pub(super) struct DenialLog {
+pub(crate) struct DenialLog {
     /// Newest first.
     entries: RefCell<VecDeque<DenialEntry>>,
     ids: Cell<u64>,
     /// `acllog-max-len`.
-    pub(super) length: Cell<i64>,
-    pub(super) figures: DenialFigures,
+    pub(crate) max_len: Cell<i64>,
+    pub(crate) counters: DenialCounters,
 }
 
 impl Default for DenialLog {
@@ -110,32 +114,32 @@ impl Default for DenialLog {
         DenialLog {
             entries: RefCell::default(),
             ids: Cell::new(0),
-            length: Cell::new(128),
-            figures: DenialFigures::default(),
+            max_len: Cell::new(128),
+            counters: DenialCounters::default(),
         }
     }
 }
 
 impl DenialLog {
     /// Drops the oldest entries beyond `max_len`.
-    pub(super) fn trim(&self) {
-        self.entries.borrow_mut().truncate(usize::try_from(self.length.get()).unwrap_or(0));
+    pub(crate) fn trim(&self) {
+        self.entries.borrow_mut().truncate(usize::try_from(self.max_len.get()).unwrap_or(0));
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.entries.take();
     }
 
-    pub(super) fn note(&self, session: &Session, context: DenialContext, reason: DenialReason) {
-        let DenialFigures { commands, keys, channels, passwords } = &self.figures;
-        count(match reason {
+    pub(crate) fn record(&self, session: &Session, context: DenialContext, reason: DenialReason) {
+        let DenialCounters { commands, keys, channels, passwords } = &self.counters;
+        increment(match reason {
             DenialReason::Command(_) => commands,
             DenialReason::Key(_) => keys,
             DenialReason::Channel(_) => channels,
             DenialReason::Password(_) => passwords,
         });
         let user = match &reason {
-            DenialReason::Password(user) => short(user.clone()),
+            DenialReason::Password(user) => truncate_name(user.clone()),
             _ => args::text(session.user.name()),
         };
         let now = wall_millis();
@@ -144,9 +148,9 @@ impl DenialLog {
             entry.reason == reason
                 && entry.context == context
                 && entry.user == user
-                && now.abs_diff(entry.last) <= TOGETHER
+                && now.abs_diff(entry.last) <= MERGE_WINDOW
         };
-        let known = entries.iter().take(COMPARED).position(same);
+        let known = entries.iter().take(MERGE_DEPTH).position(same);
         let entry = match known.and_then(|at| entries.remove(at)) {
             Some(entry) => DenialEntry {
                 count: entry.count + 1,
@@ -166,7 +170,7 @@ impl DenialLog {
     }
 
     /// Returns the newest `max` entries as the reply of `ACL LOG`.
-    pub(super) fn show(&self, most: usize) -> Frame {
+    pub(crate) fn show(&self, max: usize) -> Frame {
         let now = wall_millis();
         let shown = |entry: &DenialEntry| {
             let (reason, object) = entry.reason.names();
@@ -184,23 +188,23 @@ impl DenialLog {
                 ("timestamp-last-updated", Frame::count(entry.last)),
             ])
         };
-        Frame::Array(self.entries.borrow().iter().take(most).map(shown).collect())
+        Frame::Array(self.entries.borrow().iter().take(max).map(shown).collect())
     }
 }
 
 impl Shared {
     /// Logs the denial if a script has failed on an ACL check. Only the error text is available,
     /// and it names a denied command, but not a key or a channel.
-    pub(super) fn script_ended(&self, client: u64, reply: &Frame) {
+    pub(crate) fn record_script_denial(&self, client: u64, reply: &Frame) {
         let Frame::Error(text) = reply else { return };
-        let Some(why) = text.strip_prefix(acl::IN_SCRIPT) else { return };
+        let Some(detail) = text.strip_prefix(IN_SCRIPT) else { return };
         let clients = self.clients.borrow();
         let Some(session) = clients.get(&client) else { return };
-        let reason = match why.split('\'').nth(1) {
+        let reason = match detail.split('\'').nth(1) {
             Some(command) => DenialReason::Command(command.to_owned()),
-            None if why.contains("channel") => DenialReason::Channel(String::new()),
+            None if detail.contains("channel") => DenialReason::Channel(String::new()),
             None => DenialReason::Key(String::new()),
         };
-        self.denials.note(session, DenialContext::Script, reason);
+        self.denials.record(session, DenialContext::Script, reason);
     }
 }

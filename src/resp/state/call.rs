@@ -1,66 +1,59 @@
 //! The interface of command handlers: a handler receives a [`Call`] and returns an [`Action`].
 
-use super::{
-    Shared,
-    args::{self, Failure},
-    dispatch::{Action, Spec},
-    execute::{self, Asking},
-    session::Session,
-};
+use super::{Session, Shared, Spec};
 use bytes::Bytes;
-use simpledynamo_actors::settings::KEY_BYTES_MAX;
+use futures::future::LocalBoxFuture;
+use simpledynamo_actors::{messages::errors::check_length, settings::KEY_BYTES_MAX};
 use simpledynamo_data::{
+    common::args::{self, Failure},
     dispatch::table::Shape,
+    frame::Frame,
     operation::{Command, Context},
     value::{Key, database::Database},
 };
 use std::rc::Rc;
 
 /// One invocation of a command.
-pub(super) struct Call<'a> {
-    pub(super) shared: &'a Rc<Shared>,
-    pub(super) session: &'a mut Session,
-    pub(super) spec: &'static Spec,
+pub(crate) struct Call<'a> {
+    pub(crate) shared: &'a Rc<Shared>,
+    pub(crate) session: &'a mut Session,
+    pub(crate) spec: &'static Spec,
     /// The command name, followed by its arguments.
-    pub(super) args: &'a [Bytes],
+    pub(crate) args: &'a [Bytes],
 }
 
 impl Call<'_> {
-    pub(super) fn wrong_arguments(&self) -> Failure {
+    pub(crate) fn wrong_arguments(&self) -> Failure {
         args::wrong_arguments(self.spec.name)
     }
 
     /// Returns the stored form of a key that the command does not create. Only the hard length
     /// limit applies, because the key may date from a larger `limits.key_bytes`.
-    pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Failure> {
+    pub(crate) fn key(&self, bytes: &[u8]) -> Result<Key, Failure> {
         self.key_up_to(bytes, KEY_BYTES_MAX)
     }
 
     /// Returns the stored form of a key that the command may create. `limits.key_bytes` applies.
-    pub(super) fn new_key(&self, bytes: &[u8]) -> Result<Key, Failure> {
+    pub(crate) fn new_key(&self, bytes: &[u8]) -> Result<Key, Failure> {
         self.key_up_to(bytes, self.shared.settings.limits.key_bytes)
     }
 
-    fn key_up_to(&self, bytes: &[u8], most: usize) -> Result<Key, Failure> {
+    fn key_up_to(&self, bytes: &[u8], max: usize) -> Result<Key, Failure> {
         let stored = self.database().stored(bytes);
-        execute::check_length(bytes.len(), stored.len(), most)?;
+        check_length(bytes.len(), stored.len(), max)?;
         Ok(Key::from(&*stored))
     }
 
-    pub(super) fn database(&self) -> Database {
+    pub(crate) fn database(&self) -> Database {
         self.session.activity.database.get()
     }
 
-    pub(super) fn asking(&self) -> Asking {
-        Asking { node: self.shared.node.clone(), mark: Rc::clone(&self.session.mark) }
-    }
-
-    pub(super) fn context(&self) -> Context {
+    pub(crate) fn context(&self) -> Context {
         self.shared.settings.context()
     }
 
     /// Returns the action that sends `command` to the coordinator of the key `bytes`.
-    pub(super) fn single(
+    pub(crate) fn single(
         &self,
         bytes: &[u8],
         command: Command,
@@ -69,14 +62,30 @@ impl Call<'_> {
         // `SET … IFEQ` has two values. Each may be within its limit while both exceed a frame.
         const ENVELOPE_BYTES: usize = 1_024;
         let frame = self.shared.settings.limits.frame_bytes;
-        let together = bytes.len() + command.size() + ENVELOPE_BYTES;
-        if together > frame {
+        let total = bytes.len() + command.size() + ENVELOPE_BYTES;
+        if total > frame {
             let text = format!(
-                "ERR the key and values total {together} bytes: the limit is {frame} (limits.frame_bytes)"
+                "ERR the key and values total {total} bytes: the limit is {frame} (limits.frame_bytes)"
             );
             return Err(text.into());
         }
         let key = if command.needs_space() { self.new_key(bytes)? } else { self.key(bytes)? };
         Ok(Action::Single { key, command, shape })
     }
+}
+
+/// The result of a command handler, which the connection's pipeline carries out.
+pub(crate) enum Action {
+    /// An immediate reply.
+    Reply(Frame),
+    /// An immediate reply, after which the connection closes.
+    Close(Frame),
+    /// Closes the connection without a reply.
+    Disconnect,
+    /// A single-key command for the key's coordinator.
+    Single { key: Key, command: Command, shape: Shape },
+    /// A task that starts after all earlier commands of the connection have finished.
+    Task(LocalBoxFuture<'static, Frame>),
+    /// Like `Task`, but it may block until the connection closes.
+    Wait(LocalBoxFuture<'static, Frame>),
 }

@@ -4,10 +4,8 @@
 //! its messages exceed the per-connection limit. When the messages of all subscribers exceed the
 //! limit of the [`Backlog`], the subscriber with the most unread bytes is disconnected.
 
-use super::Subscription;
-use crate::resp::frame::Frame;
 use bytes::Bytes;
-use simpledynamo_data::value::Value;
+use simpledynamo_data::{frame::Frame, value::Value};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,23 +22,23 @@ const ENTRY_BYTES: usize = 2 * size_of::<usize>();
 /// A single-threaded notification for one task. It is polled on every request, where the
 /// thread-safe `tokio::sync::Notify` is too slow.
 #[derive(Debug, Default)]
-struct Bell {
-    has_rung: Cell<bool>,
+struct LocalNotify {
+    is_notified: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
-impl Bell {
-    fn ring(&self) {
-        self.has_rung.set(true);
+impl LocalNotify {
+    fn notify(&self) {
+        self.is_notified.set(true);
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 
     /// Waits for a notification and consumes it.
-    async fn rung(&self) {
+    async fn notified(&self) {
         poll_fn(|cx| {
-            if self.has_rung.take() {
+            if self.is_notified.take() {
                 return Poll::Ready(());
             }
             let mut waker = self.waker.borrow_mut();
@@ -55,21 +53,21 @@ impl Bell {
 
 /// The unread messages of all connections of a node.
 #[derive(Debug)]
-pub(in crate::resp) struct Backlog {
-    each: usize,
-    most: usize,
+pub(crate) struct Backlog {
+    connection_max: usize,
+    max: usize,
     bytes: Cell<usize>,
     /// The inboxes that have ever received a message, by connection id.
     inboxes: RefCell<BTreeMap<u64, Weak<Inbox>>>,
 }
 
 impl Backlog {
-    pub(in crate::resp) fn new(each: usize, most: usize) -> Rc<Backlog> {
-        Rc::new(Backlog { each, most, bytes: Cell::new(0), inboxes: RefCell::default() })
+    pub(crate) fn new(connection_max: usize, max: usize) -> Rc<Backlog> {
+        Rc::new(Backlog { connection_max, max, bytes: Cell::new(0), inboxes: RefCell::default() })
     }
 
     /// Encodes a message for any number of inboxes.
-    pub(super) fn message(self: &Rc<Self>, frame: &Frame) -> Rc<SharedMessage> {
+    pub(crate) fn message(self: &Rc<Self>, frame: &Frame) -> Rc<SharedMessage> {
         let packed = frame.packed();
         self.bytes.set(self.bytes.get() + MESSAGE_OVERHEAD + packed.len());
         Rc::new(SharedMessage { packed, backlog: Rc::clone(self) })
@@ -81,7 +79,7 @@ impl Backlog {
 
     /// Disconnects the slowest subscribers until the backlog is within its limit.
     fn evict(&self) {
-        while self.bytes.get() > self.most {
+        while self.bytes.get() > self.max {
             let inboxes: Vec<_> =
                 self.inboxes.borrow().values().filter_map(Weak::upgrade).collect();
             match inboxes.iter().max_by_key(|inbox| inbox.bytes.get()) {
@@ -94,7 +92,7 @@ impl Backlog {
 
 /// A message, counted in the backlog until its last inbox releases it.
 #[derive(Debug)]
-pub(super) struct SharedMessage {
+pub(crate) struct SharedMessage {
     packed: Value,
     backlog: Rc<Backlog>,
 }
@@ -107,35 +105,54 @@ impl Drop for SharedMessage {
 
 /// A connection's subscriptions and unread messages.
 #[derive(Debug)]
-pub(in crate::resp) struct Inbox {
+pub(crate) struct Inbox {
     id: u64,
     backlog: Rc<Backlog>,
-    waiting: RefCell<VecDeque<Rc<SharedMessage>>>,
+    queue: RefCell<VecDeque<Rc<SharedMessage>>>,
     /// The total size of the messages in `queue`.
     bytes: Cell<usize>,
     is_registered: Cell<bool>,
     /// Whether messages were dropped. No later message may follow the gap.
     has_overflowed: Cell<bool>,
-    came: Bell,
-    end: Bell,
+    message_arrived: LocalNotify,
+    close_requested: LocalNotify,
     /// Whether the close was requested because the node is stopping.
-    stops: Cell<bool>,
-    pub(in crate::resp) listens: RefCell<BTreeSet<(Subscription, Bytes)>>,
+    is_graceful: Cell<bool>,
+    pub(crate) subscriptions: RefCell<BTreeSet<(Subscription, Bytes)>>,
     /// The number of `subscriptions` of each kind.
-    pub(super) counts: SubscriptionCounts,
+    pub(crate) counts: SubscriptionCounts,
     /// Whether the connection has run `MONITOR`.
-    pub(in crate::resp) monitors: Cell<bool>,
+    pub(crate) is_monitor: Cell<bool>,
+}
+
+/// The kind of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subscription {
+    Channel,
+    Pattern,
+    Shard,
+}
+
+impl Subscription {
+    /// The first element of the pushes for subscribe, unsubscribe and message.
+    pub(crate) fn push_names(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Subscription::Channel => ("subscribe", "unsubscribe", "message"),
+            Subscription::Pattern => ("psubscribe", "punsubscribe", "pmessage"),
+            Subscription::Shard => ("ssubscribe", "sunsubscribe", "smessage"),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SubscriptionCounts {
+pub(crate) struct SubscriptionCounts {
     channels: Cell<usize>,
     patterns: Cell<usize>,
     shards: Cell<usize>,
 }
 
 impl SubscriptionCounts {
-    pub(super) fn of(&self, kind: Subscription) -> &Cell<usize> {
+    pub(crate) fn of(&self, kind: Subscription) -> &Cell<usize> {
         match kind {
             Subscription::Channel => &self.channels,
             Subscription::Pattern => &self.patterns,
@@ -145,54 +162,54 @@ impl SubscriptionCounts {
 }
 
 impl Inbox {
-    pub(in crate::resp) fn new(id: u64, backlog: Rc<Backlog>) -> Inbox {
+    pub(crate) fn new(id: u64, backlog: Rc<Backlog>) -> Inbox {
         Inbox {
             id,
             backlog,
-            waiting: RefCell::default(),
+            queue: RefCell::default(),
             bytes: Cell::new(0),
             is_registered: Cell::new(false),
             has_overflowed: Cell::new(false),
-            came: Bell::default(),
-            end: Bell::default(),
-            stops: Cell::new(false),
-            listens: RefCell::default(),
+            message_arrived: LocalNotify::default(),
+            close_requested: LocalNotify::default(),
+            is_graceful: Cell::new(false),
+            subscriptions: RefCell::default(),
             counts: SubscriptionCounts::default(),
-            monitors: Cell::new(false),
+            is_monitor: Cell::new(false),
         }
     }
 
     /// Closes the connection immediately.
-    pub(in crate::resp) fn end(&self) {
-        self.end.ring();
+    pub(crate) fn close(&self) {
+        self.close_requested.notify();
     }
 
     /// Closes the connection after its commands in flight have been answered.
-    pub(in crate::resp) fn stop(&self) {
-        self.stops.set(true);
-        self.end.ring();
+    pub(crate) fn close_gracefully(&self) {
+        self.is_graceful.set(true);
+        self.close_requested.notify();
     }
 
     /// Waits for a close request. Returns whether the cause is that the node is stopping.
-    pub(in crate::resp) async fn ended(&self) -> bool {
-        self.end.rung().await;
-        self.stops.get()
+    pub(crate) async fn closed(&self) -> bool {
+        self.close_requested.notified().await;
+        self.is_graceful.get()
     }
 
     /// Waits until the inbox is not empty.
-    pub(in crate::resp) async fn has_message(&self) {
+    pub(crate) async fn has_message(&self) {
         while self.bytes.get() == 0 {
-            self.came.rung().await;
+            self.message_arrived.notified().await;
         }
     }
 
     /// Removes the oldest message and returns it in encoded form.
-    pub(in crate::resp) fn pop(&self) -> Option<Value> {
-        let mut waiting = self.waiting.borrow_mut();
-        let message = waiting.pop_front()?;
+    pub(crate) fn pop(&self) -> Option<Value> {
+        let mut queue = self.queue.borrow_mut();
+        let message = queue.pop_front()?;
         // Keep the queue's capacity close to what the backlog accounts for.
-        if waiting.capacity() > 64.max(4 * waiting.len()) {
-            waiting.shrink_to_fit();
+        if queue.capacity() > 64.max(4 * queue.len()) {
+            queue.shrink_to_fit();
         }
         self.bytes.set(self.bytes.get() - message.packed.len());
         self.backlog.release(ENTRY_BYTES);
@@ -200,52 +217,52 @@ impl Inbox {
     }
 
     /// Removes and returns all messages.
-    pub(in crate::resp) fn take(&self) -> Vec<Frame> {
+    pub(crate) fn take(&self) -> Vec<Frame> {
         std::iter::from_fn(|| self.pop()).map(Frame::Packed).collect()
     }
 
     fn clear(&self) {
-        self.backlog.release(ENTRY_BYTES * self.waiting.take().len());
+        self.backlog.release(ENTRY_BYTES * self.queue.take().len());
         self.bytes.set(0);
     }
 
-    pub(super) fn has_overflowed(&self) -> bool {
+    pub(crate) fn has_overflowed(&self) -> bool {
         self.has_overflowed.get()
     }
 
     fn overflow(&self) {
         self.has_overflowed.set(true);
         self.clear();
-        self.end();
+        self.close();
     }
 
-    pub(in crate::resp) fn is_listening(&self) -> bool {
-        !self.listens.borrow().is_empty()
+    pub(crate) fn is_subscribed(&self) -> bool {
+        !self.subscriptions.borrow().is_empty()
     }
 
     /// Returns the numbers of subscribed channels, patterns and shard channels.
-    pub(in crate::resp) fn subscriptions(&self) -> (usize, usize, usize) {
+    pub(crate) fn subscription_counts(&self) -> (usize, usize, usize) {
         let SubscriptionCounts { channels, patterns, shards } = &self.counts;
         (channels.get(), patterns.get(), shards.get())
     }
 
     /// Queues a message for this connection only.
-    pub(in crate::resp) fn put(self: &Rc<Self>, frame: Frame) {
+    pub(crate) fn put(self: &Rc<Self>, frame: Frame) {
         self.put_shared(&self.backlog.message(&frame));
     }
 
-    pub(super) fn put_shared(self: &Rc<Self>, message: &Rc<SharedMessage>) {
+    pub(crate) fn put_shared(self: &Rc<Self>, message: &Rc<SharedMessage>) {
         let (backlog, bytes) = (&self.backlog, self.bytes.get() + message.packed.len());
-        if self.has_overflowed.get() || bytes > backlog.each {
+        if self.has_overflowed.get() || bytes > backlog.connection_max {
             return self.overflow();
         }
         if !self.is_registered.replace(true) {
             backlog.inboxes.borrow_mut().insert(self.id, Rc::downgrade(self));
         }
         self.bytes.set(bytes);
-        self.waiting.borrow_mut().push_back(Rc::clone(message));
+        self.queue.borrow_mut().push_back(Rc::clone(message));
         backlog.bytes.set(backlog.bytes.get() + ENTRY_BYTES);
-        self.came.ring();
+        self.message_arrived.notify();
         backlog.evict();
     }
 }
@@ -277,7 +294,7 @@ mod tests {
             let message = backlog.message(&message(10));
             all.iter().for_each(|inbox| inbox.put_shared(&message));
             assert!(all[0].pop().is_some());
-            let entries: usize = all.iter().map(|inbox| inbox.waiting.borrow().len()).sum();
+            let entries: usize = all.iter().map(|inbox| inbox.queue.borrow().len()).sum();
             assert!(entries * ENTRY_BYTES <= 400_000, "{entries} entries");
         }
         assert!(all[1..].iter().all(|inbox| inbox.has_overflowed.get()));

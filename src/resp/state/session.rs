@@ -1,18 +1,16 @@
 //! Sessions: the state of one connection, and its `CLIENT LIST` line.
 
-use super::{
-    args, channels::Inbox, control::Unblocker, dispatch::Spec, execute::Mark, frame::Protocol,
-    transactions::Transaction,
-};
+use super::{Spec, inbox::Inbox, transaction::Transaction, unblock::Unblocker};
 use crate::users::User;
 use bytes::Bytes;
-use simpledynamo_data::value::database::Database;
-use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc};
+use simpledynamo_data::{common::args, frame::Protocol, value::database::Database};
+use simpledynamo_protocol::record::dedup::OpId;
+use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Replies {
+pub(crate) enum Replies {
     On,
     Off,
     /// Suppresses the reply to the next command.
@@ -23,7 +21,7 @@ pub(super) enum Replies {
 
 impl Replies {
     /// Called before each command.
-    pub(super) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         if *self == Replies::SkipNext {
             *self = Replies::Skip;
         }
@@ -31,7 +29,7 @@ impl Replies {
 
     /// Called after each command. Returns whether to suppress its reply. The command itself may
     /// have changed the mode: `CLIENT REPLY ON` is answered even after `SKIP`.
-    pub(super) fn end(&mut self) -> bool {
+    pub(crate) fn end(&mut self) -> bool {
         let silent = *self != Replies::On;
         if *self == Replies::Skip {
             *self = Replies::On;
@@ -41,39 +39,39 @@ impl Replies {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ends {
-    pub(super) peer: SocketAddr,
-    pub(super) local: SocketAddr,
-    pub(super) descriptor: i32,
+pub(crate) struct Endpoints {
+    pub(crate) peer: SocketAddr,
+    pub(crate) local: SocketAddr,
+    pub(crate) descriptor: i32,
 }
 
 /// The part of a session that changes with every command. All clones of the session share it, so
 /// `CLIENT LIST` always sees current values.
 #[derive(Debug)]
-pub(super) struct Activity {
-    pub(super) heard: Cell<Instant>,
+pub(crate) struct Activity {
+    pub(crate) last_input: Cell<Instant>,
     /// The name of the last command. Empty before the first.
-    pub(super) command: Cell<&'static str>,
+    pub(crate) command: Cell<&'static str>,
     /// A lookup cache: the previous command, if it has no subcommands. Clients often repeat a
     /// command.
-    pub(super) latest: Cell<Option<&'static Spec>>,
-    pub(super) database: Cell<Database>,
+    pub(crate) cached_spec: Cell<Option<&'static Spec>>,
+    pub(crate) database: Cell<Database>,
     /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
-    pub(super) selecting: Cell<bool>,
+    pub(crate) selecting: Cell<bool>,
     /// The number of commands queued since `MULTI`. `None` outside a transaction.
-    pub(super) queued: Cell<Option<u64>>,
+    pub(crate) queued: Cell<Option<u64>>,
     /// Bytes received and not yet executed.
-    pub(super) unread: Cell<usize>,
+    pub(crate) unread: Cell<usize>,
     /// The bytes of unsent replies, and the number of their chunks.
-    pub(super) unsent: Cell<(usize, usize)>,
+    pub(crate) unsent: Cell<(usize, usize)>,
 }
 
 impl Default for Activity {
     fn default() -> Activity {
         Activity {
-            heard: Cell::new(Instant::now()),
+            last_input: Cell::new(Instant::now()),
             command: Cell::new(""),
-            latest: Cell::new(None),
+            cached_spec: Cell::new(None),
             database: Cell::default(),
             selecting: Cell::default(),
             queued: Cell::new(None),
@@ -85,37 +83,37 @@ impl Default for Activity {
 
 /// The state of one connection. `Shared::clients` holds a clone, which shares the `Rc` fields.
 #[derive(Clone, Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     /// Counts from 1 at each start of the node.
-    pub(super) id: u64,
-    pub(super) ends: Ends,
-    pub(super) opened: Instant,
+    pub(crate) id: u64,
+    pub(crate) endpoints: Endpoints,
+    pub(crate) opened: Instant,
     /// `default` until the client authenticates.
-    pub(super) user: Arc<User>,
+    pub(crate) user: Arc<User>,
     /// Initially true if `default` needs no password.
-    pub(super) authenticated: bool,
-    pub(super) protocol: Protocol,
+    pub(crate) authenticated: bool,
+    pub(crate) protocol: Protocol,
     /// `CLIENT SETNAME`. Empty if unset.
-    pub(super) name: Bytes,
-    pub(super) lib_name: Bytes,
-    pub(super) lib_version: Bytes,
+    pub(crate) name: Bytes,
+    pub(crate) lib_name: Bytes,
+    pub(crate) lib_version: Bytes,
     /// `CLIENT NO-EVICT`. It is reported, but has no effect.
-    pub(super) no_evict: bool,
+    pub(crate) no_evict: bool,
     /// `CLIENT NO-TOUCH`. It is reported, but has no effect, because keys have no access time.
-    pub(super) no_touch: bool,
-    pub(super) replies: Replies,
-    pub(super) transaction: Rc<Transaction>,
-    pub(super) inbox: Rc<Inbox>,
-    pub(super) unblocker: Rc<Unblocker>,
-    pub(super) activity: Rc<Activity>,
-    pub(super) mark: Rc<Mark>,
+    pub(crate) no_touch: bool,
+    pub(crate) replies: Replies,
+    pub(crate) transaction: Rc<Transaction>,
+    pub(crate) inbox: Rc<Inbox>,
+    pub(crate) unblocker: Rc<Unblocker>,
+    pub(crate) activity: Rc<Activity>,
+    pub(crate) tracker: Rc<RequestTracker>,
 }
 
 impl Session {
-    pub(super) fn new(id: u64, ends: Ends, user: Arc<User>, inbox: Inbox) -> Session {
+    pub(crate) fn new(id: u64, endpoints: Endpoints, user: Arc<User>, inbox: Inbox) -> Session {
         Session {
             id,
-            ends,
+            endpoints,
             opened: Instant::now(),
             authenticated: user.rules().is_open(),
             user,
@@ -130,13 +128,13 @@ impl Session {
             inbox: Rc::new(inbox),
             unblocker: Rc::default(),
             activity: Rc::default(),
-            mark: Rc::default(),
+            tracker: Rc::default(),
         }
     }
 
     /// Implements `RESET` as Redis 7.2 does, which keeps the library name and version.
-    pub(super) fn reset(&mut self, user: Arc<User>) {
-        self.mark.keep.set(false);
+    pub(crate) fn reset(&mut self, user: Arc<User>) {
+        self.tracker.keep.set(false);
         self.activity.queued.set(None);
         self.activity.database.set(Database::ZERO);
         self.transaction.clear();
@@ -152,12 +150,12 @@ impl Session {
     }
 
     /// Whether the connection is between `MULTI` and `EXEC`.
-    pub(super) fn in_transaction(&self) -> bool {
+    pub(crate) fn in_transaction(&self) -> bool {
         self.activity.queued.get().is_some()
     }
 
     /// Records that a command was refused. Inside `MULTI`, this makes `EXEC` abort.
-    pub(super) fn refuse_command(&self) {
+    pub(crate) fn refuse_command(&self) {
         if self.in_transaction() {
             self.transaction.fail();
         }
@@ -165,12 +163,13 @@ impl Session {
 
     /// Formats the `CLIENT LIST` line, with the fields of Redis 7.2 in their order. Fields for
     /// absent features, such as tracking, are constant.
-    pub(super) fn describe(&self) -> String {
-        let Activity { heard, command, database, queued, unread, unsent, .. } = &*self.activity;
-        let (unread, (unsent, pieces)) = (unread.get(), unsent.get());
+    pub(crate) fn describe(&self) -> String {
+        let Activity { last_input, command, database, queued, unread, unsent, .. } =
+            &*self.activity;
+        let (unread, (unsent, chunks)) = (unread.get(), unsent.get());
         let flags = [
-            (self.inbox.monitors.get(), "O"),
-            (self.inbox.is_listening(), "P"),
+            (self.inbox.is_monitor.get(), "O"),
+            (self.inbox.is_subscribed(), "P"),
             (queued.get().is_some(), "x"),
             (self.unblocker.is_waiting(), "b"),
             (self.no_evict, "e"),
@@ -178,20 +177,20 @@ impl Session {
         ];
         let flags: String = flags.iter().filter(|(set, _)| *set).map(|(_, flag)| *flag).collect();
         let multi = queued.get().map_or_else(|| "-1".to_owned(), |queued| queued.to_string());
-        let (channels, patterns, shards) = self.inbox.subscriptions();
+        let (channels, patterns, shards) = self.inbox.subscription_counts();
         let seconds = |since: Instant| since.elapsed().as_secs();
         format!(
             "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shards} \
              multi={multi} qbuf={unread} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 \
-             oll={pieces} omem={unsent} tot-mem={} events={} cmd={} user={} redir=-1 resp={} \
+             oll={chunks} omem={unsent} tot-mem={} events={} cmd={} user={} redir=-1 resp={} \
              lib-name={} lib-ver={}",
             self.id,
-            self.ends.peer,
-            self.ends.local,
-            self.ends.descriptor,
+            self.endpoints.peer,
+            self.endpoints.local,
+            self.endpoints.descriptor,
             args::text(&self.name),
             seconds(self.opened),
-            seconds(heard.get()),
+            seconds(last_input.get()),
             if flags.is_empty() { "N" } else { &flags },
             database.get(),
             unread + unsent,
@@ -203,4 +202,15 @@ impl Session {
             args::text(&self.lib_version),
         )
     }
+}
+
+/// Tracing and timing state that a connection shares with its requests in flight.
+#[derive(Debug, Default)]
+pub(crate) struct RequestTracker {
+    /// `DYNAMO FLOW ON`: the flow records of every request are written to disk.
+    pub(crate) keep: Cell<bool>,
+    /// `DYNAMO LAST`: the most recently completed request.
+    pub(crate) last: Cell<Option<OpId>>,
+    /// How long the current command has been blocked.
+    pub(crate) waited: Cell<Duration>,
 }

@@ -1,20 +1,20 @@
 //! ACL enforcement on every path to a key, a command or a channel.
 
-use super::{Front, Wire, settings};
+use super::{TestClient, TestServer, settings};
 use crate::{resp::ClientSettings, users::Users};
 
 /// Starts a server with an administrator and an authenticated user that has these rules.
-async fn with_user(rules: &str) -> (Front, Wire, Wire) {
-    let front = Front::start(settings()).await;
-    let (mut admin, mut user) = (front.connect().await, front.connect().await);
+async fn with_user(rules: &str) -> (TestServer, TestClient, TestClient) {
+    let server = TestServer::start(settings()).await;
+    let (mut admin, mut user) = (server.connect().await, server.connect().await);
     admin.expect(&format!("ACL SETUSER app on >secret {rules}"), "+OK\r\n").await;
     user.expect("AUTH app secret", "+OK\r\n").await;
-    (front, admin, user)
+    (server, admin, user)
 }
 
 /// Classifies a reply by the kind of denial. Other errors are returned unchanged.
 fn kind(reply: &str) -> &str {
-    let lacks = [
+    let errors = [
         "-NOPERM User app has no permissions to run",
         "-NOPERM No permissions to access a key",
         "-NOPERM No permissions to access a channel",
@@ -24,13 +24,13 @@ fn kind(reply: &str) -> &str {
     ];
     let names =
         ["command", "key", "channel", "script's command", "script's key", "script's channel"];
-    let known = lacks.iter().zip(names).find(|(lack, _)| reply.starts_with(*lack));
+    let known = errors.iter().zip(names).find(|(error, _)| reply.starts_with(*error));
     known.map_or(if reply.starts_with('-') { reply } else { "ok" }, |(_, name)| name)
 }
 
 /// A user that may only read `app:*` can neither reach another key nor write.
 #[actix::test]
-async fn who_reads_some_keys_finds_no_way_round() {
+async fn a_read_only_user_cannot_bypass_its_key_patterns() {
     let rules = "%R~app:* +@read +@scripting +@transaction +@connection +publish +dynamo -keys";
     let (_front, mut admin, mut user) = with_user(rules).await;
     for line in ["SET app:1 1", "SET other 2", "RPUSH app:list 1", "SET w_1 7"] {
@@ -89,11 +89,11 @@ async fn who_reads_some_keys_finds_no_way_round() {
 }
 
 #[actix::test]
-async fn a_script_does_no_more_than_its_user() {
+async fn a_script_has_the_permissions_of_its_user() {
     let rules = "~app:* &news +eval +evalsha +eval_ro +script +get +set +publish +multi +exec +sort +select";
     let (_front, mut admin, mut user) = with_user(rules).await;
     admin.ask("SET other 2").await;
-    let script = async |user: &mut Wire, text: &str, rest: &str| {
+    let script = async |user: &mut TestClient, text: &str, rest: &str| {
         user.ask(&format!("EVAL \"{text}\" {rest}")).await
     };
     for (text, rest, expected) in [
@@ -148,8 +148,8 @@ async fn a_transaction_is_checked_when_it_is_queued_and_when_it_is_executed() {
 }
 
 #[actix::test]
-async fn changed_rights_hold_at_once() {
-    let (front, mut admin, mut user) = with_user("~* &* +@all").await;
+async fn permission_changes_apply_immediately() {
+    let (server, mut admin, mut user) = with_user("~* &* +@all").await;
     user.expect("SET a 1", "+OK\r\n").await;
     admin.expect("ACL SETUSER app resetkeys ~b", "+OK\r\n").await;
     assert_eq!(kind(&user.ask("GET a").await), "key");
@@ -161,42 +161,42 @@ async fn changed_rights_hold_at_once() {
     assert_eq!(kind(&user.reply().await), "key");
     admin.expect("LLEN b", ":1\r\n").await;
     // Only subscribers and monitors that have lost their permission are disconnected.
-    let (mut hears, mut monitor) = (front.connect().await, front.connect().await);
-    for wire in [&mut hears, &mut monitor] {
-        wire.expect("AUTH app secret", "+OK\r\n").await;
+    let (mut subscriber, mut monitor) = (server.connect().await, server.connect().await);
+    for client in [&mut subscriber, &mut monitor] {
+        client.expect("AUTH app secret", "+OK\r\n").await;
     }
-    hears.ask("SUBSCRIBE news").await;
+    subscriber.ask("SUBSCRIBE news").await;
     monitor.expect("MONITOR", "+OK\r\n").await;
     admin.expect("ACL SETUSER app resetchannels &news", "+OK\r\n").await;
     admin.expect("PUBLISH news 1", ":1\r\n").await;
-    assert!(hears.reply().await.contains("message"));
+    assert!(subscriber.reply().await.contains("message"));
     admin.expect("ACL SETUSER app resetchannels -monitor", "+OK\r\n").await;
-    assert_eq!(hears.rest().await, "");
-    assert!(!monitor.rest().await.contains("-monitor"));
+    assert_eq!(subscriber.read_to_close().await, "");
+    assert!(!monitor.read_to_close().await.contains("-monitor"));
     user.expect("PING", "+PONG\r\n").await;
 }
 
 #[actix::test]
-async fn the_connections_of_users_who_are_gone_or_off_are_ended() {
-    let (front, mut admin, mut user) = with_user("~* +@all").await;
-    let mut other = front.connect().await;
+async fn connections_of_deleted_or_disabled_users_are_closed() {
+    let (server, mut admin, mut user) = with_user("~* +@all").await;
+    let mut other = server.connect().await;
     other.expect("AUTH app secret", "+OK\r\n").await;
     admin.expect("ACL SETUSER app off", "+OK\r\n").await;
-    assert_eq!(user.rest().await, "");
-    assert_eq!(other.rest().await, "");
-    let mut user = front.connect().await;
+    assert_eq!(user.read_to_close().await, "");
+    assert_eq!(other.read_to_close().await, "");
+    let mut user = server.connect().await;
     assert!(user.ask("AUTH app secret").await.starts_with("-WRONGPASS "));
     admin.expect("ACL SETUSER app on", "+OK\r\n").await;
     user.expect("AUTH app secret", "+OK\r\n").await;
     admin.expect("CLIENT KILL USER app", ":1\r\n").await;
-    assert_eq!(user.rest().await, "");
+    assert_eq!(user.read_to_close().await, "");
     // A user that disables itself can undo it, and a user that deletes itself still gets the reply.
     admin.expect("ACL SETUSER default off", "+OK\r\n").await;
     admin.expect("ACL SETUSER default on", "+OK\r\n").await;
-    let mut user = front.connect().await;
+    let mut user = server.connect().await;
     user.expect("AUTH app secret", "+OK\r\n").await;
     user.send("ACL DELUSER app nobody\r\n").await;
-    assert_eq!(user.rest().await, ":1\r\n");
+    assert_eq!(user.read_to_close().await, ":1\r\n");
     admin.expect("ACL USERS", "*1\r\n$7\r\ndefault\r\n").await;
     assert!(admin.ask("ACL DELUSER default").await.starts_with("-ERR The 'default' user cannot "));
 }
@@ -204,14 +204,14 @@ async fn the_connections_of_users_who_are_gone_or_off_are_ended() {
 #[actix::test]
 async fn a_default_user_may_be_limited_or_off() {
     let users = Users::new(vec!["secret".into()]);
-    let front = Front::start(ClientSettings { users, ..settings() }).await;
-    let mut ring = front.connect().await;
+    let server = TestServer::start(ClientSettings { users, ..settings() }).await;
+    let mut cluster = server.connect().await;
     // The cluster's own user is unaffected.
-    ring.expect("AUTH (ring) secret", "+OK\r\n").await;
-    ring.expect("ACL SETUSER default off", "+OK\r\n").await;
-    let mut client = front.connect().await;
+    cluster.expect("AUTH (ring) secret", "+OK\r\n").await;
+    cluster.expect("ACL SETUSER default off", "+OK\r\n").await;
+    let mut client = server.connect().await;
     assert!(client.ask("AUTH secret").await.starts_with("-WRONGPASS "));
-    ring.expect("ACL SETUSER default on nopass -@all +get resetkeys ~open", "+OK\r\n").await;
+    cluster.expect("ACL SETUSER default on nopass -@all +get resetkeys ~open", "+OK\r\n").await;
     client.expect("GET open", "$-1\r\n").await;
     assert!(client.ask("GET a").await.starts_with("-NOPERM No permissions to access a key"));
     assert!(client.ask("HELLO 3 AUTH (ring) secret").await.starts_with("%7"));
@@ -302,13 +302,13 @@ async fn acl_answers_as_redis_does() {
 }
 
 #[actix::test]
-async fn a_file_of_users_is_followed() {
+async fn a_changed_users_file_is_reloaded() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     std::fs::write(&file, "user app on nopass ~* +@all\n").unwrap();
     let users = Users::load(Vec::new(), &file).unwrap();
-    let front = Front::start(ClientSettings { users, ..settings() }).await;
-    let (mut admin, mut user) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(ClientSettings { users, ..settings() }).await;
+    let (mut admin, mut user) = (server.connect().await, server.connect().await);
     user.expect("AUTH app x", "+OK\r\n").await;
     admin.expect("ACL SETUSER other on", "+OK\r\n").await;
     admin.expect("ACL SAVE", "+OK\r\n").await;
@@ -321,6 +321,6 @@ async fn a_file_of_users_is_followed() {
     user.expect("PING", "+PONG\r\n").await;
     // The file is reloaded without a command.
     std::fs::write(&file, "user new on nopass\n").unwrap();
-    assert_eq!(user.rest().await, "");
+    assert_eq!(user.read_to_close().await, "");
     admin.expect("ACL USERS", "*2\r\n$7\r\ndefault\r\n$3\r\nnew\r\n").await;
 }

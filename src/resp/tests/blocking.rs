@@ -1,26 +1,26 @@
 //! Blocking commands: closed connections, order of service, cost, and atomicity.
 
-use super::{Front, Wire, bounds::until, request, settings};
+use super::{TestClient, TestServer, request, settings, until};
 use crate::resp::ClientSettings;
 use simpledynamo_actors::settings::Limits;
 use tokio::io::AsyncWriteExt;
 
-async fn until_info(wire: &mut Wire, field: &str, count: usize) {
+async fn until_info(client: &mut TestClient, field: &str, count: usize) {
     let line = format!("{field}:{count}\r\n");
-    let seen = async { while !wire.ask("INFO clients").await.contains(&line) {} };
+    let seen = async { while !client.ask("INFO clients").await.contains(&line) {} };
     tokio::time::timeout(std::time::Duration::from_secs(20), seen).await.expect(&line);
 }
 
 /// Sends each command on a new connection, waiting until it has blocked before sending the next.
-async fn block_all(front: &Front, admin: &mut Wire, lines: &[&str]) -> Vec<Wire> {
-    let mut wires = Vec::new();
+async fn block_all(server: &TestServer, admin: &mut TestClient, lines: &[&str]) -> Vec<TestClient> {
+    let mut clients = Vec::new();
     for line in lines {
-        let mut wire = front.connect().await;
-        wire.send(format!("{line}\r\n")).await;
-        wires.push(wire);
-        until_info(admin, "blocked_clients", wires.len()).await;
+        let mut client = server.connect().await;
+        client.send(format!("{line}\r\n")).await;
+        clients.push(client);
+        until_info(admin, "blocked_clients", clients.len()).await;
     }
-    wires
+    clients
 }
 
 fn popped(key: &str, element: &str) -> String {
@@ -28,14 +28,14 @@ fn popped(key: &str, element: &str) -> String {
 }
 
 #[actix::test]
-async fn a_closed_connection_takes_nothing_whatever_follows_its_command() {
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
+async fn a_closed_connection_pops_nothing_whatever_follows_its_command() {
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
     let many = "PING\r\n".repeat(50_000);
     for behind in ["", "PING\r\n", "QUIT\r\n", "SET x 1\r\n", "BLPOP q 0\r\n", "*x\r\n", &many] {
-        let mut wire = block_all(&front, &mut admin, &["BLPOP q 0"]).await.remove(0);
-        wire.send(behind).await;
-        drop(wire);
+        let mut client = block_all(&server, &mut admin, &["BLPOP q 0"]).await.remove(0);
+        client.send(behind).await;
+        drop(client);
         until_info(&mut admin, "connected_clients", 1).await;
         admin.expect("RPUSH q job", ":1\r\n").await;
         admin.expect("DEL q x", ":1\r\n").await;
@@ -44,11 +44,11 @@ async fn a_closed_connection_takes_nothing_whatever_follows_its_command() {
 
 #[actix::test]
 async fn a_connection_that_closes_during_a_pause_takes_nothing() {
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
     admin.expect("RPUSH q job", ":1\r\n").await;
     admin.expect("CLIENT PAUSE 100000 WRITE", "+OK\r\n").await;
-    drop(block_all(&front, &mut admin, &["BLPOP q 0\r\nPING"]).await);
+    drop(block_all(&server, &mut admin, &["BLPOP q 0\r\nPING"]).await);
     until_info(&mut admin, "connected_clients", 1).await;
     admin.expect("CLIENT UNPAUSE", "+OK\r\n").await;
     admin.expect("LLEN q", ":1\r\n").await;
@@ -56,35 +56,35 @@ async fn a_connection_that_closes_during_a_pause_takes_nothing() {
 
 #[actix::test]
 async fn a_half_closed_connection_gets_the_replies_that_need_no_wait() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    wire.send("RPUSH q a\r\nBLPOP q 0\r\nPING\r\nBLPOP q 0\r\nPING\r\n").await;
-    wire.stream.shutdown().await.unwrap();
-    assert_eq!(wire.rest().await, format!(":1\r\n{}+PONG\r\n", popped("q", "a")));
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    client.send("RPUSH q a\r\nBLPOP q 0\r\nPING\r\nBLPOP q 0\r\nPING\r\n").await;
+    client.stream.shutdown().await.unwrap();
+    assert_eq!(client.read_to_close().await, format!(":1\r\n{}+PONG\r\n", popped("q", "a")));
 }
 
 #[actix::test]
 async fn a_stopping_node_delivers_the_element_that_it_is_taking() {
-    let front = Front::start(settings()).await;
-    let (mut wire, mut idle) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(settings()).await;
+    let (mut client, mut idle) = (server.connect().await, server.connect().await);
     idle.expect("RPUSH q a", ":1\r\n").await;
-    front.shelf.borrow_mut().hold = true;
-    wire.send("BLPOP q 0\r\n").await;
-    until(|| front.shelf.borrow().waiting.len() == 1).await;
-    front.stop.send(true).unwrap();
-    assert_eq!(idle.rest().await, "");
-    front.shelf.borrow_mut().release(1);
-    assert_eq!(wire.rest().await, popped("q", "a"));
+    server.state.borrow_mut().hold = true;
+    client.send("BLPOP q 0\r\n").await;
+    until(|| server.state.borrow().waiting.len() == 1).await;
+    server.stop.send(true).unwrap();
+    assert_eq!(idle.read_to_close().await, "");
+    server.state.borrow_mut().release(1);
+    assert_eq!(client.read_to_close().await, popped("q", "a"));
 }
 
 #[actix::test]
 async fn too_much_input_behind_a_blocked_command_ends_the_wait() {
     let limits = Limits { value_bytes: 1_000, key_bytes: 100, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let mut wire = front.connect().await;
-    wire.send(format!("BLPOP q 0\r\n{}", "PING\r\n".repeat(4_000))).await;
-    assert!(wire.reply().await.starts_with("-ERR not applied: too many bytes of commands"));
-    assert_eq!(wire.reply().await, "+PONG\r\n");
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut client = server.connect().await;
+    client.send(format!("BLPOP q 0\r\n{}", "PING\r\n".repeat(4_000))).await;
+    assert!(client.reply().await.starts_with("-ERR not applied: too many bytes of commands"));
+    assert_eq!(client.reply().await, "+PONG\r\n");
 }
 
 #[actix::test]
@@ -96,14 +96,14 @@ async fn waiters_are_served_in_order_of_arrival() {
         ("BZMPOP 0 2 other q MIN", "ZADD q 1 job"),
         ("XREADGROUP GROUP BLOCK c BLOCK 0 STREAMS s >", "XADD s * f job"),
     ] {
-        let front = Front::start(settings()).await;
-        let mut admin = front.connect().await;
+        let server = TestServer::start(settings()).await;
+        let mut admin = server.connect().await;
         admin.expect("XGROUP CREATE s BLOCK $ MKSTREAM", "+OK\r\n").await;
-        let mut wires = block_all(&front, &mut admin, &[wait; 5]).await;
+        let mut clients = block_all(&server, &mut admin, &[wait; 5]).await;
         for next in (0..5).cycle().take(10) {
             admin.ask(push).await;
-            assert!(wires[next].reply().await.contains("job"), "{wait}");
-            wires[next].send(format!("{wait}\r\n")).await;
+            assert!(clients[next].reply().await.contains("job"), "{wait}");
+            clients[next].send(format!("{wait}\r\n")).await;
             until_info(&mut admin, "blocked_clients", 5).await;
         }
     }
@@ -111,9 +111,9 @@ async fn waiters_are_served_in_order_of_arrival() {
 
 #[actix::test]
 async fn a_new_command_does_not_overtake_a_waiter() {
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
-    let mut first = block_all(&front, &mut admin, &["BLPOP q 0"]).await.remove(0);
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
+    let mut first = block_all(&server, &mut admin, &["BLPOP q 0"]).await.remove(0);
     admin.send("RPUSH q a\r\nBLPOP q 0\r\n").await;
     assert_eq!(first.reply().await, popped("q", "a"));
     first.expect("RPUSH q b", ":1\r\n").await;
@@ -123,11 +123,11 @@ async fn a_new_command_does_not_overtake_a_waiter() {
 
 #[actix::test]
 async fn a_command_that_queues_behind_waiters_keeps_its_replies() {
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
     admin.expect("XGROUP CREATE s g $ MKSTREAM", "+OK\r\n").await;
     let lines = ["BLPOP q 0", "BZPOPMIN q 0", "XREADGROUP GROUP g first BLOCK 0 STREAMS s >"];
-    let mut wires = block_all(&front, &mut admin, &lines).await;
+    let mut clients = block_all(&server, &mut admin, &lines).await;
     admin.expect("BLMPOP 0 1 q UP", "-ERR syntax error\r\n").await;
     admin.expect("BLPOP q 0.001", "*-1\r\n").await;
     admin.expect("RPUSH other a", ":1\r\n").await;
@@ -138,50 +138,50 @@ async fn a_command_that_queues_behind_waiters_keeps_its_replies() {
     assert!(admin.ask("BLPOP q 0").await.starts_with("-WRONGTYPE"));
     // The older waiter for a list does not hold up the waiter for a sorted set.
     admin.send("DEL q\r\nZADD q 1 job\r\nDEL s\r\n").await;
-    assert!(wires[1].reply().await.contains("job"));
-    assert!(wires[2].reply().await.starts_with("-NOGROUP"));
+    assert!(clients[1].reply().await.contains("job"));
+    assert!(clients[2].reply().await.starts_with("-NOGROUP"));
 }
 
 #[actix::test]
 async fn the_operations_of_a_job_do_not_grow_with_the_waiters() {
     const WAITERS: usize = 100;
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
-    let wires = block_all(&front, &mut admin, &["BLPOP q 0"; WAITERS]).await;
-    let before = front.shelf.borrow().operations();
-    for mut wire in wires {
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
+    let clients = block_all(&server, &mut admin, &["BLPOP q 0"; WAITERS]).await;
+    let before = server.state.borrow().operations();
+    for mut client in clients {
         admin.expect("RPUSH q job", ":1\r\n").await;
-        assert_eq!(wire.reply().await, popped("q", "job"));
+        assert_eq!(client.reply().await, popped("q", "job"));
     }
-    let operations = front.shelf.borrow().operations() - before;
+    let operations = server.state.borrow().operations() - before;
     assert!(operations <= 6 * WAITERS as u64, "{operations} operations");
 }
 
 /// Sends `line`, lets `steps` of its operations finish, and applies a transaction while the others
 /// are delayed. Returns the reply to `line`.
 async fn interleaved(line: &str, steps: usize, transaction: &[&str]) -> String {
-    let front = Front::start(settings()).await;
+    let server = TestServer::start(settings()).await;
     // One node serializes transactions on the same keys, so the writer needs a separate server.
-    let (node, shelf) = super::Fake::start(settings().ring);
-    let other = Front::of(node, shelf, settings()).await;
-    let (mut reader, mut writer) = (front.connect().await, other.connect().await);
+    let (node, state) = super::FakeNode::start(settings().ring);
+    let other = TestServer::of(node, state, settings()).await;
+    let (mut reader, mut writer) = (server.connect().await, other.connect().await);
     writer.expect("MULTI", "+OK\r\n").await;
     for command in transaction {
         writer.expect(command, "+QUEUED\r\n").await;
     }
     writer.ask("EXEC").await;
     writer.expect("EXISTS a b", ":2\r\n").await;
-    front.shelf.borrow_mut().hold = true;
+    server.state.borrow_mut().hold = true;
     reader.send(format!("{line}\r\n")).await;
     for _ in 0..steps {
-        until(|| !front.shelf.borrow().waiting.is_empty()).await;
-        front.shelf.borrow_mut().release(1);
+        until(|| !server.state.borrow().waiting.is_empty()).await;
+        server.state.borrow_mut().release(1);
     }
     {
-        let mut shelf = front.shelf.borrow_mut();
-        (shelf.rows, shelf.hold) = (other.shelf.borrow().rows.clone(), false);
-        let delayed = shelf.waiting.len();
-        shelf.release(delayed);
+        let mut state = server.state.borrow_mut();
+        (state.rows, state.hold) = (other.state.borrow().rows.clone(), false);
+        let delayed = state.waiting.len();
+        state.release(delayed);
     }
     reader.reply().await
 }
@@ -203,69 +203,69 @@ async fn a_command_on_several_keys_sees_a_whole_transaction() {
 
 #[actix::test]
 async fn a_refused_read_of_two_streams_gives_no_entry_to_the_consumer() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    wire.expect("XGROUP CREATE a g 0 MKSTREAM", "+OK\r\n").await;
-    wire.ask("XADD a 1-1 f v").await;
-    assert!(wire.ask("XREADGROUP GROUP g c STREAMS a b > >").await.starts_with("-NOGROUP"));
-    assert!(wire.ask("XPENDING a g").await.starts_with("*4\r\n:0\r\n"));
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    client.expect("XGROUP CREATE a g 0 MKSTREAM", "+OK\r\n").await;
+    client.ask("XADD a 1-1 f v").await;
+    assert!(client.ask("XREADGROUP GROUP g c STREAMS a b > >").await.starts_with("-NOGROUP"));
+    assert!(client.ask("XPENDING a g").await.starts_with("*4\r\n:0\r\n"));
 }
 
 #[actix::test]
 async fn a_command_may_have_more_keys_than_a_transaction() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     let keys: String = (0..=1_024).map(|n| format!("{n} ")).collect();
-    wire.ask("XADD 0 1-1 f first").await;
-    wire.ask("XADD 1024 1-1 f last").await;
-    let reply = wire.ask(&format!("XREAD STREAMS {keys}{}", "0 ".repeat(1_025))).await;
+    client.ask("XADD 0 1-1 f first").await;
+    client.ask("XADD 1024 1-1 f last").await;
+    let reply = client.ask(&format!("XREAD STREAMS {keys}{}", "0 ".repeat(1_025))).await;
     assert!(reply.starts_with("*2\r\n") && reply.contains("first") && reply.contains("last"));
 }
 
 #[actix::test]
 async fn the_memory_of_blocked_commands_is_limited() {
     let limits = Limits { client_output_bytes: 10_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let mut admin = front.connect().await;
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut admin = server.connect().await;
     let line = format!("BLPOP {}", "q ".repeat(50));
-    let wires = block_all(&front, &mut admin, &[&format!("{line}0")]).await;
+    let clients = block_all(&server, &mut admin, &[&format!("{line}0")]).await;
     assert!(admin.ask(&format!("{line}0")).await.starts_with("-BUSY - not applied: the blocked"));
-    drop(wires);
+    drop(clients);
     until_info(&mut admin, "blocked_clients", 0).await;
     admin.expect(&format!("{line}0.001"), "*-1\r\n").await;
 }
 
 #[actix::test]
 async fn a_connection_that_closes_behind_another_transaction_takes_nothing() {
-    let front = Front::start(settings()).await;
-    let (mut admin, mut first) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(settings()).await;
+    let (mut admin, mut first) = (server.connect().await, server.connect().await);
     admin.expect("RPUSH q a b", ":2\r\n").await;
-    front.shelf.borrow_mut().hold = true;
+    server.state.borrow_mut().hold = true;
     first.send("BLMOVE q done LEFT LEFT 0\r\n").await;
-    until(|| !front.shelf.borrow().waiting.is_empty()).await;
-    let mut second = front.connect().await;
+    until(|| !server.state.borrow().waiting.is_empty()).await;
+    let mut second = server.connect().await;
     second.send("PING\r\nBLMOVE q done LEFT LEFT 0\r\n").await;
     second.stream.shutdown().await.unwrap();
     assert_eq!(second.reply().await, "+PONG\r\n");
     // The close arrived before this request.
     admin.expect("PING", "+PONG\r\n").await;
     {
-        let mut shelf = front.shelf.borrow_mut();
-        shelf.hold = false;
-        let delayed = shelf.waiting.len();
-        shelf.release(delayed);
+        let mut state = server.state.borrow_mut();
+        state.hold = false;
+        let delayed = state.waiting.len();
+        state.release(delayed);
     }
     assert_eq!(first.reply().await, "$1\r\na\r\n");
-    assert_eq!(second.rest().await, "");
+    assert_eq!(second.read_to_close().await, "");
     admin.expect("LLEN q", ":1\r\n").await;
 }
 
 #[actix::test]
 async fn a_blocked_pop_ignores_a_key_that_has_changed_its_type() {
-    let front = Front::start(settings()).await;
-    let mut admin = front.connect().await;
-    let mut wire = block_all(&front, &mut admin, &["BLPOP a b 0"]).await.remove(0);
+    let server = TestServer::start(settings()).await;
+    let mut admin = server.connect().await;
+    let mut client = block_all(&server, &mut admin, &["BLPOP a b 0"]).await.remove(0);
     admin.expect("SET a text", "+OK\r\n").await;
     admin.expect("RPUSH b job", ":1\r\n").await;
-    assert_eq!(wire.reply().await, popped("b", "job"));
+    assert_eq!(client.reply().await, popped("b", "job"));
 }

@@ -1,20 +1,20 @@
 //! Numbered databases and their isolation.
 
-use super::{Fake, Front, Wire, bounds::until, request, settings};
+use super::{FakeNode, TestClient, TestServer, request, settings, until};
 use simpledynamo_actors::{common::peer_status::PeerStatuses, settings::KEY_BYTES_MAX};
 use simpledynamo_data::value::database::{Database, PREFIX_BYTES};
 
 /// Starts a server with two clients, in databases 0 and 3.
-async fn two() -> (Front, Wire, Wire) {
-    let front = Front::start(settings()).await;
-    let (zero, mut three) = (front.connect().await, front.connect().await);
+async fn two_databases() -> (TestServer, TestClient, TestClient) {
+    let server = TestServer::start(settings()).await;
+    let (zero, mut three) = (server.connect().await, server.connect().await);
     three.expect("SELECT 3", "+OK\r\n").await;
-    (front, zero, three)
+    (server, zero, three)
 }
 
-impl Wire {
+impl TestClient {
     /// Sends each command and checks its reply.
-    async fn play(&mut self, lines: &[(&str, &str)]) {
+    async fn run_all(&mut self, lines: &[(&str, &str)]) {
         for (line, reply) in lines {
             self.expect(line, reply).await;
         }
@@ -31,10 +31,10 @@ impl Wire {
 
 #[actix::test]
 async fn a_key_is_in_one_database() {
-    let (front, mut zero, mut three) = two().await;
-    zero.play(&[("SET k zero", "+OK\r\n"), ("MSET a 0 b 0", "+OK\r\n")]).await;
+    let (server, mut zero, mut three) = two_databases().await;
+    zero.run_all(&[("SET k zero", "+OK\r\n"), ("MSET a 0 b 0", "+OK\r\n")]).await;
     three
-        .play(&[
+        .run_all(&[
             ("GET k", "$-1\r\n"),
             ("SET k three", "+OK\r\n"),
             ("MSET b 3 c 3", "+OK\r\n"),
@@ -46,10 +46,10 @@ async fn a_key_is_in_one_database() {
             ("EXPIRE m 100", ":1\r\n"),
         ])
         .await;
-    zero.play(&[("GET k", "$4\r\nzero\r\n"), ("EXISTS a b c l m", ":2\r\n")]).await;
+    zero.run_all(&[("GET k", "$4\r\nzero\r\n"), ("EXISTS a b c l m", ":2\r\n")]).await;
     let stored = |name: &str| {
-        let shelf = front.shelf.borrow();
-        shelf.rows.keys().any(|(_, key)| &key[..] == name.as_bytes())
+        let state = server.state.borrow();
+        state.rows.keys().any(|(_, key)| &key[..] == name.as_bytes())
     };
     assert!(stored("k") && stored("a"), "keys of database 0 have no prefix");
     three.expect("SELECT 0", "+OK\r\n").await;
@@ -58,22 +58,22 @@ async fn a_key_is_in_one_database() {
 
 /// A node of version 0.1.0 would list and flush the keys of all databases as keys of database 0.
 #[actix::test]
-async fn there_is_one_database_until_all_nodes_know_more() {
-    let (mut node, shelf) = Fake::start(settings().ring);
+async fn select_is_refused_until_all_nodes_support_databases() {
+    let (mut node, state) = FakeNode::start(settings().ring);
     let peers = PeerStatuses::default();
     node.peers = peers.clone();
-    let front = Front::of(node, shelf, settings()).await;
-    let mut wire = front.connect().await;
-    wire.expect("SELECT 0", "+OK\r\n").await;
-    assert!(wire.ask("SELECT 1").await.contains("databases 1 to 15 are disabled until"));
-    assert!(wire.ask("CLIENT INFO").await.contains(" db=0 "));
+    let server = TestServer::of(node, state, settings()).await;
+    let mut client = server.connect().await;
+    client.expect("SELECT 0", "+OK\r\n").await;
+    assert!(client.ask("SELECT 1").await.contains("databases 1 to 15 are disabled until"));
+    assert!(client.ask("CLIENT INFO").await.contains(" db=0 "));
     peers.allow(simpledynamo_protocol::message::status::COLLECTIONS);
-    wire.expect("SELECT 1", "+OK\r\n").await;
+    client.expect("SELECT 1", "+OK\r\n").await;
 }
 
 #[actix::test]
 async fn a_connection_shows_its_database() {
-    let (_front, mut zero, mut three) = two().await;
+    let (_front, mut zero, mut three) = two_databases().await;
     assert!(three.ask("CLIENT INFO").await.contains(" db=3 "));
     let list = zero.ask("CLIENT LIST").await;
     assert!(list.contains(" db=0 ") && list.contains(" db=3 "), "{list}");
@@ -84,29 +84,29 @@ async fn a_connection_shows_its_database() {
 }
 
 #[actix::test]
-async fn the_bound_on_keys_leaves_room_for_the_number() {
-    let (_front, mut zero, mut three) = two().await;
+async fn the_key_limit_includes_the_database_prefix() {
+    let (_front, mut zero, mut three) = two_databases().await;
     let set = |length: usize| request(&[b"SET", &vec![b'k'; length], b"v"]);
     zero.send(set(KEY_BYTES_MAX)).await;
     assert_eq!(zero.reply().await, "+OK\r\n");
-    let most = KEY_BYTES_MAX - PREFIX_BYTES;
-    three.send(set(most)).await;
+    let max = KEY_BYTES_MAX - PREFIX_BYTES;
+    three.send(set(max)).await;
     assert_eq!(three.reply().await, "+OK\r\n");
-    three.send(set(most + 1)).await;
-    let long = format!("-ERR key of {} bytes: a key has 1 to {most} bytes\r\n", most + 1);
+    three.send(set(max + 1)).await;
+    let long = format!("-ERR key of {} bytes: a key has 1 to {max} bytes\r\n", max + 1);
     assert_eq!(three.reply().await, long);
-    assert_eq!(three.names("KEYS *").await, [String::from_utf8(vec![b'k'; most]).unwrap()]);
+    assert_eq!(three.names("KEYS *").await, [String::from_utf8(vec![b'k'; max]).unwrap()]);
 }
 
 #[actix::test]
-async fn lists_and_counts_are_of_one_database() {
-    let (_front, mut zero, mut three) = two().await;
+async fn listings_and_counts_cover_one_database() {
+    let (_front, mut zero, mut three) = two_databases().await;
     three.expect("RANDOMKEY", "$-1\r\n").await;
     for number in 0..40 {
         zero.expect(&format!("SET zero:{number} v"), "+OK\r\n").await;
     }
-    three.play(&[("RANDOMKEY", "$-1\r\n"), ("DBSIZE", ":0\r\n"), ("KEYS *", "*0\r\n")]).await;
-    three.play(&[("SET a v EX 100", "+OK\r\n"), ("SET b v", "+OK\r\n")]).await;
+    three.run_all(&[("RANDOMKEY", "$-1\r\n"), ("DBSIZE", ":0\r\n"), ("KEYS *", "*0\r\n")]).await;
+    three.run_all(&[("SET a v EX 100", "+OK\r\n"), ("SET b v", "+OK\r\n")]).await;
     assert_eq!(three.names("KEYS *").await, ["a", "b"]);
     assert_eq!(three.names("KEYS a*").await, ["a"]);
     assert_eq!(zero.ask("KEYS *").await.matches("zero:").count(), 40);
@@ -130,19 +130,19 @@ async fn lists_and_counts_are_of_one_database() {
     assert!(info.contains(lines), "{info}");
     assert_eq!(three.names("DYNAMO LOCAL").await, ["a", "b", "v", "v"]);
     assert_eq!(three.names("DYNAMO ALL").await, ["a", "b", "v", "v"]);
-    zero.play(&[("FLUSHDB", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
-    three.play(&[("DBSIZE", ":2\r\n"), ("FLUSHDB", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
+    zero.run_all(&[("FLUSHDB", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
+    three.run_all(&[("DBSIZE", ":2\r\n"), ("FLUSHDB", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
     zero.expect("SET a v", "+OK\r\n").await;
-    three.play(&[("SET a v", "+OK\r\n"), ("FLUSHALL", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
+    three.run_all(&[("SET a v", "+OK\r\n"), ("FLUSHALL", "+OK\r\n"), ("DBSIZE", ":0\r\n")]).await;
     zero.expect("DBSIZE", ":0\r\n").await;
 }
 
 #[actix::test]
-async fn scripts_name_keys_as_their_client_does() {
-    let (_front, mut zero, mut three) = two().await;
+async fn scripts_use_the_database_of_their_client() {
+    let (_front, mut zero, mut three) = two_databases().await;
     zero.expect("SET k zero", "+OK\r\n").await;
     three
-        .play(&[
+        .run_all(&[
             ("EVAL \"redis.call('set',KEYS[1],'3') return KEYS[1]\" 1 k", "$1\r\nk\r\n"),
             // Undeclared keys, alone and beside a declared key.
             ("EVAL \"return redis.call('get','k')\" 0", "$1\r\n3\r\n"),
@@ -160,7 +160,7 @@ async fn scripts_name_keys_as_their_client_does() {
             ("GET k", "$1\r\n3\r\n"),
         ])
         .await;
-    zero.play(&[("GET k", "$4\r\nzero\r\n"), ("EXISTS n", ":0\r\n")]).await;
+    zero.run_all(&[("GET k", "$4\r\nzero\r\n"), ("EXISTS n", ":0\r\n")]).await;
     zero.expect(
         "EVAL \"redis.call('select',3) return redis.call('get',KEYS[1])\" 1 k",
         "$1\r\n3\r\n",
@@ -172,8 +172,8 @@ async fn scripts_name_keys_as_their_client_does() {
 }
 
 #[actix::test]
-async fn transactions_select_for_what_follows() {
-    let (_front, mut zero, mut three) = two().await;
+async fn select_in_a_transaction_applies_to_later_commands() {
+    let (_front, mut zero, mut three) = two_databases().await;
     // Pipelined commands after `EXEC` use the new database.
     three.send("MULTI\r\nSET a 3\r\nSELECT 5\r\nSET a 5\r\nEXEC\r\nGET a\r\nCLIENT INFO\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "+QUEUED\r\n"] {
@@ -182,11 +182,11 @@ async fn transactions_select_for_what_follows() {
     assert_eq!(three.reply().await, "*3\r\n+OK\r\n+OK\r\n+OK\r\n");
     assert_eq!(three.reply().await, "$1\r\n5\r\n");
     assert!(three.reply().await.contains(" db=5 "));
-    three.play(&[("SELECT 3", "+OK\r\n"), ("GET a", "$1\r\n3\r\n")]).await;
+    three.run_all(&[("SELECT 3", "+OK\r\n"), ("GET a", "$1\r\n3\r\n")]).await;
     zero.expect("EXISTS a", ":0\r\n").await;
     // An aborted transaction selects nothing.
     three.expect("WATCH a", "+OK\r\n").await;
-    zero.play(&[("SELECT 3", "+OK\r\n"), ("SET a x", "+OK\r\n")]).await;
+    zero.run_all(&[("SELECT 3", "+OK\r\n"), ("SET a x", "+OK\r\n")]).await;
     three.send("MULTI\r\nSELECT 5\r\nEXEC\r\nGET a\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "*-1\r\n", "$1\r\nx\r\n"] {
         assert_eq!(three.reply().await, reply);
@@ -196,30 +196,30 @@ async fn transactions_select_for_what_follows() {
 #[actix::test]
 async fn a_watched_key_stays_in_its_database() {
     for (change, reply) in [("SET k 0", "*1\r\n+OK\r\n"), ("SET w 3", "*-1\r\n")] {
-        let (_front, mut other, mut three) = two().await;
-        three.play(&[("WATCH w", "+OK\r\n"), ("SELECT 5", "+OK\r\n")]).await;
-        other.play(&[("SELECT 5", "+OK\r\n"), ("SET w 5", "+OK\r\n")]).await;
-        other.play(&[("SELECT 3", "+OK\r\n"), (change, "+OK\r\n")]).await;
-        three.play(&[("MULTI", "+OK\r\n"), ("SET k 5", "+QUEUED\r\n"), ("EXEC", reply)]).await;
+        let (_front, mut other, mut three) = two_databases().await;
+        three.run_all(&[("WATCH w", "+OK\r\n"), ("SELECT 5", "+OK\r\n")]).await;
+        other.run_all(&[("SELECT 5", "+OK\r\n"), ("SET w 5", "+OK\r\n")]).await;
+        other.run_all(&[("SELECT 3", "+OK\r\n"), (change, "+OK\r\n")]).await;
+        three.run_all(&[("MULTI", "+OK\r\n"), ("SET k 5", "+QUEUED\r\n"), ("EXEC", reply)]).await;
     }
 }
 
 #[actix::test]
-async fn who_waits_is_woken_by_his_own_database() {
-    let (front, mut zero, mut three) = two().await;
+async fn a_blocked_client_is_woken_only_by_its_database() {
+    let (server, mut zero, mut three) = two_databases().await;
     three.send("BLPOP l 0\r\n").await;
-    until(|| front.shelf.borrow().operations() > 1).await;
+    until(|| server.state.borrow().operations() > 1).await;
     zero.expect("RPUSH l zero", ":1\r\n").await;
-    let mut other = front.connect().await;
-    other.play(&[("SELECT 3", "+OK\r\n"), ("RPUSH l three", ":1\r\n")]).await;
+    let mut other = server.connect().await;
+    other.run_all(&[("SELECT 3", "+OK\r\n"), ("RPUSH l three", ":1\r\n")]).await;
     assert_eq!(three.reply().await, "*2\r\n$1\r\nl\r\n$5\r\nthree\r\n");
     zero.expect("LLEN l", ":1\r\n").await;
 }
 
 #[actix::test]
 async fn keys_move_between_databases() {
-    let (_front, mut zero, mut three) = two().await;
-    zero.play(&[
+    let (_front, mut zero, mut three) = two_databases().await;
+    zero.run_all(&[
         ("SET a 1 EX 1000", "+OK\r\n"),
         ("MOVE a 3", ":1\r\n"),
         ("MOVE a 3", ":0\r\n"),
@@ -232,9 +232,9 @@ async fn keys_move_between_databases() {
         ("COPY a b DB 3", ":1\r\n"),
     ])
     .await;
-    three.play(&[("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"), ("TTL a", ":1000\r\n")]).await;
-    zero.play(&[("COPY a a DB 3 REPLACE", ":1\r\n"), ("GET a", "$1\r\n2\r\n")]).await;
-    three.play(&[("GET a", "$1\r\n2\r\n"), ("COPY a c", ":1\r\n"), ("TTL a", ":-1\r\n")]).await;
+    three.run_all(&[("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"), ("TTL a", ":1000\r\n")]).await;
+    zero.run_all(&[("COPY a a DB 3 REPLACE", ":1\r\n"), ("GET a", "$1\r\n2\r\n")]).await;
+    three.run_all(&[("GET a", "$1\r\n2\r\n"), ("COPY a c", ":1\r\n"), ("TTL a", ":-1\r\n")]).await;
     // `MOVE` inside a transaction.
     three.send("MULTI\r\nMOVE c 0\r\nEXISTS c\r\nEXEC\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "*2\r\n:1\r\n:0\r\n"] {
@@ -245,23 +245,23 @@ async fn keys_move_between_databases() {
 
 #[actix::test]
 async fn sort_looks_up_keys_of_its_database() {
-    let (_front, mut zero, mut three) = two().await;
+    let (_front, mut zero, mut three) = two_databases().await;
     zero.expect("MSET w:a 1 w:b 2 n:a zero n:b zero", "+OK\r\n").await;
-    three.play(&[("RPUSH l a b", ":2\r\n"), ("MSET w:a 2 w:b 1 n:a A n:b B", "+OK\r\n")]).await;
+    three.run_all(&[("RPUSH l a b", ":2\r\n"), ("MSET w:a 2 w:b 1 n:a A n:b B", "+OK\r\n")]).await;
     three.expect("SORT l BY w:* GET n:*", "*2\r\n$1\r\nB\r\n$1\r\nA\r\n").await;
 }
 
 #[actix::test]
-async fn a_key_that_looks_like_a_stored_one_is_its_own() {
-    let (_front, mut zero, mut three) = two().await;
-    let strange = Database::new(3).unwrap().stored(b"k").into_owned();
+async fn a_key_that_resembles_a_database_prefix_does_not_collide() {
+    let (_front, mut zero, mut three) = two_databases().await;
+    let lookalike = Database::new(3).unwrap().stored(b"k").into_owned();
     three.expect("SET k three", "+OK\r\n").await;
-    zero.send(request(&[b"GET", &strange])).await;
+    zero.send(request(&[b"GET", &lookalike])).await;
     assert_eq!(zero.reply().await, "$-1\r\n");
-    zero.send(request(&[b"EVAL", b"return redis.call('append',KEYS[1],'0')", b"1", &strange]))
+    zero.send(request(&[b"EVAL", b"return redis.call('append',KEYS[1],'0')", b"1", &lookalike]))
         .await;
     assert_eq!(zero.reply().await, ":1\r\n");
-    three.play(&[("GET k", "$5\r\nthree\r\n"), ("DBSIZE", ":1\r\n")]).await;
-    zero.send(request(&[b"KEYS", &strange])).await;
+    three.run_all(&[("GET k", "$5\r\nthree\r\n"), ("DBSIZE", ":1\r\n")]).await;
+    zero.send(request(&[b"KEYS", &lookalike])).await;
     assert!(zero.reply().await.starts_with("*1\r\n$7\r\n"));
 }

@@ -1,7 +1,7 @@
 //! A fake node that stores all keys in one map. It answers immediately, or when the test releases a
 //! request.
 
-use crate::resp::wall_millis;
+use crate::resp::state::wall_millis;
 use actix::{Actor, Context, Handler, MessageResult};
 use simpledynamo_actors::{
     common::peer_status::PeerStatuses,
@@ -29,7 +29,7 @@ use tokio::sync::broadcast;
 
 /// The fake node's data and behavior, which tests inspect and change.
 #[derive(Default)]
-pub(super) struct Shelf {
+pub(super) struct FakeState {
     pub(super) rows: BTreeMap<(u64, Key), Record>,
     pub(super) phase: Phase,
     /// Commands on these keys are not applied, and end with the given verdict.
@@ -37,7 +37,7 @@ pub(super) struct Shelf {
     /// Whether commands are held in `waiting` instead of being executed.
     pub(super) hold: bool,
     pub(super) waiting: Vec<Execute>,
-    pub(super) most_waiting: usize,
+    pub(super) max_waiting: usize,
     /// The duration reported for every command.
     pub(super) takes: std::time::Duration,
     /// The channel for reporting expired keys.
@@ -45,7 +45,7 @@ pub(super) struct Shelf {
     operations: u64,
 }
 
-impl Shelf {
+impl FakeState {
     fn live(&self, from: u64) -> impl Iterator<Item = (u64, Key)> + '_ {
         let wall = wall_millis();
         let live =
@@ -66,14 +66,14 @@ impl Shelf {
         let current = self.rows.get(&row);
         let version = current.map_or(0, |record| record.stamp.version);
         let at = At { version, ..At::new(wall_millis(), 1024 * 1024) };
-        let Applied { next, reply: said } =
+        let Applied { next, reply: result } =
             apply(&command, current.map(|record| &record.datum), at);
         if let Some(datum) = next {
             let version = current.map_or(0, |record| record.stamp.version) + 1;
             let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version };
             self.rows.insert(row, Record { stamp, datum, recent: DedupTable::default() });
         }
-        let _ = reply.send(Completed { op, verdict: Verdict::Reply(said), took: self.takes });
+        let _ = reply.send(Completed { op, verdict: Verdict::Reply(result), took: self.takes });
     }
 
     /// Returns the number of commands executed.
@@ -89,18 +89,21 @@ impl Shelf {
     }
 }
 
-pub(super) struct Fake {
-    shelf: Rc<RefCell<Shelf>>,
+pub(super) struct FakeNode {
+    state: Rc<RefCell<FakeState>>,
     ring: Ring,
 }
 
-impl Fake {
-    pub(super) fn start(ring: Ring) -> (NodeHandle, Rc<RefCell<Shelf>>) {
+impl FakeNode {
+    pub(super) fn start(ring: Ring) -> (NodeHandle, Rc<RefCell<FakeState>>) {
         let (expired, _) = broadcast::channel(128);
-        let shelf =
-            Shelf { phase: Phase::Serving, expired: Some(expired.clone()), ..Shelf::default() };
-        let shelf = Rc::new(RefCell::new(shelf));
-        let address = Actor::start(Fake { shelf: Rc::clone(&shelf), ring });
+        let state = FakeState {
+            phase: Phase::Serving,
+            expired: Some(expired.clone()),
+            ..FakeState::default()
+        };
+        let state = Rc::new(RefCell::new(state));
+        let address = Actor::start(FakeNode { state: Rc::clone(&state), ring });
         let peers = PeerStatuses::default();
         peers.allow(simpledynamo_protocol::message::status::CONTENTS);
         let handle = NodeHandle {
@@ -121,53 +124,53 @@ impl Fake {
             metrics: Arc::default(),
             flow: Reader::default(),
         };
-        (handle, shelf)
+        (handle, state)
     }
 }
 
-impl Actor for Fake {
-    type Context = Context<Fake>;
+impl Actor for FakeNode {
+    type Context = Context<FakeNode>;
 }
 
-impl Handler<Execute> for Fake {
+impl Handler<Execute> for FakeNode {
     type Result = ();
     fn handle(&mut self, message: Execute, _: &mut Self::Context) {
-        let mut shelf = self.shelf.borrow_mut();
-        if shelf.hold {
-            shelf.waiting.push(message);
-            shelf.most_waiting = shelf.most_waiting.max(shelf.waiting.len());
+        let mut state = self.state.borrow_mut();
+        if state.hold {
+            state.waiting.push(message);
+            state.max_waiting = state.max_waiting.max(state.waiting.len());
         } else {
-            shelf.execute(message);
+            state.execute(message);
         }
     }
 }
 
-impl Handler<TellAll> for Fake {
+impl Handler<TellAll> for FakeNode {
     type Result = ();
     fn handle(&mut self, _: TellAll, _: &mut Self::Context) {}
 }
 
-impl Handler<ScanPage> for Fake {
+impl Handler<ScanPage> for FakeNode {
     type Result = Result<Page, Reason>;
     fn handle(&mut self, ScanPage { from, rows }: ScanPage, _: &mut Self::Context) -> Self::Result {
-        let shelf = self.shelf.borrow();
-        let mut found = shelf.live(from);
+        let state = self.state.borrow();
+        let mut found = state.live(from);
         let keys = found.by_ref().take(rows as usize).map(|(_, key)| key).collect();
         Ok(Page { keys, next: found.next().map(|(at, _)| at) })
     }
 }
 
-impl Handler<AskChosen> for Fake {
+impl Handler<AskChosen> for FakeNode {
     type Result = Result<ChosenPage, Reason>;
     fn handle(&mut self, AskChosen { from, to }: AskChosen, _: &mut Self::Context) -> Self::Result {
-        let shelf = self.shelf.borrow();
-        let mut found = shelf.live(from).filter(|(at, _)| *at <= to).peekable();
+        let state = self.state.borrow();
+        let mut found = state.live(from).filter(|(at, _)| *at <= to).peekable();
         let (mut chosen, mut doubtful) = (Vec::new(), Vec::new());
         // Every second key is reported as doubtful.
         for (at, key) in found.by_ref().take(4) {
             if chosen.len() > doubtful.len() {
                 doubtful.push(key);
-            } else if let Some(record) = shelf.rows.get(&(at, key.clone())) {
+            } else if let Some(record) = state.rows.get(&(at, key.clone())) {
                 chosen.push((key, record.datum.clone()));
             }
         }
@@ -175,16 +178,16 @@ impl Handler<AskChosen> for Fake {
     }
 }
 
-impl Handler<CountKeys> for Fake {
+impl Handler<CountKeys> for FakeNode {
     type Result = Result<KeyCounts, Reason>;
     fn handle(&mut self, _: CountKeys, _: &mut Self::Context) -> Self::Result {
-        let shelf = self.shelf.borrow();
+        let state = self.state.borrow();
         let expires = |row: &(u64, Key)| {
-            let record = shelf.rows.get(row);
+            let record = state.rows.get(row);
             matches!(record.map(|it| &it.datum), Some(Datum::Live { expires_at: Some(_), .. }))
         };
         let mut counts = KeyCounts::default();
-        for row in shelf.live(0) {
+        for row in state.live(0) {
             let count = &mut counts[Database::of(&row.1).0.number()];
             count.live += 1;
             count.expiring += u64::from(expires(&row));
@@ -193,25 +196,25 @@ impl Handler<CountKeys> for Fake {
     }
 }
 
-impl Handler<LocalGet> for Fake {
+impl Handler<LocalGet> for FakeNode {
     type Result = Option<Record>;
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Self::Context) -> Self::Result {
-        self.shelf.borrow().rows.get(&(Position::of(&key).prefix(), key)).cloned()
+        self.state.borrow().rows.get(&(Position::of(&key).prefix(), key)).cloned()
     }
 }
 
-impl Handler<LocalPage> for Fake {
+impl Handler<LocalPage> for FakeNode {
     type Result = MessageResult<LocalPage>;
     fn handle(&mut self, message: LocalPage, _: &mut Self::Context) -> Self::Result {
-        let shelf = self.shelf.borrow();
-        let mut rows = shelf.rows.iter().filter(|((at, _), _)| *at >= message.from);
+        let state = self.state.borrow();
+        let mut rows = state.rows.iter().filter(|((at, _), _)| *at >= message.from);
         let page = rows.by_ref().take(message.rows as usize);
         let page = page.map(|((_, key), record)| (key.clone(), record.clone())).collect();
         MessageResult(LocalRows { rows: page, next: rows.next().map(|((at, _), _)| *at) })
     }
 }
 
-impl Handler<AskTable> for Fake {
+impl Handler<AskTable> for FakeNode {
     type Result = MessageResult<AskTable>;
     fn handle(&mut self, _: AskTable, _: &mut Self::Context) -> Self::Result {
         let me = NodeId(5554);
@@ -226,25 +229,25 @@ impl Handler<AskTable> for Fake {
     }
 }
 
-impl Handler<AskTraffic> for Fake {
+impl Handler<AskTraffic> for FakeNode {
     type Result = MessageResult<AskTraffic>;
     fn handle(&mut self, _: AskTraffic, _: &mut Self::Context) -> Self::Result {
         MessageResult(Traffic::default())
     }
 }
 
-impl Handler<AskStatus> for Fake {
+impl Handler<AskStatus> for FakeNode {
     type Result = MessageResult<AskStatus>;
     fn handle(&mut self, _: AskStatus, _: &mut Self::Context) -> Self::Result {
-        let shelf = self.shelf.borrow();
+        let state = self.state.borrow();
         MessageResult(Status {
-            phase: shelf.phase,
+            phase: state.phase,
             incarnation: 1,
             store: 0xabc,
-            rows: shelf.rows.len() as u64,
-            live: shelf.live(0).count() as u64,
+            rows: state.rows.len() as u64,
+            live: state.live(0).count() as u64,
             level: true,
-            requests: RequestFigures { operations: shelf.operations, ..Default::default() },
+            requests: RequestFigures { operations: state.operations, ..Default::default() },
             ..Status::default()
         })
     }

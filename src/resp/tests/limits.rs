@@ -1,18 +1,19 @@
 //! Limits on subscriptions, patterns and replies that are much larger than their commands.
 
-use super::{Front, bounds::until, field, request, settings};
+use super::{TestServer, field, request, settings, until};
 use crate::resp::ClientSettings;
-use simpledynamo_actors::settings::Limits;
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
+use nix::sys::{
+    resource::{UsageWho, getrusage},
+    time::TimeValLike,
 };
+use simpledynamo_actors::settings::Limits;
+use std::collections::BTreeMap;
 
 #[actix::test]
 async fn the_memory_of_subscriptions_is_limited() {
     let limits = Limits { client_output_bytes: 10_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let (mut first, mut second) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let (mut first, mut second) = (server.connect().await, server.connect().await);
     let names = |prefix: &str| (0..60).map(|n| format!(" {prefix}{n}")).collect::<String>();
     first.ask(&format!("SUBSCRIBE{}", names("a"))).await;
     let refused = second.ask(&format!("SSUBSCRIBE{}", names("b"))).await;
@@ -25,32 +26,32 @@ async fn the_memory_of_subscriptions_is_limited() {
 
 #[actix::test]
 async fn the_work_of_matching_patterns_is_limited() {
-    let front = Front::start(settings()).await;
-    let (mut listener, mut wire) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(settings()).await;
+    let (mut listener, mut client) = (server.connect().await, server.connect().await);
     let (long, longest) = (vec![b'a'; 4_097], vec![b'a'; 4_096]);
     for words in [
         &[&b"PSUBSCRIBE"[..], &long][..],
         &[b"PUBSUB", b"CHANNELS", &long],
         &[b"COMMAND", b"LIST", b"FILTERBY", b"PATTERN", &long],
     ] {
-        wire.send(request(words)).await;
-        assert_eq!(wire.reply().await, "-ERR pattern longer than 4096 bytes\r\n");
+        client.send(request(words)).await;
+        assert_eq!(client.reply().await, "-ERR pattern longer than 4096 bytes\r\n");
     }
     listener.send(request(&[b"PSUBSCRIBE", &longest])).await;
     listener.reply().await;
-    wire.send(request(&[b"PUBLISH", &longest, b"m"])).await;
-    assert_eq!(wire.reply().await, ":1\r\n");
-    wire.send(request(&[b"PUBLISH", &[b'a'; 100_000], b"m"])).await;
-    assert!(wire.reply().await.starts_with("-ERR a channel name of 100000 bytes is too long"));
+    client.send(request(&[b"PUBLISH", &longest, b"m"])).await;
+    assert_eq!(client.reply().await, ":1\r\n");
+    client.send(request(&[b"PUBLISH", &[b'a'; 100_000], b"m"])).await;
+    assert!(client.reply().await.starts_with("-ERR a channel name of 100000 bytes is too long"));
 }
 
 #[actix::test]
-async fn a_large_message_keeps_its_place_among_small_ones() {
-    let front = Front::start(settings()).await;
-    let (mut listener, mut wire) = (front.connect().await, front.connect().await);
+async fn large_and_small_messages_keep_their_order() {
+    let server = TestServer::start(settings()).await;
+    let (mut listener, mut client) = (server.connect().await, server.connect().await);
     listener.ask("SUBSCRIBE c").await;
     let bodies = [&b"a"[..], &[b'b'; 200_000], &[b'c'; 20_000], b"d"];
-    wire.send(bodies.map(|body| request(&[b"PUBLISH", b"c", body])).concat()).await;
+    client.send(bodies.map(|body| request(&[b"PUBLISH", b"c", body])).concat()).await;
     for body in bodies {
         assert_eq!(listener.reply().await.as_bytes(), request(&[b"message", b"c", body]));
     }
@@ -58,23 +59,23 @@ async fn a_large_message_keeps_its_place_among_small_ones() {
 
 #[actix::test]
 async fn a_command_that_may_amplify_its_key_is_not_pipelined() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    front.shelf.borrow_mut().hold = true;
-    wire.send("SRANDMEMBER a -9\r\nHMGET b f f\r\nHMGET c f g\r\nGET d\r\n").await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().hold = true;
+    client.send("SRANDMEMBER a -9\r\nHMGET b f f\r\nHMGET c f g\r\nGET d\r\n").await;
     for in_flight in [1, 1, 2] {
-        until(|| front.shelf.borrow().waiting.len() >= in_flight).await;
-        assert_eq!(front.shelf.borrow().waiting.len(), in_flight);
-        front.shelf.borrow_mut().release(in_flight);
+        until(|| server.state.borrow().waiting.len() >= in_flight).await;
+        assert_eq!(server.state.borrow().waiting.len(), in_flight);
+        server.state.borrow_mut().release(in_flight);
     }
 }
 
 #[actix::test]
 async fn command_info_is_limited_in_its_names() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     for subcommand in ["INFO", "DOCS"] {
-        let reply = wire.ask(&format!("COMMAND {subcommand}{}", " acl".repeat(2_000))).await;
+        let reply = client.ask(&format!("COMMAND {subcommand}{}", " acl".repeat(2_000))).await;
         assert!(reply.starts_with("-ERR more than 1024 command names"), "{subcommand}");
     }
 }
@@ -83,8 +84,8 @@ async fn command_info_is_limited_in_its_names() {
 async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_large() {
     let limits =
         Limits { value_bytes: 100_000, client_output_bytes: 1_000_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let mut admin = front.connect().await;
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut admin = server.connect().await;
     admin.send(request(&[b"SET", b"k", &[b'v'; 100_000]])).await;
     assert_eq!(admin.reply().await, "+OK\r\n");
     let mget = format!("MGET{}\r\n", " k".repeat(9));
@@ -93,10 +94,10 @@ async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_la
     let (mut stalled, mut before) = (Vec::new(), BTreeMap::new());
     let evicted = loop {
         assert!(stalled.len() < 40, "no client was disconnected: {before:?}");
-        let mut wire = front.connect().await;
-        let id = field(&wire.ask("CLIENT INFO").await, "id");
-        wire.send(mget.repeat(100)).await;
-        stalled.push(wire);
+        let mut client = server.connect().await;
+        let id = field(&client.ask("CLIENT INFO").await, "id");
+        client.send(mget.repeat(100)).await;
+        stalled.push(client);
         let now = loop {
             let list = admin.ask("CLIENT LIST").await;
             let lines = list.lines().filter(|line| line.contains(" cmd=mget "));
@@ -116,33 +117,39 @@ async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_la
     assert!(admin.ask(mget.trim_end()).await.len() > 900_000, "a client that reads is served");
 }
 
-/// With a cost per channel that grows with the subscriptions, this takes minutes.
+/// Measures this thread's processor time, which the load of the host does not inflate.
 #[actix::test]
 async fn subscribing_to_many_channels_takes_linear_time() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    let names: Vec<_> = (0..60_000).map(|number| number.to_string()).collect();
-    let words: Vec<_> = ["SUBSCRIBE"].into_iter().chain(names.iter().map(String::as_str)).collect();
-    let started = Instant::now();
-    wire.send(request(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())).await;
-    wire.send("QUIT\r\n").await;
-    assert!(wire.rest().await.ends_with(":60000\r\n+OK\r\n"));
-    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
+    let micros = || {
+        let usage = getrusage(UsageWho::RUSAGE_THREAD).unwrap();
+        (usage.user_time() + usage.system_time()).num_microseconds()
+    };
+    let cost_per_channel = async |channels: i64| {
+        let server = TestServer::start(settings()).await;
+        let mut client = server.connect().await;
+        let lines: String = (0..channels).map(|name| format!("SUBSCRIBE {name}\r\n")).collect();
+        let before = micros();
+        client.send(lines + "QUIT\r\n").await;
+        assert!(client.read_to_close().await.ends_with(&format!(":{channels}\r\n+OK\r\n")));
+        (micros() - before) * 1_000 / channels
+    };
+    let (few, many) = (cost_per_channel(1_000).await, cost_per_channel(20_000).await);
+    assert!(many < 4 * few, "{few} ns per channel with few channels, {many} ns with many");
 }
 
 #[actix::test]
 async fn channel_listings_and_sort_lookups_are_limited_in_bytes() {
     let limits = Limits { client_output_bytes: 20_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let (mut listener, mut wire) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let (mut listener, mut client) = (server.connect().await, server.connect().await);
     for letter in ["a", "b", "c"] {
         listener.ask(&format!("SUBSCRIBE {}", letter.repeat(8_000))).await;
     }
-    assert!(wire.ask("PUBSUB CHANNELS").await.starts_with("-ERR the reply would be larger"));
+    assert!(client.ask("PUBSUB CHANNELS").await.starts_with("-ERR the reply would be larger"));
 
     // More keys than a transaction may have, and none of them exists.
     let elements: String = (0..1_030).map(|number| format!(" {number}")).collect();
-    wire.expect(&format!("RPUSH l{elements}"), ":1030\r\n").await;
-    let reply = wire.ask("SORT l GET a:* GET b:* GET c:*").await;
+    client.expect(&format!("RPUSH l{elements}"), ":1030\r\n").await;
+    let reply = client.ask("SORT l GET a:* GET b:* GET c:*").await;
     assert!(reply.starts_with("-ERR SORT would look up more than"), "{reply:.99}");
 }

@@ -1,30 +1,31 @@
 //! Tests of the whole RESP server over real sockets, against a fake node.
 
+mod acl;
 mod blocking;
-mod bounds;
-mod control;
+mod client_control;
+mod connection;
 mod databases;
-mod encrypted;
-mod events;
-mod fake;
+mod fake_node;
 mod limits;
+mod notifications;
+mod observability;
 mod replies;
-mod sorting;
+mod sort;
+mod tls;
 mod transactions;
-mod users;
-mod watching;
 
 use super::{ClientSettings, serve};
 use crate::users::Users;
-use fake::{Fake, Shelf};
+use fake_node::{FakeNode, FakeState};
 use simpledynamo_actors::{messages::NodeHandle, settings::Limits};
 use simpledynamo_protocol::ring::{NodeId, Ring};
-use std::{cell::RefCell, net::SocketAddr, rc::Rc};
+use std::{cell::RefCell, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::watch,
     task::JoinHandle,
+    time::timeout,
 };
 
 /// The settings of the default five-node cluster, without a password.
@@ -41,41 +42,45 @@ fn settings() -> ClientSettings {
 }
 
 /// A server on a free port.
-struct Front {
+struct TestServer {
     address: SocketAddr,
-    shelf: Rc<RefCell<Shelf>>,
+    state: Rc<RefCell<FakeState>>,
     stop: watch::Sender<bool>,
-    served: JoinHandle<std::io::Result<()>>,
+    task: JoinHandle<std::io::Result<()>>,
 }
 
-impl Front {
-    async fn start(settings: ClientSettings) -> Front {
-        let (node, shelf) = Fake::start(settings.ring.clone());
-        Front::of(node, shelf, settings).await
+impl TestServer {
+    async fn start(settings: ClientSettings) -> TestServer {
+        let (node, state) = FakeNode::start(settings.ring.clone());
+        TestServer::of(node, state, settings).await
     }
 
-    async fn of(node: NodeHandle, shelf: Rc<RefCell<Shelf>>, settings: ClientSettings) -> Front {
+    async fn of(
+        node: NodeHandle,
+        state: Rc<RefCell<FakeState>>,
+        settings: ClientSettings,
+    ) -> TestServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let served = tokio::task::spawn_local(serve(listener, node, settings, stopped));
-        Front { address, shelf, stop, served }
+        let task = tokio::task::spawn_local(serve(listener, node, settings, stopped));
+        TestServer { address, state, stop, task }
     }
 
-    async fn connect(&self) -> Wire {
-        Wire::connect(self.address).await
+    async fn connect(&self) -> TestClient {
+        TestClient::connect(self.address).await
     }
 }
 
 /// A client that exchanges raw bytes.
-struct Wire {
+struct TestClient {
     stream: TcpStream,
     unread: Vec<u8>,
 }
 
-impl Wire {
-    async fn connect(address: SocketAddr) -> Wire {
-        Wire { stream: TcpStream::connect(address).await.unwrap(), unread: Vec::new() }
+impl TestClient {
+    async fn connect(address: SocketAddr) -> TestClient {
+        TestClient { stream: TcpStream::connect(address).await.unwrap(), unread: Vec::new() }
     }
 
     async fn send(&mut self, bytes: impl AsRef<[u8]>) {
@@ -90,7 +95,8 @@ impl Wire {
                 let frame = std::mem::replace(&mut self.unread, rest);
                 return String::from_utf8_lossy(&frame).into_owned();
             }
-            let count = self.stream.read_buf(&mut self.unread).await.unwrap();
+            let read = timeout(Duration::from_secs(60), self.stream.read_buf(&mut self.unread));
+            let count = read.await.expect("no reply arrived").unwrap();
             assert!(count > 0, "closed with {:?}", String::from_utf8_lossy(&self.unread));
         }
     }
@@ -106,11 +112,21 @@ impl Wire {
     }
 
     /// Returns everything that arrives until the server closes.
-    async fn rest(&mut self) -> String {
+    async fn read_to_close(&mut self) -> String {
         // A reset after the last byte also counts as a close.
         let _ = self.stream.read_to_end(&mut self.unread).await;
         String::from_utf8_lossy(&self.unread).into_owned()
     }
+}
+
+/// Waits until `done` returns true. Panics after 20 seconds.
+async fn until(mut done: impl FnMut() -> bool) {
+    let waited = async {
+        while !done() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), waited).await.expect("the condition did not become true");
 }
 
 /// Encodes a request as a RESP array.

@@ -1,12 +1,12 @@
 //! Keyspace notifications of commands and of expired keys.
 
-use super::{Front, Wire, settings};
+use super::{TestClient, TestServer, settings};
 use simpledynamo_data::value::Key;
 
 /// Returns the notifications so far: `EVENT KEY@DATABASE` for keyevent channels, and `KEY EVENT`
 /// for keyspace channels.
-async fn heard(subscriber: &mut Wire, wire: &mut Wire) -> String {
-    wire.ask("PUBLISH __key_end .").await;
+async fn notifications(subscriber: &mut TestClient, client: &mut TestClient) -> String {
+    client.ask("PUBLISH __key_end .").await;
     let mut all = Vec::new();
     loop {
         let message = subscriber.reply().await;
@@ -18,17 +18,17 @@ async fn heard(subscriber: &mut Wire, wire: &mut Wire) -> String {
     }
 }
 
-async fn listening(front: &Front, letters: &str) -> (Wire, Wire) {
-    let (mut subscriber, mut wire) = (front.connect().await, front.connect().await);
+async fn subscribed(server: &TestServer, letters: &str) -> (TestClient, TestClient) {
+    let (mut subscriber, mut client) = (server.connect().await, server.connect().await);
     subscriber.ask("PSUBSCRIBE __key*").await;
-    wire.expect(&format!("CONFIG SET notify-keyspace-events {letters}"), "+OK\r\n").await;
-    (subscriber, wire)
+    client.expect(&format!("CONFIG SET notify-keyspace-events {letters}"), "+OK\r\n").await;
+    (subscriber, client)
 }
 
 #[actix::test]
-async fn commands_tell_what_they_did_to_their_keys() {
-    let front = Front::start(settings()).await;
-    let (mut subscriber, mut wire) = listening(&front, "EA").await;
+async fn commands_publish_their_key_events() {
+    let server = TestServer::start(settings()).await;
+    let (mut subscriber, mut client) = subscribed(&server, "EA").await;
     for (line, reply, events) in [
         ("SET a 1", "+OK\r\n", "set a"),
         ("SET a 2 EX 100", "+OK\r\n", "set a, expire a"),
@@ -75,67 +75,67 @@ async fn commands_tell_what_they_did_to_their_keys() {
         ("DEL a", ":1\r\n", "del a@1"),
         ("SELECT 0", "+OK\r\n", ""),
     ] {
-        wire.expect(line, reply).await;
-        assert_eq!(heard(&mut subscriber, &mut wire).await, events, "{line}");
+        client.expect(line, reply).await;
+        assert_eq!(notifications(&mut subscriber, &mut client).await, events, "{line}");
     }
     for line in ["MULTI", "SET a 1", "GET a", "DEL a", "SELECT 3", "SET a 1", "LPOP a"] {
-        wire.ask(line).await;
+        client.ask(line).await;
     }
-    let exec = wire.ask("EXEC").await;
+    let exec = client.ask("EXEC").await;
     assert!(exec.starts_with("*6\r\n+OK\r\n$1\r\n1\r\n:1\r\n+OK\r\n+OK\r\n-WRONGTYPE "), "{exec}");
-    assert_eq!(heard(&mut subscriber, &mut wire).await, "set a, del a, set a@3");
+    assert_eq!(notifications(&mut subscriber, &mut client).await, "set a, del a, set a@3");
 }
 
 #[actix::test]
-async fn only_what_is_wanted_is_published() {
-    let front = Front::start(settings()).await;
-    let (mut subscriber, mut wire) = listening(&front, "Kl").await;
-    wire.ask("SET a 1").await;
-    wire.ask("RPUSH l x").await;
-    wire.ask("LPOP l").await;
-    assert_eq!(heard(&mut subscriber, &mut wire).await, "l rpush, l lpop");
-    for (typed, shown) in [("AKE", "AKE"), ("glK", "glK"), ("g$lshzxetdE", "AE"), ("\"\"", "")] {
-        wire.expect(&format!("CONFIG SET notify-keyspace-events {typed}"), "+OK\r\n").await;
+async fn only_enabled_events_are_published() {
+    let server = TestServer::start(settings()).await;
+    let (mut subscriber, mut client) = subscribed(&server, "Kl").await;
+    client.ask("SET a 1").await;
+    client.ask("RPUSH l x").await;
+    client.ask("LPOP l").await;
+    assert_eq!(notifications(&mut subscriber, &mut client).await, "l rpush, l lpop");
+    for (raw, shown) in [("AKE", "AKE"), ("glK", "glK"), ("g$lshzxetdE", "AE"), ("\"\"", "")] {
+        client.expect(&format!("CONFIG SET notify-keyspace-events {raw}"), "+OK\r\n").await;
         let reply =
             format!("*2\r\n$22\r\nnotify-keyspace-events\r\n${}\r\n{shown}\r\n", shown.len());
-        wire.expect("CONFIG GET notify-keyspace-events", &reply).await;
+        client.expect("CONFIG GET notify-keyspace-events", &reply).await;
     }
-    let before = front.shelf.borrow().operations();
-    wire.ask("RPUSH l x").await;
-    assert_eq!(front.shelf.borrow().operations(), before + 1);
-    assert_eq!(heard(&mut subscriber, &mut wire).await, "");
+    let before = server.state.borrow().operations();
+    client.ask("RPUSH l x").await;
+    assert_eq!(server.state.borrow().operations(), before + 1);
+    assert_eq!(notifications(&mut subscriber, &mut client).await, "");
     for unknown in ["Km", "KEn", "?"] {
-        let reply = wire.ask(&format!("CONFIG SET notify-keyspace-events {unknown}")).await;
+        let reply = client.ask(&format!("CONFIG SET notify-keyspace-events {unknown}")).await;
         assert!(reply.contains("Invalid event class character"), "{reply}");
     }
 }
 
 #[actix::test]
-async fn the_first_node_of_a_key_tells_that_it_has_expired() {
-    let front = Front::start(settings()).await;
-    let (mut subscriber, mut wire) = listening(&front, "Ex").await;
+async fn the_first_replica_publishes_an_expiration() {
+    let server = TestServer::start(settings()).await;
+    let (mut subscriber, mut client) = subscribed(&server, "Ex").await;
     let ring = settings().ring;
     let is_first = |key: &String| {
         let nodes = ring.preference_list(ring.range_of(key.as_bytes()));
         nodes.first() == Some(&settings().me)
     };
     let keys: Vec<String> = (0..100).map(|key| key.to_string()).collect();
-    let told: Vec<_> = keys.iter().filter(|key| is_first(key)).collect();
-    assert!(!told.is_empty() && told.len() < keys.len());
-    let expired = front.shelf.borrow().expired.clone().unwrap();
+    let published: Vec<_> = keys.iter().filter(|key| is_first(key)).collect();
+    assert!(!published.is_empty() && published.len() < keys.len());
+    let expired = server.state.borrow().expired.clone().unwrap();
     while expired.receiver_count() == 0 {
         tokio::task::yield_now().await;
     }
     for key in &keys {
         expired.send(Key::from(key.as_str())).unwrap();
     }
-    for key in told {
+    for key in published {
         let message = subscriber.reply().await;
         assert!(
             message.ends_with(&format!("__keyevent@0__:expired\r\n${}\r\n{key}\r\n", key.len()))
         );
     }
-    wire.expect("CONFIG SET notify-keyspace-events x", "+OK\r\n").await;
+    client.expect("CONFIG SET notify-keyspace-events x", "+OK\r\n").await;
     while expired.receiver_count() > 0 {
         tokio::task::yield_now().await;
     }

@@ -1,12 +1,12 @@
 //! Observability: `MONITOR`, `SLOWLOG`, `LATENCY`, `INFO` and `CONFIG SET`.
 
-use super::{Front, Wire, bounds::until, request, settings};
+use super::{TestClient, TestServer, request, settings, until};
 use crate::{resp::ClientSettings, users::Users};
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
 
 /// Returns the next command that a monitor receives, without its timestamp and address.
-async fn shown(monitor: &mut Wire) -> String {
+async fn shown(monitor: &mut TestClient) -> String {
     let line = monitor.reply().await;
     let (time, rest) = line.trim_end().split_once(" [").unwrap_or_else(|| panic!("{line}"));
     assert!(time.starts_with('+') && time[1..].parse::<f64>().is_ok(), "{line}");
@@ -16,18 +16,22 @@ async fn shown(monitor: &mut Wire) -> String {
 }
 
 #[actix::test]
-async fn a_monitor_is_shown_every_command_but_no_password() {
-    let front =
-        Front::start(ClientSettings { users: Users::new(vec!["secret".into()]), ..settings() })
-            .await;
-    let (mut monitor, mut wire) = (front.connect().await, front.connect().await);
+async fn a_monitor_receives_every_command_but_no_password() {
+    let server = TestServer::start(ClientSettings {
+        users: Users::new(vec!["secret".into()]),
+        ..settings()
+    })
+    .await;
+    let (mut monitor, mut client) = (server.connect().await, server.connect().await);
     monitor.expect("AUTH secret", "+OK\r\n").await;
     monitor.expect("MONITOR", "+OK\r\n").await;
-    wire.send("GET early\r\nAUTH secret\r\nHELLO 2 AUTH default secret\r\nGET a b c\r\nNOSUCH\r\n")
+    client
+        .send("GET early\r\nAUTH secret\r\nHELLO 2 AUTH default secret\r\nGET a b c\r\nNOSUCH\r\n")
         .await;
-    wire.send("CONFIG GET save\r\nMULTI\r\nSET a 1\r\nEXEC\r\nMULTI\r\nSET a 2\r\nDISCARD\r\n")
+    client
+        .send("CONFIG GET save\r\nMULTI\r\nSET a 1\r\nEXEC\r\nMULTI\r\nSET a 2\r\nDISCARD\r\n")
         .await;
-    wire.send(request(&[b"get", b"\x00\"\n"])).await;
+    client.send(request(&[b"get", b"\x00\"\n"])).await;
     for command in [
         r#""AUTH" "(redacted)""#,
         r#""HELLO" "2" "AUTH" "(redacted)" "(redacted)""#,
@@ -41,12 +45,12 @@ async fn a_monitor_is_shown_every_command_but_no_password() {
         assert_eq!(shown(&mut monitor).await, command);
     }
     for _ in 0..13 {
-        wire.reply().await;
+        client.reply().await;
     }
     monitor.expect("GET a", "-ERR Replica can't interact with the keyspace\r\n").await;
-    assert!(wire.ask("CLIENT LIST").await.contains(" flags=O "));
+    assert!(client.ask("CLIENT LIST").await.contains(" flags=O "));
     monitor.expect("RESET", "+RESET\r\n").await;
-    wire.ask("ECHO late").await;
+    client.ask("ECHO late").await;
     monitor.expect("AUTH secret", "+OK\r\n").await;
     monitor.expect("GET a", "$1\r\n1\r\n").await;
 }
@@ -54,111 +58,113 @@ async fn a_monitor_is_shown_every_command_but_no_password() {
 #[actix::test]
 async fn a_monitor_that_does_not_read_is_disconnected() {
     let limits = Limits { client_output_bytes: 100_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let (mut monitor, mut wire) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let (mut monitor, mut client) = (server.connect().await, server.connect().await);
     monitor.expect("MONITOR", "+OK\r\n").await;
     let echo = format!("ECHO {}", "x".repeat(50_000));
-    while wire.ask("CLIENT LIST").await.contains(" flags=O ") {
-        wire.ask(&echo).await;
+    while client.ask("CLIENT LIST").await.contains(" flags=O ") {
+        client.ask(&echo).await;
     }
-    monitor.rest().await;
+    monitor.read_to_close().await;
 }
 
 #[actix::test]
 async fn a_subscriber_that_does_not_read_is_disconnected() {
     let limits = Limits { client_output_bytes: 100_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let (mut subscriber, mut wire) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let (mut subscriber, mut client) = (server.connect().await, server.connect().await);
     subscriber.ask("SUBSCRIBE news").await;
     let publish = format!("PUBLISH news {}", "x".repeat(50_000));
-    while wire.ask(&publish).await == ":1\r\n" {}
-    subscriber.rest().await;
+    while client.ask(&publish).await == ":1\r\n" {}
+    subscriber.read_to_close().await;
 }
 
 #[actix::test]
-async fn nothing_is_heard_after_the_end_of_a_subscription() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+async fn no_message_follows_the_unsubscribe_reply() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     // One write, so that the message is still queued when the subscription ends.
-    wire.send("HELLO 3\r\nSUBSCRIBE news\r\nPUBLISH news a\r\nUNSUBSCRIBE news\r\nQUIT\r\n").await;
+    client
+        .send("HELLO 3\r\nSUBSCRIBE news\r\nPUBLISH news a\r\nUNSUBSCRIBE news\r\nQUIT\r\n")
+        .await;
     let message = ">3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$1\r\na\r\n";
     let end = ">3\r\n$11\r\nunsubscribe\r\n$4\r\nnews\r\n:0\r\n";
-    let heard = wire.rest().await;
-    assert!(heard.ends_with(&format!(":1\r\n{message}{end}+OK\r\n")), "{heard}");
+    let notifications = client.read_to_close().await;
+    assert!(notifications.ends_with(&format!(":1\r\n{message}{end}+OK\r\n")), "{notifications}");
 }
 
 #[actix::test]
-async fn slow_commands_are_kept_and_not_too_many() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    wire.expect("GET fast", "$-1\r\n").await;
-    wire.expect("SLOWLOG LEN", ":0\r\n").await;
-    wire.expect("CLIENT SETNAME me", "+OK\r\n").await;
-    front.shelf.borrow_mut().takes = Duration::from_micros(10_000);
-    wire.expect(&format!("SET a {}", "v".repeat(130)), "+OK\r\n").await;
-    front.shelf.borrow_mut().takes = Duration::from_micros(9_999);
-    wire.expect("GET b", "$-1\r\n").await;
-    let peer = wire.stream.local_addr().unwrap().to_string();
-    let log = wire.ask("SLOWLOG GET").await;
+async fn the_slow_log_keeps_the_newest_slow_commands() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    client.expect("GET fast", "$-1\r\n").await;
+    client.expect("SLOWLOG LEN", ":0\r\n").await;
+    client.expect("CLIENT SETNAME me", "+OK\r\n").await;
+    server.state.borrow_mut().takes = Duration::from_micros(10_000);
+    client.expect(&format!("SET a {}", "v".repeat(130)), "+OK\r\n").await;
+    server.state.borrow_mut().takes = Duration::from_micros(9_999);
+    client.expect("GET b", "$-1\r\n").await;
+    let peer = client.stream.local_addr().unwrap().to_string();
+    let log = client.ask("SLOWLOG GET").await;
     assert!(log.starts_with("*1\r\n*6\r\n:0\r\n:"), "{log}");
     let value = format!("{}... (2 more bytes)", "v".repeat(128));
     let args = format!(":10000\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n${}\r\n{value}\r\n", value.len());
-    let client = format!("${}\r\n{peer}\r\n$2\r\nme\r\n", peer.len());
-    assert!(log.ends_with(&format!("{args}{client}")), "{log}");
-    wire.expect("CONFIG SET slowlog-max-len 2 slowlog-log-slower-than 9000", "+OK\r\n").await;
+    let origin = format!("${}\r\n{peer}\r\n$2\r\nme\r\n", peer.len());
+    assert!(log.ends_with(&format!("{args}{origin}")), "{log}");
+    client.expect("CONFIG SET slowlog-max-len 2 slowlog-log-slower-than 9000", "+OK\r\n").await;
     for key in ["x", "y", "z"] {
-        wire.expect(&format!("GET {key}"), "$-1\r\n").await;
+        client.expect(&format!("GET {key}"), "$-1\r\n").await;
     }
-    let log = wire.ask("SLOWLOG GET -1").await;
+    let log = client.ask("SLOWLOG GET -1").await;
     assert!(log.starts_with("*2\r\n*6\r\n:3\r\n") && log.contains("\r\nz\r\n"), "{log}");
     assert!(!log.contains("\r\nx\r\n"), "{log}");
-    assert!(wire.ask("SLOWLOG GET 1").await.starts_with("*1\r\n"));
-    wire.expect("SLOWLOG RESET", "+OK\r\n").await;
-    wire.expect("SLOWLOG GET", "*0\r\n").await;
-    wire.expect("CONFIG SET slowlog-log-slower-than -1", "+OK\r\n").await;
-    wire.expect("GET a1", "$-1\r\n").await;
-    wire.expect("SLOWLOG LEN", ":0\r\n").await;
+    assert!(client.ask("SLOWLOG GET 1").await.starts_with("*1\r\n"));
+    client.expect("SLOWLOG RESET", "+OK\r\n").await;
+    client.expect("SLOWLOG GET", "*0\r\n").await;
+    client.expect("CONFIG SET slowlog-log-slower-than -1", "+OK\r\n").await;
+    client.expect("GET a1", "$-1\r\n").await;
+    client.expect("SLOWLOG LEN", ":0\r\n").await;
     let wrong = "-ERR count should be greater than or equal to -1\r\n";
-    wire.expect("SLOWLOG GET -2", wrong).await;
-    wire.expect("SLOWLOG GET x", wrong).await;
+    client.expect("SLOWLOG GET -2", wrong).await;
+    client.expect("SLOWLOG GET x", wrong).await;
 }
 
 #[actix::test]
 async fn latency_events_are_the_slow_commands() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    front.shelf.borrow_mut().takes = Duration::from_millis(30);
-    wire.expect("GET a", "$-1\r\n").await;
-    wire.expect("LATENCY LATEST", "*0\r\n").await;
-    assert!(wire.ask("LATENCY DOCTOR").await.contains("latency-monitor-threshold"));
-    wire.expect("CONFIG SET latency-monitor-threshold 30", "+OK\r\n").await;
-    wire.expect("GET a", "$-1\r\n").await;
-    front.shelf.borrow_mut().takes = Duration::from_millis(29);
-    wire.expect("GET a", "$-1\r\n").await;
-    let latest = wire.ask("LATENCY LATEST").await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().takes = Duration::from_millis(30);
+    client.expect("GET a", "$-1\r\n").await;
+    client.expect("LATENCY LATEST", "*0\r\n").await;
+    assert!(client.ask("LATENCY DOCTOR").await.contains("latency-monitor-threshold"));
+    client.expect("CONFIG SET latency-monitor-threshold 30", "+OK\r\n").await;
+    client.expect("GET a", "$-1\r\n").await;
+    server.state.borrow_mut().takes = Duration::from_millis(29);
+    client.expect("GET a", "$-1\r\n").await;
+    let latest = client.ask("LATENCY LATEST").await;
     assert!(latest.starts_with("*1\r\n*4\r\n$12\r\nfast-command\r\n:"), "{latest}");
     assert!(latest.ends_with(":30\r\n:30\r\n"), "{latest}");
-    let history = wire.ask("LATENCY HISTORY fast-command").await;
+    let history = client.ask("LATENCY HISTORY fast-command").await;
     assert!(history.starts_with("*1\r\n*2\r\n:") && history.ends_with(":30\r\n"), "{history}");
-    wire.expect("LATENCY HISTORY command", "*0\r\n").await;
-    wire.expect("LATENCY GRAPH foo", "-ERR No samples available for event 'foo'\r\n").await;
-    assert!(wire.ask("LATENCY GRAPH fast-command").await.contains("high 30 ms"));
-    assert!(wire.ask("LATENCY DOCTOR").await.contains("fast-command: 1 latency spikes, 30 ms"));
-    wire.expect("LATENCY RESET command", ":0\r\n").await;
-    wire.expect("LATENCY RESET", ":1\r\n").await;
+    client.expect("LATENCY HISTORY command", "*0\r\n").await;
+    client.expect("LATENCY GRAPH foo", "-ERR No samples available for event 'foo'\r\n").await;
+    assert!(client.ask("LATENCY GRAPH fast-command").await.contains("high 30 ms"));
+    assert!(client.ask("LATENCY DOCTOR").await.contains("fast-command: 1 latency spikes, 30 ms"));
+    client.expect("LATENCY RESET command", ":0\r\n").await;
+    client.expect("LATENCY RESET", ":1\r\n").await;
     let histogram = "*2\r\n$3\r\nget\r\n*4\r\n$5\r\ncalls\r\n:3\r\n$14\r\nhistogram_usec\r\n*2\r\n:32768\r\n:3\r\n";
-    wire.expect("LATENCY HISTOGRAM get nosuch", histogram).await;
+    client.expect("LATENCY HISTOGRAM get nosuch", histogram).await;
 }
 
 #[actix::test]
-async fn info_has_the_figures_that_tools_read() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    front.shelf.borrow_mut().takes = Duration::from_micros(100);
+async fn info_has_the_statistics_that_tools_read() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().takes = Duration::from_micros(100);
     for line in ["SET a 1", "GET a", "GET b", "GET", "LPUSH a x", "EXISTS a", "NOSUCH"] {
-        wire.ask(line).await;
+        client.ask(line).await;
     }
-    let info = wire.ask("INFO everything").await;
+    let info = client.ask("INFO everything").await;
     for line in [
         "keyspace_hits:2",
         "keyspace_misses:1",
@@ -172,9 +178,9 @@ async fn info_has_the_figures_that_tools_read() {
     ] {
         assert!(info.contains(&format!("\r\n{line}\r\n")), "{line} in {info}");
     }
-    assert!(!wire.ask("INFO").await.contains("cmdstat_"));
-    wire.expect("CONFIG RESETSTAT", "+OK\r\n").await;
-    let info = wire.ask("INFO all").await;
+    assert!(!client.ask("INFO").await.contains("cmdstat_"));
+    client.expect("CONFIG RESETSTAT", "+OK\r\n").await;
+    let info = client.ask("INFO all").await;
     for line in ["keyspace_hits:0", "total_commands_processed:1", "total_connections_received:0"] {
         assert!(info.contains(&format!("\r\n{line}\r\n")), "{line} in {info}");
     }
@@ -182,9 +188,9 @@ async fn info_has_the_figures_that_tools_read() {
 }
 
 #[actix::test]
-async fn settings_change_all_or_none() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+async fn config_set_is_atomic() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     const FAILED: &str = "-ERR CONFIG SET failed (possibly related to argument";
     for (line, reply) in [
         (
@@ -213,10 +219,13 @@ async fn settings_change_all_or_none() {
         ("CONFIG SET appendonly yes maxmemory 0", "+OK\r\n".into()),
         ("CONFIG SET maxclients 1", "+OK\r\n".into()),
     ] {
-        wire.expect(line, &reply).await;
+        client.expect(line, &reply).await;
     }
-    assert_eq!(front.connect().await.rest().await, "-ERR max number of clients reached\r\n");
-    wire.expect("CONFIG SET maxclients 2", "+OK\r\n").await;
-    front.connect().await.expect("PING", "+PONG\r\n").await;
-    until(|| front.shelf.borrow().operations() == 0).await;
+    assert_eq!(
+        server.connect().await.read_to_close().await,
+        "-ERR max number of clients reached\r\n"
+    );
+    client.expect("CONFIG SET maxclients 2", "+OK\r\n").await;
+    server.connect().await.expect("PING", "+PONG\r\n").await;
+    until(|| server.state.borrow().operations() == 0).await;
 }

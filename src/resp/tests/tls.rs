@@ -19,9 +19,9 @@ fn files(folder: &Path) -> TlsFiles {
     }
 }
 
-async fn front(files: &TlsFiles) -> Front {
+async fn server(files: &TlsFiles) -> TestServer {
     let acceptors = TlsPorts::load(files).unwrap();
-    Front::start(ClientSettings { tls: Some(acceptors.clients), ..settings() }).await
+    TestServer::start(ClientSettings { tls: Some(acceptors.clients), ..settings() }).await
 }
 
 async fn connect(address: SocketAddr, files: &TlsFiles) -> std::io::Result<MaybeTlsStream> {
@@ -32,9 +32,9 @@ async fn connect(address: SocketAddr, files: &TlsFiles) -> std::io::Result<Maybe
 async fn a_long_pipeline_is_answered_in_order() {
     let folder = tempfile::tempdir().unwrap();
     let files = files(folder.path());
-    let front = front(&files).await;
+    let server = server(&files).await;
     let (mut replies, mut requests) =
-        tokio::io::split(connect(front.address, &files).await.unwrap());
+        tokio::io::split(connect(server.address, &files).await.unwrap());
     let text = |n: usize| format!("{n:07}").repeat(1 + n % 3_000);
     let count = 2_000;
     let write = async {
@@ -56,39 +56,39 @@ async fn a_long_pipeline_is_answered_in_order() {
 }
 
 #[actix::test]
-async fn only_who_is_trusted_is_spoken_to() {
+async fn untrusted_certificates_and_plaintext_are_refused() {
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (ours, theirs) = (files(folder.path()), files(other.path()));
-    let front = front(&ours).await;
-    let error = connect(front.address, &theirs).await.map(drop).unwrap_err();
+    let server = server(&ours).await;
+    let error = connect(server.address, &theirs).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("invalid peer certificate"), "{error}");
     // A plaintext client gets nothing that looks like a reply.
-    let mut plain = front.connect().await;
+    let mut plain = server.connect().await;
     plain.send("PING\r\n").await;
-    assert!(!plain.rest().await.contains("PONG"));
-    let wants = TlsFiles { client_certificates: true, ..ours.clone() };
-    let strict = self::front(&wants).await;
+    assert!(!plain.read_to_close().await.contains("PONG"));
+    let requiring = TlsFiles { client_certificates: true, ..ours.clone() };
+    let strict = self::server(&requiring).await;
     let without = TlsFiles { key: "none".into(), ..ours.clone() };
-    for (files, lets_in) in [(&ours, true), (&without, false)] {
+    for (files, is_accepted) in [(&ours, true), (&without, false)] {
         let mut link = connect(strict.address, files).await.unwrap();
         // The write fails if the server has already closed.
         let _ = link.write_all(b"PING\r\n").await;
         let _ = link.flush().await;
         let mut reply = Vec::new();
         let _ = link.read_buf(&mut reply).await;
-        assert_eq!(reply == b"+PONG\r\n", lets_in);
+        assert_eq!(reply == b"+PONG\r\n", is_accepted);
     }
 }
 
 #[actix::test]
-async fn while_a_ring_changes_over_both_are_served() {
+async fn tls_and_plaintext_are_both_served_during_a_migration() {
     let folder = tempfile::tempdir().unwrap();
     let files = TlsFiles { plain: true, ..files(folder.path()) };
-    let both = front(&files).await;
+    let both = server(&files).await;
     both.connect().await.expect("PING", "+PONG\r\n").await;
-    let plain = Front::start(settings()).await;
-    for front in [&both, &plain] {
-        let mut link = connect(front.address, &files).await.unwrap();
+    let plain = TestServer::start(settings()).await;
+    for server in [&both, &plain] {
+        let mut link = connect(server.address, &files).await.unwrap();
         link.write_all(b"PING\r\n").await.unwrap();
         link.flush().await.unwrap();
         let mut reply = [0; 7];

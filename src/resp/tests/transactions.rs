@@ -1,7 +1,7 @@
 //! Atomicity and ordering: `MULTI`, `WATCH`, pipelined reads, and multi-step commands.
 
-use super::{Front, Wire, bounds::until, request, settings};
-use crate::resp::{ClientSettings, wall_millis};
+use super::{TestClient, TestServer, request, settings, until};
+use crate::resp::{ClientSettings, state::wall_millis};
 use simpledynamo_actors::{
     messages::{Phase, Verdict},
     settings::Limits,
@@ -19,18 +19,18 @@ const CONFLICT: &str = "*-1\r\n";
 const NO_QUORUM: Verdict = Verdict::NotApplied(Reason::NoQuorum);
 
 /// Runs a transaction of one command, and returns the reply to EXEC.
-async fn exec(wire: &mut Wire, command: &str) -> String {
-    wire.expect("MULTI", OK).await;
-    wire.expect(command, QUEUED).await;
-    wire.ask("EXEC").await
+async fn exec(client: &mut TestClient, command: &str) -> String {
+    client.expect("MULTI", OK).await;
+    client.expect(command, QUEUED).await;
+    client.ask("EXEC").await
 }
 
 /// Sends commands in one write, and returns their replies.
-async fn pipeline(wire: &mut Wire, lines: &[&str]) -> Vec<String> {
-    wire.send(lines.iter().flat_map(|line| [line, "\r\n"]).collect::<String>()).await;
+async fn pipeline(client: &mut TestClient, lines: &[&str]) -> Vec<String> {
+    client.send(lines.iter().flat_map(|line| [line, "\r\n"]).collect::<String>()).await;
     let mut replies = Vec::new();
     for _ in lines {
-        replies.push(wire.reply().await);
+        replies.push(client.reply().await);
     }
     replies
 }
@@ -42,57 +42,57 @@ fn assert_starts(reply: &str, start: &str) {
 
 #[actix::test]
 async fn a_command_refused_while_loading_aborts_its_transaction() {
-    let front = Front::start(settings()).await;
-    front.shelf.borrow_mut().phase = Phase::Starting;
-    let mut wire = front.connect().await;
-    wire.expect("MULTI", OK).await;
-    assert_starts(&wire.ask("SET a 1").await, "-LOADING ");
-    front.shelf.borrow_mut().phase = Phase::Serving;
-    wire.expect("SET b 1", QUEUED).await;
-    assert_starts(&wire.ask("EXEC").await, "-EXECABORT ");
-    wire.expect("GET b", NIL).await;
+    let server = TestServer::start(settings()).await;
+    server.state.borrow_mut().phase = Phase::Starting;
+    let mut client = server.connect().await;
+    client.expect("MULTI", OK).await;
+    assert_starts(&client.ask("SET a 1").await, "-LOADING ");
+    server.state.borrow_mut().phase = Phase::Serving;
+    client.expect("SET b 1", QUEUED).await;
+    assert_starts(&client.ask("EXEC").await, "-EXECABORT ");
+    client.expect("GET b", NIL).await;
 }
 
 #[actix::test]
 async fn a_command_that_is_too_large_aborts_its_transaction() {
     let limits = Limits { value_bytes: 1_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let mut wire = front.connect().await;
-    wire.expect("MULTI", OK).await;
-    wire.send(request(&[b"SET", b"a", &[b'v'; 70_000]])).await;
-    assert_starts(&wire.reply().await, "-ERR ");
-    wire.expect("SET b 1", QUEUED).await;
-    assert_starts(&wire.ask("EXEC").await, "-EXECABORT ");
-    wire.expect("GET b", NIL).await;
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut client = server.connect().await;
+    client.expect("MULTI", OK).await;
+    client.send(request(&[b"SET", b"a", &[b'v'; 70_000]])).await;
+    assert_starts(&client.reply().await, "-ERR ");
+    client.expect("SET b 1", QUEUED).await;
+    assert_starts(&client.ask("EXEC").await, "-EXECABORT ");
+    client.expect("GET b", NIL).await;
 }
 
 #[actix::test]
 async fn exec_after_a_watch_that_is_too_large_executes_nothing() {
     let limits = Limits { value_bytes: 1_000, ..Limits::default() };
-    let front = Front::start(ClientSettings { limits, ..settings() }).await;
-    let mut wire = front.connect().await;
-    wire.send(request(&[b"WATCH", b"a", &[b'k'; 70_000]])).await;
-    assert_starts(&wire.reply().await, "-ERR ");
-    let replies = pipeline(&mut wire, &["MULTI", "SET a 1", "EXEC", "GET a"]).await;
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut client = server.connect().await;
+    client.send(request(&[b"WATCH", b"a", &[b'k'; 70_000]])).await;
+    assert_starts(&client.reply().await, "-ERR ");
+    let replies = pipeline(&mut client, &["MULTI", "SET a 1", "EXEC", "GET a"]).await;
     assert_starts(&replies[2], "-EXECABORT ");
     assert_eq!(replies[3], NIL);
 }
 
 #[actix::test]
 async fn a_refused_exec_ends_its_transaction() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    let replies = pipeline(&mut wire, &["MULTI", "SET a 1", "EXEC now", "GET a"]).await;
-    let why = "wrong number of arguments for 'exec' command";
-    assert_eq!(replies[2], format!("-EXECABORT Transaction discarded because of: {why}\r\n"));
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    let replies = pipeline(&mut client, &["MULTI", "SET a 1", "EXEC now", "GET a"]).await;
+    let reason = "wrong number of arguments for 'exec' command";
+    assert_eq!(replies[2], format!("-EXECABORT Transaction discarded because of: {reason}\r\n"));
     assert_eq!(replies[3], NIL);
 }
 
 #[actix::test]
 async fn exec_after_a_failed_watch_executes_nothing() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    front.shelf.borrow_mut().verdicts.insert("down".into(), NO_QUORUM);
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().verdicts.insert("down".into(), NO_QUORUM);
     let too_many: String = (0..1_025).map(|number| format!(" k{number}")).collect();
     for (keys, error, end) in [
         (" a down", "-NOQUORUM ", CONFLICT),
@@ -100,68 +100,68 @@ async fn exec_after_a_failed_watch_executes_nothing() {
         (&too_many, "-ERR a connection can watch", "-EXECABORT "),
     ] {
         let watch = format!("WATCH{keys}");
-        assert_starts(&wire.ask(&watch).await, error);
-        assert_starts(&exec(&mut wire, "SET a 1").await, end);
-        wire.expect("GET a", NIL).await;
+        assert_starts(&client.ask(&watch).await, error);
+        assert_starts(&exec(&mut client, "SET a 1").await, end);
+        client.expect("GET a", NIL).await;
         // The failure affects only one transaction, and `UNWATCH` clears it.
-        assert_eq!(exec(&mut wire, "SET b 1").await, COMMITTED);
-        pipeline(&mut wire, &[&watch, "UNWATCH"]).await;
-        assert_eq!(exec(&mut wire, "SET b 1").await, COMMITTED);
+        assert_eq!(exec(&mut client, "SET b 1").await, COMMITTED);
+        pipeline(&mut client, &[&watch, "UNWATCH"]).await;
+        assert_eq!(exec(&mut client, "SET b 1").await, COMMITTED);
     }
-    wire.expect("ACL SETUSER default -watch", OK).await;
-    assert_starts(&wire.ask("WATCH a").await, "-NOPERM ");
-    assert_starts(&exec(&mut wire, "SET a 1").await, "-EXECABORT ");
+    client.expect("ACL SETUSER default -watch", OK).await;
+    assert_starts(&client.ask("WATCH a").await, "-NOPERM ");
+    assert_starts(&exec(&mut client, "SET a 1").await, "-EXECABORT ");
 }
 
 #[actix::test]
 async fn later_commands_of_a_pipeline_do_not_remove_the_guard_of_exec() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     for later in [&["RESET"][..], &["MULTI", "DISCARD"], &["UNWATCH"]] {
-        pipeline(&mut wire, &["WATCH a", "SET a 1"]).await;
-        let replies = pipeline(&mut wire, &[&["MULTI", "SET a 2", "EXEC"], later].concat()).await;
+        pipeline(&mut client, &["WATCH a", "SET a 1"]).await;
+        let replies = pipeline(&mut client, &[&["MULTI", "SET a 2", "EXEC"], later].concat()).await;
         assert_eq!(replies[2], CONFLICT, "{later:?}");
     }
-    pipeline(&mut wire, &["WATCH a", "MULTI", "DISCARD", "SET a 3"]).await;
-    assert_eq!(exec(&mut wire, "SET a 4").await, COMMITTED, "DISCARD ends an earlier WATCH");
+    pipeline(&mut client, &["WATCH a", "MULTI", "DISCARD", "SET a 3"]).await;
+    assert_eq!(exec(&mut client, "SET a 4").await, COMMITTED, "DISCARD ends an earlier WATCH");
 }
 
 #[actix::test]
 async fn watch_sees_writes_after_the_tombstone_is_collected() {
     for writes in [["SETNX lock b", "EXPIRE lock 600"], ["SET lock b", "DEL lock"]] {
-        let front = Front::start(settings()).await;
-        let (mut a, mut b) = (front.connect().await, front.connect().await);
+        let server = TestServer::start(settings()).await;
+        let (mut a, mut b) = (server.connect().await, server.connect().await);
         pipeline(&mut b, &["SET lock old", "DEL lock"]).await;
-        for record in front.shelf.borrow_mut().rows.values_mut() {
+        for record in server.state.borrow_mut().rows.values_mut() {
             record.datum = Datum::Tombstone { at: wall_millis() - 3_600_000 };
         }
         a.expect("WATCH lock", OK).await;
-        front.shelf.borrow_mut().rows.clear();
+        server.state.borrow_mut().rows.clear();
         pipeline(&mut b, &writes).await;
         assert_eq!(exec(&mut a, "SET lock a").await, CONFLICT, "{writes:?}");
     }
 }
 
 #[actix::test]
-async fn a_deleted_or_expired_key_that_nobody_writes_is_no_conflict() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    wire.expect("SET expired 1", OK).await;
-    for record in front.shelf.borrow_mut().rows.values_mut() {
+async fn an_unchanged_deleted_or_expired_key_is_no_conflict() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    client.expect("SET expired 1", OK).await;
+    for record in server.state.borrow_mut().rows.values_mut() {
         record.datum = Datum::Live { value: "1".into(), expires_at: Some(wall_millis() - 1) };
     }
-    pipeline(&mut wire, &["SET deleted 1", "DEL deleted"]).await;
+    pipeline(&mut client, &["SET deleted 1", "DEL deleted"]).await;
     for key in ["deleted", "expired"] {
-        wire.expect(&format!("WATCH {key} {key}"), OK).await;
-        assert_eq!(exec(&mut wire, &format!("SET {key} 2")).await, COMMITTED, "{key}");
-        wire.expect(&format!("GET {key}"), "$1\r\n2\r\n").await;
+        client.expect(&format!("WATCH {key} {key}"), OK).await;
+        assert_eq!(exec(&mut client, &format!("SET {key} 2")).await, COMMITTED, "{key}");
+        client.expect(&format!("GET {key}"), "$1\r\n2\r\n").await;
     }
 }
 
 #[actix::test]
 async fn watch_sees_writes_that_leave_the_same_value() {
-    let front = Front::start(settings()).await;
-    let (mut a, mut b) = (front.connect().await, front.connect().await);
+    let server = TestServer::start(settings()).await;
+    let (mut a, mut b) = (server.connect().await, server.connect().await);
     b.expect("SET k 1", OK).await;
     for (key, commands, end) in [
         ("k", &["SET k 1"][..], CONFLICT),
@@ -185,23 +185,23 @@ async fn pipelined_reads_of_a_key_never_go_back() {
         ("INCR k", ["GET k", "GET k", "GET k", "GET k"]),
         ("HINCRBY k f 1", ["HGET k f", "HVALS k", "HMGET k f", "HGET k f"]),
     ] {
-        let front = Front::start(settings()).await;
-        let (mut reader, mut writer) = (front.connect().await, front.connect().await);
+        let server = TestServer::start(settings()).await;
+        let (mut reader, mut writer) = (server.connect().await, server.connect().await);
         writer.ask(write).await;
-        front.shelf.borrow_mut().hold = true;
+        server.state.borrow_mut().hold = true;
         let read = tokio::task::spawn_local(async move { pipeline(&mut reader, &reads).await });
         let mut operations = 0;
         loop {
-            until(|| read.is_finished() || !front.shelf.borrow().waiting.is_empty()).await;
+            until(|| read.is_finished() || !server.state.borrow().waiting.is_empty()).await;
             if read.is_finished() {
                 break;
             }
-            front.shelf.borrow_mut().hold = false;
+            server.state.borrow_mut().hold = false;
             writer.ask(write).await;
-            let mut shelf = front.shelf.borrow_mut();
-            shelf.hold = true;
-            shelf.waiting.rotate_right(1);
-            shelf.release(1);
+            let mut state = server.state.borrow_mut();
+            state.hold = true;
+            state.waiting.rotate_right(1);
+            state.release(1);
             operations += 1;
         }
         let last_line = |reply: &String| reply.lines().last().unwrap().parse::<u64>().unwrap();
@@ -213,43 +213,43 @@ async fn pipelined_reads_of_a_key_never_go_back() {
 
 #[actix::test]
 async fn batched_reads_get_their_own_replies() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
-    pipeline(&mut wire, &["SELECT 3", "SET k abc"]).await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    pipeline(&mut client, &["SELECT 3", "SET k abc"]).await;
     let script = "EVAL_RO \"return redis.call('STRLEN', KEYS[1]) + 1\" 1 k";
     let reads = ["GET k", "STRLEN k", "GET other", "LLEN k", script, "TYPE k", "TYPE k", "TTL k"];
     let mut alone = Vec::new();
     for read in reads {
-        alone.push(wire.ask(read).await);
+        alone.push(client.ask(read).await);
     }
-    assert_eq!(pipeline(&mut wire, &reads).await, alone);
+    assert_eq!(pipeline(&mut client, &reads).await, alone);
 }
 
 #[actix::test]
 async fn flushall_that_has_deleted_keys_does_not_say_not_applied() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     let pairs: String = (0..1_001).map(|number| format!(" k{number} v")).collect();
-    wire.expect(&format!("MSET{pairs}"), OK).await;
+    client.expect(&format!("MSET{pairs}"), OK).await;
     // The only key of the second page.
-    let last: Key = front.shelf.borrow().rows.keys().last().unwrap().1.clone();
-    front.shelf.borrow_mut().verdicts.insert(last, NO_QUORUM);
-    assert_starts(&wire.ask("FLUSHALL").await, "-UNKNOWN 5554-1-");
-    wire.expect("DBSIZE", ":1\r\n").await;
-    assert_starts(&wire.ask("FLUSHALL").await, "-NOQUORUM ");
+    let last: Key = server.state.borrow().rows.keys().last().unwrap().1.clone();
+    server.state.borrow_mut().verdicts.insert(last, NO_QUORUM);
+    assert_starts(&client.ask("FLUSHALL").await, "-UNKNOWN 5554-1-");
+    client.expect("DBSIZE", ":1\r\n").await;
+    assert_starts(&client.ask("FLUSHALL").await, "-NOQUORUM ");
 }
 
 #[actix::test]
 async fn scan_filters_by_type() {
-    let front = Front::start(settings()).await;
-    let mut wire = front.connect().await;
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
     let writes = ["SET a 1", "HSET b f 1", "RPUSH c 1", "SADD d 1", "ZADD e 1 m", "XADD f * f 1"];
-    pipeline(&mut wire, &writes).await;
+    pipeline(&mut client, &writes).await;
     for (kind, key) in ["string", "HASH", "list", "set", "zset", "stream"].iter().zip('a'..) {
         let reply = format!("*2\r\n$1\r\n0\r\n*1\r\n$1\r\n{key}\r\n");
-        wire.expect(&format!("SCAN 0 TYPE {kind}"), &reply).await;
+        client.expect(&format!("SCAN 0 TYPE {kind}"), &reply).await;
     }
     for options in ["TYPE nosuch", "TYPE hash MATCH a"] {
-        wire.expect(&format!("SCAN 0 {options}"), "*2\r\n$1\r\n0\r\n*0\r\n").await;
+        client.expect(&format!("SCAN 0 {options}"), "*2\r\n$1\r\n0\r\n*0\r\n").await;
     }
 }

@@ -9,26 +9,20 @@
 //! client makes the next attempt, and `driver` does their I/O.
 
 mod driver;
-mod fifo;
-mod leases;
 mod plan;
-mod queues;
 
-pub(super) use driver::{Waiters, drive};
+pub(crate) use driver::drive;
 
-use super::{
-    Shared,
-    args::Failure,
-    control::{Unblocker, Unblocking},
-    data::{Executor, owned},
-    dispatch::{Action, Call},
-    frame::Frame,
-    permission,
+use super::{Action, Call, Executor, Failure, Frame, owned};
+use crate::resp::{
+    execute::acl,
+    state::{
+        unblock::{UnblockReason, Unblocker},
+        waiters::{Blocked, BlockedClient, Demand, QueueId, Registration},
+    },
 };
 use bytes::Bytes;
-use driver::Registration;
-use plan::{WaitPlan, is_nothing};
-use queues::{BlockedClient, Demand, QueueId};
+use plan::{WaitPlan, is_empty_reply};
 use simpledynamo_data::value::Value;
 use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
@@ -60,11 +54,11 @@ pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 /// The handler of the commands with the `blocking` flag.
 pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (args, hands) = (owned(call.args), Executor::of(call));
+    let (args, executor) = (owned(call.args), Executor::of(call));
     Ok(match WaitPlan::parse(&args)? {
-        None => Action::Task(Box::pin(async move { hands.execute(&args).await })),
+        None => Action::Task(Box::pin(async move { executor.execute(&args).await })),
         Some(plan) if plan.timeout == Some(Duration::ZERO) => {
-            Action::Task(Box::pin(async move { plan.attempt(&hands, plan.keys.len()).await }))
+            Action::Task(Box::pin(async move { plan.attempt(&executor, plan.keys.len()).await }))
         }
         Some(plan) => start(call, plan, args)?,
     })
@@ -74,12 +68,12 @@ fn start(call: &Call<'_>, plan: WaitPlan, args: Vec<Bytes>) -> Result<Action, Fa
     let queue = |key: &Bytes| Ok((call.key(key)?, plan.demand.clone()));
     let queues = plan.keys.iter().map(queue).collect::<Result<_, Failure>>()?;
     let command = BlockingCommand {
-        hands: Executor::of(call),
+        executor: Executor::of(call),
         plan,
         connection: call.session.id,
         argument_bytes: args.iter().map(|arg| arg.len() + 2 * size_of::<Bytes>()).sum(),
         unblocker: Rc::clone(&call.session.unblocker),
-        check_permission: Box::new(permission::later(call, args)),
+        check_permission: Box::new(acl::recheck(call, args)),
     };
     Ok(Action::Wait(Box::pin(async { command.run(queues).await.unwrap_or_else(Frame::Error) })))
 }
@@ -90,7 +84,7 @@ fn is_busy(error: &str) -> bool {
 }
 
 struct BlockingCommand {
-    hands: Executor,
+    executor: Executor,
     plan: WaitPlan,
     connection: u64,
     argument_bytes: usize,
@@ -103,29 +97,29 @@ impl BlockingCommand {
     async fn run(mut self, queues: Vec<QueueId>) -> Result<Frame, Failure> {
         let arrived = Instant::now();
         let deadline = self.plan.timeout.and_then(|timeout| arrived.checked_add(timeout));
-        while let Err(text) = self.plan.resolve_ids(&self.hands).await {
+        while let Err(text) = self.plan.resolve_ids(&self.executor).await {
             if !is_busy(&text) {
                 return Err(text);
             }
             sleep(BUSY_PAUSE).await;
             if self.unblocker.is_closed() {
-                return self.interrupted(Unblocking::Closed);
+                return self.interrupted(UnblockReason::Closed);
             }
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return Ok(Frame::NilArray);
             }
         }
-        let (hands, plan) = (&self.hands, &self.plan);
-        let was_empty = if hands.shared.waiters.admit(&queues) {
+        let (executor, plan) = (&self.executor, &self.plan);
+        let was_empty = if executor.shared.waiters.admit(&queues) {
             match self.first_attempt().await {
-                None => return self.interrupted(Unblocking::Closed),
+                None => return self.interrupted(UnblockReason::Closed),
                 Some(Frame::Error(text)) => Err(text),
-                Some(reply) if is_nothing(&reply) => Ok(true),
+                Some(reply) if is_empty_reply(&reply) => Ok(true),
                 Some(reply) => return Ok(reply),
             }
         } else {
-            match self.gated(plan.keys.len() > 1, plan.dry_run(hands)).await {
-                None => return self.interrupted(Unblocking::Closed),
+            match self.with_key_lock(plan.keys.len() > 1, plan.dry_run(executor)).await {
+                None => return self.interrupted(UnblockReason::Closed),
                 Some(was_empty) => was_empty,
             }
         };
@@ -133,34 +127,42 @@ impl BlockingCommand {
             was_empty.or_else(|text| if is_busy(&text) { Ok(false) } else { Err(text) })?;
         let waiter = BlockedClient::new((arrived, self.connection), queues);
         let after = |position| plan.after(position);
-        let registration = Registration::new(&hands.shared, waiter, after, self.argument_bytes)?;
+        let registration = Registration::new(&executor.shared, waiter, after, self.argument_bytes)?;
         self.block(registration, deadline, was_empty).await
     }
 
     /// Runs `work`, under the lock of the first key if it is a transaction. A transaction cannot be
     /// canceled, so commands queue here instead. Returns `None` if the connection closed meanwhile.
-    async fn gated<T>(&self, is_transaction: bool, work: impl Future<Output = T>) -> Option<T> {
+    async fn with_key_lock<T>(
+        &self,
+        is_transaction: bool,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let Some(key) = self.plan.keys.first().filter(|_| is_transaction) else {
             return Some(work.await);
         };
-        let gate = self.hands.shared.waiters.gate(key);
-        let _guard = match gate.lock.try_lock() {
+        let key_lock = self.executor.shared.waiters.key_lock(key);
+        let _guard = match key_lock.lock.try_lock() {
             Ok(guard) => guard,
-            Err(_) => Some(gate.lock.lock().await).filter(|_| !self.unblocker.is_closed())?,
+            Err(_) => Some(key_lock.lock.lock().await).filter(|_| !self.unblocker.is_closed())?,
         };
         Some(work.await)
     }
 
     /// Makes an attempt with the first `keys` keys. Returns `None` if the connection has closed.
     async fn attempt(&self, keys: usize) -> Option<Frame> {
-        self.gated(self.plan.needs_transaction(keys), self.plan.attempt(&self.hands, keys)).await
+        self.with_key_lock(
+            self.plan.needs_transaction(keys),
+            self.plan.attempt(&self.executor, keys),
+        )
+        .await
     }
 
     /// A pop tries its first key alone, which needs no transaction, and then all keys.
     async fn first_attempt(&self) -> Option<Frame> {
         if self.plan.has_choice() {
-            let reply = self.plan.pop_from(&self.hands, 0).await;
-            if !is_nothing(&reply) {
+            let reply = self.plan.pop_from(&self.executor, 0).await;
+            if !is_empty_reply(&reply) {
                 return Some(reply);
             }
         }
@@ -175,7 +177,7 @@ impl BlockingCommand {
         if !self.plan.has_choice() || !is_wrong_type(&reply) {
             return Some(reply);
         }
-        let reply = self.plan.pop_from(&self.hands, keys - 1).await;
+        let reply = self.plan.pop_from(&self.executor, keys - 1).await;
         Some(if is_wrong_type(&reply) { Frame::NilArray } else { reply })
     }
 
@@ -190,8 +192,8 @@ impl BlockingCommand {
         deadline: Option<Instant>,
         was_empty: bool,
     ) -> Result<Frame, Failure> {
-        let (hands, plan, pause) = (&self.hands, &self.plan, &self.hands.shared.pause);
-        let (_blocked, mut unblocked) = (Blocked::new(&hands.shared), self.unblocker.wait());
+        let (executor, plan, pause) = (&self.executor, &self.plan, &self.executor.shared.pause);
+        let (_blocked, mut unblocked) = (Blocked::new(&executor.shared), self.unblocker.wait());
         let (mut poll, mut is_woken) = (WATCH_POLL, false);
         loop {
             let (slept, paused) = (Instant::now(), pause.is_on());
@@ -200,7 +202,7 @@ impl BlockingCommand {
             let mut interruption = None;
             tokio::select! {
                 biased;
-                how = &mut unblocked => interruption = Some(how.unwrap_or(Unblocking::Closed)),
+                how = &mut unblocked => interruption = Some(how.unwrap_or(UnblockReason::Closed)),
                 () = sleep_until(deadline.unwrap_or(slept)), if may_time_out => timed_out = true,
                 () = pause.changed(), if paused => {}
                 () = std::future::ready(()), if is_woken && !paused => {}
@@ -209,7 +211,7 @@ impl BlockingCommand {
                     (poll, is_woken) = (poll * 3 / 2, true);
                 }
             }
-            let waited = &hands.asking.mark.waited;
+            let waited = &executor.router.tracker.waited;
             waited.set(waited.get() + slept.elapsed());
             if let Some(how) = interruption {
                 return self.interrupted(how);
@@ -227,11 +229,11 @@ impl BlockingCommand {
                 continue;
             }
             let Some(reply) = self.later_attempt(keys.unwrap_or(plan.keys.len())).await else {
-                return self.interrupted(Unblocking::Closed);
+                return self.interrupted(UnblockReason::Closed);
             };
             match reply {
-                reply if is_nothing(&reply) && timed_out => return Ok(Frame::NilArray),
-                reply if is_nothing(&reply) => {}
+                reply if is_empty_reply(&reply) && timed_out => return Ok(Frame::NilArray),
+                reply if is_empty_reply(&reply) => {}
                 Frame::Error(text) if is_busy(&text) => {
                     sleep(BUSY_PAUSE).await;
                     // A queue of nonconsuming readers grants no turns, so it does not repeat the
@@ -244,31 +246,15 @@ impl BlockingCommand {
         }
     }
 
-    fn interrupted(&self, how: Unblocking) -> Result<Frame, Failure> {
+    fn interrupted(&self, how: UnblockReason) -> Result<Frame, Failure> {
         match how {
-            Unblocking::Timeout => Ok(Frame::NilArray),
-            Unblocking::Error => Err(UNBLOCKED),
-            Unblocking::Overrun => Err(OVERRUN),
-            Unblocking::Closed => {
+            UnblockReason::Timeout => Ok(Frame::NilArray),
+            UnblockReason::Error => Err(UNBLOCKED),
+            UnblockReason::Overrun => Err(OVERRUN),
+            UnblockReason::Closed => {
                 self.unblocker.abandoned.set(true);
                 Ok(Frame::Several(Vec::new()))
             }
         }
-    }
-}
-
-/// Counts a client in `blocked_clients` until it is dropped.
-pub(super) struct Blocked(Rc<Shared>);
-
-impl Blocked {
-    pub(super) fn new(shared: &Rc<Shared>) -> Blocked {
-        shared.blocked.set(shared.blocked.get() + 1);
-        Blocked(Rc::clone(shared))
-    }
-}
-
-impl Drop for Blocked {
-    fn drop(&mut self) {
-        self.0.blocked.set(self.0.blocked.get().saturating_sub(1));
     }
 }

@@ -6,18 +6,20 @@
 //!
 //! A command with more keys than a transaction allows is executed in several transactions.
 
-use super::queues::Demand;
 use crate::resp::{
-    args::{self, Failure, SYNTAX},
-    data::Executor,
-    execute,
-    frame::{self, Frame},
+    execute::{self, Executor},
+    state::waiters::Demand,
 };
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
-    common::number,
-    entity, exec_arguments, keys_of_streams_at,
+    common::{
+        args::{self, Failure, SYNTAX},
+        number,
+    },
+    entity, exec_arguments,
+    frame::{self, Frame},
+    keys_of_streams_at,
     types::stream::EntryId,
     value::Key,
 };
@@ -43,8 +45,8 @@ pub(super) struct WaitPlan {
     pub(super) timeout: Option<Duration>,
 }
 
-fn seconds(typed: &[u8]) -> Result<Option<Duration>, Failure> {
-    let seconds = number::read_double(typed).filter(|seconds| seconds.is_finite());
+fn seconds(raw: &[u8]) -> Result<Option<Duration>, Failure> {
+    let seconds = number::read_double(raw).filter(|seconds| seconds.is_finite());
     let seconds = seconds.ok_or("ERR timeout is not a float or out of range")?;
     if seconds < 0.0 {
         return Err("ERR timeout is negative".into());
@@ -55,14 +57,14 @@ fn seconds(typed: &[u8]) -> Result<Option<Duration>, Failure> {
     Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
 }
 
-fn millis(typed: &[u8]) -> Result<Option<Duration>, Failure> {
-    let millis = number::integer(typed).ok_or("ERR timeout is not an integer or out of range")?;
+fn millis(raw: &[u8]) -> Result<Option<Duration>, Failure> {
+    let millis = number::integer(raw).ok_or("ERR timeout is not an integer or out of range")?;
     let millis = u64::try_from(millis).map_err(|_| "ERR timeout is negative")?;
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
 /// Whether a reply means that the keys were empty.
-pub(super) fn is_nothing(reply: &Frame) -> bool {
+pub(super) fn is_empty_reply(reply: &Frame) -> bool {
     matches!(reply, Frame::Nil | Frame::NilArray)
 }
 
@@ -75,8 +77,8 @@ pub(super) fn bulk(reply: &Frame) -> Option<&[u8]> {
 }
 
 /// Parses a stream id, `5-1` or `5`.
-pub(super) fn entry_id(typed: &[u8]) -> Option<EntryId> {
-    let text = std::str::from_utf8(typed).ok()?;
+pub(super) fn entry_id(raw: &[u8]) -> Option<EntryId> {
+    let text = std::str::from_utf8(raw).ok()?;
     let (millis, number) = text.split_once('-').unwrap_or((text, "0"));
     Some(EntryId { millis: millis.parse().ok()?, number: number.parse().ok()? })
 }
@@ -135,8 +137,8 @@ impl WaitPlan {
                     demand = Demand::Group(group.clone());
                     after
                 }
-                [typed, after @ ..] if args::is(option, "BLOCK") => {
-                    timeout = millis(typed)?;
+                [raw, after @ ..] if args::is(option, "BLOCK") => {
+                    timeout = millis(raw)?;
                     after
                 }
                 [_count, after @ ..] if args::is(option, "COUNT") => after,
@@ -181,13 +183,13 @@ impl WaitPlan {
 
     /// Replaces each `$` of `XREAD` with the stream's last id, so that all attempts use the same
     /// id.
-    pub(super) async fn resolve_ids(&mut self, hands: &Executor) -> Result<(), Failure> {
+    pub(super) async fn resolve_ids(&mut self, executor: &Executor) -> Result<(), Failure> {
         if self.demand != Demand::Entries {
             return Ok(());
         }
         let streams = self.keys.iter().zip(&mut self.ids).filter(|(_, id)| **id == "$");
         let (keys, ids): (Vec<_>, Vec<_>) = streams.map(|(key, id)| (key.clone(), id)).unzip();
-        for (id, last) in ids.into_iter().zip(probe_all(hands, &self.demand, &keys).await?) {
+        for (id, last) in ids.into_iter().zip(probe_all(executor, &self.demand, &keys).await?) {
             match last {
                 Frame::Error(text) => return Err(text),
                 last => *id = Bytes::copy_from_slice(bulk(&last).ok_or(UNREADABLE)?),
@@ -209,25 +211,25 @@ impl WaitPlan {
     }
 
     /// Pops from the key at `position` alone.
-    pub(super) async fn pop_from(&self, hands: &Executor, position: usize) -> Frame {
-        hands.execute(&self.command(position..position + 1)).await
+    pub(super) async fn pop_from(&self, executor: &Executor, position: usize) -> Frame {
+        executor.execute(&self.command(position..position + 1)).await
     }
 
     /// Executes the command without blocking. A pop uses its first `keys` keys; a stream read
     /// always uses all.
-    pub(super) async fn attempt(&self, hands: &Executor, keys: usize) -> Frame {
+    pub(super) async fn attempt(&self, executor: &Executor, keys: usize) -> Frame {
         let is_pop = self.ids.is_empty();
-        let most = hands.shared.settings.limits.client_output_bytes;
+        let max = executor.shared.settings.limits.client_output_bytes;
         let mut parts = Vec::new();
         for range in batches(if is_pop { keys } else { self.keys.len() }) {
-            if parts.iter().map(Frame::size).sum::<usize>() > most {
+            if parts.iter().map(Frame::size).sum::<usize>() > max {
                 if self.demand.consumes() {
                     break;
                 }
-                return execute::too_long(most, "read fewer streams, or use COUNT");
+                return execute::too_long(max, "read fewer streams, or use COUNT");
             }
-            match hands.execute(&self.command(range)).await {
-                reply if is_nothing(&reply) => {}
+            match executor.execute(&self.command(range)).await {
+                reply if is_empty_reply(&reply) => {}
                 reply if is_pop => return reply,
                 // The client must receive the entries that earlier batches assigned to its
                 // consumer.
@@ -247,13 +249,13 @@ impl WaitPlan {
 
     /// Replaces the first attempt of a command that must queue behind other waiters: finds the
     /// command's errors, takes nothing, and returns whether all keys were empty.
-    pub(super) async fn dry_run(&self, hands: &Executor) -> Result<bool, Failure> {
+    pub(super) async fn dry_run(&self, executor: &Executor) -> Result<bool, Failure> {
         if self.ids.is_empty() {
-            self.check_syntax(hands)?;
+            self.check_syntax(executor)?;
         } else {
-            self.register_consumer(hands).await?;
+            self.register_consumer(executor).await?;
         }
-        for found in probe_all(hands, &self.demand, &self.keys).await? {
+        for found in probe_all(executor, &self.demand, &self.keys).await? {
             match found {
                 Frame::Int(0) => {}
                 Frame::Error(text) => return Err(text),
@@ -264,10 +266,10 @@ impl WaitPlan {
     }
 
     /// Validates a pop's arguments by executing it locally on an empty key.
-    fn check_syntax(&self, hands: &Executor) -> Result<(), Failure> {
-        let mut run = Execution::new(hands.context(), 0);
-        run.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
-        match run.execute(&self.command(0..1)) {
+    fn check_syntax(&self, executor: &Executor) -> Result<(), Failure> {
+        let mut exec = Execution::new(executor.context(), 0);
+        exec.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
+        match exec.execute(&self.command(0..1)) {
             Err(Stop::Error(text)) => Err(text),
             _ => Ok(()),
         }
@@ -275,11 +277,11 @@ impl WaitPlan {
 
     /// Reads the consumer's history after the largest id. The read returns no entry, but it checks
     /// the group and creates the consumer, as every `XREADGROUP` does.
-    async fn register_consumer(&self, hands: &Executor) -> Result<(), Failure> {
+    async fn register_consumer(&self, executor: &Executor) -> Result<(), Failure> {
         let largest = Bytes::from(EntryId::LAST.to_string());
         for keys in self.keys.chunks(KEYS_MAX) {
             let args = [&self.head, keys, &vec![largest.clone(); keys.len()]].concat();
-            if let Frame::Error(text) = hands.execute(&args).await {
+            if let Frame::Error(text) = executor.execute(&args).await {
                 return Err(text);
             }
         }
@@ -308,17 +310,17 @@ pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
 
 /// Probes keys atomically. Returns a reply for each key.
 async fn probe_all(
-    hands: &Executor,
+    executor: &Executor,
     demand: &Demand,
     keys: &[Bytes],
 ) -> Result<Vec<Frame>, Failure> {
     if let [key] = keys {
-        return Ok(vec![hands.execute_untold(&probe(demand, key)).await]);
+        return Ok(vec![executor.execute_without_events(&probe(demand, key)).await]);
     }
     let mut replies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(KEYS_MAX) {
         let probes: Vec<_> = keys.iter().map(|key| probe(demand, key)).collect();
-        match hands.execute_untold(&exec_arguments(&[], &probes)).await {
+        match executor.execute_without_events(&exec_arguments(&[], &probes)).await {
             Frame::Error(text) => return Err(text),
             reply => replies.extend(reply.into_parts().ok_or(UNREADABLE)?),
         }

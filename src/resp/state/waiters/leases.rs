@@ -106,7 +106,12 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    pub(super) fn heard(&mut self, key: Key, announcement: Option<Announcement>, now: Instant) {
+    pub(super) fn on_announcement(
+        &mut self,
+        key: Key,
+        announcement: Option<Announcement>,
+        now: Instant,
+    ) {
         let (id, waited, is_over) = match announcement {
             Some(Announcement { node, demand, waited }) => {
                 (((key, demand), Some(node)), waited, waited.is_none())
@@ -218,13 +223,13 @@ mod tests {
     #[test]
     fn a_lease_reports_every_write_until_it_ends() {
         let (mut leases, now) = (Leases::default(), Instant::now());
-        leases.heard("q".into(), list(1, Some(Duration::ZERO)), now);
+        leases.on_announcement("q".into(), list(1, Some(Duration::ZERO)), now);
         assert_eq!(leases.next_notification(), Some("q".into()), "a new lease is answered");
-        leases.heard("q".into(), list(1, Some(Duration::ZERO)), now);
+        leases.on_announcement("q".into(), list(1, Some(Duration::ZERO)), now);
         assert_eq!(leases.next_notification(), None, "a renewal is not");
         assert!((0..3).all(|_| notified_after_write(&mut leases, "q")));
         assert!(!notified_after_write(&mut leases, "p"));
-        leases.heard("q".into(), list(1, None), now);
+        leases.on_announcement("q".into(), list(1, None), now);
         leases.sweep(now + LINGER);
         assert!(leases.is_empty() && leases.bytes == 0);
     }
@@ -232,7 +237,7 @@ mod tests {
     #[test]
     fn an_empty_announcement_is_answered_by_one_write() {
         let mut leases = Leases::default();
-        leases.heard("q".into(), Announcement::decode(b""), Instant::now());
+        leases.on_announcement("q".into(), Announcement::decode(b""), Instant::now());
         assert!(!leases.has_notifications());
         assert!(notified_after_write(&mut leases, "q"));
         assert!(!notified_after_write(&mut leases, "q"));
@@ -242,7 +247,7 @@ mod tests {
     fn an_older_waiter_of_another_node_has_priority_for_a_grace_period() {
         let (mut leases, now) = (Leases::default(), Instant::now() + Duration::from_secs(60));
         let ago = |seconds| now - Duration::from_secs(seconds);
-        leases.heard("q".into(), list(1, Some(Duration::from_secs(5))), now);
+        leases.on_announcement("q".into(), list(1, Some(Duration::from_secs(5))), now);
         let queue = ("q".into(), Demand::List);
         let mut divide = |elements, arrivals: &[Instant], now| {
             leases.divide(&queue, elements, arrivals.iter().copied(), now)
@@ -270,7 +275,7 @@ mod tests {
                 if let Some(announcement) = &decoded {
                     prop_assert_eq!(&*announcement.encode(), &*body);
                 }
-                Leases::default().heard("q".into(), decoded, Instant::now());
+                Leases::default().on_announcement("q".into(), decoded, Instant::now());
             }
         }
     }

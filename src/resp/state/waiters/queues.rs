@@ -11,10 +11,10 @@ use super::{
     fifo::UniqueFifo,
     leases::{Announcement, GRACE, Leases},
 };
-use crate::resp::args::Failure;
 use bytes::Bytes;
 use simpledynamo_actors::replica::watchers::AWAITED_FOR;
 use simpledynamo_data::{
+    common::args::Failure,
     types::stream::EntryId,
     value::{Key, Value},
 };
@@ -47,7 +47,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 
 /// What the waiters of a queue need from their key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Demand {
+pub(crate) enum Demand {
     /// An element of a list.
     List,
     /// A member of a sorted set.
@@ -62,10 +62,10 @@ pub(super) enum Demand {
 
 impl Demand {
     /// The smallest value, which starts a range over a key's queues.
-    pub(super) const FIRST: Demand = Demand::List;
+    pub(crate) const FIRST: Demand = Demand::List;
 
     /// Whether serving a waiter takes the element away from the other waiters.
-    pub(super) fn consumes(&self) -> bool {
+    pub(crate) fn consumes(&self) -> bool {
         match self {
             Demand::List | Demand::SortedSet | Demand::Group(_) => true,
             Demand::Entries | Demand::Change => false,
@@ -73,38 +73,38 @@ impl Demand {
     }
 
     /// Returns the length of the group name.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         if let Demand::Group(group) = self { group.len() } else { 0 }
     }
 }
 
 /// A stored key and a demand.
-pub(super) type QueueId = (Key, Demand);
+pub(crate) type QueueId = (Key, Demand);
 
 /// When a command arrived, and its connection's id.
-pub(super) type Arrival = (Instant, u64);
+pub(crate) type Arrival = (Instant, u64);
 
 /// A blocked command.
-pub(super) struct BlockedClient {
-    pub(super) arrival: Arrival,
+pub(crate) struct BlockedClient {
+    pub(crate) arrival: Arrival,
     /// The queue of each key of the command.
-    pub(super) queues: Vec<QueueId>,
+    pub(crate) queues: Vec<QueueId>,
     /// The positions of the keys for which the command has been granted a turn.
-    pub(super) turns: RefCell<Vec<usize>>,
+    pub(crate) turns: RefCell<Vec<usize>>,
     /// The error of a probe, which ends the command.
-    pub(super) failure: RefCell<Option<Failure>>,
-    pub(super) woken: Notify,
+    pub(crate) failure: RefCell<Option<Failure>>,
+    pub(crate) woken: Notify,
 }
 
 impl BlockedClient {
-    pub(super) fn new(arrival: Arrival, queues: Vec<QueueId>) -> Rc<BlockedClient> {
+    pub(crate) fn new(arrival: Arrival, queues: Vec<QueueId>) -> Rc<BlockedClient> {
         let (turns, failure, woken) = Default::default();
         Rc::new(BlockedClient { arrival, queues, turns, failure, woken })
     }
 }
 
 #[derive(Debug)]
-pub(super) enum ProbeResult {
+pub(crate) enum ProbeResult {
     Elements(usize),
     LastId(EntryId),
     /// The read was refused temporarily.
@@ -147,7 +147,7 @@ struct WaitQueue {
 
 /// All wait queues of a node.
 #[derive(Default)]
-pub(super) struct WaitQueues {
+pub(crate) struct WaitQueues {
     queues: BTreeMap<QueueId, WaitQueue>,
     scheduled: UniqueFifo<QueueId>,
     /// The idle queues, by the time of their next probe.
@@ -158,12 +158,12 @@ pub(super) struct WaitQueues {
 
 impl WaitQueues {
     /// Whether no client of any node is known to wait.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queues.is_empty() && self.leases.is_empty()
     }
 
     /// Whether a new command may make an attempt without overtaking a waiter.
-    pub(super) fn admit(&mut self, ids: &[QueueId]) -> bool {
+    pub(crate) fn admit(&mut self, ids: &[QueueId]) -> bool {
         ids.iter().all(|id| match self.queues.get_mut(id) {
             Some(queue) if id.1.consumes() && !queue.entries.is_empty() => {
                 let has_surplus = queue.surplus > 0;
@@ -175,7 +175,7 @@ impl WaitQueues {
     }
 
     /// Adds a waiter to its queues. `after` returns the `XREAD` id for a key position.
-    pub(super) fn join(&mut self, waiter: &Rc<BlockedClient>, after: impl Fn(usize) -> EntryId) {
+    pub(crate) fn join(&mut self, waiter: &Rc<BlockedClient>, after: impl Fn(usize) -> EntryId) {
         for (position, id) in waiter.queues.iter().enumerate() {
             let queue = self.queues.entry(id.clone()).or_insert_with(|| WaitQueue {
                 entries: BTreeMap::new(),
@@ -203,7 +203,7 @@ impl WaitQueues {
     }
 
     /// Removes a waiter from its queues. Its turns must have ended.
-    pub(super) fn leave(&mut self, waiter: &BlockedClient) {
+    pub(crate) fn leave(&mut self, waiter: &BlockedClient) {
         for id in &waiter.queues {
             let Some(queue) = self.queues.get_mut(id) else { continue };
             if id.1 != Demand::Change && queue.entries.keys().next() == Some(&waiter.arrival) {
@@ -219,7 +219,7 @@ impl WaitQueues {
     }
 
     /// Ends a turn. `futile` means that the waiter's attempt found nothing.
-    pub(super) fn end_turn(&mut self, id: &QueueId, futile: bool, now: Instant) {
+    pub(crate) fn end_turn(&mut self, id: &QueueId, futile: bool, now: Instant) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         let QueueState::Serving(turns) = queue.state else { return };
         if futile {
@@ -238,13 +238,13 @@ impl WaitQueues {
     }
 
     /// Handles a write through this node.
-    pub(super) fn written(&mut self, key: &Key) {
+    pub(crate) fn written(&mut self, key: &Key) {
         self.leases.written(key);
         self.wake(key);
     }
 
     /// Schedules the probes, and wakes the watchers, of a key that may have changed.
-    pub(super) fn wake(&mut self, key: &Key) {
+    pub(crate) fn wake(&mut self, key: &Key) {
         let queues = self.queues.range((key.clone(), Demand::FIRST)..);
         let mut ids = Vec::new();
         for (id, queue) in queues.take_while(|((other, _), _)| other == key) {
@@ -258,7 +258,7 @@ impl WaitQueues {
     }
 
     /// Handles another node's announcement of a queue.
-    pub(super) fn heard(&mut self, key: Key, body: &[u8], now: Instant) {
+    pub(crate) fn on_announcement(&mut self, key: Key, body: &[u8], now: Instant) {
         let announcement = Announcement::decode(body);
         if let Some(Announcement { demand, .. }) = &announcement {
             let id = (key.clone(), demand.clone());
@@ -267,7 +267,7 @@ impl WaitQueues {
                 self.schedule(&id);
             }
         }
-        self.leases.heard(key, announcement, now);
+        self.leases.on_announcement(key, announcement, now);
     }
 
     fn schedule(&mut self, id: &QueueId) {
@@ -296,17 +296,17 @@ impl WaitQueues {
         }
     }
 
-    pub(super) fn has_scheduled(&self) -> bool {
+    pub(crate) fn has_scheduled(&self) -> bool {
         !self.scheduled.is_empty()
     }
 
     /// Returns when the next idle queue is due for a probe.
-    pub(super) fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.timers.first().map(|(due, _)| *due)
     }
 
     /// Starts the next probe, if one is due. Written queues go before idle queues.
-    pub(super) fn next_probe(&mut self, now: Instant) -> Option<QueueId> {
+    pub(crate) fn next_probe(&mut self, now: Instant) -> Option<QueueId> {
         let is_scheduled = |id: &QueueId| {
             self.queues.get(id).is_some_and(|queue| queue.state == QueueState::Scheduled)
         };
@@ -318,7 +318,7 @@ impl WaitQueues {
     }
 
     /// Applies the result of a probe that [`WaitQueues::next_probe`] started.
-    pub(super) fn probed(&mut self, id: &QueueId, result: ProbeResult, now: Instant) {
+    pub(crate) fn probed(&mut self, id: &QueueId, result: ProbeResult, now: Instant) {
         let count = u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
         let mut interval = POLL_PER_QUEUE.saturating_mul(count).clamp(POLL_MIN, POLL_MAX);
         let Some(queue) = self.queues.get_mut(id) else { return };
@@ -364,14 +364,14 @@ impl WaitQueues {
         }
     }
 
-    pub(super) fn has_messages(&self) -> bool {
+    pub(crate) fn has_messages(&self) -> bool {
         self.leases.has_notifications() || !self.announcements.is_empty()
     }
 
     /// Returns messages for all other nodes: up to `max` notifications and `max` announcements.
-    pub(super) fn messages(&mut self, me: NodeId, most: usize, now: Instant) -> Vec<News> {
+    pub(crate) fn messages(&mut self, me: NodeId, max: usize, now: Instant) -> Vec<News> {
         let mut messages = Vec::new();
-        for id in std::iter::from_fn(|| self.announcements.pop()).take(most) {
+        for id in std::iter::from_fn(|| self.announcements.pop()).take(max) {
             let oldest = self.queues.get_mut(&id).and_then(|queue| {
                 queue.announced = now;
                 queue.entries.keys().next()
@@ -381,7 +381,7 @@ impl WaitQueues {
             let body = Announcement { node: me, demand, waited }.encode();
             messages.push(News { topic: Topic::Awaited, name: Value::from(&key[..]), body });
         }
-        for key in std::iter::from_fn(|| self.leases.next_notification()).take(most) {
+        for key in std::iter::from_fn(|| self.leases.next_notification()).take(max) {
             let (name, body) = (Value::from(&key[..]), Value::from(""));
             messages.push(News { topic: Topic::Written, name, body });
         }
@@ -389,7 +389,7 @@ impl WaitQueues {
     }
 
     /// Removes the expired leases.
-    pub(super) fn sweep(&mut self, now: Instant) {
+    pub(crate) fn sweep(&mut self, now: Instant) {
         self.leases.sweep(now);
     }
 }
@@ -520,7 +520,9 @@ mod tests {
                 for news in nodes[usize::from(from)].messages(NodeId(from.into()), 99, now) {
                     for to in (0..3).filter(|to| *to != usize::from(from)) {
                         match news.topic {
-                            Topic::Awaited => nodes[to].heard("q".into(), &news.body, now),
+                            Topic::Awaited => {
+                                nodes[to].on_announcement("q".into(), &news.body, now)
+                            }
                             _ => nodes[to].wake(&"q".into()),
                         }
                     }

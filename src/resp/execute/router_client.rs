@@ -1,0 +1,35 @@
+//! Router client: sends single-key commands to the node's router.
+
+use crate::resp::state::{Shared, session::RequestTracker};
+use simpledynamo_actors::messages::{Completed, Execute, NodeHandle};
+use simpledynamo_protocol::{command::Command, record::Key};
+use std::rc::Rc;
+use tokio::sync::oneshot;
+
+/// A connection's handle to the node's router.
+#[derive(Clone)]
+pub(crate) struct RouterClient {
+    node: NodeHandle,
+    pub(crate) tracker: Rc<RequestTracker>,
+}
+
+impl RouterClient {
+    pub(crate) fn new(shared: &Shared, tracker: Rc<RequestTracker>) -> RouterClient {
+        RouterClient { node: shared.node.clone(), tracker }
+    }
+
+    /// Sends one command to the router, and returns the receiver of its result.
+    pub(crate) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
+        let (reply, completion) = oneshot::channel();
+        let keep = self.tracker.keep.get();
+        self.node.execute.do_send(Execute { key, command, keep, reply });
+        completion
+    }
+
+    /// Remembers a completed request for `DYNAMO LAST`.
+    pub(crate) fn record_last(&self, completed: Option<&Completed>) {
+        if let Some(Completed { op, .. }) = completed {
+            self.tracker.last.set(Some(*op));
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! Server state: [`Shared`] for the node and [`Session`] for each connection. Also defines the
+//! interface between dispatch and the command handlers.
+
+pub(super) mod acl_log;
+mod call;
+pub(super) mod command_stats;
+pub(super) mod inbox;
+pub(super) mod latency;
+mod monitor;
+pub(super) mod notifications;
+pub(super) mod output_budget;
+pub(super) mod pause;
+pub(super) mod pubsub;
+mod script_cache;
+pub(super) mod session;
+pub(super) mod slowlog;
+pub(super) mod spec;
+pub(super) mod transaction;
+pub(super) mod unblock;
+pub(super) mod waiters;
+
+pub(super) use call::{Action, Call};
+pub(super) use session::Session;
+pub(super) use spec::Spec;
+
+use crate::{tls::TlsPort, users::Users};
+use acl_log::DenialLog;
+use command_stats::CommandStats;
+use inbox::Backlog;
+use latency::LatencyMonitor;
+use monitor::Monitors;
+use notifications::Notifications;
+use output_budget::OutputBudget;
+use pause::Pause;
+use pubsub::PubSub;
+use script_cache::NodeScripts;
+use simpledynamo_actors::{
+    common::{clock::Clock, log_limit::LogLimiter},
+    messages::{AskStatus, NodeHandle, Phase},
+    settings::Limits,
+    transaction::{Maker, Transactions},
+};
+use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
+use simpledynamo_protocol::{
+    register::counts::KeyCounts,
+    ring::{NodeId, Ring},
+    time::WallMillis,
+};
+use slowlog::SlowLog;
+use spec::CommandTable;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::{SystemTime, UNIX_EPOCH},
+};
+use tokio::time::Instant;
+use waiters::Waiters;
+
+/// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
+pub(crate) const READ_BYTES: usize = 64 * 1024;
+
+/// The configuration of the Redis protocol server.
+#[derive(Clone, Debug)]
+pub struct ClientSettings {
+    /// Limits on keys, values, connections and replies.
+    pub limits: Limits,
+    /// The ACL users.
+    pub users: Users,
+    /// The hash ring, for `DYNAMO WHERE`.
+    pub ring: Ring,
+    /// This node's id.
+    pub me: NodeId,
+    /// The size of a write quorum, for `WAIT`.
+    pub write_quorum: usize,
+    /// The registered entity types.
+    pub entities: EntityTypes,
+    /// The TLS configuration. `None` means plaintext.
+    pub tls: Option<TlsPort>,
+}
+
+impl ClientSettings {
+    /// Returns the context for executing a command now.
+    pub(crate) fn context(&self) -> Context {
+        Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
+    }
+
+    /// The per-node memory limit that applies separately to blocked commands, to subscriptions, and
+    /// to unread pub/sub messages.
+    pub(crate) fn registry_bytes(&self) -> usize {
+        self.limits.client_output_bytes.saturating_mul(4)
+    }
+}
+
+/// The state that all connections of a node share. They all run on one thread.
+pub(crate) struct Shared {
+    pub(crate) table: &'static CommandTable,
+    pub(crate) node: NodeHandle,
+    pub(crate) settings: ClientSettings,
+    pub(crate) port: u16,
+    pub(crate) started: Instant,
+    /// The open connections, by id.
+    pub(crate) clients: RefCell<BTreeMap<u64, Session>>,
+    pub(crate) accepted: Cell<u64>,
+    pub(crate) rejected: Cell<u64>,
+    pub(crate) commands: Cell<u64>,
+    /// The bytes of partially received commands of all connections.
+    pub(crate) unfinished: Cell<usize>,
+    pub(crate) output_budget: Rc<OutputBudget>,
+    /// The last sample for `instantaneous_ops_per_sec`: its time, the command count, and the rate.
+    rate_sample: Cell<(Instant, u64, u64)>,
+    /// The cluster's key counts, as last fetched by `INFO`.
+    pub(crate) keys: Cell<KeyCounts>,
+    /// Whether data commands are refused with `-LOADING`.
+    pub(crate) loading: Cell<bool>,
+    rng_state: Cell<u64>,
+    pub(crate) log_limits: ClientLogLimits,
+    pub(crate) scripts: NodeScripts,
+    pub(crate) waiters: Waiters,
+    pub(crate) transactions: Transactions,
+    pub(crate) clock: Clock,
+    /// The number of blocked clients.
+    pub(crate) blocked: Cell<u64>,
+    /// The values that clients have given to Redis settings that have no effect here.
+    pub(crate) inert_settings: RefCell<BTreeMap<&'static str, String>>,
+    pub(crate) pubsub: PubSub,
+    pub(crate) pause: Pause,
+    pub(crate) stats: CommandStats,
+    pub(crate) slow_log: SlowLog,
+    pub(crate) latency: LatencyMonitor,
+    pub(crate) denials: DenialLog,
+    pub(crate) monitors: Monitors,
+    pub(crate) notifications: Notifications,
+    /// `maxclients`.
+    pub(crate) clients_max: Cell<usize>,
+    /// The totals at the last `CONFIG RESETSTAT`.
+    totals_at_reset: Cell<ClientTotals>,
+    /// All connections read into this buffer, and copy out only the bytes received.
+    pub(crate) read_buffer: RefCell<Box<[u8]>>,
+}
+
+/// Monotonic counters over all connections.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ClientTotals {
+    pub(crate) accepted: u64,
+    pub(crate) rejected: u64,
+    pub(crate) commands: u64,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+}
+
+/// Rate limits for the log lines that any client can trigger at will.
+#[derive(Default)]
+pub(crate) struct ClientLogLimits {
+    pub(crate) accept: LogLimiter,
+    pub(crate) closed: LogLimiter,
+    pub(crate) http: LogLimiter,
+    pub(crate) password: LogLimiter,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        node: NodeHandle,
+        settings: ClientSettings,
+        port: u16,
+        table: &'static CommandTable,
+    ) -> Shared {
+        let clock = Clock::system();
+        let (me, execute) = (settings.me, node.execute.clone());
+        let transactions = Transactions::new(me, execute, clock.clone(), Maker::Clients);
+        let clients_max = settings.limits.clients;
+        let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
+        Shared {
+            table,
+            node,
+            output_budget: Rc::new(OutputBudget::new(
+                settings.limits.client_output_bytes,
+                2 * settings.limits.value_bytes,
+            )),
+            rate_sample: Cell::new((Instant::now(), 0, 0)),
+            keys: Cell::default(),
+            settings,
+            port,
+            started: Instant::now(),
+            clients: RefCell::default(),
+            accepted: Cell::new(0),
+            rejected: Cell::new(0),
+            commands: Cell::new(0),
+            unfinished: Cell::new(0),
+            loading: Cell::new(true),
+            rng_state: Cell::new(wall_millis()),
+            log_limits: ClientLogLimits::default(),
+            scripts: NodeScripts::default(),
+            waiters: Waiters::default(),
+            transactions,
+            clock,
+            blocked: Cell::new(0),
+            inert_settings: RefCell::default(),
+            pubsub: PubSub::new(backlog),
+            pause: Pause::default(),
+            stats: CommandStats::default(),
+            slow_log: SlowLog::default(),
+            latency: LatencyMonitor::default(),
+            denials: DenialLog::default(),
+            monitors: Monitors::default(),
+            notifications: Notifications::default(),
+            clients_max: Cell::new(clients_max),
+            totals_at_reset: Cell::default(),
+            read_buffer: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
+        }
+    }
+
+    /// Updates the copy of a session that other connections see, for example in `CLIENT LIST`.
+    pub(crate) fn update_session(&self, session: &Session) {
+        self.clients.borrow_mut().insert(session.id, session.clone());
+    }
+
+    /// Closes the connections that match. Returns their number, and whether the calling connection
+    /// `me` is among them.
+    ///
+    /// The caller closes `me` after its reply. Until then it stays registered, so that a stopping
+    /// node still finds it.
+    pub(crate) fn close_connections(
+        &self,
+        me: Option<u64>,
+        matches: impl Fn(&Session) -> bool,
+    ) -> (usize, bool) {
+        let mut clients = self.clients.borrow_mut();
+        let before = clients.len();
+        clients.retain(|id, session| {
+            let closes = Some(*id) != me && matches(session);
+            if closes {
+                session.inbox.close();
+            }
+            !closes
+        });
+        let includes_me = me.and_then(|me| clients.get(&me)).is_some_and(matches);
+        (before - clients.len() + usize::from(includes_me), includes_me)
+    }
+
+    /// Updates `loading` from the node's status. Called only until the node has started.
+    pub(crate) async fn refresh_loading(&self) {
+        if let Ok(status) = self.node.status.send(AskStatus).await {
+            self.loading.set(status.phase == Phase::Starting);
+        }
+    }
+
+    fn totals(&self) -> ClientTotals {
+        ClientTotals {
+            accepted: self.accepted.get(),
+            rejected: self.rejected.get(),
+            commands: self.commands.get(),
+            bytes_in: self.node.metrics.client_bytes_in.get(),
+            bytes_out: self.node.metrics.client_bytes_out.get(),
+        }
+    }
+
+    pub(crate) fn totals_since_reset(&self) -> ClientTotals {
+        let (now, at_reset) = (self.totals(), self.totals_at_reset.get());
+        ClientTotals {
+            accepted: now.accepted - at_reset.accepted,
+            rejected: now.rejected - at_reset.rejected,
+            commands: now.commands - at_reset.commands,
+            bytes_in: now.bytes_in - at_reset.bytes_in,
+            bytes_out: now.bytes_out - at_reset.bytes_out,
+        }
+    }
+
+    pub(crate) fn reset_stats(&self) {
+        self.totals_at_reset.set(self.totals());
+        self.stats.reset();
+    }
+
+    /// Returns the command rate since the previous sample, or since startup. A sample is reused for
+    /// one second.
+    pub(crate) fn ops_per_second(&self) -> u64 {
+        let (since, before, rate) = self.rate_sample.get();
+        let millis = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if millis < 1_000 {
+            return rate;
+        }
+        let now = self.commands.get();
+        let rate = now.wrapping_sub(before).saturating_mul(1_000) / millis;
+        self.rate_sample.set((Instant::now(), now, rate));
+        rate
+    }
+
+    /// Returns a pseudorandom number that clients cannot control.
+    pub(crate) fn random(&self) -> u64 {
+        let mut state = self.rng_state.get();
+        let number = splitmix::next(&mut state);
+        self.rng_state.set(state);
+        number
+    }
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn wall_millis() -> WallMillis {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn increment(cell: &Cell<u64>) {
+    cell.set(cell.get().wrapping_add(1));
+}

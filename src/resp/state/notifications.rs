@@ -1,0 +1,59 @@
+//! Keyspace notification settings: the event mask of `notify-keyspace-events`.
+
+use std::cell::{Cell, RefCell};
+use tokio::task::JoinHandle;
+
+/// The flags of `notify-keyspace-events`: the two channel types, then the event classes.
+const FLAGS: &[u8] = b"KEg$lshzxetd";
+/// The bits of `K` (keyspace channels) and `E` (keyevent channels).
+const CHANNELS: u16 = 0b11;
+/// The classes that `A` stands for.
+const ALL: u16 = (1 << FLAGS.len()) - 1 - CHANNELS;
+
+/// A value of `notify-keyspace-events`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EventMask(u16);
+
+impl EventMask {
+    /// Returns `None` if a flag is not supported.
+    pub(crate) fn parse(raw: &[u8]) -> Option<EventMask> {
+        let bits = |flag: &u8| if *flag == b'A' { Some(ALL) } else { EventMask::bit(*flag) };
+        raw.iter().try_fold(0, |all, flag| Some(all | bits(flag)?)).map(EventMask)
+    }
+
+    fn bit(flag: u8) -> Option<u16> {
+        FLAGS.iter().position(|known| *known == flag).map(|at| 1 << at)
+    }
+
+    pub(crate) fn has(self, flag: u8) -> bool {
+        EventMask::bit(flag).is_some_and(|bit| self.0 & bit != 0)
+    }
+
+    /// Whether events of any of these classes are published on some channel.
+    pub(crate) fn has_any(self, classes: &[u8]) -> bool {
+        self.0 & CHANNELS != 0 && classes.iter().any(|class| self.has(*class))
+    }
+
+    /// Formats the mask for `CONFIG GET`.
+    pub(crate) fn flags(self) -> String {
+        let all = self.0 & ALL == ALL;
+        let classes = FLAGS.iter().skip(2).filter(|flag| !all && self.has(**flag));
+        let channels = FLAGS.iter().take(2).filter(|flag| self.has(**flag));
+        let flags = classes.chain(channels).map(|flag| char::from(*flag));
+        all.then_some('A').into_iter().chain(flags).collect()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Notifications {
+    pub(crate) mask: Cell<EventMask>,
+    /// Whether `mask` includes events of commands. Cached, because every command checks it.
+    pub(crate) tracks_commands: Cell<bool>,
+    pub(crate) expiry: RefCell<Option<JoinHandle<()>>>,
+}
+
+impl Notifications {
+    pub(crate) fn mask(&self) -> EventMask {
+        self.mask.get()
+    }
+}

@@ -1,0 +1,47 @@
+//! Output budget: the memory that all connections share for unsent replies.
+
+use std::cell::Cell;
+use tokio::sync::Notify;
+
+/// The soft limit of all outputs, in multiples of `Limits::client_output_bytes`.
+pub(crate) const SOFT_LIMIT: usize = 8;
+/// The hard limit of all outputs, in the same unit. Above it, a large reply evicts other clients.
+pub(crate) const HARD_LIMIT: usize = SOFT_LIMIT + 2;
+
+pub(crate) struct OutputBudget {
+    pub(crate) connection_max: usize,
+    /// A reply up to this size never evicts a client.
+    pub(crate) ordinary: usize,
+    /// The unsent bytes of all connections.
+    pub(crate) used: Cell<usize>,
+    /// Wakes the connections that wait for the budget.
+    freed: Notify,
+}
+
+impl OutputBudget {
+    pub(crate) fn new(connection_max: usize, ordinary: usize) -> OutputBudget {
+        OutputBudget { connection_max, ordinary, used: Cell::new(0), freed: Notify::new() }
+    }
+
+    pub(crate) fn is_free(&self) -> bool {
+        self.used.get() < self.connection_max.saturating_mul(SOFT_LIMIT)
+    }
+
+    pub(crate) fn charge(&self, bytes: usize) {
+        self.used.set(self.used.get() + bytes);
+    }
+
+    pub(crate) fn release(&self, bytes: usize) {
+        let was_free = self.is_free();
+        self.used.set(self.used.get() - bytes);
+        if !was_free && self.is_free() {
+            self.freed.notify_waiters();
+        }
+    }
+
+    /// Waits until usage falls below the soft limit. Await it right after finding the budget used
+    /// up.
+    pub(crate) async fn freed(&self) {
+        self.freed.notified().await;
+    }
+}

@@ -1,0 +1,67 @@
+//! Transaction state of a connection: the commands queued since `MULTI`, and the watched keys.
+
+use super::Spec;
+use bytes::Bytes;
+use simpledynamo_data::WatchedKey;
+use simpledynamo_protocol::time::WallMillis;
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
+
+#[derive(Debug)]
+pub(crate) struct QueuedCommand {
+    /// The spec of the command that the client sent.
+    pub(crate) spec: &'static Spec,
+    /// The name and arguments to execute. `EVALSHA` has been rewritten as `EVAL`.
+    pub(crate) args: Vec<Bytes>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    pub(crate) commands: RefCell<Vec<QueuedCommand>>,
+    pub(crate) bytes: Cell<usize>,
+    /// Whether a command was refused inside `MULTI`.
+    pub(crate) failed: Cell<bool>,
+    /// Replaced when the command that ends the watch is parsed. A `WATCH` or `EXEC` that is still
+    /// in the pipeline keeps the set that it was parsed with.
+    pub(crate) watched: RefCell<Rc<WatchSet>>,
+}
+
+/// The keys that guard one transaction.
+#[derive(Debug, Default)]
+pub(crate) struct WatchSet {
+    pub(crate) keys: RefCell<Vec<WatchedKey>>,
+    /// When the first key was read, on the node's monotonic clock.
+    pub(crate) since: Cell<WallMillis>,
+    /// A `WATCH` was refused because of its keys, their number, or the user's permissions.
+    pub(crate) refused: Cell<bool>,
+    /// A `WATCH` could not read its keys. They count as changed.
+    pub(crate) unread: Cell<bool>,
+}
+
+impl Transaction {
+    pub(crate) fn clear(&self) {
+        self.commands.take();
+        self.bytes.set(0);
+        self.failed.set(false);
+        self.watched.take();
+    }
+
+    /// Whether the name of any queued command satisfies the predicate.
+    pub(crate) fn has(&self, predicate: impl Fn(&[u8]) -> bool) -> bool {
+        let matches =
+            |queued: &QueuedCommand| queued.args.first().is_some_and(|name| predicate(name));
+        self.commands.borrow().iter().any(matches)
+    }
+
+    /// Visits the name and arguments of each queued command.
+    pub(crate) fn each(&self, mut visit: impl FnMut(&Vec<Bytes>)) {
+        self.commands.borrow().iter().for_each(|queued| visit(&queued.args));
+    }
+
+    /// Makes the next `EXEC` abort.
+    pub(crate) fn fail(&self) {
+        self.failed.set(true);
+    }
+}
