@@ -1,9 +1,9 @@
-//! What must hold for any bytes at all: bodies of the fuzz targets in `fuzz/`, and property tests
-//! here, so that stable Rust runs them too.
+//! Fuzz targets: the bodies of the targets in `fuzz/`. Property tests here also run them on stable
+//! Rust.
 //!
-//! Each function takes whatever bytes there are and panics where the promise is broken: no panic,
-//! no memory beyond the bounds, the same meaning however the bytes are cut, and what was read writes
-//! itself back. Not an interface: hidden, and it changes with the formats.
+//! Each function accepts arbitrary bytes and panics if an invariant is broken: decoding never
+//! panics, memory stays within its limits, the result does not depend on how the input is split,
+//! and decoded values round-trip. This module is not a public interface.
 
 use crate::{
     config::{Cluster, Environment},
@@ -17,22 +17,22 @@ use simpledynamo_actors::{
 use simpledynamo_data as data;
 use std::path::Path;
 
-/// Largest peer frame here, bytes: small, so that limits are met.
+/// The largest peer frame. It is small so that inputs reach the limit.
 const FRAME_BYTES: usize = 64 * 1024;
 
-/// What a client sends: the first byte says how the rest is cut.
+/// Fuzzes the RESP parser. The first byte sets the size of the chunks that the rest arrives in.
 pub fn client_frames(bytes: &[u8]) {
     let Some((step, input)) = bytes.split_first() else { return };
     resp::fuzz(usize::from(*step) + 1, input);
 }
 
-/// How many requests of a client stand in the input: the parser alone, for the micro-benchmarks of `bench/`.
+/// Parses and counts the RESP requests in `input`, for the microbenchmarks in `bench/`.
 pub fn requests(input: &mut BytesMut) -> usize {
     resp::requests(input)
 }
 
-/// What a peer sends: every message that comes out can be sent on and arrives the same. Chance seldom finds a checksum, so the bytes
-/// are also read as a tag and a body.
+/// Fuzzes the peer codec: every decoded message must round-trip. Random bytes rarely have a valid
+/// checksum, so they are also decoded as a bare tag and body.
 pub fn peer_frames(bytes: &[u8]) {
     if let Some((tag, body)) = bytes.split_first() {
         simpledynamo_protocol::encoding::fuzz((*tag).into(), body);
@@ -47,7 +47,11 @@ pub fn peer_frames(bytes: &[u8]) {
         };
         let mut frame = BytesMut::new();
         let size = encode(&message, trace.as_ref(), &mut frame, FRAME_BYTES);
-        assert_eq!(size, Ok(frame.len()), "{message} came in a frame and fits in none");
+        assert_eq!(
+            size,
+            Ok(frame.len()),
+            "{message} was decoded from a frame but does not fit into one"
+        );
         let again = match trace {
             Some(trace) => Decoded::Traced(message, trace),
             None => Decoded::Message(message),
@@ -56,26 +60,26 @@ pub fn peer_frames(bytes: &[u8]) {
     }
 }
 
-/// What the disk gives back: the first byte is the length of the row's key, the rest key and value.
+/// Fuzzes the stored record format. The input is one byte of key length, the key, and the value.
 pub fn stored_records(bytes: &[u8]) {
     let Some((length, rest)) = bytes.split_first() else { return };
     let (key, value) = rest.split_at(usize::from(*length).min(rest.len()));
     storage::fuzz(key, value);
 }
 
-/// The bytes of a collection, of a dump, and of a reply that came from another node.
+/// Fuzzes the decoders of collections, of `DUMP` payloads, and of replies from other nodes.
 pub fn contents(bytes: &[u8]) {
     data::types::fuzz(bytes);
     data::rdb::fuzz(bytes);
     data::frame::fuzz(bytes);
 }
 
-/// Any commands on keys, one a line.
+/// Fuzzes the data commands, one command per line.
 pub fn commands(bytes: &[u8]) {
     data::fuzz::commands(bytes);
 }
 
-/// A configuration: it is refused with a message, or every node of it can be described.
+/// Fuzzes `cluster.toml`: parsing either fails with a message or yields a usable cluster.
 pub fn cluster_toml(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     match Cluster::parse(Path::new("cluster.toml"), text, &Environment::default()) {
@@ -85,7 +89,7 @@ pub fn cluster_toml(bytes: &[u8]) {
             let ring = cluster.ring();
             for node in &cluster.nodes {
                 assert!((0.0..=1.0).contains(&ring.share(node.id)));
-                // Err: a peer's address is one nobody can connect to; that is said at the start.
+                // An unreachable peer address is a valid error here. It is reported at startup.
                 let _ = cluster.settings(node.id, Path::new("data"));
             }
         }
@@ -103,7 +107,7 @@ mod tests {
 
     type Body = fn(&[u8]);
 
-    /// Seeds of what is valid; changed a little they come further than chance does.
+    /// Valid inputs. Mutating them reaches deeper code than random bytes do.
     fn seeds() -> Vec<(Body, Vec<u8>)> {
         let prepare = Prepare { key: "greeting".into(), ballot: Ballot::default() };
         let mut frames = BytesMut::new();
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_valid_passes() {
+    fn valid_inputs_pass() {
         seeds().into_iter().for_each(|(body, seed)| body(&seed));
     }
 
@@ -136,7 +140,7 @@ mod tests {
         }
 
         #[test]
-        fn what_was_valid_and_is_changed_passes(
+        fn mutated_inputs_pass(
             changes in vec((any::<Index>(), any::<u8>(), 0..3u8), 1..6),
         ) {
             for (body, mut seed) in seeds() {

@@ -1,9 +1,9 @@
-//! The file of users, in the format of Redis's ACL file: a line `user NAME rules…` for each.
-//! A line that begins with `#` is a comment.
+//! The users file, in the format of Redis's ACL file: one line `user NAME rules…` per user. A line
+//! that begins with `#` is a comment.
 
 use super::{
-    MOST_BYTES,
-    user::{PasswordHash, UserRuleError, UserRules, is_name},
+    RULES_BYTES_MAX,
+    user::{PasswordHash, UserRuleError, UserRules, is_valid_name},
 };
 use bytes::Bytes;
 use simpledynamo_data::{acl, common::args};
@@ -15,39 +15,38 @@ use std::{
     path::Path,
 };
 
-/// Bytes of a file of users: tens of thousands of them.
+/// The limit on the file size. It allows tens of thousands of users.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Bytes of a line: the rules of one user as they are shown, with room for other ways to type them.
-const LINE_BYTES_MAX: usize = 4 * MOST_BYTES;
+/// The limit on a line. Rules may be written in a longer form than their canonical one.
+const LINE_BYTES_MAX: usize = 4 * RULES_BYTES_MAX;
 
-/// What tells one state of a file from another: its inode, its size, and when it was changed.
+/// The inode, size and modification time of a file, for detecting changes.
 pub(super) type FileState = (u64, u64, i64, i64);
 
-/// The state of the file; none where there is none.
+/// Returns `None` if the file does not exist.
 pub(super) fn state(file: &Path) -> Option<FileState> {
     let known = fs::metadata(file).ok()?;
     Some((known.ino(), known.size(), known.mtime(), known.mtime_nsec()))
 }
 
-/// The users of a file by their names.
-///
-/// # Errors
-/// What is wrong, with file, line and mend.
+/// Reads the users of a file. An error names the file, the line and the fix.
 pub(super) fn read(file: &Path) -> Result<BTreeMap<Bytes, UserRules>, String> {
     let name = file.display();
     let mut text = Vec::new();
     let read =
         File::open(file).and_then(|open| open.take(FILE_BYTES_MAX + 1).read_to_end(&mut text));
     let length = read.map_err(|error| {
-        format!("{name} cannot be read ({error}): make the file, which may be empty, or remove `users` from cluster.toml")
+        format!("{name} cannot be read ({error}): create the file, which may be empty, or remove `users` from cluster.toml")
     })?;
     if length as u64 > FILE_BYTES_MAX {
-        return Err(format!("{name} is longer than {FILE_BYTES_MAX} bytes: name a file of users"));
+        return Err(format!(
+            "{name} is longer than {FILE_BYTES_MAX} bytes: check that `users` in cluster.toml names a users file"
+        ));
     }
-    parse(&text.into()).map_err(|(line, what)| format!("{name}:{line}: {what}"))
+    parse(&text.into()).map_err(|(line, message)| format!("{name}:{line}: {message}"))
 }
 
-/// The users in a text; or the number of a line, what is wrong with it, and the mend.
+/// Parses the text of a users file. An error has the line number and a message.
 pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, String)> {
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
         return Err((
@@ -58,9 +57,9 @@ pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, 
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let mut users = BTreeMap::new();
     for (at, line) in text.split(|byte| *byte == b'\n').enumerate() {
-        let wrong = |what: String| (at + 1, what);
+        let line_error = |message: String| (at + 1, message);
         if line.len() > LINE_BYTES_MAX {
-            return Err(wrong(format!(
+            return Err(line_error(format!(
                 "the line is longer than {LINE_BYTES_MAX} bytes: shorten it"
             )));
         }
@@ -71,42 +70,45 @@ pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, 
             [first, ..] if first.starts_with(b"#") => continue,
             [user, name, words @ ..] if user == "user" => (name, words),
             _ => {
-                return Err(wrong(
-                    "a line is `user NAME rules...`: correct it, or begin it with `#`".to_owned(),
+                return Err(line_error(
+                    "expected `user NAME rules...`: correct the line, or comment it out with `#`"
+                        .to_owned(),
                 ));
             }
         };
         let shown = args::text(name);
-        if !is_name(name) || *name == super::RING {
-            return Err(wrong(format!(
-                "the name '{shown}' has characters that are none for a name: choose another one"
+        if !is_valid_name(name) || *name == super::RING {
+            return Err(line_error(format!(
+                "the name '{shown}' is reserved or has invalid characters: choose another one"
             )));
         }
         if users.contains_key(name) {
-            return Err(wrong(format!("user '{shown}' is there twice: keep one of the two lines")));
+            return Err(line_error(format!(
+                "user '{shown}' is defined twice: keep one of the two lines"
+            )));
         }
         let words = acl::merged(words).map_err(|_| {
-            wrong(format!("a parenthesis of user '{shown}' is not closed: add `)`"))
+            line_error(format!("a parenthesis of user '{shown}' is not closed: add `)`"))
         })?;
         let mut rules = UserRules::default();
         rules.set_all(&words).map_err(|(word, error)| {
-            let word = without_password(&word);
-            wrong(format!("user '{shown}', '{word}': {}: correct or remove it", error.text()))
+            let word = redacted(&word);
+            line_error(format!("user '{shown}', '{word}': {}: correct or remove it", error.text()))
         })?;
         users.insert(name.clone(), rules);
     }
     Ok(users)
 }
 
-/// A rule as a message may show it.
-pub(super) fn without_password(word: &[u8]) -> String {
+/// Formats a rule for an error message, hiding any password or hash.
+pub(super) fn redacted(word: &[u8]) -> String {
     match word {
         [sign @ (b'>' | b'<' | b'#' | b'!'), ..] => format!("{}(hidden)", char::from(*sign)),
         _ => args::text(word),
     }
 }
 
-/// The lines of a file. The rules of each user come without the passwords in `hidden`.
+/// Formats users as the text of a file, omitting the passwords in `hidden`.
 pub(super) fn lines<'a>(
     users: impl Iterator<Item = (&'a Bytes, &'a UserRules)>,
     hidden: &[PasswordHash],
@@ -118,10 +120,7 @@ pub(super) fn lines<'a>(
     users.flat_map(line).collect()
 }
 
-/// Replaces the file as a whole. It belongs to its user alone.
-///
-/// # Errors
-/// The file system's. The old file is there then.
+/// Replaces the file atomically, with mode 0600.
 pub(super) fn write(file: &Path, text: &[u8]) -> io::Result<()> {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".tmp-{}", std::process::id()));
@@ -139,7 +138,7 @@ pub(super) fn write(file: &Path, text: &[u8]) -> io::Result<()> {
         .and_then(|()| fs::rename(temporary, file))
         .and_then(|()| File::open(folder(file))?.sync_all());
     if written.is_err() {
-        // It may not be there.
+        // The temporary file may not exist.
         let _ = fs::remove_file(temporary);
     }
     written
@@ -153,8 +152,8 @@ fn folder(file: &Path) -> &Path {
 }
 
 impl UserRuleError {
-    /// The error of `ACL SETUSER` for a word of it.
-    pub(crate) fn told(self, word: &[u8]) -> String {
+    /// Formats the `ACL SETUSER` error for an invalid rule.
+    pub(crate) fn setuser_message(self, word: &[u8]) -> String {
         format!("Error in ACL SETUSER modifier '{}': {}", args::text(word), self.text())
     }
 }

@@ -1,18 +1,12 @@
-//! Who may come in, and what each may do: users as Redis has them.
+//! ACL users: authentication and permissions, as in Redis.
 //!
-//! A node keeps its users in memory. They come from a file if the configuration names one, and `ACL SETUSER` changes them.
-//! The file is read again when it changes, and everything or nothing of it is taken in.
+//! A node keeps its users in memory. They come from the users file if one is configured, and
+//! `ACL SETUSER` changes them. The file is reloaded atomically when it changes, which discards any
+//! change that `ACL SAVE` has not written.
 //!
-//! Two users are there without a file. `default` is every client that has not said who it is: his passwords are those of
-//! `cluster.toml`, and he may do everything until rules say otherwise. `RING` is the ring itself: its own commands come in
-//! under this name, and no rule limits them.
-//!
-//! | module | what it does |
-//! |---|---|
-//! | `user` | one user: passwords and rights |
-//! | `file` | the file of users |
-//!
-//! Caveat: what `ACL SETUSER` changes is lost when the file is read again, unless `ACL SAVE` has written it.
+//! Two users always exist. `default` is the user of clients that give no user name: it has the
+//! passwords of `cluster.toml`, and all permissions unless rules restrict it. `(ring)` is the user
+//! of the cluster's own tools, and no rule can restrict it.
 
 mod file;
 #[cfg(test)]
@@ -31,42 +25,41 @@ use std::{
 };
 use user::PasswordHash;
 
-/// Whose rules hold for clients that have not said who they are.
+/// The user of clients that give no user name.
 pub(crate) const DEFAULT: Bytes = Bytes::from_static(b"default");
-/// Who the ring's own commands are. The name is no other user's.
+/// The reserved user name of the cluster's own tools.
 pub(crate) const RING: Bytes = Bytes::from_static(b"(ring)");
-/// Bytes of the rules of one user: every script that he calls carries them to the key's node.
-const MOST_BYTES: usize = 64 * 1024;
+/// The limit on one user's rules, which are sent to the key's node with every script.
+const RULES_BYTES_MAX: usize = 64 * 1024;
 
 /// The users of a node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Users(Arc<UserBook>);
+pub struct Users(Arc<UserTable>);
 
 #[derive(Debug)]
-struct UserBook {
-    /// The ring's passwords: they are also those of `default`. The ring's own commands use the first.
+struct UserTable {
+    /// The cluster passwords, which are also those of `default`. The cluster's tools use the first.
     passwords: Mutex<Vec<Secret>>,
     file: Option<PathBuf>,
-    /// The file as it was read or written last.
-    seen: Mutex<Option<file::FileState>>,
-    /// Always there.
+    /// The state of the file when it was last read or written.
+    loaded_state: Mutex<Option<file::FileState>>,
     default: Arc<User>,
     ring: Arc<User>,
-    /// All but the ring.
+    /// All users except `(ring)`.
     known: Mutex<BTreeMap<Bytes, Arc<User>>>,
 }
 
 impl Users {
-    /// `default` alone, with these passwords; none: he needs no password.
+    /// Creates only the built-in users. Without passwords, `default` needs none.
     #[must_use]
     pub fn new(passwords: Vec<Secret>) -> Users {
         Users::with_file(passwords, None)
     }
 
-    /// The users of a file, and `default` with these passwords.
+    /// Creates the built-in users with these passwords, and loads a users file.
     ///
     /// # Errors
-    /// What is wrong with the file, with its line and the mend.
+    /// If the file is unreadable or invalid. The message names the line and the fix.
     pub fn load(passwords: Vec<Secret>, file: &Path) -> Result<Users, String> {
         let users = Users::with_file(passwords, Some(file.to_owned()));
         users.read_file()?;
@@ -74,39 +67,46 @@ impl Users {
     }
 
     fn with_file(passwords: Vec<Secret>, file: Option<PathBuf>) -> Users {
-        let default = User::new(DEFAULT, usual_default(&passwords));
+        let default = User::new(DEFAULT, configured_default(&passwords));
         let ring = UserRules { is_on: true, rights: Permissions::all(), ..UserRules::default() };
         let known = Mutex::new([(DEFAULT, Arc::clone(&default))].into());
         let ring = User::new(RING, ring);
         let passwords = Mutex::new(passwords);
-        Users(Arc::new(UserBook { passwords, file, seen: Mutex::default(), default, ring, known }))
+        Users(Arc::new(UserTable {
+            passwords,
+            file,
+            loaded_state: Mutex::default(),
+            default,
+            ring,
+            known,
+        }))
     }
 
-    /// The ring's passwords.
+    /// Returns the cluster passwords.
     pub(crate) fn passwords(&self) -> Vec<Secret> {
         self.0.passwords.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Lets these passwords be right in place of those before. Open connections stay.
+    /// Replaces the cluster passwords. Open connections stay authenticated.
     pub(crate) fn renew(&self, passwords: Vec<Secret>) {
-        let before = usual_default(&self.passwords());
+        let before = configured_default(&self.passwords());
         let mut rules = (*self.0.default.rules()).clone();
         if rules == before {
-            rules = usual_default(&passwords);
+            rules = configured_default(&passwords);
         } else {
             rules.passwords.retain(|password| !before.passwords.contains(password));
-            rules.add_ring_passwords(&passwords);
+            rules.add_cluster_passwords(&passwords);
         }
         self.0.default.replace(rules);
         *self.0.passwords.lock().unwrap_or_else(PoisonError::into_inner) = passwords;
     }
 
-    /// How many there are, `default` among them.
+    /// Returns the number of users, including `default`.
     pub(crate) fn count(&self) -> usize {
         self.known().len()
     }
 
-    /// Whether clients need not say who they are.
+    /// Whether clients may connect without authenticating.
     pub(crate) fn default_is_open(&self) -> bool {
         self.0.default.rules().is_open()
     }
@@ -115,52 +115,49 @@ impl Users {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whose rules hold for clients that have not said who they are.
     pub(crate) fn default_user(&self) -> Arc<User> {
         Arc::clone(&self.0.default)
     }
 
-    /// Whether this is one of the ring's passwords.
+    /// Whether this is one of the cluster passwords.
     pub(crate) fn is_ring(&self, password: &[u8]) -> bool {
-        // All are compared, so that the time tells nothing.
+        // Compare all passwords, so that timing does not reveal which one matched.
         self.passwords().iter().fold(false, |is, right| is | right.is(password))
     }
 
-    /// The ring itself.
+    /// Returns the user of the cluster's own tools.
     pub(crate) fn ring(&self) -> Arc<User> {
         Arc::clone(&self.0.ring)
     }
 
-    /// The user who proves with this password who he is; none where it is wrong, or he is off.
+    /// Authenticates a user. Returns `None` if the password is wrong or the user is disabled.
     pub(crate) fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         if name == RING {
             return self.is_ring(password).then(|| self.ring());
         }
         let hash = PasswordHash::of(password);
-        self.get(name).filter(|user| user.rules().takes(&hash))
+        self.get(name).filter(|user| user.rules().accepts(&hash))
     }
 
-    /// The user of this name.
     pub(crate) fn get(&self, name: &[u8]) -> Option<Arc<User>> {
         self.known().get(name).cloned()
     }
 
-    /// All users by their names.
+    /// Returns all users, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
         self.known().values().cloned().collect()
     }
 
-    /// Changes a user, or makes one. All words are taken in, or none.
-    ///
-    /// # Errors
-    /// What is wrong, in Redis's words.
+    /// Creates or changes a user, applying all rules or none. Errors have Redis's wording.
     pub(crate) fn set(&self, name: &[u8], words: &[Bytes]) -> Result<(), String> {
-        if !user::is_name(name) {
+        if !user::is_valid_name(name) {
             return Err("Usernames can't contain spaces or null characters".to_owned());
         }
         if name == RING {
-            return Err("The name '(ring)' is that of the ring's own commands: choose another one"
-                .to_owned());
+            return Err(
+                "The name '(ring)' is reserved for the cluster's own tools: choose another one"
+                    .to_owned(),
+            );
         }
         let words = acl::merged(words).map_err(|at| {
             let start = words.get(at).map(|word| simpledynamo_data::common::args::text(word));
@@ -170,7 +167,7 @@ impl Users {
         let mut known = self.known();
         let user = known.get(name);
         let mut rules = user.map(|user| (*user.rules()).clone()).unwrap_or_default();
-        rules.set_all(&words).map_err(|(word, error)| error.told(&word))?;
+        rules.set_all(&words).map_err(|(word, error)| error.setuser_message(&word))?;
         match user {
             Some(user) => user.replace(rules),
             None => {
@@ -181,28 +178,26 @@ impl Users {
         Ok(())
     }
 
-    /// Removes a user; `default` stays. Whether he was there. His connections find that he is off.
+    /// Deletes a user other than `default`, and returns whether it existed. Its open connections
+    /// see it as disabled.
     pub(crate) fn delete(&self, name: &[u8]) -> bool {
-        let gone = if name == DEFAULT { None } else { self.known().remove(name) };
-        gone.inspect(|user| user.replace(UserRules::default())).is_some()
+        let removed = if name == DEFAULT { None } else { self.known().remove(name) };
+        removed.inspect(|user| user.replace(UserRules::default())).is_some()
     }
 
-    /// Reads the file again.
-    ///
-    /// # Errors
-    /// What is wrong, with file, line and mend. Nothing has changed then.
+    /// Reloads the users file. On an error, nothing changes.
     pub(crate) fn read_file(&self) -> Result<(), String> {
         let Some(file) = &self.0.file else { return Ok(()) };
-        // Looked at before it is read: a change meanwhile is seen the next time.
-        *self.seen() = file::state(file);
+        // Record the state before reading, so that a concurrent change triggers another reload.
+        *self.loaded_state() = file::state(file);
         let mut read = file::read(file)?;
         read.remove(&RING);
         let default = match read.remove(&DEFAULT) {
             Some(mut rules) => {
-                rules.add_ring_passwords(&self.passwords());
+                rules.add_cluster_passwords(&self.passwords());
                 rules
             }
-            None => usual_default(&self.passwords()),
+            None => configured_default(&self.passwords()),
         };
         read.insert(DEFAULT, default);
         let mut known = self.known();
@@ -215,7 +210,7 @@ impl Users {
         });
         for (name, rules) in read {
             match known.get(&name) {
-                // Who stays goes on with his connections.
+                // Update in place, so that the user's connections stay open.
                 Some(user) => user.replace(rules),
                 None => drop(known.insert(name.clone(), User::new(name, rules))),
             }
@@ -223,45 +218,40 @@ impl Users {
         Ok(())
     }
 
-    fn seen(&self) -> MutexGuard<'_, Option<file::FileState>> {
-        self.0.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn loaded_state(&self) -> MutexGuard<'_, Option<file::FileState>> {
+        self.0.loaded_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The file of users, if there is one.
     pub(crate) fn file(&self) -> Option<&Path> {
         self.0.file.as_deref()
     }
 
-    /// What tells the file as it is at this moment from any other state of it.
     pub(crate) fn file_state(&self) -> Option<file::FileState> {
         self.file().and_then(file::state)
     }
 
-    /// Whether the file is another one than that which was read or written last.
+    /// Whether the file has changed since it was last read or written.
     pub(crate) fn file_has_changed(&self) -> bool {
-        self.file().is_some() && self.file_state() != *self.seen()
+        self.file().is_some() && self.file_state() != *self.loaded_state()
     }
 
-    /// Writes all users to the file. What is as `cluster.toml` has it is left to that: its passwords, and `default` where no
-    /// rule has changed him.
-    ///
-    /// # Errors
-    /// The file system's. The old file is there then.
+    /// Writes the users to the file. Omits what `cluster.toml` defines: the cluster passwords, and
+    /// `default` if no rule has changed it.
     pub(crate) fn save(&self) -> std::io::Result<()> {
         let Some(file) = &self.0.file else { return Ok(()) };
         let users: Vec<_> =
             self.all().iter().map(|user| (user.name().clone(), user.rules())).collect();
-        let usual = usual_default(&self.passwords());
-        let kept = users.iter().filter(|(name, rules)| *name != DEFAULT || **rules != usual);
-        let text = file::lines(kept.map(|(name, rules)| (name, &**rules)), &usual.passwords);
+        let configured = configured_default(&self.passwords());
+        let kept = users.iter().filter(|(name, rules)| *name != DEFAULT || **rules != configured);
+        let text = file::lines(kept.map(|(name, rules)| (name, &**rules)), &configured.passwords);
         file::write(file, &text)?;
-        *self.seen() = file::state(file);
+        *self.loaded_state() = file::state(file);
         Ok(())
     }
 }
 
-/// `default` as `cluster.toml` has him.
-fn usual_default(passwords: &[Secret]) -> UserRules {
+/// Returns the rules of `default` as `cluster.toml` defines them.
+fn configured_default(passwords: &[Secret]) -> UserRules {
     let mut rules = UserRules {
         is_on: true,
         any_password: passwords.is_empty(),
@@ -273,14 +263,14 @@ fn usual_default(passwords: &[Secret]) -> UserRules {
 }
 
 impl UserRules {
-    /// Adds the ring's passwords to those of `default`. Where there are any, it needs one: `nopass` may come from a file that
-    /// was written before.
-    fn add_ring_passwords(&mut self, passwords: &[Secret]) {
+    /// Adds the cluster passwords to `default`. Any cluster password overrides `nopass`, which may
+    /// come from a file that was saved before the password was set.
+    fn add_cluster_passwords(&mut self, passwords: &[Secret]) {
         self.any_password &= passwords.is_empty();
         self.add_passwords(passwords);
     }
 
-    /// Adds passwords, unless every password is right.
+    /// Adds passwords, unless the user has `nopass`.
     fn add_passwords(&mut self, passwords: &[Secret]) {
         if !self.any_password {
             let hashes = passwords.iter().map(|password| PasswordHash::of(password.0.as_bytes()));

@@ -1,4 +1,4 @@
-//! Users in memory and in their file.
+//! Tests of users and of the users file.
 
 use super::*;
 use simpledynamo_data::{acl::Touched, common::args, dispatch::table};
@@ -8,54 +8,54 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-fn may(users: &Users, name: &str, call: &str) -> bool {
+fn is_allowed(users: &Users, name: &str, call: &str) -> bool {
     let args = words(call);
     let touched = Touched::of(table::find(&args[0]).unwrap(), &args);
     users.get(name.as_bytes()).unwrap().check(&touched).is_ok()
 }
 
 #[test]
-fn a_user_comes_in_with_his_password_while_he_is_on() {
+fn an_enabled_user_logs_in_with_its_passwords() {
     let users = Users::new(vec!["new".into(), "old".into()]);
-    let comes_in =
+    let logs_in =
         |name: &str, password: &str| users.log_in(name.as_bytes(), password.as_bytes()).is_some();
-    assert!(comes_in("default", "new") && comes_in("default", "old") && comes_in("(ring)", "old"));
-    assert!(!comes_in("default", "") && !comes_in("(ring)", "") && !comes_in("nobody", "new"));
+    assert!(logs_in("default", "new") && logs_in("default", "old") && logs_in("(ring)", "old"));
+    assert!(!logs_in("default", "") && !logs_in("(ring)", "") && !logs_in("nobody", "new"));
     let set = |line: &str| users.set(b"me", &words(line)).unwrap();
     set(">one >two");
-    assert!(!comes_in("me", "one"));
+    assert!(!logs_in("me", "one"));
     set("on");
-    assert!(comes_in("me", "one") && comes_in("me", "two") && !comes_in("me", "three"));
+    assert!(logs_in("me", "one") && logs_in("me", "two") && !logs_in("me", "three"));
     set("<one");
-    assert!(!comes_in("me", "one") && comes_in("me", "two"));
+    assert!(!logs_in("me", "one") && logs_in("me", "two"));
     set("nopass");
-    assert!(comes_in("me", "whatever"));
+    assert!(logs_in("me", "whatever"));
     set("resetpass");
-    assert!(!comes_in("me", "two") && !comes_in("me", ""));
+    assert!(!logs_in("me", "two") && !logs_in("me", ""));
     // The hash of "two".
     set("#3fc4ccfe745870e2c0d99f71f30ff0656c8dedd41cc1d7d3d376b0dbe685e2f3");
-    assert!(comes_in("me", "two"));
+    assert!(logs_in("me", "two"));
     let me = users.get(b"me").unwrap();
     assert!(users.delete(b"me") && !users.delete(b"me") && !users.delete(b"default"));
-    assert!(!me.rules().is_on && !comes_in("me", "two"));
+    assert!(!me.rules().is_on && !logs_in("me", "two"));
 }
 
 #[test]
-fn the_rings_password_changes_while_the_node_runs() {
+fn the_cluster_password_changes_at_run_time() {
     let users = Users::new(vec!["old".into()]);
-    let comes_in = |password: &[u8]| {
+    let logs_in = |password: &[u8]| {
         let both =
             ["default", "(ring)"].map(|name| users.log_in(name.as_bytes(), password).is_some());
         assert_eq!(both[0], both[1]);
         both[0]
     };
     users.renew(vec!["old".into(), "new".into()]);
-    assert!(comes_in(b"old") && comes_in(b"new"));
-    // Also where rules have changed the user.
+    assert!(logs_in(b"old") && logs_in(b"new"));
+    // The same holds after rules have changed the user.
     users.set(b"default", &words(">own -keys")).unwrap();
     users.renew(vec!["new".into()]);
-    assert!(!comes_in(b"old") && comes_in(b"new"));
-    assert!(users.log_in(b"default", b"own").is_some() && !users.default_user().may_all());
+    assert!(!logs_in(b"old") && logs_in(b"new"));
+    assert!(users.log_in(b"default", b"own").is_some() && !users.default_user().is_unrestricted());
 }
 
 #[test]
@@ -65,8 +65,8 @@ fn the_first_password_counts_for_a_limited_default_user_too() {
     assert!(users.default_is_open());
     users.renew(vec!["first".into()]);
     assert!(!users.default_is_open() && users.log_in(b"default", b"first").is_some());
-    assert!(users.log_in(b"default", b"").is_none() && !users.default_user().may_all());
-    // Nor does a file that was written before let everybody in.
+    assert!(users.log_in(b"default", b"").is_none() && !users.default_user().is_unrestricted());
+    // A file that was saved before the password was set must not disable it.
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     fs::write(&file, "user default on nopass ~* &* +@all -flushall\n").unwrap();
@@ -76,7 +76,7 @@ fn the_first_password_counts_for_a_limited_default_user_too() {
 }
 
 #[test]
-fn what_is_wrong_is_told_in_redis_words_and_changes_nothing() {
+fn an_invalid_rule_gets_the_error_of_redis_and_changes_nothing() {
     let users = Users::new(Vec::new());
     users.set(b"me", &words("on ~a +get")).unwrap();
     let before = users.get(b"me").unwrap().rules();
@@ -101,7 +101,7 @@ fn what_is_wrong_is_told_in_redis_words_and_changes_nothing() {
     }
     assert!(users.set(b"a b", &[]).unwrap_err().contains("can't contain spaces"));
     assert!(users.set(&RING, &[]).is_err());
-    // What a script carries to the node of its key is bounded.
+    // Rules are limited in size, because scripts carry them.
     let many: Vec<Bytes> = (0..10_000).map(|key| format!("~key:{key}").into()).collect();
     assert!(users.set(b"me", &many).unwrap_err().contains("64 KiB"));
 }
@@ -112,34 +112,34 @@ fn a_file_is_written_and_read_again() {
     let file = home.path().join("users.acl");
     fs::write(&file, "user app on >secret ~app:* &news +@read\n\nuser gone on nopass\n").unwrap();
     let users = Users::load(vec!["ring".into()], &file).unwrap();
-    assert!(may(&users, "app", "GET app:1") && !may(&users, "app", "SET app:1 2"));
-    let (app, gone) = (users.get(b"app").unwrap(), users.get(b"gone").unwrap());
+    assert!(is_allowed(&users, "app", "GET app:1") && !is_allowed(&users, "app", "SET app:1 2"));
+    let (app, removed) = (users.get(b"app").unwrap(), users.get(b"gone").unwrap());
     users.set(b"app", &words("+set")).unwrap();
     users.delete(b"gone");
     users.set(b"default", &words("-del")).unwrap();
     users.save().unwrap();
     let text = fs::read_to_string(&file).unwrap();
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-    // The ring's password is not there: whoever changes it in cluster.toml has changed it.
+    // The cluster password is not saved, so changing it in cluster.toml is enough.
     let expected = format!(
         "user app on sanitize-payload #{hash} ~app:* resetchannels &news -@all +@read +set\n\
          user default on sanitize-payload ~* &* +@all -del\n"
     );
     assert_eq!(text, expected);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "nothing else is left");
+    assert_eq!(fs::read_dir(home.path()).unwrap().count(), 1, "no temporary file remains");
     assert!(!users.file_has_changed());
     let again = Users::load(vec!["other".into()], &file).unwrap();
     assert!(again.log_in(b"default", b"other").is_some());
     assert!(again.log_in(b"default", b"ring").is_none());
-    assert!(!may(&again, "default", "DEL a") && may(&again, "default", "GET a"));
-    // Who stays keeps his place, and with it his connections.
+    assert!(!is_allowed(&again, "default", "DEL a") && is_allowed(&again, "default", "GET a"));
+    // A user that remains in the file keeps its identity, and thus its connections.
     fs::write(&file, "user app on nopass ~* +@all\n").unwrap();
     assert!(users.file_has_changed());
     users.read_file().unwrap();
     assert!(Arc::ptr_eq(&app, &users.get(b"app").unwrap()) && app.rules().is_open());
-    assert!(!gone.rules().is_on && users.get(b"gone").is_none());
-    assert!(users.default_user().may_all(), "he is as cluster.toml has him");
+    assert!(!removed.rules().is_on && users.get(b"gone").is_none());
+    assert!(users.default_user().is_unrestricted(), "default has the rules of cluster.toml again");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn a_default_user_without_changes_is_left_to_cluster_toml() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     fs::write(&file, "").unwrap();
-    // Otherwise a password that is set later would have no effect.
+    // A saved `nopass` would conflict with a password that is set later.
     Users::load(Vec::new(), &file).unwrap().save().unwrap();
     assert_eq!(fs::read_to_string(&file).unwrap(), "");
 }
@@ -170,20 +170,20 @@ fn files_of_editors_and_of_newer_servers_are_read() {
 }
 
 #[test]
-fn a_broken_file_is_refused_with_its_place() {
+fn an_invalid_file_is_refused_with_its_line_number() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     let load = |text: &str| {
         fs::write(&file, text).unwrap();
-        let why = Users::load(Vec::new(), &file).unwrap_err();
-        why.strip_prefix(&format!("{}:", file.display())).unwrap().to_owned()
+        let error = Users::load(Vec::new(), &file).unwrap_err();
+        error.strip_prefix(&format!("{}:", file.display())).unwrap().to_owned()
     };
     for (text, expected) in [
-        ("user a on\nuser a off\n", "2: user 'a' is there twice: "),
-        ("# me\nme\n", "2: a line is `user NAME rules...`: "),
+        ("user a on\nuser a off\n", "2: user 'a' is defined twice: "),
+        ("# me\nme\n", "2: expected `user NAME rules...`: "),
         ("user a db=0,1", "1: user 'a', 'db=0,1': Permissions for single databases "),
         ("user a (resetdbs)", "1: user 'a', '(resetdbs)': Permissions for single databases "),
-        ("user\n", "1: a line is `user NAME rules...`: "),
+        ("user\n", "1: expected `user NAME rules...`: "),
         ("\nuser a +what", "2: user 'a', '+what': Unknown command or category name in ACL: "),
         ("user a #secret", "1: user 'a', '#(hidden)': The password hash must be "),
         ("user a (~a +get", "1: a parenthesis of user 'a' is not closed: "),
@@ -198,6 +198,6 @@ fn a_broken_file_is_refused_with_its_place() {
     let users = Users::new(Vec::new());
     assert!(users.read_file().is_ok() && !users.file_has_changed(), "there is no file");
     let missing = Users::load(Vec::new(), &home.path().join("nosuch")).unwrap_err();
-    assert!(missing.contains("make the file, which may be empty"), "{missing}");
-    assert_eq!(args::text(file::without_password(b">secret").as_bytes()), ">(hidden)");
+    assert!(missing.contains("create the file, which may be empty"), "{missing}");
+    assert_eq!(args::text(file::redacted(b">secret").as_bytes()), ">(hidden)");
 }

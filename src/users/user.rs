@@ -1,6 +1,6 @@
-//! One user: whether and with which passwords he may come in, and his rights.
+//! One ACL user: its status, passwords and permissions.
 
-use super::MOST_BYTES;
+use super::RULES_BYTES_MAX;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{
@@ -15,7 +15,7 @@ use std::{
     },
 };
 
-/// The SHA-256 of a password: all that is kept of it.
+/// The SHA-256 digest of a password.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PasswordHash([u8; 32]);
 
@@ -24,29 +24,28 @@ impl PasswordHash {
         PasswordHash(Sha256::digest(password).into())
     }
 
-    /// 64 hexadecimal digits in lower case.
-    fn parse(typed: &[u8]) -> Option<PasswordHash> {
+    /// Parses 64 lowercase hexadecimal digits.
+    fn parse(text: &[u8]) -> Option<PasswordHash> {
         let digit = |byte: u8| match byte {
             b'0'..=b'9' => Some(byte - b'0'),
             b'a'..=b'f' => Some(byte - b'a' + 10),
             _ => None,
         };
-        let (pairs, odd) = typed.as_chunks::<2>();
+        let (pairs, odd) = text.as_chunks::<2>();
         let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? * 16 + digit(*low)?));
         let bytes = bytes.collect::<Option<Vec<_>>>().filter(|_| odd.is_empty())?;
         bytes.try_into().ok().map(PasswordHash)
     }
 
-    /// As rules and replies show it.
     pub(crate) fn hex(&self) -> String {
         self.0.iter().fold(String::with_capacity(64), |mut hex, byte| {
-            // Writing to a string does not fail.
+            // Writing to a string cannot fail.
             let _ = write!(hex, "{byte:02x}");
             hex
         })
     }
 
-    /// Takes the same time whatever differs.
+    /// Compares in constant time.
     fn is(&self, other: &PasswordHash) -> bool {
         let differences =
             self.0.iter().zip(other.0).fold(0, |seen, (one, other)| seen | (one ^ other));
@@ -60,14 +59,14 @@ impl std::fmt::Debug for PasswordHash {
     }
 }
 
-/// Why a word says nothing about a user, in Redis's words.
+/// Why an ACL rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UserRuleError {
     Permissions(RuleError),
     NoSuchPassword,
-    NoHash,
-    /// His rules would take more than [`MOST_BYTES`].
-    TooMany,
+    InvalidHash,
+    /// The user's rules would exceed [`RULES_BYTES_MAX`].
+    TooLarge,
 }
 
 impl From<RuleError> for UserRuleError {
@@ -83,37 +82,34 @@ impl UserRuleError {
             UserRuleError::NoSuchPassword => {
                 "The password you are trying to remove from the user does not exist"
             }
-            UserRuleError::NoHash => {
+            UserRuleError::InvalidHash => {
                 "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
             }
-            UserRuleError::TooMany => "The rules of one user may take 64 KiB at most",
+            UserRuleError::TooLarge => "The rules of one user must not exceed 64 KiB",
         }
     }
 }
 
-/// All that is said about a user.
+/// The result of applying a user's ACL rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserRules {
     pub(crate) is_on: bool,
-    /// Every password is right.
+    /// `nopass`: every password is accepted.
     pub(crate) any_password: bool,
     pub(crate) passwords: Vec<PasswordHash>,
-    /// Whether what RESTORE is given is taken unchecked: shown, without effect, as it is always checked.
+    /// `skip-sanitize-payload`. It is reported but has no effect: `RESTORE` always validates.
     pub(crate) unchecked_payload: bool,
     pub(crate) rights: Permissions,
 }
 
 impl UserRules {
-    /// Takes words of rules in, as `ACL SETUSER` and the file of users have them.
-    ///
-    /// # Errors
-    /// The word that is wrong, and why.
+    /// Applies rules in the syntax of `ACL SETUSER`. An error has the invalid rule and the reason.
     pub(crate) fn set_all(&mut self, words: &[Bytes]) -> Result<(), (Bytes, UserRuleError)> {
         for word in words {
             self.set(word).map_err(|error| (word.clone(), error))?;
         }
-        if self.describe(|_| true).len() > MOST_BYTES {
-            return Err((Bytes::from_static(b"..."), UserRuleError::TooMany));
+        if self.describe(|_| true).len() > RULES_BYTES_MAX {
+            return Err((Bytes::from_static(b"..."), UserRuleError::TooLarge));
         }
         Ok(())
     }
@@ -122,10 +118,12 @@ impl UserRules {
         match &word[..] {
             [] => {}
             [b'>', password @ ..] => self.add(PasswordHash::of(password)),
-            [b'#', hash @ ..] => self.add(PasswordHash::parse(hash).ok_or(UserRuleError::NoHash)?),
+            [b'#', hash @ ..] => {
+                self.add(PasswordHash::parse(hash).ok_or(UserRuleError::InvalidHash)?)
+            }
             [b'<', password @ ..] => self.remove(&PasswordHash::of(password))?,
             [b'!', hash @ ..] => {
-                self.remove(&PasswordHash::parse(hash).ok_or(UserRuleError::NoHash)?)?;
+                self.remove(&PasswordHash::parse(hash).ok_or(UserRuleError::InvalidHash)?)?;
             }
             _ if args::is(word, "on") => self.is_on = true,
             _ if args::is(word, "off") => self.is_on = false,
@@ -156,19 +154,19 @@ impl UserRules {
         Ok(())
     }
 
-    /// Whether he may come in with this password.
-    pub(super) fn takes(&self, password: &PasswordHash) -> bool {
-        // All are compared, so that the time tells nothing.
+    /// Whether the user may log in with this password.
+    pub(super) fn accepts(&self, password: &PasswordHash) -> bool {
+        // Compare all passwords, so that timing does not reveal which one matched.
         let known = self.passwords.iter().fold(false, |known, right| known | right.is(password));
         self.is_on && (self.any_password || known)
     }
 
-    /// Whether he may come in without a password.
+    /// Whether the user may log in without a password.
     pub(crate) fn is_open(&self) -> bool {
         self.is_on && self.any_password
     }
 
-    /// The words that stand for a user's switches.
+    /// Returns the flags that `ACL GETUSER` shows.
     pub(crate) fn flags(&self) -> Vec<&'static str> {
         let nopass = self.any_password.then_some("nopass");
         let payload =
@@ -177,10 +175,10 @@ impl UserRules {
         [Some(on), nopass, Some(payload)].into_iter().flatten().collect()
     }
 
-    /// All rules, as they could be typed, with those passwords that `shows` lets through.
-    pub(crate) fn describe(&self, shows: impl Fn(&PasswordHash) -> bool) -> Vec<u8> {
+    /// Formats the rules in the syntax of `ACL SETUSER`, with the passwords that `include` accepts.
+    pub(crate) fn describe(&self, include: impl Fn(&PasswordHash) -> bool) -> Vec<u8> {
         let mut text = self.flags().join(" ");
-        for password in self.passwords.iter().filter(|password| shows(password)) {
+        for password in self.passwords.iter().filter(|password| include(password)) {
             text.push_str(" #");
             text.push_str(&password.hex());
         }
@@ -189,51 +187,46 @@ impl UserRules {
     }
 }
 
-/// A user. Connections share him, so changed rules hold for them at once.
+/// A user. Its connections share this value, so rule changes apply to them immediately.
 #[derive(Debug)]
 pub(crate) struct User {
     name: Bytes,
-    /// Whether he may do everything: all that a command of such a user costs.
-    may_all: AtomicBool,
+    /// Whether the user has all permissions. Cached, because every command checks it.
+    is_unrestricted: AtomicBool,
     rules: Mutex<Arc<UserRules>>,
 }
 
 impl User {
     pub(super) fn new(name: Bytes, rules: UserRules) -> Arc<User> {
-        let may_all = AtomicBool::new(rules.rights.allow_all());
-        Arc::new(User { name, may_all, rules: Mutex::new(Arc::new(rules)) })
+        let is_unrestricted = AtomicBool::new(rules.rights.allow_all());
+        Arc::new(User { name, is_unrestricted, rules: Mutex::new(Arc::new(rules)) })
     }
 
     pub(crate) fn name(&self) -> &Bytes {
         &self.name
     }
 
-    /// Whether there is no call that he may not make.
-    pub(crate) fn may_all(&self) -> bool {
-        self.may_all.load(Ordering::Relaxed)
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted.load(Ordering::Relaxed)
     }
 
-    /// What is said about him at this moment.
+    /// Returns a snapshot of the current rules.
     pub(crate) fn rules(&self) -> Arc<UserRules> {
         Arc::clone(&self.rules.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn replace(&self, rules: UserRules) {
         let mut current = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
-        self.may_all.store(rules.rights.allow_all(), Ordering::Relaxed);
+        self.is_unrestricted.store(rules.rights.allow_all(), Ordering::Relaxed);
         *current = Arc::new(rules);
     }
 
-    /// Whether he may make this call.
-    ///
-    /// # Errors
-    /// What he lacks.
+    /// Checks a call against the user's permissions.
     pub(crate) fn check(&self, call: &Touched) -> Result<(), Denial> {
-        if self.may_all() { Ok(()) } else { self.rules().rights.check(call) }
+        if self.is_unrestricted() { Ok(()) } else { self.rules().rights.check(call) }
     }
 }
 
-/// Whether a user may have this name.
-pub(super) fn is_name(name: &[u8]) -> bool {
+pub(super) fn is_valid_name(name: &[u8]) -> bool {
     !acl::has_blanks(name)
 }
