@@ -2,7 +2,8 @@
 
 use super::{TestClient, TestServer, request, settings, until};
 use crate::resp::ClientSettings;
-use simpledynamo_actors::settings::Limits;
+use simpledynamo_actors::{messages::Verdict, settings::Limits};
+use simpledynamo_protocol::message::Reason;
 use tokio::io::AsyncWriteExt;
 
 async fn until_info(client: &mut TestClient, field: &str, count: usize) {
@@ -268,4 +269,30 @@ async fn a_blocked_pop_ignores_a_key_that_has_changed_its_type() {
     admin.expect("SET a text", "+OK\r\n").await;
     admin.expect("RPUSH b job", ":1\r\n").await;
     assert_eq!(client.reply().await, popped("b", "job"));
+}
+
+#[actix::test]
+async fn a_blocking_command_retries_when_its_key_is_busy() {
+    let server = TestServer::start(settings()).await;
+    let mut client = server.connect().await;
+    server.state.borrow_mut().verdicts.insert("k".into(), Verdict::NotApplied(Reason::Overloaded));
+    client.expect("XREAD BLOCK 1 STREAMS k $", "*-1\r\n").await;
+
+    // The pop has never seen its key empty, so it outlasts its timeout until an attempt succeeds.
+    let before = server.state.borrow().operations();
+    client.send("BLPOP k 0.001\r\n").await;
+    until(|| server.state.borrow().operations() > before + 8).await;
+    server.state.borrow_mut().verdicts.clear();
+    assert_eq!(client.reply().await, "*-1\r\n");
+}
+
+#[actix::test]
+async fn a_read_of_more_streams_than_a_transaction_is_limited_in_bytes() {
+    let limits = Limits { client_output_bytes: 1_000, ..Limits::default() };
+    let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
+    let mut client = server.connect().await;
+    let keys: String = (0..=1_024).map(|n| format!("{n} ")).collect();
+    client.ask(&format!("XADD 0 1-1 f {}", "v".repeat(2_000))).await;
+    let reply = client.ask(&format!("XREAD STREAMS {keys}{}", "0 ".repeat(1_025))).await;
+    assert!(reply.starts_with("-ERR the reply would be larger than 1000 bytes"), "{reply:.99}");
 }

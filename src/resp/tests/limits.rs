@@ -32,6 +32,7 @@ async fn the_work_of_matching_patterns_is_limited() {
     for words in [
         &[&b"PSUBSCRIBE"[..], &long][..],
         &[b"PUBSUB", b"CHANNELS", &long],
+        &[b"CONFIG", b"GET", &long],
         &[b"COMMAND", b"LIST", b"FILTERBY", b"PATTERN", &long],
     ] {
         client.send(request(words)).await;
@@ -43,6 +44,11 @@ async fn the_work_of_matching_patterns_is_limited() {
     assert_eq!(client.reply().await, ":1\r\n");
     client.send(request(&[b"PUBLISH", &[b'a'; 100_000], b"m"])).await;
     assert!(client.reply().await.starts_with("-ERR a channel name of 100000 bytes is too long"));
+
+    let patterns: Vec<_> = (0..256).map(|number| format!("{number:04096}")).collect();
+    let words = ["PSUBSCRIBE"].into_iter().chain(patterns.iter().map(String::as_str));
+    client.send(request(&words.map(str::as_bytes).collect::<Vec<_>>())).await;
+    assert!(client.reply().await.starts_with("-ERR the patterns of this node would exceed"));
 }
 
 #[actix::test]
