@@ -57,6 +57,21 @@ fn a_backup_that_ends_early_leaves_no_file() {
 }
 
 #[test]
+fn backup_progress_has_a_total() {
+    let node = OneNode::configure("").start();
+    assert_eq!(node.ask_text("SET a b"), "+OK");
+    until("the key count", || node.run(&["status", "--json"]).1.contains("\"live\": 1,"));
+    // At this rate the file's header alone takes about half a minute.
+    let mut backup = command_in(node.path(), &["backup", "slow.rdb", "--rate", "1B"]);
+    let mut backup = backup.stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(backup.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let has_total = progress.any(|line| line.contains("keys copied of about 1 "));
+    backup.kill().unwrap();
+    backup.wait().unwrap();
+    assert!(has_total);
+}
+
+#[test]
 fn an_import_names_what_a_file_has_beside_its_keys() {
     let node = OneNode::configure("").start();
     let import = |records: &[u8]| {

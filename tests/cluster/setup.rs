@@ -24,6 +24,13 @@ fn the_same_file_from_another_directory_starts_no_empty_cluster() {
 }
 
 #[test]
+fn init_warns_that_two_hosts_get_one_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let (code, text) = run_in(dir.path(), &["init", "--nodes", "10.0.0.1,10.0.0.2"]);
+    assert!(code == 0 && text.contains("warning") && text.contains("replicas = 1"), "{text}");
+}
+
+#[test]
 fn errors_advise_only_what_exists() {
     let node = OneNode::configure("").start();
     for command in ["ACL SAVE", "ACL LOAD"] {
