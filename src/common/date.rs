@@ -1,6 +1,6 @@
 //! Date formatting for logs and diagrams.
 
-/// Microseconds since the Unix epoch as a date and time.
+/// Formats microseconds since the Unix epoch as a UTC date and time.
 #[must_use]
 pub fn utc(wall: u64) -> String {
     let (seconds, micros) = (wall / 1_000_000, wall % 1_000_000);
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn formats_calendar_dates() {
         assert_eq!(utc(0), "1970-01-01 00:00:00.000000 UTC");
         assert_eq!(utc(951_782_400_000_000), "2000-02-29 00:00:00.000000 UTC");
         assert_eq!(utc(1_700_000_000_123_456), "2023-11-14 22:13:20.123456 UTC");

@@ -1,12 +1,12 @@
-//! A node's log as a file: `DIR/ID/log`, and `DIR/ID/log.old` before it.
+//! Log file rotation: `DIR/ID/log`, and its predecessor `DIR/ID/log.old`.
 //!
-//! `dynamo up` and `dynamo start` give a node this file as its standard error and standard output. The node sees that
-//! by itself: its standard error is the very file of that name. From then on the node keeps the file
-//! bounded: when the file exceeds `BYTES_MAX`, it becomes `log.old`, and the streams go to a new one. So a node's
-//! logs take twice that bound at most, and everything a process writes is in them, its last words included.
+//! `dynamo up` and `dynamo start` redirect a node's standard output and error to this file. The
+//! node detects that by comparing inodes. When the file exceeds `BYTES_MAX`, the node renames it to
+//! `log.old` and redirects both streams to a new file. The logs thus take about twice that size at
+//! most, and they include panic messages.
 //!
-//! Caveat: the size is looked at when a line is logged. Where the file cannot be moved aside (a full disk, say) the
-//! node goes on with the old one and tries again at the next line.
+//! The size is checked after each logged line. If rotation fails, for example on a full disk, the
+//! node keeps the current file and retries after the next line.
 
 use nix::unistd::{dup2_stderr, dup2_stdout};
 use std::{
@@ -20,15 +20,12 @@ use std::{
     sync::Mutex,
 };
 
-/// A log above this is moved aside.
+/// A larger log is rotated.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Mode of a log: keys may be in it.
+/// Private, because logs may contain keys.
 const MODE: u32 = 0o600;
 
-/// Opens a log to append to it; one that is too large is moved aside first.
-///
-/// # Errors
-/// The file system's.
+/// Opens a log for appending, after rotating it if it is too large.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     if fs::metadata(path).is_ok_and(|log| log.len() > BYTES_MAX) {
         fs::rename(path, path.with_extension("old"))?;
@@ -40,44 +37,41 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
-    /// One thread at a time moves the file and the streams.
-    moving: Mutex<()>,
+    /// Serializes rotation.
+    rotation: Mutex<()>,
 }
 
 impl LogFile {
-    /// The file at `path`, if this process's standard error goes there.
+    /// Returns the log file if this process's standard error is the file at `path`.
     #[must_use]
     pub fn of_process(path: &Path) -> Option<LogFile> {
-        let is_it = same(&of(io::stderr()).ok()?, &fs::metadata(path).ok()?);
-        is_it.then(|| LogFile { path: path.to_owned(), moving: Mutex::default() })
+        let is_it = same(&metadata_of(io::stderr()).ok()?, &fs::metadata(path).ok()?);
+        is_it.then(|| LogFile { path: path.to_owned(), rotation: Mutex::default() })
     }
 
-    /// Opens the file anew: somebody may have moved it away.
-    ///
-    /// # Errors
-    /// The file system's; the streams stay as they were.
+    /// Reopens the file, which a tool such as logrotate may have moved. On error the streams are
+    /// unchanged.
     pub fn reopen(&self) -> io::Result<()> {
-        let _moving = self.moving.lock();
-        let old = of(io::stderr())?;
+        let _rotation = self.rotation.lock();
+        let old = metadata_of(io::stderr())?;
         let new = open(&self.path)?;
-        // Standard output may go elsewhere.
-        if of(io::stdout()).is_ok_and(|out| same(&out, &old)) {
+        // Standard output may be redirected elsewhere.
+        if metadata_of(io::stdout()).is_ok_and(|out| same(&out, &old)) {
             dup2_stdout(&new)?;
         }
         Ok(dup2_stderr(&new)?)
     }
 
-    /// Writes a line, and starts a new file when this one is full.
+    /// Writes a line, and rotates the file if it is full.
     fn append(&self, line: &[u8]) -> io::Result<()> {
         io::stderr().write_all(line)?;
-        if of(io::stderr())?.len() > BYTES_MAX {
+        if metadata_of(io::stderr())?.len() > BYTES_MAX {
             self.reopen()?;
         }
         Ok(())
     }
 }
 
-/// What the logger writes to.
 impl Write for &'static LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.append(line).map(|()| line.len())
@@ -88,8 +82,7 @@ impl Write for &'static LogFile {
     }
 }
 
-/// The file behind a stream.
-fn of(stream: impl AsFd) -> io::Result<Metadata> {
+fn metadata_of(stream: impl AsFd) -> io::Result<Metadata> {
     File::from(stream.as_fd().try_clone_to_owned()?).metadata()
 }
 

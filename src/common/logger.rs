@@ -1,12 +1,12 @@
-//! The log for people: one line an event, with time, level and node.
+//! The node's log: one line per event, with time, level and node id.
 //!
-//! `2026-01-31T12:00:00.123Z INFO  5554 crate::server: clients on 127.0.0.1:11108`, to
-//! standard error; colours only on a terminal. A record costs 6 to 7 µs, so nothing is logged per
-//! request at level info. Libraries log from level warn on; `RUST_LOG` can ask for more.
+//! Lines go to standard error, colored only on a terminal: `2026-01-31T12:00:00.123Z INFO  5554
+//! crate::server: clients on 127.0.0.1:11108`. A line costs 6 to 7 µs, so nothing is logged per
+//! request at level info. Libraries log at warn and above, unless `RUST_LOG` asks for more.
 //!
-//! `RUST_LOG=flow=debug` adds a line for each message. Such a line has the time of its message, in microseconds.
+//! `RUST_LOG=flow=debug` adds a line per message, with the message's own time in microseconds.
 //!
-//! A record is one line whatever strangers put into it: control characters are escaped.
+//! Control characters are escaped, so that remote input cannot forge log lines.
 
 use crate::common::{date::utc, log_file::LogFile, printable::printable};
 use env_logger::Target;
@@ -15,19 +15,19 @@ use simpledynamo_actors::flow::LOG_TARGET;
 use simpledynamo_protocol::ring::NodeId;
 use std::{io::Write, path::Path, sync::OnceLock};
 
-/// Where this process logs to, if that is a file of its own.
+/// Set if this process logs to a file that it rotates.
 static FILE: OnceLock<Option<LogFile>> = OnceLock::new();
 
-/// Starts the log of one node, whose own file would be `path`. `RUST_LOG` wins over `level`. The first call of a
-/// process counts.
+/// Initializes logging for node `id`, whose log file would be `path`. `RUST_LOG` overrides `level`.
+/// Only the first call in a process has an effect.
 pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     let mut builder = env_logger::Builder::new();
-    // Libraries tell of their inner life at info; of this program's, "simpledynamo" is the prefix.
+    // Libraries are noisy at info, so only the "simpledynamo" crates log below warn.
     if is_set_by_environment() {
         builder.filter_level(level.min(LevelFilter::Warn)).filter_module("simpledynamo", level);
         builder.parse_default_env();
     } else {
-        // What comes so far is bounded by the level of the process, which may change.
+        // The global maximum level does the filtering, because it can change at run time.
         builder.filter_level(LevelFilter::Warn).filter_module("simpledynamo", LevelFilter::Trace);
     }
     builder.format(move |to, record| {
@@ -44,7 +44,7 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     if let Some(file) = FILE.get_or_init(|| LogFile::of_process(path)) {
         builder.target(Target::Pipe(Box::new(file)));
     }
-    // Err: a logger is there already, as in a test that starts several nodes.
+    // Fails if a logger is already set, as in a test that starts several nodes.
     if builder.try_init().is_ok() {
         set_level(level);
     }
@@ -53,7 +53,7 @@ pub fn init(level: LevelFilter, id: NodeId, path: &Path) {
     }
 }
 
-/// The time that a line of the message log starts with, as a timestamp, and the rest of the line.
+/// Splits a message log line into its leading time, formatted as a timestamp, and the rest.
 fn split_time(text: &str) -> Option<(String, &str)> {
     let (micros, rest) = text.split_once(' ')?;
     Some((utc(micros.parse().ok()?).replace(" UTC", "Z").replace(' ', "T"), rest))
@@ -64,12 +64,11 @@ pub(crate) fn is_message_line(line: &str) -> bool {
     line.split_whitespace().nth(3).and_then(|target| target.strip_suffix(':')) == Some(LOG_TARGET)
 }
 
-/// Whether `RUST_LOG` decides what is logged.
 pub(crate) fn is_set_by_environment() -> bool {
     std::env::var_os("RUST_LOG").is_some()
 }
 
-/// From now on the log says so much. Returns whether it does: `RUST_LOG` wins.
+/// Changes the log level. Returns false if `RUST_LOG` overrides it.
 pub(crate) fn set_level(level: LevelFilter) -> bool {
     let may_change = !is_set_by_environment();
     if may_change {
@@ -78,10 +77,7 @@ pub(crate) fn set_level(level: LevelFilter) -> bool {
     may_change
 }
 
-/// Opens the log anew, if it is a file of this process.
-///
-/// # Errors
-/// The file system's; the log goes on where it was.
+/// Reopens the log file, if there is one. On error, logging continues to the old file.
 pub fn reopen() -> std::io::Result<()> {
     FILE.get().and_then(Option::as_ref).map_or(Ok(()), LogFile::reopen)
 }

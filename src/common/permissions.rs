@@ -1,8 +1,7 @@
-//! Data directories are their user's: directories 0700, files 0600.
+//! File permissions of data directories: 0700 for directories, 0600 for files.
 //!
-//! Values, keys in logs and flow records, and the identity that peers trust are nobody else's business, so a
-//! process that writes them leaves no rights to others ([`files_are_private`]), and a directory from a time or tool that
-//! did is closed when its node starts ([`close`]).
+//! The store, logs, flow records and the node's identity are private. [`set_private_umask`] covers
+//! new files, and [`make_private`] fixes existing ones when a node starts.
 
 use nix::sys::stat::{Mode, umask};
 use std::{
@@ -12,30 +11,27 @@ use std::{
     path::Path,
 };
 
-/// The rights of group and others.
+/// Permission bits of group and others.
 const OTHERS: u32 = 0o077;
 
-/// From now on this process and those it starts make files and directories that only their user may use.
-pub fn files_are_private() {
+/// Makes files that this process and its children create accessible only to their owner.
+pub fn set_private_umask() {
     umask(Mode::from_bits_truncate(OTHERS));
 }
 
-/// Takes the rights of others from a directory and all that is in it; symbolic links are not followed.
-///
-/// # Errors
-/// The file system's, as where the directory is another user's.
-pub fn close(directory: &Path) -> io::Result<()> {
-    // The directory first: from then on nobody else can open anything in it.
+/// Recursively removes the permissions of group and others. Does not follow symbolic links.
+pub fn make_private(directory: &Path) -> io::Result<()> {
+    // The directory comes first, so that other users cannot open anything in it afterwards.
     let mut open = vec![directory.to_owned()];
     while let Some(path) = open.pop() {
-        match take_rights(&path) {
+        match restrict(&path) {
             Ok(false) => {}
             Ok(true) => {
                 for entry in fs::read_dir(&path)? {
                     open.push(entry?.path());
                 }
             }
-            // Its process has just removed it.
+            // Deleted concurrently.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -43,8 +39,8 @@ pub fn close(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether it is a directory.
-fn take_rights(path: &Path) -> io::Result<bool> {
+/// Removes the permissions of group and others. Returns whether `path` is a directory.
+fn restrict(path: &Path) -> io::Result<bool> {
     let found = fs::symlink_metadata(path)?;
     let mode = found.permissions().mode();
     if !found.is_symlink() && mode & OTHERS != 0 {
@@ -59,7 +55,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn a_directory_is_closed_with_all_that_is_in_it_and_nothing_else() {
+    fn make_private_covers_the_tree_and_follows_no_links() {
         let home = tempfile::tempdir().unwrap();
         let (data, outside) = (home.path().join("data"), home.path().join("outside"));
         fs::create_dir_all(data.join("store/deep")).unwrap();
@@ -74,7 +70,7 @@ mod tests {
         }
         symlink(&outside, data.join("link")).unwrap();
         symlink("nowhere", data.join("dangling")).unwrap();
-        close(&data).unwrap();
+        make_private(&data).unwrap();
         assert_eq!((mode(&data), mode(&inner), mode(&file)), (0o700, 0o700, 0o600));
         assert_eq!(mode(&outside), 0o644);
     }

@@ -1,14 +1,12 @@
-//! Pid files that cannot lie: `DIR/ID/pid` of a node, `DIR/up.pid` of an `up`.
+//! Pid files: `DIR/ID/pid` for a node, `DIR/up.pid` for `dynamo up`.
 //!
-//! A process that claims one locks the file, writes its pid and keeps it open until its end. The
-//! lock, which the kernel drops with the process however that dies, keeps a second one out. That
-//! the process of the written pid *has this very file open* tells readers that it is the one and
-//! not a stranger to whom the number was given again after a `kill -9` or a reboot: no signal is
-//! ever sent on the strength of a number alone.
+//! The owner locks the file, writes its pid, and keeps the file open until it exits. The lock
+//! excludes a second process, and the kernel releases it on any exit. A reader trusts the pid only
+//! if that process has the file open, so a pid reused after `kill -9` or a reboot never gets a
+//! signal.
 //!
-//! Caveats: Linux only, as it reads `/proc`; a node of another user counts as not there. Between
-//! the look and the signal a process may end and its number be reused: microseconds against the
-//! time a kernel takes to come round to a number again.
+//! This reads `/proc`, so it needs Linux and does not see other users' nodes. A pid could still be
+//! reused in the microseconds between the check and the signal.
 
 use nix::unistd::Pid;
 use std::{
@@ -18,31 +16,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Bytes of a pid file that are looked at: a pid and a line end, with room.
+/// Enough for a pid and a newline.
 const PID_BYTES_MAX: u64 = 32;
 
-/// A claimed pid file; dropping it removes the file and lets go.
+/// A locked pid file. Dropping it removes the file and releases the lock.
 #[derive(Debug)]
 pub struct PidFile {
     path: PathBuf,
     _held: File,
 }
 
-/// Why a pid file could not be claimed.
 #[derive(Debug)]
-pub enum Claimed {
-    /// Another process has it; its pid, where it could be read.
-    By(Option<Pid>),
-    /// The file system refused.
+pub enum ClaimError {
+    /// Another process holds the lock. Contains its pid, if readable.
+    HeldBy(Option<Pid>),
     Io(io::Error),
 }
 
 impl PidFile {
-    /// Claims `path` for this process, whose directory must exist.
-    ///
-    /// # Errors
-    /// Another living process has it, or the file system refuses.
-    pub fn claim(path: &Path) -> Result<PidFile, Claimed> {
+    /// Locks `path` and writes this process's pid. The parent directory must exist.
+    pub fn claim(path: &Path) -> Result<PidFile, ClaimError> {
         loop {
             let mut open = OpenOptions::new();
             let mut file = open
@@ -51,19 +44,21 @@ impl PidFile {
                 .create(true)
                 .truncate(false)
                 .open(path)
-                .map_err(Claimed::Io)?;
+                .map_err(ClaimError::Io)?;
             match file.try_lock() {
                 Ok(()) => {}
-                Err(TryLockError::WouldBlock) => return Err(Claimed::By(read(path))),
-                Err(TryLockError::Error(error)) => return Err(Claimed::Io(error)),
+                Err(TryLockError::WouldBlock) => return Err(ClaimError::HeldBy(read(path))),
+                Err(TryLockError::Error(error)) => return Err(ClaimError::Io(error)),
             }
-            // Its former holder may have removed it between our opening and its letting go: then
-            // what is locked is a file without a name, and another may lock one with it.
-            if !names(path, &file) {
+            // The previous holder may have unlinked the file between our open and our lock. Another
+            // process could then lock a new file of the same name.
+            if !refers_to(path, &file) {
                 continue;
             }
             let line = format!("{}\n", std::process::id());
-            file.set_len(0).and_then(|()| file.write_all(line.as_bytes())).map_err(Claimed::Io)?;
+            file.set_len(0)
+                .and_then(|()| file.write_all(line.as_bytes()))
+                .map_err(ClaimError::Io)?;
             return Ok(PidFile { path: path.to_owned(), _held: file });
         }
     }
@@ -77,7 +72,7 @@ impl Drop for PidFile {
     }
 }
 
-/// The living process that holds `path`, if any.
+/// The running process that holds `path`, if any.
 #[must_use]
 pub fn holder(path: &Path) -> Option<Pid> {
     let pid = read(path)?;
@@ -96,17 +91,17 @@ pub fn paused(pid: Pid) -> bool {
     state(pid) == Some('T')
 }
 
-/// Whether a process has ended so far that all its files and ports are free: it is no more, or is a
-/// zombie whose threads have all ended. Sooner, a successor could find its ports in use.
+/// Whether a process has released its files and ports: it no longer exists, or is a zombie whose
+/// threads have all exited.
 #[must_use]
 pub fn gone(pid: Pid) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     state(pid).is_none_or(|state| matches!(state, 'Z' | 'X') && threads <= 1)
 }
 
-/// The state letter of `/proc/PID/stat`; none where there is no such process.
+/// The state letter of `/proc/PID/stat`; `None` if the process does not exist.
 fn state(pid: Pid) -> Option<char> {
-    // `pid (name) T …`; the name may hold anything, so the state is looked for behind the last `)`.
+    // The format is `pid (name) T …`. The name may contain `)`, so use the last one.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit(')').next()?.trim_start().chars().next()
 }
@@ -118,8 +113,8 @@ fn read(path: &Path) -> Option<Pid> {
     Some(Pid::from_raw(pid))
 }
 
-/// Whether `path` still names `file`.
-fn names(path: &Path, file: &File) -> bool {
+/// Whether `path` still refers to `file`.
+fn refers_to(path: &Path, file: &File) -> bool {
     let (Ok(named), Ok(held)) = (std::fs::metadata(path), file.metadata()) else { return false };
     named.ino() == held.ino() && named.dev() == held.dev()
 }
@@ -129,13 +124,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holder_is_found_while_it_holds_and_no_longer() {
+    fn holder_is_found_until_the_file_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         assert_eq!(holder(&path), None);
         let held = PidFile::claim(&path).unwrap();
         assert_eq!(holder(&path), Some(Pid::this()));
-        assert!(matches!(PidFile::claim(&path), Err(Claimed::By(Some(pid))) if pid == Pid::this()));
+        assert!(
+            matches!(PidFile::claim(&path), Err(ClaimError::HeldBy(Some(pid))) if pid == Pid::this())
+        );
         assert!(!paused(Pid::this()) && !gone(Pid::this()));
         drop(held);
         assert_eq!(holder(&path), None);
@@ -143,17 +140,17 @@ mod tests {
     }
 
     #[test]
-    fn stale_file_with_a_strangers_pid_is_nobodys_and_can_be_claimed() {
+    fn stale_file_with_a_reused_pid_can_be_claimed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
-        // This process lives, but has not that file open.
+        // This process is running, but does not have the file open.
         std::fs::write(&path, format!("{}\n", std::process::id())).unwrap();
         assert_eq!(holder(&path), None);
         PidFile::claim(&path).unwrap();
     }
 
     #[test]
-    fn zombie_is_gone_and_so_is_one_that_was_never_there() {
+    fn zombie_and_reaped_process_are_gone() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
         // Not waited for, so it stays a zombie.
@@ -166,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_nobodys() {
+    fn invalid_contents_have_no_holder() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pid");
         for garbage in ["", "-1", "0", "1x", "99999999999999999999999999999999999999999"] {

@@ -1,20 +1,20 @@
-//! Users' bytes where people read them: on terminals and in logs.
+//! Escaping of user data for terminals and logs.
 //!
-//! A terminal obeys what it is sent: a value with the right bytes in it renames the window, hides lines or types
-//! commands. So nothing that a user wrote goes to a terminal as it is.
+//! Escape sequences in a value could retitle the window, hide lines or inject input, so user data
+//! is never printed raw on a terminal.
 
 use std::{borrow::Cow, fmt::Write};
 
-/// Text with its control characters escaped, all on one line.
+/// Escapes control characters, including newlines.
 #[must_use]
 pub fn printable(text: &str) -> Cow<'_, str> {
-    escaped(text, is_obeyed)
+    escaped(text, needs_escape)
 }
 
-/// The same, but the text keeps its lines and tabs.
+/// Like [`printable`], but keeps newlines and tabs.
 #[must_use]
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
-    escaped(text, |c| is_obeyed(c) && !matches!(c, '\n' | '\t'))
+    escaped(text, |c| needs_escape(c) && !matches!(c, '\n' | '\t'))
 }
 
 fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
@@ -28,8 +28,8 @@ fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// A value as `redis-cli` shows it on a terminal, in quotes with escapes, so that each value looks different. Text
-/// that is not ASCII stays readable.
+/// Quotes and escapes a value as `redis-cli` does, so that distinct values look distinct. Valid
+/// non-ASCII text stays readable.
 #[must_use]
 pub fn quoted(value: &[u8]) -> String {
     let mut shown = String::with_capacity(value.len() + 2);
@@ -40,7 +40,7 @@ pub fn quoted(value: &[u8]) -> String {
                 '"' | '\\' | '\n' | '\r' | '\t' => shown.extend(c.escape_default()),
                 '\x07' => shown.push_str("\\a"),
                 '\x08' => shown.push_str("\\b"),
-                c if is_obeyed(c) => hex(c.encode_utf8(&mut [0; 4]).as_bytes(), &mut shown),
+                c if needs_escape(c) => hex(c.encode_utf8(&mut [0; 4]).as_bytes(), &mut shown),
                 c => shown.push(c),
             }
         }
@@ -50,9 +50,8 @@ pub fn quoted(value: &[u8]) -> String {
     shown
 }
 
-/// Whether a terminal would do anything but show it: control characters, and those that turn the direction of
-/// writing and so can make text look like other text.
-fn is_obeyed(c: char) -> bool {
+/// Control characters, and bidirectional overrides, which can make text look like other text.
+fn needs_escape(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -78,7 +77,7 @@ mod tests {
             (b"a\r\n\tb\\\"\x08\0\x7f", r#""a\r\n\tb\\\"\b\x00\x7f""#),
             ("Grüße".as_bytes(), r#""Grüße""#),
             (b"\xff\xc3", r#""\xff\xc3""#),
-            // CSI in one character.
+            // The single-character form of CSI.
             ("\u{9b}2J".as_bytes(), r#""\xc2\x9b2J""#),
             ("\u{202e}x".as_bytes(), r#""\xe2\x80\xaex""#),
         ] {
@@ -95,9 +94,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_shown_is_obeyed(value in any::<Vec<u8>>()) {
-            prop_assert!(!quoted(&value).contains(is_obeyed));
-            prop_assert!(!printable(&String::from_utf8_lossy(&value)).contains(is_obeyed));
+        fn output_has_no_control_characters(value in any::<Vec<u8>>()) {
+            prop_assert!(!quoted(&value).contains(needs_escape));
+            prop_assert!(!printable(&String::from_utf8_lossy(&value)).contains(needs_escape));
         }
     }
 }
