@@ -1,6 +1,7 @@
-//! A small authority for one ring: it signs one certificate for all addresses of its nodes.
+//! The certificate authority of `dynamo init --tls`. It signs one certificate for all node
+//! addresses.
 //!
-//! Its key stays in the folder, so that it can sign others later. Nodes do not need it.
+//! Its key stays in the directory, for signing more certificates later. Nodes do not need it.
 
 use crate::common::permissions;
 use rcgen::{
@@ -15,22 +16,20 @@ use std::{
     path::Path,
 };
 
-/// Names of the files in the folder.
+/// File name of the authority's certificate.
 pub const AUTHORITY: &str = "authority.pem";
-/// What the nodes show.
+/// File name of the nodes' certificate.
 pub const CERTIFICATE: &str = "node.pem";
-/// Its key.
+/// File name of the nodes' private key.
 pub const KEY: &str = "node.key";
-/// What signs further certificates.
+/// File name of the authority's private key.
 pub const AUTHORITY_KEY: &str = "authority.key";
 
-/// Makes the authority and the certificate, in a new folder that only this user may read.
-///
-/// # Errors
-/// The folder is there already, or cannot be written.
-pub fn found(folder: &Path, hosts: &[Host]) -> io::Result<()> {
+/// Creates the authority and the node certificate in a new private directory. Fails if the
+/// directory exists.
+pub fn found(dir: &Path, hosts: &[Host]) -> io::Result<()> {
     let (authority, authority_key, certificate, key) = issue(hosts).map_err(io::Error::other)?;
-    DirBuilder::new().mode(0o700).create(folder)?;
+    DirBuilder::new().mode(0o700).create(dir)?;
     let files = [
         (AUTHORITY, authority),
         (AUTHORITY_KEY, authority_key),
@@ -38,9 +37,9 @@ pub fn found(folder: &Path, hosts: &[Host]) -> io::Result<()> {
         (KEY, key),
     ];
     for (name, text) in files {
-        fs::write(folder.join(name), text)?;
+        fs::write(dir.join(name), text)?;
     }
-    permissions::close(folder)
+    permissions::make_private(dir)
 }
 
 /// The authority, its key, the certificate and its key, as PEM.
@@ -56,7 +55,7 @@ fn issue(hosts: &[Host]) -> Result<(String, String, String, String), rcgen::Erro
     node.distinguished_name.push(DnType::CommonName, "SimpleDynamo node");
     node.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    // OpenSSL wants it where it is strict, as in Python since 3.13.
+    // Required by OpenSSL's strict mode, which Python uses since 3.13.
     node.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     let signed = node.signed_by(&key, &Issuer::from_params(&params, &authority_key))?;

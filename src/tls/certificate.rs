@@ -1,7 +1,7 @@
-//! A certificate with its key. The files are read again when they have changed, so a new certificate needs no restart.
-//! A new certificate replaces the old one only if it passes the checks that peers will make.
+//! The node's certificate and key, reloaded without a restart when their files change.
 //!
-//! Caveat: the authority's file is read at the start only.
+//! A new certificate replaces the old one only if it passes the checks that peers will make. The
+//! authority's file is read only at startup.
 
 use super::{TlsFiles, verify};
 use rustls::{
@@ -21,23 +21,22 @@ use std::{
 };
 use x509_parser::{parse_x509_certificate, time::ASN1Time};
 
-/// How often it is looked whether the files have changed, at most.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Minimum time between checks for changed files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A certificate that expires within this is worth a warning …
-const SOON: Duration = Duration::from_secs(30 * DAY);
-/// … unless it is made for a short time: then so long as this part of it is left, it is renewed in time.
-const PART: u32 = 3;
+/// A certificate that expires within this time causes a warning.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * DAY);
+/// For a short-lived certificate, the warning starts only in the last `1 / LIFETIME_DIVISOR` of its
+/// validity.
+const LIFETIME_DIVISOR: u32 = 3;
 const DAY: u64 = 24 * 60 * 60;
-/// How often the log warns.
 const WARN_EVERY: Duration = Duration::from_secs(DAY);
 
-/// What encrypts.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// Whose certificates are trusted.
+/// Loads the trusted root certificates.
 pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for certificate in certificates(authority)? {
@@ -58,26 +57,26 @@ pub(super) struct Certificate {
 #[derive(Debug)]
 struct Loaded {
     key: Arc<CertifiedKey>,
-    lasts: Validity,
+    validity: Validity,
     warned: Option<Instant>,
     changed: [Option<SystemTime>; 2],
-    looked: Instant,
-    /// Why the files that are there now are not in use.
+    checked: Instant,
+    /// Why the files on disk were rejected.
     refused: Option<String>,
-    /// When the refused files were changed.
+    /// Modification times of the rejected files.
     tried: [Option<SystemTime>; 2],
 }
 
 impl Certificate {
     pub(super) fn load(files: &TlsFiles) -> Result<Certificate, String> {
-        let (changed, (key, lasts)) = (changed(files), read(files)?);
+        let (changed, (key, validity)) = (changed(files), read(files)?);
         let key = Arc::new(key);
         let loaded = Loaded {
             key,
-            lasts,
+            validity,
             warned: None,
             changed,
-            looked: Instant::now(),
+            checked: Instant::now(),
             refused: None,
             tried: changed,
         };
@@ -89,7 +88,7 @@ impl Certificate {
         })
     }
 
-    /// Checks the certificate in use, apart from its names.
+    /// Checks the certificate in use, except for its host names.
     pub(super) fn check(&self, both_ends: bool) -> Result<(), String> {
         self.check_chain(&self.current(), both_ends)
     }
@@ -99,33 +98,33 @@ impl Certificate {
             .map_err(|why| format!("{}: {why}", self.files.certificate.display()))
     }
 
-    /// Reads the files, and checks that they can take the place of `old`.
+    /// Reads the files, and checks that they can replace `old`.
     ///
-    /// Only the hosts that `old` names are required: behind NAT a node is reached under other
-    /// names than those in its own file. The same holds for client usage, which a single node
-    /// does not need.
+    /// Only the hosts that `old` covers are required, because behind NAT a node is reached under
+    /// other names than those in its own configuration. The same holds for client usage, which a
+    /// single node does not need.
     fn read_renewed(&self, old: &CertifiedKey) -> Result<(CertifiedKey, Validity), String> {
-        let (new, lasts) = read(&self.files)?;
+        let (new, validity) = read(&self.files)?;
         self.check_chain(&new, verify::has_client_usage(&old.cert))?;
         let is_lost =
             |host: &&Host| verify::names(&old.cert, **host) && !verify::names(&new.cert, **host);
         match self.files.hosts.iter().find(is_lost) {
             Some(host) => Err(format!("{} does not name {host}", self.files.certificate.display())),
-            None => Ok((new, lasts)),
+            None => Ok((new, validity)),
         }
     }
 
-    /// Takes changed files into use. Refused files are tried again at each call: one of the two may
-    /// be replaced a moment after the other, or the certificate may become valid.
+    /// Activates changed files. Rejected files are retried on each call, because the certificate
+    /// and key may be replaced one after the other, or the certificate may become valid later.
     fn reload(&self, loaded: &mut Loaded, changed: [Option<SystemTime>; 2]) {
         match self.read_renewed(&loaded.key) {
-            Ok((key, lasts)) => {
+            Ok((key, validity)) => {
                 log::info!("a new certificate is in use: {}", self.files.certificate.display());
-                (loaded.key, loaded.lasts, loaded.changed) = (Arc::new(key), lasts, changed);
+                (loaded.key, loaded.validity, loaded.changed) = (Arc::new(key), validity, changed);
                 (loaded.warned, loaded.refused) = (None, None);
             }
             Err(why) => {
-                let warning = format!("the certificate in use stays: {why}");
+                let warning = format!("keeping the current certificate: {why}");
                 if loaded.refused.is_none() || loaded.tried != changed {
                     log::warn!("{warning}");
                 }
@@ -135,29 +134,29 @@ impl Certificate {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        self.look().key.clone()
+        self.refresh().key.clone()
     }
 
-    /// When it expires, and a warning if that is soon or a renewal was refused.
+    /// The expiry time, and a warning if it is near or a renewal was rejected.
     pub(super) fn expiry(&self) -> (SystemTime, Option<String>) {
-        let loaded = self.look();
-        let expires = loaded.lasts.warning(SystemTime::now(), &self.files.certificate);
+        let loaded = self.refresh();
+        let expires = loaded.validity.warning(SystemTime::now(), &self.files.certificate);
         let warnings = expires.into_iter().chain(loaded.refused.clone());
-        (loaded.lasts.end, warnings.reduce(|first, second| format!("{first}; {second}")))
+        (loaded.validity.end, warnings.reduce(|first, second| format!("{first}; {second}")))
     }
 
-    /// What is in the files.
-    fn look(&self) -> MutexGuard<'_, Loaded> {
+    /// Returns the current state, after reloading the files if they have changed.
+    fn refresh(&self) -> MutexGuard<'_, Loaded> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if loaded.looked.elapsed() >= LOOK_EVERY {
-            loaded.looked = Instant::now();
+        if loaded.checked.elapsed() >= CHECK_INTERVAL {
+            loaded.checked = Instant::now();
             let changed = changed(&self.files);
             if changed != loaded.changed {
                 self.reload(&mut loaded, changed);
             } else {
                 loaded.refused = None;
             }
-            let warning = loaded.lasts.warning(SystemTime::now(), &self.files.certificate);
+            let warning = loaded.validity.warning(SystemTime::now(), &self.files.certificate);
             if let Some(warning) = warning
                 && loaded.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
             {
@@ -169,11 +168,8 @@ impl Certificate {
     }
 }
 
-/// Checks the files as a node would, for `check-config`. `nodes`: the hosts of each node. Returns
-/// warnings.
-///
-/// # Errors
-/// The certificate cannot serve.
+/// Checks the files as a node would, for `check-config`. `nodes` lists the hosts of each node.
+/// Returns warnings, or an error if the certificate is unusable.
 pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<String>, String> {
     let name = files.certificate.display();
     // A host that only runs commands needs neither file.
@@ -191,7 +187,6 @@ pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<S
     Ok(unnamed.into_iter().chain(own.expiry().1).collect())
 }
 
-/// From when to when a certificate is valid.
 #[derive(Clone, Copy, Debug)]
 struct Validity {
     start: SystemTime,
@@ -209,16 +204,16 @@ impl Validity {
         Some(Validity { start: time(validity.not_before)?, end: time(validity.not_after)? })
     }
 
-    /// None while there is time enough.
+    /// A warning if the certificate has expired or expires soon.
     fn warning(self, now: SystemTime, file: &Path) -> Option<String> {
-        let (file, mend) = (file.display(), "replace it and its key, no restart is needed");
+        let (file, advice) = (file.display(), "replace it and its key, no restart is needed");
         let Ok(left) = self.end.duration_since(now) else {
-            return Some(format!("the certificate {file} has expired: {mend}"));
+            return Some(format!("the certificate {file} has expired: {advice}"));
         };
         let whole = self.end.duration_since(self.start).unwrap_or_default();
         let days = left.as_secs() / DAY;
-        let is_soon = left < SOON.min(whole / PART);
-        is_soon.then(|| format!("the certificate {file} expires in {days} days: {mend}"))
+        let is_soon = left < EXPIRY_WARNING.min(whole / LIFETIME_DIVISOR);
+        is_soon.then(|| format!("the certificate {file} expires in {days} days: {advice}"))
     }
 }
 
@@ -245,29 +240,29 @@ fn changed(files: &TlsFiles) -> [Option<SystemTime>; 2] {
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |why: String| {
-        format!("{}: {why}: name a readable file with certificates in PEM form", file.display())
+        format!("{}: {why}: name a readable file with certificates in PEM format", file.display())
     };
     let read = CertificateDer::pem_file_iter(file).map_err(|error| wrong(error.to_string()))?;
     let read = read.collect::<Result<Vec<_>, _>>().map_err(|error| wrong(error.to_string()))?;
-    if read.is_empty() { Err(wrong("there is no certificate in it".to_owned())) } else { Ok(read) }
+    if read.is_empty() { Err(wrong("it contains no certificate".to_owned())) } else { Ok(read) }
 }
 
 /// A certificate chain with its private key.
 pub(super) fn read_pair(certificate: &Path, key: &Path) -> Result<CertifiedKey, String> {
     let private = PrivateKeyDer::from_pem_file(key).map_err(|error| {
-        format!("{}: {error}: name a readable file with a key in PEM form", key.display())
+        format!("{}: {error}: name a readable file with a key in PEM format", key.display())
     })?;
     CertifiedKey::from_der(certificates(certificate)?, private, &provider()).map_err(|error| {
-        format!("{} does not go with {}: {error}", certificate.display(), key.display())
+        format!("{} does not match {}: {error}", certificate.display(), key.display())
     })
 }
 
 fn read(files: &TlsFiles) -> Result<(CertifiedKey, Validity), String> {
     let key = read_pair(&files.certificate, &files.key)?;
-    let lasts = key.cert.first().and_then(Validity::of).ok_or_else(|| {
+    let validity = key.cert.first().and_then(Validity::of).ok_or_else(|| {
         format!("{}: its first certificate cannot be read", files.certificate.display())
     })?;
-    Ok((key, lasts))
+    Ok((key, validity))
 }
 
 #[cfg(test)]
@@ -297,8 +292,8 @@ mod tests {
 
     #[test]
     fn a_renewal_that_peers_would_refuse_is_not_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let [certificate, key, trusted] = ["c", "k", "a"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [certificate, key, trusted] = ["c", "k", "a"].map(|name| dir.path().join(name));
         let named = Host::read("db-1").unwrap();
         let files = TlsFiles {
             certificate,
@@ -326,7 +321,7 @@ mod tests {
             issue(&files, by, name, edit);
             reload();
             assert!(Arc::ptr_eq(&own.current(), &first), "fault {at}");
-            assert!(own.expiry().1.unwrap().contains("the certificate in use stays"));
+            assert!(own.expiry().1.unwrap().contains("keeping the current certificate"));
             assert_ne!(
                 check_files(&files, &[vec![named], vec![named]]),
                 Ok(Vec::new()),
@@ -338,7 +333,7 @@ mod tests {
         assert!(!Arc::ptr_eq(&own.current(), &first));
         assert_eq!(own.expiry().1, None);
 
-        // A single node may have a certificate for servers only, and renew it.
+        // A single node may use and renew a server-only certificate.
         issue(&files, &ours, "db-1", |it| it.extended_key_usages = vec![ServerAuth]);
         let single = Certificate::load(&files).unwrap();
         assert!(single.read_renewed(&single.current()).is_ok());
@@ -346,18 +341,18 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_expires_soon_is_told() {
+    fn certificate_that_expires_soon_gets_a_warning() {
         let days = |days: u64| UNIX_EPOCH + Duration::from_secs(days * DAY);
-        let told = |from, to, now| {
-            let lasts = Validity { start: days(from), end: days(to) };
-            lasts.warning(days(now), Path::new("node.pem"))
+        let warning = |from, to, now| {
+            let validity = Validity { start: days(from), end: days(to) };
+            validity.warning(days(now), Path::new("node.pem"))
         };
-        assert_eq!(told(0, 365, 334), None);
+        assert_eq!(warning(0, 365, 334), None);
         let soon = "the certificate node.pem expires in 29 days: replace it and its key, no restart is needed";
-        assert_eq!(told(0, 365, 336).as_deref(), Some(soon));
-        assert!(told(0, 365, 366).unwrap().contains("has expired"));
-        // One of a week is renewed every few days.
-        assert_eq!(told(0, 6, 3), None);
-        assert!(told(0, 6, 5).is_some());
+        assert_eq!(warning(0, 365, 336).as_deref(), Some(soon));
+        assert!(warning(0, 365, 366).unwrap().contains("has expired"));
+        // A certificate that is valid for a week gets a warning only near its end.
+        assert_eq!(warning(0, 6, 3), None);
+        assert!(warning(0, 6, 5).is_some());
     }
 }

@@ -1,25 +1,25 @@
-//! TLS: what the nodes show and whom they trust, from the files that `[tls]` names.
+//! TLS for the client, peer and HTTP ports, configured by `[tls]`.
 //!
-//! | module | part |
+//! | module | contents |
 //! |---|---|
-//! | `authority` | the certificates that `dynamo init --tls` makes |
-//! | `certificate` | a certificate and its key, read again when their files change |
-//! | `link` | a connection that may be encrypted |
+//! | `authority` | the certificates that `dynamo init --tls` creates |
+//! | `certificate` | the node's certificate and key, reloaded when their files change |
+//! | `stream` | a stream that is plain or encrypted |
 //! | `peers` | the encrypted network between nodes |
-//! | `verify` | checks of the node's own certificate; why a handshake failed |
+//! | `verify` | checks of the node's own certificate; logging of failed handshakes |
 //!
-//! Nodes show each other their certificates, and both must be of the authority. A client always sees the node's; it must
-//! show one of its own where `client_certificates` says so, at the http port as well.
+//! Nodes use mutual TLS, with certificates signed by the authority. Clients, including HTTP
+//! clients, must present a certificate only if `client_certificates` is set.
 
 pub mod authority;
 mod certificate;
-mod link;
 mod peers;
+mod stream;
 mod verify;
 
 pub(crate) use certificate::check_files;
-pub use link::MaybeTlsStream;
 pub use peers::EncryptedNet;
+pub use stream::MaybeTlsStream;
 pub(crate) use verify::log_failed_handshake;
 
 use certificate::{Certificate, provider, read_pair, trusted};
@@ -38,34 +38,32 @@ use std::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// The first byte of a TLS connection: no other protocol that is spoken here begins with it.
+/// The first byte of a TLS handshake. No other protocol on these ports starts with it.
 pub const FIRST_BYTE: u8 = 0x16;
 
 /// Where Linux distributions keep the certificate authorities of the system.
 const SYSTEM_AUTHORITIES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// `[tls]`: with it, all connections are encrypted.
+/// The `[tls]` table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// What the nodes show.
     pub certificate: PathBuf,
-    /// Its key.
     pub key: PathBuf,
-    /// Whose certificates they trust.
+    /// The trusted certificate authority.
     pub authority: PathBuf,
-    /// Clients must show a certificate, too.
+    /// Whether clients must present a certificate.
     pub client_certificates: bool,
-    /// Connections that are not encrypted are taken and made, too, while a ring changes over.
+    /// Whether plain connections are also accepted and made, while a cluster migrates to TLS.
     pub plain: bool,
-    /// The hosts of the node that this process runs. A renewed certificate must keep their names.
+    /// The hosts of this process's node. A renewed certificate must still cover them.
     pub hosts: Vec<Host>,
 }
 
-/// How this process connects to nodes that encrypt.
+/// The client side of TLS connections.
 pub struct Dialer {
     connector: TlsConnector,
-    /// Nodes that do not encrypt yet are spoken to as they are.
+    /// Whether to fall back to plain TCP for nodes that do not use TLS yet.
     plain: bool,
 }
 
@@ -84,10 +82,7 @@ impl PartialEq for Dialer {
 impl Eq for Dialer {}
 
 impl Dialer {
-    /// Reads the authority. A certificate of its own is shown where this user may read the key.
-    ///
-    /// # Errors
-    /// What is wrong with a file, and the mend.
+    /// Loads the authority. The dialer presents the node certificate if this user can read its key.
     pub fn load(files: &TlsFiles) -> Result<Dialer, String> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -100,8 +95,8 @@ impl Dialer {
         Ok(Dialer { connector: Arc::new(config).into(), plain: files.plain })
     }
 
-    /// A dialer for servers outside the cluster. Without an `authority` it trusts those of the
-    /// system. `identity`: a client certificate and its key.
+    /// A dialer for servers outside the cluster. Without `authority` it trusts the system's
+    /// authorities. `identity` is a client certificate and its key.
     pub(crate) fn for_other_servers(
         authority: Option<&Path>,
         identity: Option<(&Path, &Path)>,
@@ -124,7 +119,7 @@ impl Dialer {
         Ok(Dialer { connector: Arc::new(config).into(), plain: false })
     }
 
-    /// Goes on encrypted, with whoever proves to be this machine.
+    /// Starts TLS with a server whose certificate must cover `host`.
     async fn encrypt(&self, stream: TcpStream, host: Host) -> io::Result<MaybeTlsStream> {
         self.encrypt_for(stream, &host.to_string()).await
     }
@@ -141,10 +136,7 @@ impl Dialer {
     }
 }
 
-/// Connects to one of a node's addresses: encrypted with a dialer, plain without one.
-///
-/// # Errors
-/// The network's, or the certificate is not to be trusted.
+/// Connects to a node's address, with TLS if there is a dialer.
 pub async fn connect(dialer: Option<&Dialer>, address: Address) -> io::Result<MaybeTlsStream> {
     let sockets = address.look_up().await?;
     let stream = TcpStream::connect(&*sockets).await?;
@@ -155,13 +147,12 @@ pub async fn connect(dialer: Option<&Dialer>, address: Address) -> io::Result<Ma
     }
 }
 
-/// How a port takes connections that are encrypted.
+/// The server side of TLS for one port.
 #[derive(Clone)]
 pub struct TlsPort {
-    /// What the node shows, and whom it wants to see.
     pub config: Arc<ServerConfig>,
     own: Arc<Certificate>,
-    /// Whether others are taken, too.
+    /// Whether plain connections are also accepted.
     pub plain: bool,
 }
 
@@ -172,13 +163,13 @@ impl fmt::Debug for TlsPort {
 }
 
 impl TlsPort {
-    /// When the node's certificate expires, and what is to be said of that, in words: nothing while there is time enough.
+    /// The certificate's expiry time, and a warning if it is near or a renewal was rejected.
     #[must_use]
     pub fn expiry(&self) -> (SystemTime, Option<String>) {
         self.own.expiry()
     }
 
-    /// The connection, which is encrypted from its first byte on.
+    /// Wraps an accepted connection. The handshake runs on first use.
     #[must_use]
     pub fn accept(&self, stream: TcpStream) -> MaybeTlsStream {
         let acceptor = TlsAcceptor::from(self.config.clone());
@@ -190,21 +181,14 @@ impl TlsPort {
     }
 }
 
-/// How the ports of one node take connections.
+/// The TLS settings of a node's three ports.
 pub struct TlsPorts {
-    /// Of Redis clients.
     pub clients: TlsPort,
-    /// Of the other nodes.
     pub peers: TlsPort,
-    /// Of the page.
     pub http: TlsPort,
 }
 
 impl TlsPorts {
-    /// Reads all files.
-    ///
-    /// # Errors
-    /// What is wrong with one, and the mend.
     pub fn load(files: &TlsFiles) -> Result<TlsPorts, String> {
         let own = Arc::new(Certificate::load(files)?);
         if let Err(why) = own.check(true) {

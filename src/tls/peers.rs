@@ -8,12 +8,9 @@ use simpledynamo_actors::{
 use std::{io, net::SocketAddr};
 use tokio::net::TcpListener;
 
-/// TCP with TLS above it.
 #[derive(Clone)]
 pub struct EncryptedNet {
-    /// How others are let in.
     pub acceptor: TlsPort,
-    /// How others are connected to.
     pub dialer: &'static Dialer,
 }
 

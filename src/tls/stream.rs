@@ -1,5 +1,7 @@
-//! A connection that may be encrypted. What was accepted decides that with its first byte, and shakes hands then: who
-//! accepts waits for nobody.
+//! A stream that is either plain TCP or TLS.
+//!
+//! For an accepted connection, detection by the first byte and the handshake happen on first use,
+//! so the accept loop never waits for a peer.
 
 use super::{FIRST_BYTE, log_failed_handshake};
 use std::{
@@ -15,30 +17,26 @@ use tokio::{
 };
 use tokio_rustls::{Accept, TlsAcceptor, TlsStream};
 
-/// A connection: bytes in order, both ways.
 pub enum MaybeTlsStream {
-    /// As TCP carries them.
     Plain(TcpStream),
-    /// Encrypted, or about to be.
+    /// TLS, or not yet known to be plain.
     Encrypted(Box<Encrypted>),
 }
 
-/// How far an encrypted connection is.
+/// The state of a TLS connection.
 pub enum Encrypted {
-    /// The first byte will tell whether it is one.
+    /// The first byte will show whether the peer uses TLS.
     Unknown(TcpStream, TlsAcceptor),
-    /// The handshake with this peer is under way.
-    Greeting(Accept<TcpStream>, Option<SocketAddr>),
-    /// It is open.
+    /// The handshake with this peer is in progress.
+    Handshake(Accept<TcpStream>, Option<SocketAddr>),
     Open(TlsStream<TcpStream>),
-    /// The handshake has failed.
     Failed,
 }
 
 impl Encrypted {
-    fn greeting(stream: TcpStream, acceptor: &TlsAcceptor) -> Encrypted {
+    fn handshake(stream: TcpStream, acceptor: &TlsAcceptor) -> Encrypted {
         let peer = stream.peer_addr().ok();
-        Encrypted::Greeting(acceptor.accept(stream), peer)
+        Encrypted::Handshake(acceptor.accept(stream), peer)
     }
 }
 
@@ -48,14 +46,14 @@ impl MaybeTlsStream {
     }
 
     pub(super) fn accepted(stream: TcpStream, acceptor: &TlsAcceptor) -> MaybeTlsStream {
-        MaybeTlsStream::Encrypted(Box::new(Encrypted::greeting(stream, acceptor)))
+        MaybeTlsStream::Encrypted(Box::new(Encrypted::handshake(stream, acceptor)))
     }
 
     pub(super) fn encrypted(stream: TlsStream<TcpStream>) -> MaybeTlsStream {
         MaybeTlsStream::Encrypted(Box::new(Encrypted::Open(stream)))
     }
 
-    /// The connection, once it is known whether it is encrypted, and the handshake is over.
+    /// Drives detection and the handshake, then returns the usable stream.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Open<'_>>> {
         while let MaybeTlsStream::Encrypted(encrypted) = self {
             match &mut **encrypted {
@@ -69,16 +67,16 @@ impl MaybeTlsStream {
                     let unknown = std::mem::replace(&mut **encrypted, Encrypted::Failed);
                     let Encrypted::Unknown(stream, acceptor) = unknown else { continue };
                     if is_encrypted {
-                        **encrypted = Encrypted::greeting(stream, &acceptor);
+                        **encrypted = Encrypted::handshake(stream, &acceptor);
                     } else {
                         *self = MaybeTlsStream::Plain(stream);
                     }
                 }
-                Encrypted::Greeting(accept, peer) => {
-                    let greeted = ready!(Pin::new(accept).poll(context));
-                    let greeted = greeted.inspect_err(|error| log_failed_handshake(*peer, error));
+                Encrypted::Handshake(accept, peer) => {
+                    let result = ready!(Pin::new(accept).poll(context));
+                    let result = result.inspect_err(|error| log_failed_handshake(*peer, error));
                     **encrypted = Encrypted::Failed;
-                    **encrypted = Encrypted::Open(greeted?.into());
+                    **encrypted = Encrypted::Open(result?.into());
                 }
             }
         }
@@ -92,7 +90,6 @@ impl MaybeTlsStream {
     }
 }
 
-/// A connection that carries bytes.
 enum Open<'a> {
     Plain(&'a mut TcpStream),
     Encrypted(&'a mut TlsStream<TcpStream>),

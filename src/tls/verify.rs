@@ -15,11 +15,11 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-/// Failed handshakes that are logged at once, before the rate limit applies.
-const LINES_AT_ONCE: u32 = 5;
+/// Failed handshakes that are logged in a burst before the rate limit applies.
+const LOG_BURST: u32 = 5;
 
-/// Checks that a chain is valid now, leads to the authority, and serves the server's end of a
-/// connection; with `both_ends`, the client's as well.
+/// Checks that a chain is valid now, is signed by the authority, and permits server usage. With
+/// `both_ends` it must also permit client usage.
 pub(super) fn check_chain(
     chain: &[CertificateDer<'_>],
     roots: &Arc<RootCertStore>,
@@ -60,7 +60,7 @@ fn explain(error: &Error) -> String {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             "the certificate is not signed by the authority in cluster.toml".to_owned()
         }
-        // rustls passes this error of its parser on without a type of its own.
+        // rustls has no variant for this parser error.
         _ if error.to_string().contains("UnsupportedCertVersion") => {
             "the certificate is X.509 version 1: issue it with an extension, which makes it \
              version 3"
@@ -74,7 +74,7 @@ fn explain(error: &Error) -> String {
 /// Logs why the handshake of an accepted connection failed. A connection that merely ended, such
 /// as a port check, is not logged.
 pub(crate) fn log_failed_handshake(peer: Option<SocketAddr>, error: &io::Error) {
-    static LIMITER: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(LINES_AT_ONCE));
+    static LIMITER: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(LOG_BURST));
     let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return;
     };
