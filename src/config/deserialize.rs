@@ -1,36 +1,37 @@
-//! Values as people type them: a number may stand in quotes, and a word from a list may be in capitals. What cannot be
-//! read is answered with what to write.
+//! Lenient deserializers: numbers may be quoted, and keywords are case-insensitive. Errors show the
+//! expected form.
 
-use super::file::Typed;
+use super::file::Setting;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use toml::{Spanned, Value};
 
-/// One field: what was typed, as `meaning` reads it, with its place.
+/// Deserializes one field with `convert`, and keeps its span.
 fn field<'de, D: Deserializer<'de>, T>(
     deserializer: D,
-    meaning: fn(&Value) -> Result<T, String>,
-) -> Result<Typed<T>, D::Error> {
-    let typed = Spanned::<Value>::deserialize(deserializer)?;
-    let read = meaning(typed.get_ref()).map_err(D::Error::custom)?;
-    Ok(Some(Spanned::new(typed.span(), read)))
+    convert: fn(&Value) -> Result<T, String>,
+) -> Result<Setting<T>, D::Error> {
+    let raw = Spanned::<Value>::deserialize(deserializer)?;
+    let read = convert(raw.get_ref()).map_err(D::Error::custom)?;
+    Ok(Some(Spanned::new(raw.span(), read)))
 }
 
-/// Any text.
-pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Typed<String>, D::Error> {
-    field(deserializer, |typed| match typed {
+pub(super) fn text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Setting<String>, D::Error> {
+    field(deserializer, |raw| match raw {
         Value::String(text) => Ok(text.clone()),
         other => Err(format!("{other} is not text: write it in quotes, such as \"{other}\"")),
     })
 }
 
-/// One text or several. What was typed may be a secret, and is not repeated.
+/// A string or an array of strings. The value may be a secret, so errors do not quote it.
 pub(super) fn texts<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Typed<Vec<String>>, D::Error> {
-    field(deserializer, |typed| {
-        let texts = match typed {
-            Value::Array(several) => {
-                several.iter().map(|one| one.as_str().map(str::to_owned)).collect()
+) -> Result<Setting<Vec<String>>, D::Error> {
+    field(deserializer, |raw| {
+        let texts = match raw {
+            Value::Array(secrets) => {
+                secrets.iter().map(|one| one.as_str().map(str::to_owned)).collect()
             }
             one => one.as_str().map(|one| vec![one.to_owned()]),
         };
@@ -40,34 +41,31 @@ pub(super) fn texts<'de, D: Deserializer<'de>>(
     })
 }
 
-/// A word from a list.
+/// A keyword, converted to lowercase.
 pub(super) fn choice<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Typed<String>, D::Error> {
-    field(deserializer, |typed| match typed {
+) -> Result<Setting<String>, D::Error> {
+    field(deserializer, |raw| match raw {
         Value::String(text) => Ok(text.trim().to_lowercase()),
         other => Err(format!("{other} is not a word: write one in quotes, such as \"info\"")),
     })
 }
 
-/// How many.
-pub(super) fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Typed<u32>, D::Error> {
-    field(deserializer, |typed| {
-        let number = whole(typed).and_then(|number| u32::try_from(number).ok());
-        number.ok_or_else(|| format!("{typed} is not a count: write a whole number, such as 3"))
+pub(super) fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Setting<u32>, D::Error> {
+    field(deserializer, |raw| {
+        let number = whole(raw).and_then(|number| u32::try_from(number).ok());
+        number.ok_or_else(|| format!("{raw} is not a count: write a whole number, such as 3"))
     })
 }
 
-/// A node's id.
-pub(super) fn id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Typed<i64>, D::Error> {
-    field(deserializer, |typed| {
-        whole(typed)
-            .ok_or_else(|| format!("{typed} is not an id: write a whole number, such as 5554"))
+pub(super) fn id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Setting<i64>, D::Error> {
+    field(deserializer, |raw| {
+        whole(raw).ok_or_else(|| format!("{raw} is not an id: write a whole number, such as 5554"))
     })
 }
 
-fn whole(typed: &Value) -> Option<i64> {
-    match typed {
+fn whole(raw: &Value) -> Option<i64> {
+    match raw {
         Value::Integer(number) => Some(*number),
         Value::String(text) => text.trim().parse().ok(),
         _ => None,

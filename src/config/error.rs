@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, where, and the mend.
+//! Configuration errors, with their location in the file.
 
 use std::{
     fmt,
@@ -6,33 +6,33 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Characters of a line that is still shown: two of a wide terminal's.
+/// Longer lines are not quoted in errors.
 const EXCERPT_CHARS_MAX: usize = 300;
 
-/// A finding. `Display`: `cluster.toml:7:12: what is wrong: the mend`, then the line itself.
+/// Displayed as `cluster.toml:7:12: problem: advice`, followed by the line from the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     file: PathBuf,
-    place: Option<Place>,
+    location: Option<Location>,
     what: String,
 }
 
-/// A place in the file, for people: counted from 1, columns in characters.
+/// Line and column start at 1. Columns count characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Place {
+struct Location {
     line: usize,
     column: usize,
     excerpt: Option<Excerpt>,
 }
 
-/// The line, and how many of its characters are meant.
+/// The offending line, and the number of characters to underline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Excerpt {
     text: String,
     width: usize,
 }
 
-/// A finding before its place is worked out: the span in bytes, and what is wrong with the mend.
+/// An error whose byte span has not been converted to a line and column yet.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) span: Option<Range<usize>>,
@@ -40,20 +40,20 @@ pub(super) struct Finding {
 }
 
 impl ConfigError {
-    /// A finding about the file as a whole.
+    /// An error about the whole file.
     pub(super) fn of_file(file: &Path, what: impl Into<String>) -> ConfigError {
-        ConfigError { file: file.to_owned(), place: None, what: what.into() }
+        ConfigError { file: file.to_owned(), location: None, what: what.into() }
     }
 
-    /// A finding in `text`, the file's content.
+    /// Resolves a finding's span in `text`, the file's contents.
     pub(super) fn locate(file: &Path, text: &str, finding: Finding) -> ConfigError {
-        let place = finding.span.map(|span| Place::of(text, &span));
-        ConfigError { file: file.to_owned(), place, what: finding.what }
+        let location = finding.span.map(|span| Location::of(text, &span));
+        ConfigError { file: file.to_owned(), location, what: finding.what }
     }
 }
 
-impl Place {
-    fn of(text: &str, span: &Range<usize>) -> Place {
+impl Location {
+    fn of(text: &str, span: &Range<usize>) -> Location {
         let before = text.get(..span.start).unwrap_or(text);
         let start = before.rfind('\n').map_or(0, |at| at + 1);
         let rest = text.get(start..).unwrap_or("");
@@ -61,11 +61,11 @@ impl Place {
         let line_text = rest.lines().next().unwrap_or("");
         let spanned = text.get(span.clone()).and_then(|s| s.lines().next()).unwrap_or("");
         let excerpt = Excerpt {
-            // One column each, so that the marks stand below what they mean.
+            // Control characters become spaces, so that the carets line up.
             text: line_text.replace(char::is_control, " "),
             width: spanned.chars().count().max(1),
         };
-        Place {
+        Location {
             line: before.matches('\n').count() + 1,
             column,
             excerpt: showable(line_text).then_some(excerpt),
@@ -73,7 +73,7 @@ impl Place {
     }
 }
 
-/// Whether a line may be shown: it is short, and has no secret.
+/// Whether a line may be quoted: it is short and holds no secret.
 fn showable(line: &str) -> bool {
     let hidden = ["secret", "password"].iter().any(|name| line.contains(name));
     !hidden && line.chars().count() <= EXCERPT_CHARS_MAX
@@ -82,8 +82,8 @@ fn showable(line: &str) -> bool {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let file = self.file.display();
-        let Some(place) = &self.place else { return write!(f, "{file}: {}", self.what) };
-        let Place { line, column, excerpt } = place;
+        let Some(location) = &self.location else { return write!(f, "{file}: {}", self.what) };
+        let Location { line, column, excerpt } = location;
         write!(f, "{file}:{line}:{column}: {}", self.what)?;
         let Some(Excerpt { text, width }) = excerpt else { return Ok(()) };
         writeln!(f, "\n{line:>5} | {text}")?;
@@ -102,11 +102,11 @@ mod tests {
     fn points_at_line_and_column_in_characters() {
         let text = "a = 1\nä = \"ö\" # here\n";
         let start = text.find("\"ö").unwrap();
-        let finding = Finding { span: Some(start..start + 4), what: "wrong: mend it".into() };
+        let finding = Finding { span: Some(start..start + 4), what: "wrong: fix it".into() };
         let error = ConfigError::locate(Path::new("c.toml"), text, finding);
         assert_eq!(
             error.to_string(),
-            "c.toml:2:5: wrong: mend it\n    2 | ä = \"ö\" # here\n      |     ^^^"
+            "c.toml:2:5: wrong: fix it\n    2 | ä = \"ö\" # here\n      |     ^^^"
         );
     }
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_file_is_a_place_too() {
+    fn end_of_file_has_a_location() {
         let finding = Finding { span: Some(5..5), what: "ends early".into() };
         let error = ConfigError::locate(Path::new("c.toml"), "a = [", finding);
         assert_eq!(error.to_string(), "c.toml:1:6: ends early\n    1 | a = [\n      |      ^");

@@ -1,47 +1,46 @@
-//! `cluster.toml` as typed: what serde can tell, with the place of every value.
+//! The serde model of `cluster.toml`, before validation.
 //!
-//! Nothing is decided here. Values keep their spans, so that a finding of [`super::check`] can point
-//! at what was typed; unknown fields are errors, for a misspelt limit must not pass as its default.
+//! Values keep their spans, so that [`super::validate`] can point at them. Unknown fields are
+//! errors, so that a misspelled limit does not silently keep its default.
 
 use super::{
-    forms::{choice, count, id, text, texts},
+    deserialize::{choice, count, id, text, texts},
     units::{SizeText, TimeText},
 };
 use serde::Deserialize;
 use toml::Spanned;
 
-/// An optional value and its place.
-pub(super) type Typed<T> = Option<Spanned<T>>;
+/// An optional value with its span.
+pub(super) type Setting<T> = Option<Spanned<T>>;
 
-/// The whole file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClusterFile {
     #[serde(default, deserialize_with = "choice")]
-    pub(super) replication: Typed<String>,
+    pub(super) replication: Setting<String>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) replicas: Typed<u32>,
+    pub(super) replicas: Setting<u32>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) read_quorum: Typed<u32>,
+    pub(super) read_quorum: Setting<u32>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) write_quorum: Typed<u32>,
-    pub(super) request_timeout: Typed<TimeText>,
-    pub(super) hedge_after: Typed<TimeText>,
-    pub(super) deadline: Typed<TimeText>,
-    pub(super) tombstone_grace: Typed<TimeText>,
+    pub(super) write_quorum: Setting<u32>,
+    pub(super) request_timeout: Setting<TimeText>,
+    pub(super) hedge_after: Setting<TimeText>,
+    pub(super) deadline: Setting<TimeText>,
+    pub(super) tombstone_grace: Setting<TimeText>,
     #[serde(default, deserialize_with = "choice")]
-    pub(super) durability: Typed<String>,
+    pub(super) durability: Setting<String>,
     #[serde(default, deserialize_with = "choice")]
-    pub(super) sync_method: Typed<String>,
+    pub(super) sync_method: Setting<String>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) workers: Typed<u32>,
+    pub(super) workers: Setting<u32>,
     #[serde(default, deserialize_with = "texts")]
-    pub(super) secret: Typed<Vec<String>>,
+    pub(super) secret: Setting<Vec<String>>,
     #[serde(default, deserialize_with = "texts")]
-    pub(super) password: Typed<Vec<String>>,
+    pub(super) password: Setting<Vec<String>>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) users: Typed<String>,
-    pub(super) tls: Typed<TlsFile>,
+    pub(super) users: Setting<String>,
+    pub(super) tls: Setting<TlsFile>,
     #[serde(default)]
     pub(super) limits: LimitsFile,
     #[serde(default)]
@@ -50,53 +49,50 @@ pub(super) struct ClusterFile {
     pub(super) node: Vec<Spanned<NodeFile>>,
 }
 
-/// `[tls]`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TlsFile {
     #[serde(default, deserialize_with = "text")]
-    pub(super) certificate: Typed<String>,
+    pub(super) certificate: Setting<String>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) key: Typed<String>,
+    pub(super) key: Setting<String>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) authority: Typed<String>,
+    pub(super) authority: Setting<String>,
     #[serde(default)]
     pub(super) client_certificates: bool,
     #[serde(default)]
     pub(super) plain: bool,
 }
 
-/// `[limits]`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LimitsFile {
-    pub(super) value_bytes: Typed<SizeText>,
-    pub(super) key_bytes: Typed<SizeText>,
-    pub(super) frame_bytes: Typed<SizeText>,
-    pub(super) peer_bytes: Typed<SizeText>,
+    pub(super) value_bytes: Setting<SizeText>,
+    pub(super) key_bytes: Setting<SizeText>,
+    pub(super) frame_bytes: Setting<SizeText>,
+    pub(super) peer_bytes: Setting<SizeText>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) requests: Typed<u32>,
+    pub(super) requests: Setting<u32>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) clients: Typed<u32>,
-    pub(super) client_output_bytes: Typed<SizeText>,
-    pub(super) cache_bytes: Typed<SizeText>,
+    pub(super) clients: Setting<u32>,
+    pub(super) client_output_bytes: Setting<SizeText>,
+    pub(super) cache_bytes: Setting<SizeText>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) coordinators: Typed<u32>,
+    pub(super) coordinators: Setting<u32>,
 }
 
-/// `[logging]`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LoggingFile {
     #[serde(default, deserialize_with = "choice")]
-    pub(super) level: Typed<String>,
+    pub(super) level: Setting<String>,
     #[serde(default, deserialize_with = "choice")]
-    pub(super) flow: Typed<String>,
-    pub(super) flow_slow: Typed<TimeText>,
+    pub(super) flow: Setting<String>,
+    pub(super) flow_slow: Setting<TimeText>,
     #[serde(default, deserialize_with = "count")]
-    pub(super) flow_one_in: Typed<u32>,
-    pub(super) flow_memory: Typed<SizeText>,
-    pub(super) flow_files: Typed<SizeText>,
+    pub(super) flow_one_in: Setting<u32>,
+    pub(super) flow_memory: Setting<SizeText>,
+    pub(super) flow_files: Setting<SizeText>,
 }
 
 /// One `[[node]]`.
@@ -104,11 +100,11 @@ pub(super) struct LoggingFile {
 #[serde(deny_unknown_fields)]
 pub(super) struct NodeFile {
     #[serde(default, deserialize_with = "id")]
-    pub(super) id: Typed<i64>,
+    pub(super) id: Setting<i64>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) client: Typed<String>,
+    pub(super) client: Setting<String>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) peer: Typed<String>,
+    pub(super) peer: Setting<String>,
     #[serde(default, deserialize_with = "text")]
-    pub(super) http: Typed<String>,
+    pub(super) http: Setting<String>,
 }

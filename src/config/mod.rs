@@ -1,25 +1,25 @@
-//! The configuration: `cluster.toml` (what was typed) → [`Cluster`] (what cannot be wrong) →
-//! [`Settings`] (what one node starts with).
+//! Configuration: `cluster.toml` is validated into a [`Cluster`], which yields each node's
+//! [`Settings`].
 //!
-//! The file is read and checked once, as a whole, before anything is started; every finding says
-//! where it is, what is wrong and the mend. The shipped `cluster.toml` documents every field and is
-//! tested to equal the defaults here.
+//! The whole file is validated before anything starts. The first error is reported, with its
+//! location and advice. The shipped `cluster.toml` documents every field, and a test compares it
+//! with the defaults here.
 //!
-//! Caveats: only the first finding is reported. Names in addresses are not looked up here. That nodes have the same file
-//! is not checked here but by their bridges, which compare [`Cluster::cluster_id`].
+//! Host names are not resolved here. Nodes detect mismatched files when they connect, by comparing
+//! [`Cluster::cluster_id`].
 
-mod check;
+mod deserialize;
 mod error;
 mod file;
-mod forms;
 mod units;
+mod validate;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use check::VALUE_BYTES_MAX;
 pub use error::ConfigError;
 pub use units::{parse_size, parse_time, size, time};
+pub(crate) use validate::VALUE_BYTES_MAX;
 
 pub use crate::tls::TlsFiles;
 use crate::{tls::Dialer, users::Users};
@@ -38,13 +38,13 @@ use std::{
     time::Duration,
 };
 
-/// Bytes of a `cluster.toml`: more than any ring needs, less than hurts.
+/// Size limit of `cluster.toml`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The shipped `cluster.toml`: a ring of five on one machine.
+/// The shipped `cluster.toml`: five nodes on one host.
 pub const BUILT_IN: &str = include_str!("../../cluster.toml");
 
-/// What the environment may add to the file; it wins over the file.
+/// Environment variables that override the file.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// `DYNAMO_SECRET`, unless empty.
@@ -54,7 +54,6 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// The environment of this process.
     #[must_use]
     pub fn of_process() -> Environment {
         let read = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(Secret);
@@ -62,18 +61,15 @@ impl Environment {
     }
 }
 
-/// One node of the ring.
+/// One `[[node]]` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its id, which gives its place on the ring.
+    /// Also determines the node's position on the ring.
     pub id: NodeId,
-    /// Where Redis clients connect.
     pub client: Address,
-    /// Where the other nodes connect.
     pub peer: Address,
-    /// Where /health, /ready, /status and /flow are.
     pub http: Address,
-    /// How to connect to it where it encrypts.
+    /// Set if the node uses TLS.
     pub tls: Option<&'static Dialer>,
 }
 
@@ -85,67 +81,57 @@ impl Node {
     }
 }
 
-/// A cluster that can be started: every rule of `cluster.toml` holds.
+/// A validated cluster configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     /// The file it was read from, for messages.
     pub file: PathBuf,
-    /// In the order of the file; ids and addresses are distinct.
+    /// In file order. Ids and addresses are distinct.
     pub nodes: Vec<Node>,
-    /// How the nodes of a key agree.
     pub replication: Replication,
-    /// Nodes that keep each key: 1, 3 or 5, at most as many as there are.
+    /// Replicas per key: 1, 3 or 5, and at most the number of nodes.
     pub replicas: u32,
-    /// Answers a read needs; more than half of `replicas`.
+    /// More than half of `replicas`.
     pub read_quorum: u32,
-    /// Acknowledgements a write needs; more than half of `replicas`.
+    /// More than half of `replicas`.
     pub write_quorum: u32,
-    /// Silence after which the next coordinator is asked; less than `deadline`.
+    /// Time without a reply after which the next coordinator is tried. Less than `deadline`.
     pub request_timeout: Duration,
-    /// The least silence after which a second coordinator is asked as well; with `request_timeout`
-    /// or more, none is.
+    /// Minimum delay of a hedged request to a second coordinator. At `request_timeout` or above,
+    /// hedging is off.
     pub hedge_after: Duration,
     /// Time after which a client gets an error.
     pub deadline: Duration,
-    /// Age at which a tombstone held by all replicas may be forgotten.
+    /// Age at which a tombstone that all replicas hold may be removed.
     pub tombstone_grace: Duration,
-    /// Threads that a node's keys are spread over; 0: none beside its own.
+    /// Worker threads that share a node's keys. With 0, the node's own thread handles all keys.
     pub workers: usize,
-    /// When a write counts as kept.
     pub durability: Durability,
-    /// How the commit log syncs.
     pub sync_method: SyncMethod,
-    /// Bounds.
     pub limits: Limits,
-    /// How much the log says.
+    /// The log level.
     pub level: LevelFilter,
-    /// What is taken down of requests.
+    /// Settings of flow records.
     pub flow: Flow,
-    /// What peers prove to each other, any of these; there is one wherever an address is off the loopback range.
+    /// Shared secrets for peer authentication; any one is accepted. Not empty if an address is
+    /// outside the loopback range.
     pub secrets: Vec<Secret>,
-    /// What clients prove; set wherever an address is off the loopback range.
+    /// The client password. Set if an address is outside the loopback range.
     pub password: Option<Secret>,
-    /// Further passwords that are right while the password changes.
+    /// Additional passwords accepted during a rotation.
     pub old_passwords: Vec<Secret>,
-    /// Where users with rights of their own are described.
+    /// The ACL users file.
     pub users_file: Option<PathBuf>,
-    /// Where connections are encrypted: with what.
     pub tls: Option<TlsFiles>,
 }
 
 impl Cluster {
-    /// Reads and checks a file.
-    ///
-    /// # Errors
-    /// The first finding, or that the file cannot be read.
+    /// Reads and validates a file.
     pub fn load(file: &Path, environment: &Environment) -> Result<Cluster, ConfigError> {
-        Cluster::read(file, environment)?.encrypting()
+        Cluster::read(file, environment)?.load_tls()
     }
 
-    /// Reads the same file again, for a process that runs. It goes on with the certificates that it has.
-    ///
-    /// # Errors
-    /// As [`Cluster::load`].
+    /// Rereads the file for a running process, which keeps its TLS dialer.
     pub fn read_again(&self, environment: &Environment) -> Result<Cluster, ConfigError> {
         let mut again = Cluster::read(&self.file, environment)?;
         let tls = self.nodes.first().and_then(|node| node.tls);
@@ -156,13 +142,14 @@ impl Cluster {
         Ok(again)
     }
 
-    /// The cluster for the process that runs node `id`: renewed certificates must name that node.
+    /// Specializes the configuration for the process that runs node `id`, so that renewed
+    /// certificates must cover that node's hosts.
     pub(crate) fn for_node(mut self, id: NodeId) -> Result<Cluster, ConfigError> {
         let hosts = self.node(id)?.hosts();
         if let Some(files) = &mut self.tls {
             files.hosts = hosts;
         }
-        self.encrypting()
+        self.load_tls()
     }
 
     fn read(file: &Path, environment: &Environment) -> Result<Cluster, ConfigError> {
@@ -185,35 +172,28 @@ impl Cluster {
         }
     }
 
-    /// Reads the files that `[tls]` names.
-    fn encrypting(mut self) -> Result<Cluster, ConfigError> {
+    /// Loads the files named in `[tls]`, and gives each node the dialer.
+    fn load_tls(mut self) -> Result<Cluster, ConfigError> {
         let Some(files) = &self.tls else { return Ok(self) };
         let dialer = Dialer::load(files).map_err(|why| ConfigError::of_file(&self.file, why))?;
-        // It is needed as long as the process runs.
+        // The dialer lives as long as the process.
         let dialer: &'static Dialer = Box::leak(Box::new(dialer));
         self.nodes.iter_mut().for_each(|node| node.tls = Some(dialer));
         Ok(self)
     }
 
-    /// Checks a file's content; `file` is for messages, and where the files lie that it names.
-    ///
-    /// # Errors
-    /// The first finding.
+    /// Validates `text`. `file` is used in errors and to resolve relative paths.
     pub fn parse(
         file: &Path,
         text: &str,
         environment: &Environment,
     ) -> Result<Cluster, ConfigError> {
-        let typed = toml::from_str(text).map_err(|error| check::syntax(&error));
-        typed
-            .and_then(|typed| check::cluster(file, typed, environment))
+        let raw = toml::from_str(text).map_err(|error| validate::syntax(&error));
+        raw.and_then(|raw| validate::cluster(file, raw, environment))
             .map_err(|finding| ConfigError::locate(file, text, finding))
     }
 
-    /// The node with this id.
-    ///
-    /// # Errors
-    /// There is none; the message names those there are.
+    /// Looks up a node. The error lists the valid ids.
     pub fn node(&self, id: NodeId) -> Result<&Node, ConfigError> {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(|| {
             let ids: Vec<_> = self.nodes.iter().map(|node| node.id.to_string()).collect();
@@ -222,24 +202,20 @@ impl Cluster {
         })
     }
 
-    /// All passwords that are right. The ring's own commands use the first.
+    /// All accepted passwords. The `dynamo` subcommands use the first.
     #[must_use]
     pub fn passwords(&self) -> Vec<Secret> {
         self.password.iter().chain(&self.old_passwords).cloned().collect()
     }
 
-    /// Who may come in at a node.
-    ///
-    /// # Errors
-    /// What is wrong with the file of users.
+    /// Builds the ACL users from the passwords and the users file.
     pub fn users(&self) -> Result<Users, ConfigError> {
         let passwords = self.passwords();
         let Some(file) = &self.users_file else { return Ok(Users::new(passwords)) };
         Users::load(passwords, file)
-            .map_err(|what| ConfigError::of_file(&self.file, format!("its file of users: {what}")))
+            .map_err(|what| ConfigError::of_file(&self.file, format!("users file: {what}")))
     }
 
-    /// The ring of these nodes.
     #[must_use]
     pub fn ring(&self) -> Ring {
         let replicas = usize::try_from(self.replicas).unwrap_or(usize::MAX);
@@ -272,8 +248,8 @@ impl Cluster {
         }
     }
 
-    /// Peers that others cannot connect to with this file, in words. Such a file may be right for one of the nodes,
-    /// because each node's file may give other addresses for its peers.
+    /// Warnings about peer addresses that other nodes cannot dial. They are not errors, because
+    /// each node may have its own file with other addresses for its peers.
     #[must_use]
     pub fn unreachable(&self) -> Vec<String> {
         let is_local = |node: &Node| node.peer.is_loopback();
@@ -285,8 +261,8 @@ impl Cluster {
                 node.id, node.peer
             )),
             Some(away) if is_local(node) => Some(format!(
-                "node {} is reached at {} only from its own machine, and node {} seems to be on another one: write \
-                 an address that all machines reach",
+                "node {} is reachable at {} only from its own host, and node {} seems to be on \
+                 another one: write an address that all hosts can reach",
                 node.id, node.peer, away.id
             )),
             _ => None,
@@ -301,10 +277,8 @@ impl Cluster {
         others.map(|node| Peer { id: node.id, address: node.peer }).collect()
     }
 
-    /// What one node starts with; its own directory is `data_dir/ID`.
-    ///
-    /// # Errors
-    /// There is no such node, or a peer's address is one nobody can connect to.
+    /// The settings of node `id`, whose directory is `data_dir/ID`. Fails if the node does not
+    /// exist or a peer has a wildcard address.
     pub fn settings(&self, id: NodeId, data_dir: &Path) -> Result<Settings, ConfigError> {
         let me = self.node(id)?;
         let others = || self.nodes.iter().filter(|node| node.id != id);
@@ -343,7 +317,6 @@ impl Cluster {
     }
 }
 
-/// A node's own directory.
 #[must_use]
 pub fn node_dir(data_dir: &Path, id: NodeId) -> PathBuf {
     data_dir.join(id.to_string())

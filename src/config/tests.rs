@@ -1,11 +1,11 @@
-//! One test a rule, with the text a person would read.
+//! One test per validation rule, including the text of its error.
 
 use super::*;
 
 const SHIPPED: &str = include_str!("../../cluster.toml");
 
-/// Three nodes and what comes before them.
-fn ring_of_three(head: &str) -> String {
+/// A configuration of three nodes, preceded by `head`.
+fn three_nodes(head: &str) -> String {
     let mut text = format!("{head}\n");
     for (id, n) in [(1, 1), (2, 2), (3, 3)] {
         text.push_str(&format!(
@@ -20,19 +20,19 @@ fn parse(text: &str) -> Result<Cluster, ConfigError> {
     Cluster::parse(Path::new("cluster.toml"), text, &Environment::default())
 }
 
-/// The first line of the message for a file.
+/// The first line of the error for a file.
 fn finding(text: &str) -> String {
     parse(text).unwrap_err().to_string().lines().next().unwrap().to_owned()
 }
 
-/// The first line of the message for three nodes under `head`.
+/// The first line of the error for three nodes preceded by `head`.
 fn head(head: &str) -> String {
-    finding(&ring_of_three(head))
+    finding(&three_nodes(head))
 }
 
-/// The first line of the message for three nodes of which `from` is replaced.
+/// The first line of the error for three nodes, after replacing `from` with `to`.
 fn node(from: &str, to: &str) -> String {
-    let text = ring_of_three("");
+    let text = three_nodes("");
     assert!(text.contains(from), "{from} is not in the file");
     finding(&text.replacen(from, to, 1))
 }
@@ -79,7 +79,7 @@ fn shipped_file_is_the_defaults() {
         tls: None,
     };
     assert_eq!(shipped, expected);
-    // Without any key but the nodes it is the same.
+    // A file with only the nodes gives the same result.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
     assert_eq!(parse(nodes_only).unwrap(), expected);
 }
@@ -105,17 +105,17 @@ fn settings_are_one_nodes_view() {
 #[test]
 fn identity_is_ids_strategy_and_quorums_and_not_addresses() {
     let id = |text: &str| parse(text).unwrap().cluster_id();
-    let base = ring_of_three("");
+    let base = three_nodes("");
     assert_eq!(id(&base), Position::of(b"quorum, 3 replicas, read 2, write 2 1 2 3").prefix());
     assert_eq!(id(&base), id(&base.replace("127.0.0.1:1", "127.0.0.2:1")));
-    assert_eq!(id(&base), id(&ring_of_three("deadline = \"3s\"")));
+    assert_eq!(id(&base), id(&three_nodes("deadline = \"3s\"")));
     assert_ne!(id(&base), id(&base.replace("id = 3", "id = 4")));
-    assert_ne!(id(&base), id(&ring_of_three("write_quorum = 3")));
-    assert_ne!(id(&base), id(&ring_of_three("replicas = 1")));
+    assert_ne!(id(&base), id(&three_nodes("write_quorum = 3")));
+    assert_ne!(id(&base), id(&three_nodes("replicas = 1")));
 }
 
 #[test]
-fn syntax_errors_have_their_place_and_a_mend() {
+fn syntax_errors_have_a_location_and_advice() {
     let see = ": see the comments of the shipped cluster.toml for how it is written";
     let text = head("replicas = \n");
     assert!(text.starts_with("cluster.toml:1:12: ") && text.ends_with(see), "{text}");
@@ -154,20 +154,20 @@ fn units_are_explained() {
 }
 
 #[test]
-fn forms_that_people_type_are_read() {
-    let typed = "replication = \"Quorum\"\nreplicas = \"3\"\nrequest_timeout = \"0.1s\"\ndeadline = \"2000MS\"\n\
+fn lenient_forms_are_accepted() {
+    let raw = "replication = \"Quorum\"\nreplicas = \"3\"\nrequest_timeout = \"0.1s\"\ndeadline = \"2000MS\"\n\
                  durability = \"OS\"\n[limits]\nvalue_bytes = \"512kb\"\nkey_bytes = 1024\nrequests = \"10\"\n\
                  [logging]\nlevel = \"INFO\"\nflow = \"Off\"";
     let plain = "request_timeout = \"100ms\"\ndurability = \"os\"\n[limits]\nvalue_bytes = \"512KiB\"\n\
                  key_bytes = \"1KiB\"\nrequests = 10\n[logging]\nflow = \"off\"";
     let nodes =
         |text: String| text.replace("id = 2", "id = \"2\"").replace("127.0.0.1", "localhost");
-    let read = parse(&nodes(ring_of_three(typed))).unwrap();
-    assert_eq!(read, parse(&ring_of_three(plain)).unwrap());
+    let read = parse(&nodes(three_nodes(raw))).unwrap();
+    assert_eq!(read, parse(&three_nodes(plain)).unwrap());
 }
 
 #[test]
-fn other_forms_are_answered_with_what_to_write() {
+fn invalid_forms_get_an_example() {
     for (text, expected) in [
         ("replicas = \"many\"", "12: \"many\" is not a count: write a whole number, such as 3"),
         ("replicas = 3.5", "12: 3.5 is not a count: write a whole number, such as 3"),
@@ -191,9 +191,9 @@ fn other_forms_are_answered_with_what_to_write() {
 }
 
 #[test]
-fn addresses_that_others_cannot_reach_are_told() {
+fn unreachable_addresses_are_reported() {
     let secrets = "secret = \"s\"\npassword = \"p\"";
-    assert_eq!(parse(&ring_of_three("")).unwrap().unreachable(), Vec::<String>::new());
+    assert_eq!(parse(&three_nodes("")).unwrap().unreachable(), Vec::<String>::new());
     let listening = parse(&open("0.0.0.0:1202", secrets)).unwrap().unreachable();
     assert_eq!(listening.len(), 1);
     assert!(
@@ -203,12 +203,12 @@ fn addresses_that_others_cannot_reach_are_told() {
     let mixed = parse(&open("10.0.0.2:1202", secrets)).unwrap().unreachable();
     assert_eq!(mixed.len(), 2);
     assert!(
-        mixed[0].starts_with("node 1 is reached at 127.0.0.1:1201 only from its own machine"),
+        mixed[0].starts_with("node 1 is reachable at 127.0.0.1:1201 only from its own host"),
         "{mixed:?}"
     );
-    for nobody in ["255.255.255.255:1202", "224.0.0.1:1202"] {
-        let text = finding(&open(nobody, secrets));
-        assert!(text.ends_with("write the address of one machine"), "{text}");
+    for group in ["255.255.255.255:1202", "224.0.0.1:1202"] {
+        let text = finding(&open(group, secrets));
+        assert!(text.ends_with("write the address of one host"), "{text}");
     }
 }
 
@@ -218,7 +218,7 @@ fn choices_are_named() {
         head("replication = \"raft\""),
         "cluster.toml:1:15: replication \"raft\" is unknown: write \"quorum\" or \"chain\""
     );
-    let chain = parse(&ring_of_three("replication = \"chain\"")).unwrap();
+    let chain = parse(&three_nodes("replication = \"chain\"")).unwrap();
     assert_eq!(chain.replication, Replication::Chain);
     assert_eq!(chain.strategy(), "chain, 3 replicas");
     assert_eq!(
@@ -230,17 +230,17 @@ fn choices_are_named() {
         "cluster.toml:2:9: level \"loud\" is unknown: write \"off\", \"error\", \"warn\", \
          \"info\", \"debug\" or \"trace\""
     );
-    assert_eq!(parse(&ring_of_three("durability = \"os\"")).unwrap().durability, Durability::Os);
+    assert_eq!(parse(&three_nodes("durability = \"os\"")).unwrap().durability, Durability::Os);
     assert_eq!(
         head("sync_method = \"fsync\""),
         "cluster.toml:1:15: sync_method \"fsync\" is unknown: write \"direct\" or \"fdatasync\""
     );
     assert_eq!(
         head("workers = 65"),
-        "cluster.toml:1:11: workers is a number of threads, at most 64: write no more than the \
-         machine has processors, or 0 for none"
+        "cluster.toml:1:11: workers is a number of threads, at most 64: write at most the host's \
+         number of processors, or 0 for none"
     );
-    assert_eq!(parse(&ring_of_three("workers = 64")).unwrap().workers, 64);
+    assert_eq!(parse(&three_nodes("workers = 64")).unwrap().workers, 64);
 }
 
 #[test]
@@ -264,12 +264,12 @@ fn quorums_must_overlap() {
             assert_eq!(text, format!("cluster.toml:1:{column}: {quorum} = {wrong} {why}"));
         }
     }
-    let one = parse(&ring_of_three("replicas = 1")).unwrap();
+    let one = parse(&three_nodes("replicas = 1")).unwrap();
     assert_eq!((one.read_quorum, one.write_quorum), (1, 1));
 }
 
 #[test]
-fn times_are_bounded_and_ordered() {
+fn timeouts_are_limited_and_ordered() {
     assert_eq!(
         head("request_timeout = \"0ms\""),
         "cluster.toml:1:19: request_timeout = \"0ms\" is out of range: write 1ms to 1m"
@@ -289,10 +289,10 @@ fn times_are_bounded_and_ordered() {
     );
     assert_eq!(
         head("tombstone_grace = \"79s\""),
-        "cluster.toml:1:19: tombstone_grace = \"79s\" could forget a deletion while an older \
-         request is still under way: write at least \"80s\" (ten deadlines and a minute)"
+        "cluster.toml:1:19: tombstone_grace = \"79s\" could remove a tombstone while an older \
+         request is still in flight: write at least \"80s\" (ten deadlines and a minute)"
     );
-    parse(&ring_of_three("tombstone_grace = \"80s\"")).unwrap();
+    parse(&three_nodes("tombstone_grace = \"80s\"")).unwrap();
 }
 
 #[test]
@@ -319,11 +319,11 @@ fn limits_fit_together() {
     for count in ["requests", "clients", "coordinators"] {
         let text = head(&format!("[limits]\n{count} = 0"));
         let column = count.len() + 4;
-        let what = "must be at least 1: without any, nothing works";
+        let what = "must be at least 1";
         assert_eq!(text, format!("cluster.toml:2:{column}: {count} {what}"));
     }
     let more = "[limits]\nvalue_bytes = \"2MiB\"\nframe_bytes = \"3MiB\"\nrequests = 7";
-    let limits = parse(&ring_of_three(more)).unwrap().limits;
+    let limits = parse(&three_nodes(more)).unwrap().limits;
     assert_eq!((limits.value_bytes, limits.frame_bytes, limits.requests), (2 << 20, 3 << 20, 7));
 }
 
@@ -336,7 +336,7 @@ fn nodes_are_complete_and_distinct() {
     );
     assert_eq!(
         node("id = 2", "id = 1"),
-        "cluster.toml:8:6: node 1 is there twice: give one of the two another id"
+        "cluster.toml:8:6: node 1 is defined twice: give one of the two another id"
     );
     for wrong in ["0", "-1", "4294967295", "4294967296"] {
         assert_eq!(
@@ -367,7 +367,7 @@ fn addresses_have_a_host_and_a_port_and_are_distinct() {
     );
     assert_eq!(
         node("127.0.0.1:1201", "127.0.0.1:0"),
-        "cluster.toml:5:8: port 0 cannot be found by others: write a port, such as 12108"
+        "cluster.toml:5:8: port 0 cannot be connected to: write a fixed port, such as 12108"
     );
     assert_eq!(
         node("127.0.0.1:1302", "127.0.0.1:1201"),
@@ -379,21 +379,21 @@ fn addresses_have_a_host_and_a_port_and_are_distinct() {
         "cluster.toml:6:8: node 1 has port 1101 for both client and http: give one of them another \
          port"
     );
-    parse(&ring_of_three("").replace("127.0.0.1:1102", "[::1]:1102")).unwrap();
+    parse(&three_nodes("").replace("127.0.0.1:1102", "[::1]:1102")).unwrap();
 }
 
-/// The file with one address of node 2 off the loopback range.
+/// A configuration in which node 2 has `address` as its peer address.
 fn open(address: &str, head: &str) -> String {
-    ring_of_three(head).replacen("127.0.0.1:1202", address, 1)
+    three_nodes(head).replacen("127.0.0.1:1202", address, 1)
 }
 
 #[test]
-fn closed_by_default() {
+fn public_addresses_require_secret_and_password() {
     let refusal = |missing: &str, address: &str, line: u32| {
         format!(
-            "cluster.toml:{line}:8: the peer address {address} of node 2 can be reached from other \
-             machines, and {missing}: use an address of 127.0.0.0/8 or [::1], or set both secret \
-             and password, here or as DYNAMO_SECRET and DYNAMO_PASSWORD"
+            "cluster.toml:{line}:8: the peer address {address} of node 2 can be reached from \
+             other hosts, and {missing}: use an address of 127.0.0.0/8 or [::1], or set both \
+             secret and password, here or as DYNAMO_SECRET and DYNAMO_PASSWORD"
         )
     };
     for address in ["0.0.0.0:1202", "10.0.0.2:1202", "[::]:1202", "192.168.1.9:1202"] {
@@ -425,8 +425,8 @@ fn nodes_may_have_names_and_several_secrets() {
 }
 
 #[test]
-fn a_password_changes_while_there_are_two() {
-    let cluster = parse(&ring_of_three("password = [\"old\", \"new\"]")).unwrap();
+fn two_passwords_allow_rotation() {
+    let cluster = parse(&three_nodes("password = [\"old\", \"new\"]")).unwrap();
     assert_eq!(cluster.password, Some(Secret::from("old")));
     assert_eq!(cluster.passwords(), ["old", "new"].map(Secret::from));
     let users = cluster.users().unwrap();
@@ -443,7 +443,7 @@ fn a_password_changes_while_there_are_two() {
 }
 
 #[test]
-fn environment_wins_over_the_file() {
+fn environment_overrides_the_file() {
     let hidden = |text: &str| Some(Secret(text.to_owned()));
     let environment = Environment { secret: hidden("es"), password: hidden("ep") };
     let load = |text: &str, environment: &Environment| {
@@ -458,7 +458,7 @@ fn environment_wins_over_the_file() {
     assert!(printed.contains("secrets: [(hidden)]"), "{printed}");
     let broken = Environment { secret: None, password: hidden("a\nb") };
     assert_eq!(
-        load(&ring_of_three(""), &broken).unwrap_err().to_string(),
+        load(&three_nodes(""), &broken).unwrap_err().to_string(),
         "cluster.toml: DYNAMO_PASSWORD in the environment has control characters: use printable \
          ones only"
     );
@@ -490,13 +490,13 @@ fn secrets_are_usable() {
     assert!(text.ends_with("write it in quotes, or several as [\"…\", \"…\"]"), "{text}");
     let text = head(&format!("secret = {:?}", ["a"; 9]));
     assert!(
-        text.ends_with("these are more than 8 secrets: keep those that nodes still use"),
+        text.ends_with("there are more than 8 secrets: keep those that nodes still use"),
         "{text}"
     );
 }
 
 #[test]
-fn peer_at_the_unspecified_address_cannot_be_dialled() {
+fn peer_with_a_wildcard_address_is_rejected() {
     let text = open("0.0.0.0:1202", "secret = \"s\"\npassword = \"p\"");
     let cluster = parse(&text).unwrap();
     cluster.settings(NodeId(2), Path::new("data")).unwrap();

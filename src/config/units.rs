@@ -1,16 +1,15 @@
-//! Durations and sizes as people write them: a number and its unit.
+//! Parsing and formatting of durations and sizes, such as `100ms` and `64KiB`.
 //!
-//! Own, because it is thirty lines: the crates for it also take "1month 3days" and read "1M" as a million bytes, or as a
-//! minute.
+//! The usual crates also accept "1month 3days", and read "1M" as a million bytes or as a minute.
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 use std::time::Duration;
 use toml::Value;
 
-/// Units of time, in milliseconds. The first name of each is written, all are read, in capitals too.
+/// Time units in milliseconds. Output uses the first name. Input may use any, in any case.
 const TIME: [(&[&str], u64); 4] =
     [(&["ms"], 1), (&["s", "sec"], 1_000), (&["m", "min"], 60_000), (&["h"], 3_600_000)];
-/// Units of size, in bytes: a kilobyte has 1,024 of them, however it is written.
+/// Size units in bytes. All spellings are binary: `KB` is 1,024 bytes.
 const SIZE: [(&[&str], u64); 4] = [
     (&["B", ""], 1),
     (&["KiB", "KB", "K"], 1 << 10),
@@ -20,41 +19,37 @@ const SIZE: [(&[&str], u64); 4] = [
 
 type Units = [(&'static [&'static str], u64)];
 
-/// A duration as typed: "100ms", "0.1s", "1m", "1h".
+/// A duration in the file: "100ms", "0.1s", "1m", "1h".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TimeText(pub(super) Duration);
 
-/// A size as typed: 512, "64KiB", "1mb", "1.5G".
+/// A size in the file: 512, "64KiB", "1mb", "1.5G".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SizeText(pub(super) usize);
 
 impl<'de> Deserialize<'de> for TimeText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = typed(&Value::deserialize(deserializer)?);
+        let text = raw(&Value::deserialize(deserializer)?);
         parse_time(&text).map(TimeText).map_err(D::Error::custom)
     }
 }
 
 impl<'de> Deserialize<'de> for SizeText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = typed(&Value::deserialize(deserializer)?);
+        let text = raw(&Value::deserialize(deserializer)?);
         parse_size(&text).map(SizeText).map_err(D::Error::custom)
     }
 }
 
-/// Text as it is, anything else as it stands in the file.
-fn typed(value: &Value) -> String {
+/// A string's contents, or any other value in TOML syntax.
+fn raw(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// A size as typed.
-///
-/// # Errors
-/// It is none.
 pub fn parse_size(text: &str) -> Result<usize, String> {
     let bytes = parse(text, &SIZE).map_err(|error| match error {
-        Unreadable::TooLarge => format!("\"{text}\" is too large"),
-        Unreadable::Other => format!(
+        UnitError::TooLarge => format!("\"{text}\" is too large"),
+        UnitError::Other => format!(
             "\"{text}\" is not a size: write a number with its unit, such as \"512B\", \"64KiB\", \
              \"1MiB\" or \"1GiB\""
         ),
@@ -62,14 +57,10 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
 
-/// A duration as typed on the command line.
-///
-/// # Errors
-/// It is none.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
     parse(text, &TIME).map(Duration::from_millis).map_err(|error| match error {
-        Unreadable::TooLarge => format!("\"{text}\" is too large"),
-        Unreadable::Other => format!(
+        UnitError::TooLarge => format!("\"{text}\" is too large"),
+        UnitError::Other => format!(
             "\"{text}\" is not a duration: write a number with its unit, such as \"100ms\", \"2s\", \
              \"1m\" or \"1h\""
         ),
@@ -77,38 +68,38 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Unreadable {
+enum UnitError {
     TooLarge,
     Other,
 }
 
-/// The number times its unit. What is finer than the smallest unit is left out.
-fn parse(text: &str, units: &Units) -> Result<u64, Unreadable> {
+/// Returns the number times its unit, rounded down to the smallest unit.
+fn parse(text: &str, units: &Units) -> Result<u64, UnitError> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     if whole.is_empty() || fraction.is_empty() || fraction.contains('.') {
-        return Err(Unreadable::Other);
+        return Err(UnitError::Other);
     }
     let named = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit.trim()));
     let known = units.iter().find(|(names, _)| named(names));
-    let (_, factor) = known.ok_or(Unreadable::Other)?;
+    let (_, factor) = known.ok_or(UnitError::Other)?;
     let whole = whole.parse::<u64>().ok().and_then(|whole| whole.checked_mul(*factor));
-    // Further digits are a byte or two of a GiB.
+    // Digits beyond the ninth change a GiB by about a byte.
     let digits = &fraction[..fraction.len().min(9)];
     let scale = 10_u64.pow(u32::try_from(digits.len()).unwrap_or(0));
     let part = digits.parse::<u64>().unwrap_or(0) * factor / scale;
-    whole.and_then(|whole| whole.checked_add(part)).ok_or(Unreadable::TooLarge)
+    whole.and_then(|whole| whole.checked_add(part)).ok_or(UnitError::TooLarge)
 }
 
-/// A duration as it is written in the file, in its largest whole unit.
+/// Formats a duration in the largest unit that divides it.
 pub fn time(duration: Duration) -> String {
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     format(millis, &TIME)
 }
 
-/// A size as it is written in the file, in its largest whole unit.
+/// Formats a size in the largest unit that divides it.
 pub fn size(bytes: usize) -> String {
     format(u64::try_from(bytes).unwrap_or(u64::MAX), &SIZE)
 }
@@ -153,24 +144,24 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_not() {
+    fn other_input_is_rejected() {
         for text in ["", "5", "ms", "-1s", "1.s", ".5s", "1.2.3s", "1ss", "1s 2ms", "1,5s", "١s"] {
-            assert_eq!(parse(text, &TIME), Err(Unreadable::Other), "{text}");
+            assert_eq!(parse(text, &TIME), Err(UnitError::Other), "{text}");
         }
         for text in ["", "1TB", "1MiBs", "many", "0x10", "1e3"] {
-            assert_eq!(parse(text, &SIZE), Err(Unreadable::Other), "{text}");
+            assert_eq!(parse(text, &SIZE), Err(UnitError::Other), "{text}");
         }
     }
 
     #[test]
-    fn what_no_number_holds_is_too_large() {
+    fn overflow_is_too_large() {
         for text in ["99999999999999999999B", "18446744073709551615GiB"] {
-            assert_eq!(parse(text, &SIZE), Err(Unreadable::TooLarge), "{text}");
+            assert_eq!(parse(text, &SIZE), Err(UnitError::TooLarge), "{text}");
         }
     }
 
     #[test]
-    fn written_as_read() {
+    fn formats_in_the_largest_unit() {
         assert_eq!(time(Duration::from_millis(1_500)), "1500ms");
         assert_eq!(time(Duration::from_secs(3_600)), "1h");
         assert_eq!(time(Duration::ZERO), "0ms");

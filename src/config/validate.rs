@@ -1,9 +1,9 @@
-//! From what was typed to what cannot be wrong: one function a subject, one sentence a rule.
+//! Validation: turns the parsed file into a [`Cluster`], with one function per group of settings.
 
 use super::{
     Cluster, Environment, Node, Replication, Secret, TlsFiles,
     error::Finding,
-    file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, TlsFile, Typed},
+    file::{ClusterFile, LimitsFile, LoggingFile, NodeFile, Setting, TlsFile},
     units::{SizeText, TimeText, size, time},
 };
 use log::LevelFilter;
@@ -22,80 +22,80 @@ use std::{
 };
 use toml::Spanned;
 
-/// `request_timeout`, `hedge_after` and `deadline`: below, clocks are too coarse; above, nobody waits.
-const PATIENCE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADLINE_MAX;
-/// A tombstone must outlast every request that may still be under way: so many deadlines …
+/// Range of `request_timeout`, `hedge_after` and `deadline`. Timers are too coarse for less.
+const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=DEADLINE_MAX;
+/// A tombstone must outlive every request in flight: this many deadlines, plus [`GRACE_SKEW`].
 const GRACE_DEADLINES: u32 = 10;
-/// … and this, for clocks that differ.
+/// Allowance for clock skew.
 const GRACE_SKEW: Duration = Duration::from_secs(60);
-/// Largest `value_bytes`: what Redis takes.
+/// Largest `value_bytes`, the same limit as in Redis.
 pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
 /// Largest `frame_bytes`; also keeps every sum below from overflowing.
 const FRAME_BYTES_MAX: usize = 1 << 30;
-/// What a record may need in a frame beside its key, its value and its results.
+/// Bytes that a record may need in a frame besides its key, value and results.
 const RECORD_OVERHEAD: usize = 64 * 1024;
-/// `flow_memory`: below, no request would be whole in it; above, http could not read it in time.
+/// Range of `flow_memory`. Less would not hold one request; more could not be served over HTTP in
+/// time.
 const FLOW_MEMORY: (usize, usize) = (64 << 10, 1 << 30);
-/// `flow_files`: below, they would change all the time.
+/// Range of `flow_files`. Smaller files would rotate constantly.
 const FLOW_FILES: (usize, usize) = (1 << 20, 1 << 40);
-/// Characters of `secret` and `password`: both are hashed or compared on every connection.
+/// Length limit of `secret` and `password`, which are hashed or compared on every connection.
 const SECRET_CHARS_MAX: usize = 1024;
-/// Secrets or passwords at a time: each is tried on every new connection.
+/// Limit on concurrent secrets or passwords. Each is tried on every new connection.
 const SECRETS_MAX: usize = 8;
 
 type Checked<T> = Result<T, Finding>;
 
-/// The place of a value; none where it was left out.
-fn place<T>(typed: &Typed<T>) -> Option<Range<usize>> {
-    typed.as_ref().map(Spanned::span)
+/// The byte span of a value; `None` if it was omitted.
+fn span_of<T>(raw: &Setting<T>) -> Option<Range<usize>> {
+    raw.as_ref().map(Spanned::span)
 }
 
-/// The value, or the default.
-fn or<T: Clone>(typed: &Typed<T>, default: T) -> T {
-    typed.as_ref().map_or(default, |typed| typed.get_ref().clone())
+fn or<T: Clone>(raw: &Setting<T>, default: T) -> T {
+    raw.as_ref().map_or(default, |raw| raw.get_ref().clone())
 }
 
 fn fail<T>(span: Option<Range<usize>>, what: impl Into<String>) -> Checked<T> {
     Err(Finding { span, what: what.into() })
 }
 
-/// What the parser found, with a mend.
+/// Converts a TOML parse error, and adds advice.
 pub(super) fn syntax(error: &toml::de::Error) -> Finding {
     let message = error.message().trim_end().replace('\n', ", ");
-    // The rest of such a message names types of this program.
+    // The rest of this message would name Rust types.
     let message =
         match message.strip_prefix("invalid type: ").and_then(|it| it.split_once(", expected")) {
             Some((found, _)) => format!("{found} does not belong here"),
             None => message,
         };
-    let mend = match message.as_str() {
+    let advice = match message.as_str() {
         text if text.contains(": write ") => "",
         text if text.starts_with("unknown field") => ": correct its spelling or remove it",
         text if text.starts_with("duplicate key") => ": keep one of the two",
         _ => ": see the comments of the shipped cluster.toml for how it is written",
     };
-    Finding { span: error.span(), what: format!("{message}{mend}") }
+    Finding { span: error.span(), what: format!("{message}{advice}") }
 }
 
-/// More than any machine needs; each costs a thread and its stack.
+/// More than any host needs. Each worker costs a thread and its stack.
 const WORKERS_MAX: usize = 64;
 
-/// Every rule.
+/// Validates the whole file.
 pub(super) fn cluster(
     file: &Path,
-    typed: ClusterFile,
+    raw: ClusterFile,
     environment: &Environment,
 ) -> Checked<Cluster> {
-    let replication = replication(&typed.replication)?;
-    let nodes = nodes(&typed.node)?;
-    let (replicas, read_quorum, write_quorum) = quorums(&typed, nodes.len())?;
-    chain_of(replication, replicas, &typed)?;
-    let times = times(&typed)?;
-    let secrets = several(environment.secret.as_ref(), &typed.secret, &SECRET)?;
-    let mut old_passwords = several(environment.password.as_ref(), &typed.password, &PASSWORD)?;
+    let replication = replication(&raw.replication)?;
+    let nodes = nodes(&raw.node)?;
+    let (replicas, read_quorum, write_quorum) = quorums(&raw, nodes.len())?;
+    check_chain_length(replication, replicas, &raw)?;
+    let times = times(&raw)?;
+    let secrets = read_secrets(environment.secret.as_ref(), &raw.secret, &SECRET)?;
+    let mut old_passwords = read_secrets(environment.password.as_ref(), &raw.password, &PASSWORD)?;
     let password = (!old_passwords.is_empty()).then(|| old_passwords.remove(0));
     if secrets.is_empty() || password.is_none() {
-        closed(&typed.node, &nodes, secrets.is_empty(), password.is_none())?;
+        require_loopback(&raw.node, &nodes, secrets.is_empty(), password.is_none())?;
     }
     Ok(Cluster {
         file: file.to_owned(),
@@ -108,42 +108,42 @@ pub(super) fn cluster(
         hedge_after: times.hedge,
         deadline: times.deadline,
         tombstone_grace: times.grace,
-        durability: durability(&typed.durability)?,
-        sync_method: sync_method(&typed.sync_method)?,
-        workers: workers(&typed.workers)?,
-        limits: limits(&typed.limits)?,
-        level: level(&typed.logging.level)?,
-        flow: flow(&typed.logging)?,
+        durability: durability(&raw.durability)?,
+        sync_method: sync_method(&raw.sync_method)?,
+        workers: workers(&raw.workers)?,
+        limits: limits(&raw.limits)?,
+        level: level(&raw.logging.level)?,
+        flow: flow(&raw.logging)?,
         secrets,
         password,
         old_passwords,
-        users_file: users(file, &typed.users)?,
-        tls: tls(file, typed.tls.as_ref())?,
+        users_file: users(file, &raw.users)?,
+        tls: tls(file, raw.tls.as_ref())?,
     })
 }
 
-/// The file of users, as seen from the folder of `file`.
-fn users(file: &Path, typed: &Typed<String>) -> Checked<Option<PathBuf>> {
-    let Some(path) = typed.as_ref() else { return Ok(None) };
+/// The path of the users file, resolved against the directory of `file`.
+fn users(file: &Path, raw: &Setting<String>) -> Checked<Option<PathBuf>> {
+    let Some(path) = raw.as_ref() else { return Ok(None) };
     if path.get_ref().is_empty() {
         let what = "users is empty: name a file, such as \"users.acl\", or remove the line";
-        return fail(place(typed), what);
+        return fail(span_of(raw), what);
     }
     let folder = file.parent().unwrap_or(Path::new(""));
     Ok(Some(folder.join(path.get_ref())))
 }
 
-/// The files of `[tls]`, as seen from the folder of `file`.
-fn tls(file: &Path, typed: Option<&Spanned<TlsFile>>) -> Checked<Option<TlsFiles>> {
-    let Some(table) = typed else { return Ok(None) };
+/// The paths in `[tls]`, resolved against the directory of `file`.
+fn tls(file: &Path, raw: Option<&Spanned<TlsFile>>) -> Checked<Option<TlsFiles>> {
+    let Some(table) = raw else { return Ok(None) };
     let TlsFile { certificate, key, authority, client_certificates, plain } = table.get_ref();
     let folder = file.parent().unwrap_or(Path::new(""));
-    let read = |typed: &Typed<String>, name: &str, example: &str| match typed {
+    let read = |raw: &Setting<String>, name: &str, example: &str| match raw {
         Some(path) if !path.get_ref().is_empty() => Ok(folder.join(path.get_ref())),
         _ => {
             let what =
                 format!("[tls] has no {name}: add a line such as {name} = \"tls/{example}\"");
-            fail(place(typed).or(Some(table.span())), what)
+            fail(span_of(raw).or(Some(table.span())), what)
         }
     };
     Ok(Some(TlsFiles {
@@ -156,98 +156,98 @@ fn tls(file: &Path, typed: Option<&Spanned<TlsFile>>) -> Checked<Option<TlsFiles
     }))
 }
 
-fn replication(typed: &Typed<String>) -> Checked<Replication> {
-    match or(typed, "quorum".to_owned()).as_str() {
+fn replication(raw: &Setting<String>) -> Checked<Replication> {
+    match or(raw, "quorum".to_owned()).as_str() {
         "quorum" => Ok(Replication::Quorum),
         "chain" => Ok(Replication::Chain),
         other => fail(
-            place(typed),
+            span_of(raw),
             format!("replication \"{other}\" is unknown: write \"quorum\" or \"chain\""),
         ),
     }
 }
 
-/// A tail asks one other node whether its epoch stands: with itself, a majority of three.
-fn chain_of(replication: Replication, replicas: u32, typed: &ClusterFile) -> Checked<()> {
+/// Chains have at most three replicas. A tail confirms its epoch with one other node, and two nodes
+/// are a majority only of three.
+fn check_chain_length(replication: Replication, replicas: u32, raw: &ClusterFile) -> Checked<()> {
     if replication == Replication::Quorum || replicas <= 3 {
         return Ok(());
     }
     let what = format!("a chain of {replicas} is not possible: write replicas = 3");
-    fail(place(&typed.replicas), what)
+    fail(span_of(&raw.replicas), what)
 }
 
-fn durability(typed: &Typed<String>) -> Checked<Durability> {
-    match or(typed, "sync".to_owned()).as_str() {
+fn durability(raw: &Setting<String>) -> Checked<Durability> {
+    match or(raw, "sync".to_owned()).as_str() {
         "sync" => Ok(Durability::Sync),
         "os" => Ok(Durability::Os),
         other => fail(
-            place(typed),
+            span_of(raw),
             format!("durability \"{other}\" is unknown: write \"sync\" or \"os\""),
         ),
     }
 }
 
-fn sync_method(typed: &Typed<String>) -> Checked<SyncMethod> {
-    match or(typed, "direct".to_owned()).as_str() {
+fn sync_method(raw: &Setting<String>) -> Checked<SyncMethod> {
+    match or(raw, "direct".to_owned()).as_str() {
         "direct" => Ok(SyncMethod::Direct),
         "fdatasync" => Ok(SyncMethod::Fdatasync),
         other => fail(
-            place(typed),
+            span_of(raw),
             format!("sync_method \"{other}\" is unknown: write \"direct\" or \"fdatasync\""),
         ),
     }
 }
 
-fn workers(typed: &Typed<u32>) -> Checked<usize> {
-    match usize::try_from(or(typed, 0)) {
+fn workers(raw: &Setting<u32>) -> Checked<usize> {
+    match usize::try_from(or(raw, 0)) {
         Ok(workers) if workers <= WORKERS_MAX => Ok(workers),
         _ => fail(
-            place(typed),
+            span_of(raw),
             format!(
-                "workers is a number of threads, at most {WORKERS_MAX}: write no more than the \
-                 machine has processors, or 0 for none"
+                "workers is a number of threads, at most {WORKERS_MAX}: write at most the host's \
+                 number of processors, or 0 for none"
             ),
         ),
     }
 }
 
-fn level(typed: &Typed<String>) -> Checked<LevelFilter> {
-    let name = or(typed, "info".to_owned());
+fn level(raw: &Setting<String>) -> Checked<LevelFilter> {
+    let name = or(raw, "info".to_owned());
     let Ok(level) = name.parse() else {
         let names = "\"off\", \"error\", \"warn\", \"info\", \"debug\" or \"trace\"";
-        return fail(place(typed), format!("level \"{name}\" is unknown: write {names}"));
+        return fail(span_of(raw), format!("level \"{name}\" is unknown: write {names}"));
     };
     Ok(level)
 }
 
-/// Flow records: which, and how much of them.
-fn flow(typed: &LoggingFile) -> Checked<Flow> {
+fn flow(raw: &LoggingFile) -> Checked<Flow> {
     let d = Flow::default();
-    let mode = match or(&typed.flow, "sampled".to_owned()).as_str() {
+    let mode = match or(&raw.flow, "sampled".to_owned()).as_str() {
         "off" => FlowMode::Off,
         "sampled" => FlowMode::Sampled,
         "all" => FlowMode::All,
         other => {
             let what =
                 format!("flow \"{other}\" is unknown: write \"off\", \"sampled\" or \"all\"");
-            return fail(place(&typed.flow), what);
+            return fail(span_of(&raw.flow), what);
         }
     };
-    let (least, most) = FLOW_MEMORY;
-    let memory = bytes(&typed.flow_memory, "flow_memory", d.memory_bytes, least, most)?;
-    let (least, most) = FLOW_FILES;
-    let default = usize::try_from(d.file_bytes).unwrap_or(most);
-    let files = bytes(&typed.flow_files, "flow_files", default, least, most)?;
+    let (min, max) = FLOW_MEMORY;
+    let memory = bytes(&raw.flow_memory, "flow_memory", d.memory_bytes, min, max)?;
+    let (min, max) = FLOW_FILES;
+    let default = usize::try_from(d.file_bytes).unwrap_or(max);
+    let files = bytes(&raw.flow_files, "flow_files", default, min, max)?;
     Ok(Flow {
         mode,
-        slow: or(&typed.flow_slow, TimeText(d.slow)).0,
-        one_in: typed.flow_one_in.as_ref().map_or(d.one_in, |typed| (*typed.get_ref()).into()),
+        slow: or(&raw.flow_slow, TimeText(d.slow)).0,
+        one_in: raw.flow_one_in.as_ref().map_or(d.one_in, |raw| (*raw.get_ref()).into()),
         memory_bytes: memory,
         file_bytes: files as u64,
     })
 }
 
-/// What can be told apart: the secrets of nodes and the passwords of clients.
+/// Describes `secret` or `password`, for error messages.
 struct SecretField {
     name: &'static str,
     variable: &'static str,
@@ -259,37 +259,37 @@ const SECRET: SecretField =
 const PASSWORD: SecretField =
     SecretField { name: "password", variable: "DYNAMO_PASSWORD", whose: "clients" };
 
-/// The environment's one, or else those of the file.
-fn several(
+/// The value from the environment if set, otherwise the values from the file.
+fn read_secrets(
     set: Option<&Secret>,
-    typed: &Typed<Vec<String>>,
+    raw: &Setting<Vec<String>>,
     SecretField { name, variable, whose }: &SecretField,
 ) -> Checked<Vec<Secret>> {
     if let Some(set) = set {
         let name = format!("{variable} in the environment");
-        return usable(&set.0, None, &name).map(|one| vec![one]);
+        return valid_secret(&set.0, None, &name).map(|one| vec![one]);
     }
-    let Some(typed) = typed else { return Ok(Vec::new()) };
-    let (texts, span) = (typed.get_ref(), Some(typed.span()));
+    let Some(raw) = raw else { return Ok(Vec::new()) };
+    let (texts, span) = (raw.get_ref(), Some(raw.span()));
     if texts.len() > SECRETS_MAX {
         let what =
-            format!("these are more than {SECRETS_MAX} {name}s: keep those that {whose} still use");
+            format!("there are more than {SECRETS_MAX} {name}s: keep those that {whose} still use");
         return fail(span, what);
     }
     if texts.is_empty() {
-        return usable("", span, name).map(|none| vec![none]);
+        return valid_secret("", span, name).map(|none| vec![none]);
     }
-    texts.iter().map(|text| usable(text, span.clone(), name)).collect()
+    texts.iter().map(|text| valid_secret(text, span.clone(), name)).collect()
 }
 
-/// A secret or a password that can be typed and compared.
-fn usable(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Secret> {
+/// Validates one secret or password.
+fn valid_secret(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Secret> {
     if text.is_empty() {
         return fail(span, format!("{name} is empty: write a long random text or remove it"));
     }
     if text.chars().count() > SECRET_CHARS_MAX {
-        let most = SECRET_CHARS_MAX;
-        return fail(span, format!("{name} is longer than {most} characters: shorten it"));
+        let max = SECRET_CHARS_MAX;
+        return fail(span, format!("{name} is longer than {max} characters: shorten it"));
     }
     if text.chars().any(char::is_control) {
         return fail(span, format!("{name} has control characters: use printable ones only"));
@@ -297,21 +297,21 @@ fn usable(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Secret>
     Ok(Secret(text.to_owned()))
 }
 
-fn quorums(typed: &ClusterFile, nodes: usize) -> Checked<(u32, u32, u32)> {
-    let replicas = or(&typed.replicas, 3);
+fn quorums(raw: &ClusterFile, nodes: usize) -> Checked<(u32, u32, u32)> {
+    let replicas = or(&raw.replicas, 3);
     if !matches!(replicas, 1 | 3 | 5) {
         let what = format!("replicas = {replicas} is not possible: write 1, 3 or 5");
-        return fail(place(&typed.replicas), what);
+        return fail(span_of(&raw.replicas), what);
     }
     if usize::try_from(replicas).unwrap_or(usize::MAX) > nodes {
         let what = format!(
             "{replicas} replicas need at least as many nodes, and the file has {nodes}: add \
              [[node]] tables or lower replicas"
         );
-        return fail(place(&typed.replicas), what);
+        return fail(span_of(&raw.replicas), what);
     }
     let majority = replicas / 2 + 1;
-    let check = |quorum: &Typed<u32>, name| {
+    let check = |quorum: &Setting<u32>, name| {
         let chosen = or(quorum, majority);
         if (majority..=replicas).contains(&chosen) {
             return Ok(chosen);
@@ -321,10 +321,10 @@ fn quorums(typed: &ClusterFile, nodes: usize) -> Checked<(u32, u32, u32)> {
              must have a node in common (read_quorum + write_quorum > replicas, write_quorum * 2 \
              > replicas, read_quorum * 2 > replicas): write {majority} to {replicas}"
         );
-        fail(place(quorum).or(place(&typed.replicas)), what)
+        fail(span_of(quorum).or(span_of(&raw.replicas)), what)
     };
-    let read = check(&typed.read_quorum, "read_quorum")?;
-    let write = check(&typed.write_quorum, "write_quorum")?;
+    let read = check(&raw.read_quorum, "read_quorum")?;
+    let write = check(&raw.write_quorum, "write_quorum")?;
     Ok((replicas, read, write))
 }
 
@@ -335,19 +335,19 @@ struct Times {
     grace: Duration,
 }
 
-fn times(typed: &ClusterFile) -> Checked<Times> {
-    let patience = |value: &Typed<TimeText>, name, default| {
+fn times(raw: &ClusterFile) -> Checked<Times> {
+    let timeout = |value: &Setting<TimeText>, name, default| {
         let chosen = or(value, TimeText(default)).0;
-        if PATIENCE.contains(&chosen) {
+        if TIMEOUT_RANGE.contains(&chosen) {
             return Ok(chosen);
         }
-        let (low, high) = (time(*PATIENCE.start()), time(*PATIENCE.end()));
+        let (low, high) = (time(*TIMEOUT_RANGE.start()), time(*TIMEOUT_RANGE.end()));
         let what = format!("{name} = \"{}\" is out of range: write {low} to {high}", time(chosen));
-        fail(place(value), what)
+        fail(span_of(value), what)
     };
-    let request = patience(&typed.request_timeout, "request_timeout", Duration::from_millis(100))?;
-    let hedge = patience(&typed.hedge_after, "hedge_after", Duration::from_millis(10))?;
-    let deadline = patience(&typed.deadline, "deadline", Duration::from_secs(2))?;
+    let request = timeout(&raw.request_timeout, "request_timeout", Duration::from_millis(100))?;
+    let hedge = timeout(&raw.hedge_after, "hedge_after", Duration::from_millis(10))?;
+    let deadline = timeout(&raw.deadline, "deadline", Duration::from_secs(2))?;
     if request >= deadline {
         let what = format!(
             "request_timeout = \"{}\" leaves no time for another attempt within deadline = \
@@ -355,76 +355,76 @@ fn times(typed: &ClusterFile) -> Checked<Times> {
             time(request),
             time(deadline)
         );
-        return fail(place(&typed.request_timeout).or(place(&typed.deadline)), what);
+        return fail(span_of(&raw.request_timeout).or(span_of(&raw.deadline)), what);
     }
-    let grace = or(&typed.tombstone_grace, TimeText(Duration::from_secs(3600))).0;
-    let least = deadline * GRACE_DEADLINES + GRACE_SKEW;
-    if grace < least {
+    let grace = or(&raw.tombstone_grace, TimeText(Duration::from_secs(3600))).0;
+    let min = deadline * GRACE_DEADLINES + GRACE_SKEW;
+    if grace < min {
         let what = format!(
-            "tombstone_grace = \"{}\" could forget a deletion while an older request is still \
-             under way: write at least \"{}\" (ten deadlines and a minute)",
+            "tombstone_grace = \"{}\" could remove a tombstone while an older request is still in \
+             flight: write at least \"{}\" (ten deadlines and a minute)",
             time(grace),
-            time(least)
+            time(min)
         );
-        return fail(place(&typed.tombstone_grace), what);
+        return fail(span_of(&raw.tombstone_grace), what);
     }
     Ok(Times { request, hedge, deadline, grace })
 }
 
-/// A size within bounds.
+/// Validates a size against its range.
 fn bytes(
-    typed: &Typed<SizeText>,
+    raw: &Setting<SizeText>,
     name: &str,
     default: usize,
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
 ) -> Checked<usize> {
-    let chosen = or(typed, SizeText(default)).0;
-    if (least..=most).contains(&chosen) {
+    let chosen = or(raw, SizeText(default)).0;
+    if (min..=max).contains(&chosen) {
         return Ok(chosen);
     }
-    let (low, high, chosen) = (size(least), size(most), size(chosen));
+    let (low, high, chosen) = (size(min), size(max), size(chosen));
     let what = format!("{name} = \"{chosen}\" is out of range: write \"{low}\" to \"{high}\"");
-    fail(place(typed), what)
+    fail(span_of(raw), what)
 }
 
-/// A count of at least one.
-fn count(typed: &Typed<u32>, name: &str, default: usize) -> Checked<usize> {
-    let chosen = typed.as_ref().map_or(Ok(default), |typed| usize::try_from(*typed.get_ref()));
+/// Validates a count of at least one.
+fn count(raw: &Setting<u32>, name: &str, default: usize) -> Checked<usize> {
+    let chosen = raw.as_ref().map_or(Ok(default), |raw| usize::try_from(*raw.get_ref()));
     match chosen {
         Ok(count @ 1..) => Ok(count),
-        _ => fail(place(typed), format!("{name} must be at least 1: without any, nothing works")),
+        _ => fail(span_of(raw), format!("{name} must be at least 1")),
     }
 }
 
-fn limits(typed: &LimitsFile) -> Checked<Limits> {
+fn limits(raw: &LimitsFile) -> Checked<Limits> {
     let d = Limits::default();
-    let value = bytes(&typed.value_bytes, "value_bytes", d.value_bytes, 1, VALUE_BYTES_MAX)?;
-    let key = bytes(&typed.key_bytes, "key_bytes", d.key_bytes, 1, KEY_BYTES_MAX)?;
-    let frame = bytes(&typed.frame_bytes, "frame_bytes", d.frame_bytes, 1, FRAME_BYTES_MAX)?;
-    let least = value + key + RESULTS_BYTES_MAX + RECORD_OVERHEAD;
-    if frame < least {
+    let value = bytes(&raw.value_bytes, "value_bytes", d.value_bytes, 1, VALUE_BYTES_MAX)?;
+    let key = bytes(&raw.key_bytes, "key_bytes", d.key_bytes, 1, KEY_BYTES_MAX)?;
+    let frame = bytes(&raw.frame_bytes, "frame_bytes", d.frame_bytes, 1, FRAME_BYTES_MAX)?;
+    let min = value + key + RESULTS_BYTES_MAX + RECORD_OVERHEAD;
+    if frame < min {
         let what = format!(
             "frame_bytes = \"{}\" cannot carry a record with the largest value and key: write at \
              least \"{}\" (value_bytes + key_bytes + {} of results + {} for the rest), or lower \
              value_bytes",
             size(frame),
-            size(least),
+            size(min),
             size(RESULTS_BYTES_MAX),
             size(RECORD_OVERHEAD)
         );
-        return fail(place(&typed.frame_bytes).or(place(&typed.value_bytes)), what);
+        return fail(span_of(&raw.frame_bytes).or(span_of(&raw.value_bytes)), what);
     }
-    let peer = or(&typed.peer_bytes, SizeText(d.peer_bytes)).0;
+    let peer = or(&raw.peer_bytes, SizeText(d.peer_bytes)).0;
     if peer < 2 * frame {
         let what = format!(
             "peer_bytes = \"{}\" must hold two frames: write at least \"{}\"",
             size(peer),
             size(2 * frame)
         );
-        return fail(place(&typed.peer_bytes).or(place(&typed.frame_bytes)), what);
+        return fail(span_of(&raw.peer_bytes).or(span_of(&raw.frame_bytes)), what);
     }
-    let output = or(&typed.client_output_bytes, SizeText(d.client_output_bytes)).0;
+    let output = or(&raw.client_output_bytes, SizeText(d.client_output_bytes)).0;
     if output < 2 * value {
         let what = format!(
             "client_output_bytes = \"{}\" must hold two of the largest values: write at least \
@@ -432,42 +432,42 @@ fn limits(typed: &LimitsFile) -> Checked<Limits> {
             size(output),
             size(2 * value)
         );
-        return fail(place(&typed.client_output_bytes).or(place(&typed.value_bytes)), what);
+        return fail(span_of(&raw.client_output_bytes).or(span_of(&raw.value_bytes)), what);
     }
     Ok(Limits {
         value_bytes: value,
         key_bytes: key,
         frame_bytes: frame,
         peer_bytes: peer,
-        requests: count(&typed.requests, "requests", d.requests)?,
-        clients: count(&typed.clients, "clients", d.clients)?,
+        requests: count(&raw.requests, "requests", d.requests)?,
+        clients: count(&raw.clients, "clients", d.clients)?,
         client_output_bytes: output,
-        cache_bytes: or(&typed.cache_bytes, SizeText(d.cache_bytes)).0,
-        coordinators: count(&typed.coordinators, "coordinators", d.coordinators)?,
+        cache_bytes: or(&raw.cache_bytes, SizeText(d.cache_bytes)).0,
+        coordinators: count(&raw.coordinators, "coordinators", d.coordinators)?,
     })
 }
 
-fn nodes(typed: &[Spanned<NodeFile>]) -> Checked<Vec<Node>> {
-    if typed.is_empty() {
+fn nodes(raw: &[Spanned<NodeFile>]) -> Checked<Vec<Node>> {
+    if raw.is_empty() {
         let what = "there is no [[node]] table: add one for each node, with id, client, peer and \
                     http";
         return fail(None, what);
     }
     let mut nodes: Vec<Node> = Vec::new();
-    for table in typed {
+    for table in raw {
         let node = node(table)?;
         if nodes.iter().any(|other| other.id == node.id) {
-            let what = format!("node {} is there twice: give one of the two another id", node.id);
-            return fail(place(&table.get_ref().id), what);
+            let what = format!("node {} is defined twice: give one of the two another id", node.id);
+            return fail(span_of(&table.get_ref().id), what);
         }
-        for (purpose, address, typed) in addresses(table.get_ref(), &node) {
+        for (purpose, address, raw) in addresses(table.get_ref(), &node) {
             if let Some(other) = nodes.iter().find_map(|other| clash(other, address)) {
                 let what = format!(
                     "{address} is already the {other}: give the {purpose} address of node {} \
                      another port",
                     node.id
                 );
-                return fail(place(typed), what);
+                return fail(span_of(raw), what);
             }
         }
         nodes.push(node);
@@ -475,19 +475,19 @@ fn nodes(typed: &[Spanned<NodeFile>]) -> Checked<Vec<Node>> {
     Ok(nodes)
 }
 
-/// A node's addresses with their purpose and place.
+/// A node's addresses, each with its purpose and its source in the file.
 fn addresses<'a>(
-    typed: &'a NodeFile,
+    raw: &'a NodeFile,
     node: &Node,
-) -> [(&'static str, Address, &'a Typed<String>); 3] {
+) -> [(&'static str, Address, &'a Setting<String>); 3] {
     [
-        ("client", node.client, &typed.client),
-        ("peer", node.peer, &typed.peer),
-        ("http", node.http, &typed.http),
+        ("client", node.client, &raw.client),
+        ("peer", node.peer, &raw.peer),
+        ("http", node.http, &raw.http),
     ]
 }
 
-/// Whose `address` is, if it is one of this node's.
+/// Describes the address of `node` that equals `address`, if any.
 fn clash(node: &Node, address: Address) -> Option<String> {
     let all = [("client", node.client), ("peer", node.peer), ("http", node.http)];
     let (purpose, _) = all.into_iter().find(|(_, own)| *own == address)?;
@@ -495,8 +495,8 @@ fn clash(node: &Node, address: Address) -> Option<String> {
 }
 
 fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
-    let typed = table.get_ref();
-    let Some(typed_id) = &typed.id else {
+    let raw = table.get_ref();
+    let Some(typed_id) = &raw.id else {
         return fail(Some(table.span()), "this node has no id: add a line such as id = 5554");
     };
     let id = u32::try_from(*typed_id.get_ref()).ok().filter(|id| (1..u32::MAX).contains(id));
@@ -511,13 +511,13 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
     let read = |value, purpose, port| address(value, purpose, port, id, table);
     let node = Node {
         id: NodeId(id),
-        client: read(&typed.client, "client", 11108)?,
-        peer: read(&typed.peer, "peer", 12108)?,
-        http: read(&typed.http, "http", 13108)?,
+        client: read(&raw.client, "client", 11108)?,
+        peer: read(&raw.peer, "peer", 12108)?,
+        http: read(&raw.http, "http", 13108)?,
         tls: None,
     };
-    // Within a node the unspecified address takes the port of all others, too.
-    let [client, peer, http] = addresses(typed, &node);
+    // On one node, a wildcard address conflicts with any other address on the same port.
+    let [client, peer, http] = addresses(raw, &node);
     for (one, other) in [(client, peer), (client, http), (peer, http)] {
         let (at, beside) = (one.1.listened(), other.1.listened());
         let all = at.ip().is_unspecified() || beside.ip().is_unspecified();
@@ -528,20 +528,20 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
                 one.0,
                 other.0
             );
-            return fail(place(other.2), what);
+            return fail(span_of(other.2), what);
         }
     }
     Ok(node)
 }
 
 fn address(
-    typed: &Typed<String>,
+    raw: &Setting<String>,
     purpose: &str,
     port: u16,
     id: u32,
     table: &Spanned<NodeFile>,
 ) -> Checked<Address> {
-    let Some(value) = typed else {
+    let Some(value) = raw else {
         let what = format!(
             "node {id} has no {purpose} address: add a line such as {purpose} = \
              \"127.0.0.1:{port}\""
@@ -557,19 +557,20 @@ fn address(
         return fail(Some(value.span()), what);
     };
     if matches!(address.host, Host::Ip(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST) {
-        let what = format!("nobody can connect to {address}: write the address of one machine");
+        let what =
+            format!("{address} is a multicast or broadcast address: write the address of one host");
         return fail(Some(value.span()), what);
     }
     if address.port == 0 {
-        let what = format!("port 0 cannot be found by others: write a port, such as {port}");
+        let what = format!("port 0 cannot be connected to: write a fixed port, such as {port}");
         return fail(Some(value.span()), what);
     }
     Ok(address)
 }
 
-/// Closed by default: nothing off the loopback range without secret and password.
-fn closed(
-    typed: &[Spanned<NodeFile>],
+/// Secure by default: addresses outside the loopback range require a secret and a password.
+fn require_loopback(
+    raw: &[Spanned<NodeFile>],
     nodes: &[Node],
     no_secret: bool,
     no_password: bool,
@@ -579,18 +580,18 @@ fn closed(
         (true, false) => "no secret is set",
         _ => "no password is set",
     };
-    for (table, node) in typed.iter().zip(nodes) {
+    for (table, node) in raw.iter().zip(nodes) {
         for (purpose, address, value) in addresses(table.get_ref(), node) {
             if address.is_loopback() {
                 continue;
             }
             let what = format!(
-                "the {purpose} address {address} of node {} can be reached from other machines, \
-                 and {missing}: use an address of 127.0.0.0/8 or [::1], or set both secret and \
+                "the {purpose} address {address} of node {} can be reached from other hosts, and \
+                 {missing}: use an address of 127.0.0.0/8 or [::1], or set both secret and \
                  password, here or as DYNAMO_SECRET and DYNAMO_PASSWORD",
                 node.id
             );
-            return fail(place(value), what);
+            return fail(span_of(value), what);
         }
     }
     Ok(())
