@@ -1,92 +1,84 @@
-//! A story as a sequence diagram, before it is drawn: columns, and rows from top to bottom.
+//! The sequence diagram model of a trace, shared by the terminal, Mermaid and HTML renderers and
+//! the web page.
 //!
-//! One row a message, at the place where it arrived (where it was sent, if it never did), and one a
-//! decision. Messages within a node are no arrows: of an answer of the own replica a note remains.
-//! The terminal, mermaid, the page and the HTML file draw this same model.
+//! Each message is a row at the time it arrived, or at the time it was sent if it never arrived.
+//! Each decision is also a row. Messages within a node are not arrows; a reply of the local replica
+//! becomes a note.
 
 use super::{
-    line::{Line, named},
-    trace_index::Story,
+    line::{FlowLine, display_key},
+    trace_index::RequestTrace,
 };
 use serde::Serialize;
 use simpledynamo_actors::flow::{Event, RecordId};
 use std::collections::BTreeMap;
 
-/// A sequence diagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Diagram {
-    /// The request's id.
     pub request: String,
-    /// What was asked: `SET greeting`.
+    /// The command and key: `SET greeting`.
     pub title: String,
-    /// How it ended: `done`, or why not; empty while it has not.
+    /// `done` or the failure reason; empty while unanswered.
     pub outcome: String,
-    /// Microseconds from the command to the answer; none while there is none.
+    /// Microseconds from command to reply; `None` while unanswered.
     pub took: Option<u64>,
-    /// When the first row was, microseconds since the Unix epoch.
+    /// Time of the first row, in microseconds since the Unix epoch.
     pub began: u64,
-    /// From left to right; the client is the first.
+    /// From left to right, starting with the client.
     pub columns: Vec<Column>,
-    /// From top to bottom.
     pub rows: Vec<Row>,
-    /// What is missing, in words.
+    /// Descriptions of missing records.
     pub missing: Vec<String>,
 }
 
 /// One participant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Column {
-    /// The node; 0 for the client.
+    /// The node id; 0 for the client.
     pub node: u32,
     /// `client`, or the node's id.
     pub label: String,
 }
 
-/// One line of the diagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "row", rename_all = "lowercase")]
 pub enum Row {
-    /// A message between two participants.
     Arrow(Arrow),
-    /// A decision, or what a node did.
     Note(Note),
 }
 
-/// A message.
+/// A message between two participants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Arrow {
-    /// Microseconds since the first row, where the row stands.
+    /// Microseconds since the first row.
     pub at: u64,
-    /// Microseconds from the sending to the receipt; none if it was not received.
+    /// Microseconds from send to receive; `None` if the message was not received.
     pub travel: Option<u64>,
     /// Index of the sender's column.
     pub from: usize,
     /// Index of the receiver's column.
     pub to: usize,
-    /// `Accept v8`.
+    /// For example `Accept v8`.
     pub label: String,
-    /// Why it did not arrive; empty if it did.
+    /// Why the message did not arrive; empty if it did.
     pub lost: String,
 }
 
-/// A decision.
+/// A decision or local action of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Note {
     /// Microseconds since the first row.
     pub at: u64,
-    /// Index of the column it stands at.
     pub column: usize,
-    /// What, in a few words.
     pub label: String,
     /// Whether something went wrong.
     pub bad: bool,
 }
 
-/// Draws the model of a story.
 #[must_use]
-pub fn diagram(story: &Story) -> Diagram {
-    let mut drawing = Drawing::new(story);
-    for line in &story.lines {
+pub fn diagram(trace: &RequestTrace) -> Diagram {
+    let mut drawing = Drawing::new(trace);
+    for line in &trace.lines {
         drawing.line(line);
     }
     drawing.diagram
@@ -95,19 +87,19 @@ pub fn diagram(story: &Story) -> Diagram {
 struct Drawing<'a> {
     diagram: Diagram,
     columns: BTreeMap<u32, usize>,
-    /// What became of each message: when it was received, or why not.
-    fates: BTreeMap<RecordId, &'a Line>,
-    sent: BTreeMap<RecordId, &'a Line>,
+    /// The receive or drop record of each message.
+    outcomes: BTreeMap<RecordId, &'a FlowLine>,
+    sent: BTreeMap<RecordId, &'a FlowLine>,
 }
 
 impl<'a> Drawing<'a> {
-    fn new(story: &'a Story) -> Drawing<'a> {
-        let (mut fates, mut sent) = (BTreeMap::new(), BTreeMap::new());
-        for line in &story.lines {
+    fn new(trace: &'a RequestTrace) -> Drawing<'a> {
+        let (mut outcomes, mut sent) = (BTreeMap::new(), BTreeMap::new());
+        for line in &trace.lines {
             let Some(message) = line.message else { continue };
             match line.event {
                 Event::Receive | Event::Drop => {
-                    fates.insert(message, line);
+                    outcomes.insert(message, line);
                 }
                 Event::Send => {
                     sent.insert(message, line);
@@ -117,13 +109,13 @@ impl<'a> Drawing<'a> {
         }
         let client = Column { node: 0, label: "client".to_owned() };
         let diagram = Diagram {
-            request: story.request.to_string(),
-            began: story.lines.first().map_or(0, |line| line.wall),
+            request: trace.request.to_string(),
+            began: trace.lines.first().map_or(0, |line| line.wall),
             columns: vec![client],
-            missing: story.missing.clone(),
+            missing: trace.missing.clone(),
             ..Diagram::default()
         };
-        Drawing { diagram, columns: BTreeMap::new(), fates, sent }
+        Drawing { diagram, columns: BTreeMap::new(), outcomes, sent }
     }
 
     fn column(&mut self, node: u32) -> usize {
@@ -134,10 +126,10 @@ impl<'a> Drawing<'a> {
         })
     }
 
-    fn line(&mut self, line: &Line) {
+    fn line(&mut self, line: &FlowLine) {
         match line.event {
             Event::Command => {
-                self.diagram.title = format!("{} {}", line.kind, named(&line.key));
+                self.diagram.title = format!("{} {}", line.kind, display_key(&line.key));
                 let label = self.diagram.title.clone();
                 self.client(line, true, label);
             }
@@ -158,11 +150,11 @@ impl<'a> Drawing<'a> {
         }
     }
 
-    fn at(&self, line: &Line) -> u64 {
+    fn at(&self, line: &FlowLine) -> u64 {
         line.wall.saturating_sub(self.diagram.began)
     }
 
-    fn client(&mut self, line: &Line, command: bool, label: String) {
+    fn client(&mut self, line: &FlowLine, command: bool, label: String) {
         let (at, column) = (self.at(line), self.column(line.node));
         let (from, to) = if command { (0, column) } else { (column, 0) };
         let lost = String::new();
@@ -170,7 +162,7 @@ impl<'a> Drawing<'a> {
         self.diagram.rows.push(Row::Arrow(arrow));
     }
 
-    fn arrow(&mut self, line: &Line, travel: Option<u64>, lost: String) {
+    fn arrow(&mut self, line: &FlowLine, travel: Option<u64>, lost: String) {
         let Some((from, to)) = line.from.zip(line.to) else { return };
         let at = self.at(line);
         let (from, to) = (self.column(from.node), self.column(to.node));
@@ -178,55 +170,55 @@ impl<'a> Drawing<'a> {
         self.diagram.rows.push(Row::Arrow(arrow));
     }
 
-    /// A message that arrived stands where it arrived.
-    fn sending(&mut self, line: &Line) {
-        // The sender's column comes first, whoever is heard first.
+    /// Draws a send only if the message has no receive or drop record.
+    fn sending(&mut self, line: &FlowLine) {
+        // The sender gets its column before any receiver does.
         self.column(line.node);
-        let fate = line.message.and_then(|message| self.fates.get(&message));
-        match fate.map(|fate| fate.event) {
+        let outcome = line.message.and_then(|message| self.outcomes.get(&message));
+        match outcome.map(|outcome| outcome.event) {
             Some(Event::Receive | Event::Drop) => {}
             _ => self.arrow(line, None, "never received".to_owned()),
         }
     }
 
-    fn drop(&mut self, line: &Line) {
+    fn drop(&mut self, line: &FlowLine) {
         self.arrow(line, None, line.reason.clone());
     }
 
-    fn receipt(&mut self, line: &Line) {
+    fn receipt(&mut self, line: &FlowLine) {
         let sent = line.message.and_then(|message| self.sent.get(&message));
         let travel = sent.map_or(0, |sent| line.wall.saturating_sub(sent.wall));
         self.arrow(line, Some(travel), String::new());
     }
 
-    fn local(&mut self, line: &Line) {
+    fn local(&mut self, line: &FlowLine) {
         let label = match line.kind.as_str() {
-            "Request" => "coordinates it itself".to_owned(),
+            "Request" => "coordinates locally".to_owned(),
             "Accepted" | "Promise" | "State" | "Refused" | "NoVote" => {
-                format!("own {}{}", label(line), worked(line))
+                format!("own {}{}", label(line), timing(line))
             }
             _ => return,
         };
         self.note(line, label, matches!(line.kind.as_str(), "Refused" | "NoVote"));
     }
 
-    fn note(&mut self, line: &Line, label: String, bad: bool) {
+    fn note(&mut self, line: &FlowLine, label: String, bad: bool) {
         let (at, column) = (self.at(line), self.column(line.node));
         self.diagram.rows.push(Row::Note(Note { at, column, label, bad }));
     }
 }
 
-/// `Accept v8`: short, because it stands on an arrow; the ballot is in the notes.
-fn label(line: &Line) -> String {
+/// A short arrow label, such as `Accept v8`. The notes show the ballot.
+fn label(line: &FlowLine) -> String {
     let mut label = line.kind.clone();
-    // Of a message that was dropped the reason says why.
-    let said = if line.event == Event::Drop { "" } else { line.reason.as_str() };
+    // For a dropped message, `reason` holds the cause of the drop.
+    let reason = if line.event == Event::Drop { "" } else { line.reason.as_str() };
     let version = || if line.version == 0 { String::new() } else { format!("v{}", line.version) };
     let rest = match line.kind.as_str() {
         "Request" if line.attempt > 1 => {
-            format!("{said} #{}", line.attempt).trim_start().to_owned()
+            format!("{reason} #{}", line.attempt).trim_start().to_owned()
         }
-        "Request" | "Answer" | "NoVote" => said.to_owned(),
+        "Request" | "Answer" | "NoVote" => reason.to_owned(),
         "State" if line.version == 0 => "nothing".to_owned(),
         "Prepare" | "Refused" => line.ballot.clone(),
         "Query" => String::new(),
@@ -239,8 +231,8 @@ fn label(line: &Line) -> String {
     label
 }
 
-/// How long an answer waited and took, where that is worth a word.
-fn worked(line: &Line) -> String {
+/// A suffix with the queueing or handling time, if either is at least a millisecond.
+fn timing(line: &FlowLine) -> String {
     match (line.queue, line.handling) {
         (0..1_000, 0..1_000) => String::new(),
         (queue, handling) if queue > handling => format!(", waited {}", micros(queue)),
@@ -248,8 +240,8 @@ fn worked(line: &Line) -> String {
     }
 }
 
-/// What a decision says, and whether it is bad news.
-fn decision(line: &Line) -> Option<(String, bool)> {
+/// The note for a decision, and whether it indicates a problem.
+fn decision(line: &FlowLine) -> Option<(String, bool)> {
     let to = line.to.map(|to| to.node).unwrap_or_default();
     let stamp = line.stamp();
     Some(match line.event {
@@ -259,11 +251,11 @@ fn decision(line: &Line) -> Option<(String, bool)> {
         Event::Suspect => (format!("suspects {to}"), true),
         Event::Trust => (format!("trusts {to} again"), false),
         Event::Round => match line.kind.as_str() {
-            "Begin" => ("wants a ballot".to_owned(), false),
+            "Begin" => ("needs a ballot".to_owned(), false),
             "Prepare" => (format!("prepares {stamp}"), false),
             "Accept" => (format!("proposes {stamp}"), false),
             _ if stamp.is_empty() => ("asks the replicas".to_owned(), false),
-            _ => (format!("asks all, believes {stamp}"), false),
+            _ => (format!("asks all, expects {stamp}"), false),
         },
         Event::Join => ("joins the round".to_owned(), false),
         Event::Quorum => match line.kind.as_str() {
@@ -273,8 +265,8 @@ fn decision(line: &Line) -> Option<(String, bool)> {
             _ => (format!("quorum: {stamp}"), false),
         },
         Event::WriteBack => ("no agreement: writes back".to_owned(), true),
-        Event::GiveUp => (format!("gives the {} up {}", line.kind, line.ballot), true),
-        Event::BackOff => (format!("pauses {}", micros(line.queue)), true),
+        Event::GiveUp => (format!("abandons {} {}", line.kind, line.ballot), true),
+        Event::BackOff => (format!("backs off {}", micros(line.queue)), true),
         Event::Crash => (format!("crashes: {}", line.reason), true),
         Event::Command
         | Event::Reply
@@ -288,7 +280,7 @@ fn decision(line: &Line) -> Option<(String, bool)> {
     })
 }
 
-/// A span as people read it: `412 µs`, `8.3 ms`, `1.20 s`.
+/// Formats microseconds: `412 µs`, `8.3 ms`, `1.20 s`.
 #[must_use]
 pub fn micros(span: u64) -> String {
     match span {

@@ -1,26 +1,26 @@
-//! Stories for other programs: mermaid, Perfetto, ShiViz, JSON.
+//! Trace export for Mermaid, Perfetto, ShiViz and JSON.
 //!
-//! - **mermaid**: a `sequenceDiagram`, as GitHub and many editors draw it.
-//! - **Perfetto**: one JSON array of trace events; a process is a node, a thread one of its actors, a
-//!   message an arrow between two slices. A slice stands before the arrows that begin or end in it,
-//!   times are microseconds since the Unix epoch, arrows have whole numbers. Open at ui.perfetto.dev.
-//! - **ShiViz**: its regular expression, an empty line, then two lines an event. A host is a life of a
-//!   node, `5554.17`; its clock starts at 1 and has no gap, so events are numbered anew.
-//! - **JSON**: the records as they are, in the diagram's order, a line each.
+//! - **Mermaid**: a `sequenceDiagram`, which GitHub and many editors render.
+//! - **Perfetto**: a JSON array of trace events for ui.perfetto.dev. A node is a process, an actor
+//!   is a thread, and a message is an arrow between two slices. A slice must precede its arrows,
+//!   and arrow ids are integers. Times are microseconds since the Unix epoch.
+//! - **ShiViz**: its regular expression, an empty line, then two lines per event. A host is one
+//!   incarnation of a node, such as `5554.17`. Its clock must count from 1 without gaps, so events
+//!   are renumbered.
+//! - **JSON**: the original records in diagram order, one per line.
 
 use super::{
     diagram::{Arrow, Diagram, Note, Row, micros},
-    line::{Line, named},
-    trace_index::Story,
+    line::{FlowLine, display_key},
+    trace_index::RequestTrace,
 };
 use serde_json::{Value, json};
 use simpledynamo_actors::flow::{Actor, Event, RecordId};
 use std::collections::BTreeMap;
 
-/// How ShiViz finds host, clock and event in what [`shiviz`] writes.
+/// The pattern with which ShiViz parses the output of [`shiviz`].
 pub const SHIVIZ_PATTERN: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
 
-/// A diagram for mermaid.
 #[must_use]
 pub fn mermaid(diagram: &Diagram) -> String {
     let mut text = String::from("sequenceDiagram\n");
@@ -44,7 +44,7 @@ pub fn mermaid(diagram: &Diagram) -> String {
     text
 }
 
-/// Text in which mermaid finds no syntax of its own.
+/// Escapes Mermaid syntax.
 fn plain(text: &str) -> String {
     let mut plain = String::new();
     for c in text.chars() {
@@ -58,16 +58,16 @@ fn plain(text: &str) -> String {
     plain
 }
 
-/// Stories as Perfetto's (Chrome's) trace events.
+/// Converts traces to Perfetto (Chrome) trace events.
 #[must_use]
-pub fn perfetto(stories: &[Story]) -> Value {
+pub fn perfetto(traces: &[RequestTrace]) -> Value {
     let mut events = Vec::new();
     let mut arrows: BTreeMap<RecordId, usize> = BTreeMap::new();
     let mut threads = BTreeMap::new();
-    for (at, story) in stories.iter().enumerate() {
-        whole(story, at, &mut events);
-        for line in &story.lines {
-            let actor = part(line);
+    for (at, trace) in traces.iter().enumerate() {
+        request_slice(trace, at, &mut events);
+        for line in &trace.lines {
+            let actor = actor_of(line);
             threads.insert((line.node, tid(actor)), actor);
             events.push(slice(line, actor));
             let Some(message) = line.message.filter(|_| !line.is_local()) else { continue };
@@ -89,54 +89,53 @@ pub fn perfetto(stories: &[Story]) -> Value {
         }
     }
     for ((node, thread), actor) in &threads {
-        let named = |what: &str, name: String| {
+        let metadata = |what: &str, name: String| {
             json!({
                 "name": what, "cat": "__metadata", "ph": "M", "pid": node, "tid": thread, "ts": 0,
                 "args": {"name": name},
             })
         };
-        events.push(named("process_name", format!("node {node}")));
-        events.push(named("thread_name", actor.name().to_owned()));
+        events.push(metadata("process_name", format!("node {node}")));
+        events.push(metadata("thread_name", actor.name().to_owned()));
     }
     Value::Array(events)
 }
 
-/// The request from its command to its answer, on a thread of its own.
-fn whole(story: &Story, at: usize, events: &mut Vec<Value>) {
-    let of = |event| story.lines.iter().find(|line| line.event == event);
+/// Adds one slice from command to reply, on a separate track.
+fn request_slice(trace: &RequestTrace, at: usize, events: &mut Vec<Value>) {
+    let of = |event| trace.lines.iter().find(|line| line.event == event);
     let (Some(command), Some(reply)) = (of(Event::Command), of(Event::Reply)) else { return };
     events.push(json!({
-        "name": format!("{} {}", command.kind, named(&command.key)), "cat": "request", "ph": "X",
+        "name": format!("{} {}", command.kind, display_key(&command.key)), "cat": "request", "ph": "X",
         "pid": command.node, "tid": 100 + at, "ts": command.wall, "dur": reply.handling.max(1),
-        "args": {"request": story.request.to_string(), "outcome": reply.reason},
+        "args": {"request": trace.request.to_string(), "outcome": reply.reason},
     }));
 }
 
-fn slice(line: &Line, actor: Actor) -> Value {
+fn slice(line: &FlowLine, actor: Actor) -> Value {
     json!({
         "name": format!("{} {}", line.event.name(), line.kind).trim_end(), "cat": "flow", "ph": "X",
         "pid": line.node, "tid": tid(actor), "ts": line.wall, "dur": 1, "args": line,
     })
 }
 
-/// The part of the node in which it happened.
-fn part(line: &Line) -> Actor {
-    let here = |spot: &super::line::Spot| spot.node == line.node;
+/// The actor that produced a record.
+fn actor_of(line: &FlowLine) -> Actor {
+    let here = |address: &super::line::ActorAddress| address.node == line.node;
     let first = if line.event == Event::Receive { line.to } else { line.from };
-    first.filter(here).or(line.to.filter(here)).map_or(Actor::Router, |spot| spot.actor)
+    first.filter(here).or(line.to.filter(here)).map_or(Actor::Router, |address| address.actor)
 }
 
 fn tid(actor: Actor) -> usize {
     Actor::ALL.iter().position(|other| *other == actor).unwrap_or(0) + 1
 }
 
-/// A story for ShiViz.
 #[must_use]
-pub fn shiviz(story: &Story) -> String {
+pub fn shiviz(trace: &RequestTrace) -> String {
     let mut text = format!("{SHIVIZ_PATTERN}\n\n");
     let mut clocks: BTreeMap<String, BTreeMap<String, u64>> = BTreeMap::new();
     let mut sent: BTreeMap<RecordId, BTreeMap<String, u64>> = BTreeMap::new();
-    for line in &story.lines {
+    for line in &trace.lines {
         let host = format!("{}.{}", line.node, line.incarnation);
         let mut clock = clocks.remove(&host).unwrap_or_default();
         *clock.entry(host.clone()).or_default() += 1;
@@ -154,16 +153,16 @@ pub fn shiviz(story: &Story) -> String {
     text
 }
 
-/// A record in one line for people.
-fn event(line: &Line) -> String {
+/// A one-line description of a record.
+fn event(line: &FlowLine) -> String {
     let mut text = line.event.name().to_owned();
     let stamp = line.stamp();
     let key = if line.key.is_empty() { String::new() } else { format!("key={}", line.key) };
-    let way = match (line.from, line.to) {
+    let route = match (line.from, line.to) {
         (Some(from), Some(to)) => format!("{from} → {to}"),
         _ => String::new(),
     };
-    for word in [line.kind.as_str(), key.as_str(), stamp.as_str(), line.reason.as_str(), &way] {
+    for word in [line.kind.as_str(), key.as_str(), stamp.as_str(), line.reason.as_str(), &route] {
         if !word.is_empty() {
             text.push(' ');
             text.push_str(word);
@@ -172,10 +171,10 @@ fn event(line: &Line) -> String {
     text
 }
 
-/// The records of a story, a line each.
+/// The recorded lines of a trace as JSON Lines, without inferred ones.
 #[must_use]
-pub fn lines(story: &Story) -> String {
-    let taken_down = story.lines.iter().filter(|line| !line.inferred);
-    let lines = taken_down.filter_map(|line| serde_json::to_string(line).ok());
+pub fn lines(trace: &RequestTrace) -> String {
+    let recorded = trace.lines.iter().filter(|line| !line.inferred);
+    let lines = recorded.filter_map(|line| serde_json::to_string(line).ok());
     lines.map(|line| line + "\n").collect()
 }

@@ -1,11 +1,11 @@
-//! A page with diagrams: one file, nothing loaded from elsewhere, light and dark.
+//! The HTML renderer: a self-contained page of SVG diagrams, with light and dark themes.
 
 use super::{
     diagram::{Arrow, Diagram, Note, Row, micros},
     text::heading,
 };
 
-/// Pixels between participants, for the time, and between rows.
+/// Column width, time column width and row height, in pixels.
 const CELL: usize = 170;
 const TIME: usize = 90;
 const ROW: usize = 26;
@@ -19,7 +19,6 @@ system-ui,sans-serif}line{stroke:var(--faint)}.arrow{stroke:var(--mark);stroke-w
 .bad{fill:var(--bad)}.lost{stroke:var(--bad);stroke-dasharray:5 4}.time{fill:var(--faint)}\
 .tip{fill:var(--mark)}";
 
-/// The page.
 #[must_use]
 pub fn page(diagrams: &[Diagram]) -> String {
     let body: String = diagrams.iter().map(figure).collect();
@@ -37,7 +36,6 @@ fn figure(diagram: &Diagram) -> String {
     format!("<h2>{heading}</h2>{}{missing}", svg(diagram))
 }
 
-/// A diagram as an SVG element.
 #[must_use]
 pub fn svg(diagram: &Diagram) -> String {
     let width = TIME + CELL * diagram.columns.len() + CELL / 2;

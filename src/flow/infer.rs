@@ -1,40 +1,40 @@
-//! What no record tells because another implies it, put where it happened.
+//! Inferred records: restores the events that the recorder omits because other records imply them.
 //!
-//! Of a message that at once leads to a record with it as its cause the receipt is not taken down, unless
-//! everything is (`simpledynamo_actors::flow::Recorder::receipt`), and of a read that a router has made
-//! itself the reply says on what replicas agreed. Who reads a story wants them all the same.
+//! Unless everything is recorded, a receive is omitted if it immediately causes another record
+//! (`simpledynamo_actors::flow::Recorder::receipt`). For a read that the router made itself, the
+//! reply record also stands for the quorum.
 
-use super::line::Line;
+use super::line::FlowLine;
 use simpledynamo_actors::flow::{Event, RecordId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The lines with the receipts and quorums that they imply, each before the first line that it led to.
-pub(super) fn with(lines: Vec<Line>) -> Vec<Line> {
-    let told = |line: &Line| matches!(line.event, Event::Receive | Event::Drop);
+/// Inserts the implied receive and quorum records, each before the first record that it caused.
+pub(super) fn insert_implied(lines: Vec<FlowLine>) -> Vec<FlowLine> {
+    let recorded = |line: &FlowLine| matches!(line.event, Event::Receive | Event::Drop);
     let ended: BTreeSet<RecordId> =
-        lines.iter().filter(|line| told(line)).filter_map(|line| line.message).collect();
-    let mut open: BTreeMap<RecordId, Line> = BTreeMap::new();
-    let mut whole = Vec::with_capacity(lines.len());
+        lines.iter().filter(|line| recorded(line)).filter_map(|line| line.message).collect();
+    let mut open: BTreeMap<RecordId, FlowLine> = BTreeMap::new();
+    let mut all = Vec::with_capacity(lines.len());
     for line in lines {
-        let here = |sent: &Line| sent.to.is_some_and(|to| to.node == line.node);
+        let here = |sent: &FlowLine| sent.to.is_some_and(|to| to.node == line.node);
         let cause = line.cause.filter(|cause| open.get(cause).is_some_and(here));
         let sent = cause.and_then(|cause| open.remove(&cause));
-        whole.extend(sent.map(|sent| receipt(sent, &line)));
-        whole.extend(quorum(&line));
+        all.extend(sent.map(|sent| receipt(sent, &line)));
+        all.extend(quorum(&line));
         let sending = line.event == Event::Send && !line.is_local();
         if let Some(message) = line.message.filter(|id| sending && !ended.contains(id)) {
             open.insert(message, line.clone());
         }
-        whole.push(line);
+        all.push(line);
     }
-    whole
+    all
 }
 
-/// The receipt of what was `sent`, as the first line that it led to says it.
-fn receipt(sent: Line, led_to: &Line) -> Line {
-    // What is sent says how long its cause waited and was worked on.
+/// Reconstructs the receive of `sent` from the first record that it caused.
+fn receipt(sent: FlowLine, led_to: &FlowLine) -> FlowLine {
+    // A send records how long its cause was queued and handled.
     let ago = if led_to.event == Event::Send { led_to.queue + led_to.handling } else { 0 };
-    Line {
+    FlowLine {
         wall: led_to.wall.saturating_sub(ago),
         mono: led_to.mono.saturating_sub(ago),
         node: led_to.node,
@@ -48,10 +48,10 @@ fn receipt(sent: Line, led_to: &Line) -> Line {
     }
 }
 
-/// On what replicas agreed, where the reply alone says it.
-fn quorum(line: &Line) -> Option<Line> {
-    let told = line.event == Event::Reply && !line.kind.is_empty();
-    told.then(|| Line {
+/// The quorum record that a reply implies, if any.
+fn quorum(line: &FlowLine) -> Option<FlowLine> {
+    let recorded = line.event == Event::Reply && !line.kind.is_empty();
+    recorded.then(|| FlowLine {
         event: Event::Quorum,
         to: None,
         key: String::new(),
@@ -66,60 +66,60 @@ fn quorum(line: &Line) -> Option<Line> {
 mod tests {
     use super::*;
 
-    fn line(text: &str) -> Line {
-        Line::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"))
+    fn line(text: &str) -> FlowLine {
+        FlowLine::parse(text).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
-    /// 5554 asks 5556, whose answer says how long it took.
-    fn question_and_answer() -> [Line; 2] {
-        let question = r#"{"v":1,"wall":100,"mono":100,"node":5554,"incarnation":1,"seq":7,
+    /// A query from 5554 to 5556, and a reply that records its queueing and handling time.
+    fn query_and_answer() -> [FlowLine; 2] {
+        let query = r#"{"v":1,"wall":100,"mono":100,"node":5554,"incarnation":1,"seq":7,
             "event":"send","message":"5554.1.7","from":"5554/router","to":"5556/replica","type":"Query",
             "key":"k","bytes":60}"#;
         let answer = r#"{"v":1,"wall":190,"mono":90,"node":5556,"incarnation":2,"seq":9,"event":"send",
             "message":"5556.2.9","cause":"5554.1.7","from":"5556/replica","to":"5554/router",
             "type":"State","key":"k","version":3,"queue":10,"handling":20}"#;
-        [line(question), line(answer)]
+        [line(query), line(answer)]
     }
 
     #[test]
-    fn an_answer_says_when_the_question_came_in() {
-        let whole = with(question_and_answer().to_vec());
-        let [question, received, answer] = whole.as_slice() else { panic!("{whole:?}") };
-        assert_eq!((received.event, received.message), (Event::Receive, question.message));
+    fn receive_time_is_inferred_from_the_answer() {
+        let all = insert_implied(query_and_answer().to_vec());
+        let [query, received, answer] = all.as_slice() else { panic!("{all:?}") };
+        assert_eq!((received.event, received.message), (Event::Receive, query.message));
         assert_eq!((received.wall, received.mono, received.node), (160, 60, 5556));
         assert_eq!(
             (received.kind.as_str(), received.bytes, received.inferred),
             ("Query", 60, true)
         );
-        assert!(!answer.inferred && !question.inferred);
+        assert!(!answer.inferred && !query.inferred);
     }
 
     #[test]
-    fn a_receipt_that_was_taken_down_is_not_put_in_again() {
-        let [question, answer] = question_and_answer();
-        let mut received = receipt(question.clone(), &answer);
+    fn recorded_receive_is_not_duplicated() {
+        let [query, answer] = query_and_answer();
+        let mut received = receipt(query.clone(), &answer);
         received.inferred = false;
-        let told = vec![question.clone(), received, answer.clone()];
-        assert_eq!(with(told.clone()), told);
+        let recorded = vec![query.clone(), received, answer.clone()];
+        assert_eq!(insert_implied(recorded.clone()), recorded);
     }
 
     #[test]
-    fn a_reply_says_on_what_replicas_agreed() {
+    fn quorum_is_inferred_from_the_reply() {
         let reply = r#"{"v":1,"wall":9,"mono":9,"node":5554,"incarnation":1,"seq":3,"event":"reply",
             "cause":"5556.2.9","request":"5554-1-2","from":"5554/router","to":"5554/client","type":"Query",
             "key":"k","ballot":"1.5558","version":3,"handling":7,"reason":"done"}"#;
-        let whole = with(vec![line(reply)]);
-        let [quorum, reply] = whole.as_slice() else { panic!("{whole:?}") };
+        let all = insert_implied(vec![line(reply)]);
+        let [quorum, reply] = all.as_slice() else { panic!("{all:?}") };
         assert_eq!((quorum.event, quorum.stamp().as_str()), (Event::Quorum, "v3@1.5558"));
         assert_eq!((quorum.wall, quorum.handling, quorum.request), (9, 0, reply.request));
         assert_eq!((reply.event, reply.inferred), (Event::Reply, false));
     }
 
     #[test]
-    fn what_another_node_does_is_no_receipt() {
-        let [question, mut answer] = question_and_answer();
+    fn record_of_another_node_implies_no_receive() {
+        let [query, mut answer] = query_and_answer();
         answer.node = 5558;
-        let told = vec![question, answer];
-        assert_eq!(with(told.clone()), told);
+        let recorded = vec![query, answer];
+        assert_eq!(insert_implied(recorded.clone()), recorded);
     }
 }

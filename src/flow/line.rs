@@ -1,7 +1,7 @@
-//! A line of flow records, read back.
+//! Parsing of flow records, in the format of `simpledynamo_actors::flow`.
 //!
-//! The format is `simpledynamo_actors::flow`'s. Events of a later version that are unknown here and
-//! lines that are cut are skipped and counted ([`super::Book::skipped`]); nothing is guessed.
+//! Truncated lines and unknown events of newer versions are skipped and counted
+//! ([`super::TraceIndex::skipped`]).
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use simpledynamo_actors::flow::{Event, RecordId, VERSION, request_id};
@@ -9,25 +9,22 @@ use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{borrow::Cow, fmt, str::FromStr};
 
-/// One record; the fields are those of the line.
+/// One parsed flow record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
-    /// Version of the format.
+pub struct FlowLine {
+    /// The format version.
     pub v: u32,
     /// Microseconds since the Unix epoch.
     pub wall: u64,
     /// Microseconds since the node's start.
     pub mono: u64,
-    /// Where.
     pub node: u32,
-    /// In which life of it.
     pub incarnation: u64,
-    /// Which record of that life.
+    /// The sequence number within the incarnation.
     pub seq: u64,
-    /// What.
     #[serde(deserialize_with = "event", serialize_with = "event_name")]
     pub event: Event,
-    /// The sending of this message.
+    /// The id of the message's send record.
     #[serde(
         default,
         deserialize_with = "some",
@@ -35,7 +32,7 @@ pub struct Line {
         skip_serializing_if = "Option::is_none"
     )]
     pub message: Option<RecordId>,
-    /// What led to it.
+    /// The record that caused this one.
     #[serde(
         default,
         deserialize_with = "some",
@@ -43,7 +40,6 @@ pub struct Line {
         skip_serializing_if = "Option::is_none"
     )]
     pub cause: Option<RecordId>,
-    /// Whose doing it is.
     #[serde(
         default,
         deserialize_with = "request",
@@ -51,66 +47,59 @@ pub struct Line {
         skip_serializing_if = "Option::is_none"
     )]
     pub request: Option<OpId>,
-    /// Which attempt at it.
     #[serde(default, skip_serializing_if = "zero")]
     pub attempt: u64,
-    /// From there.
     #[serde(
         default,
         deserialize_with = "some",
         serialize_with = "shown",
         skip_serializing_if = "Option::is_none"
     )]
-    pub from: Option<Spot>,
-    /// To there.
+    pub from: Option<ActorAddress>,
     #[serde(
         default,
         deserialize_with = "some",
         serialize_with = "shown",
         skip_serializing_if = "Option::is_none"
     )]
-    pub to: Option<Spot>,
-    /// Of the message, command or round.
+    pub to: Option<ActorAddress>,
+    /// The name of the message, command or round.
     #[serde(default, rename = "type", skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// The key as records show it.
+    /// The key, escaped and possibly shortened.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// Such as `3.5554`.
+    /// For example `3.5554`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub ballot: String,
-    /// Counts the key's writes.
+    /// The key's version.
     #[serde(default, skip_serializing_if = "zero")]
     pub version: u64,
     /// Size of the frame.
     #[serde(default, skip_serializing_if = "zero")]
     pub bytes: u64,
-    /// Microseconds waited.
+    /// Microseconds spent in a queue.
     #[serde(default, skip_serializing_if = "zero")]
     pub queue: u64,
-    /// Microseconds worked.
+    /// Microseconds spent handling.
     #[serde(default, skip_serializing_if = "zero")]
     pub handling: u64,
-    /// Why.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// It stands in no file: it was not taken down because another says it.
+    /// Whether the record was inferred from another one instead of being recorded.
     #[serde(skip)]
     pub inferred: bool,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn zero(number: &u64) -> bool {
     *number == 0
 }
 
-impl Line {
-    /// Reads one line.
-    ///
-    /// # Errors
-    /// It is none of this version.
-    pub fn parse(text: &str) -> Result<Line, String> {
-        let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
+impl FlowLine {
+    /// Parses one line. Fails for another format version.
+    pub fn parse(text: &str) -> Result<FlowLine, String> {
+        let line: FlowLine = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if line.v == VERSION {
             Ok(line)
         } else {
@@ -118,7 +107,6 @@ impl Line {
         }
     }
 
-    /// Its name.
     #[must_use]
     pub fn id(&self) -> RecordId {
         let (node, incarnation) = (NodeId(self.node), self.incarnation);
@@ -131,7 +119,7 @@ impl Line {
         self.from.zip(self.to).is_some_and(|(from, to)| from.node == to.node)
     }
 
-    /// `v8@3.5558`, `3.5558`, or nothing.
+    /// `v8@3.5558`, `v8`, `3.5558`, or empty.
     #[must_use]
     pub fn stamp(&self) -> String {
         match (self.version, self.ballot.as_str()) {
@@ -142,9 +130,9 @@ impl Line {
     }
 }
 
-/// A record's key for people: one of a numbered database as `greeting (db 3)`, any other as it is.
+/// Formats a record's key for display. A key outside database 0 becomes `greeting (db 3)`.
 #[must_use]
-pub fn named(key: &str) -> Cow<'_, str> {
+pub fn display_key(key: &str) -> Cow<'_, str> {
     let in_database = |database: Database| {
         let mark = database.stored(b"").escape_ascii().to_string();
         Some(format!("{} (db {database})", key.strip_prefix(&mark)?).into())
@@ -152,28 +140,26 @@ pub fn named(key: &str) -> Cow<'_, str> {
     Database::all().skip(1).find_map(in_database).unwrap_or(Cow::Borrowed(key))
 }
 
-/// A part of a node: `5554/router`.
+/// An actor at a node: `5554/router`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Spot {
-    /// The node.
+pub struct ActorAddress {
     pub node: u32,
-    /// The part.
     pub actor: simpledynamo_actors::flow::Actor,
 }
 
-impl fmt::Display for Spot {
+impl fmt::Display for ActorAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.node, self.actor.name())
     }
 }
 
-impl FromStr for Spot {
+impl FromStr for ActorAddress {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Spot, String> {
-        let (node, actor) = text.split_once('/').ok_or("a place is node/actor")?;
-        let node = node.parse().map_err(|_| format!("\"{node}\" is no node"))?;
-        Ok(Spot { node, actor: actor.parse()? })
+    fn from_str(text: &str) -> Result<ActorAddress, String> {
+        let (node, actor) = text.split_once('/').ok_or("expected node/actor")?;
+        let node = node.parse().map_err(|_| format!("\"{node}\" is not a node id"))?;
+        Ok(ActorAddress { node, actor: actor.parse()? })
     }
 }
 
@@ -181,7 +167,7 @@ fn event<'de, D: Deserializer<'de>>(from: D) -> Result<Event, D::Error> {
     String::deserialize(from)?.parse().map_err(D::Error::custom)
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 fn event_name<S: Serializer>(event: &Event, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(event.name())
 }
@@ -215,10 +201,10 @@ mod tests {
         for number in 1..16 {
             let stored = Database::new(number).unwrap().stored(b"cart \xff").into_owned();
             let shown = ShortKey::of(&stored).to_string();
-            assert_eq!(named(&shown), format!("cart \\xff (db {number})"));
+            assert_eq!(display_key(&shown), format!("cart \\xff (db {number})"));
         }
         for plain in ["cart", "", "\\xff\\x00db", "\\xff\\x00db:\\x10a"] {
-            assert_eq!(named(plain), plain);
+            assert_eq!(display_key(plain), plain);
         }
     }
 }

@@ -1,29 +1,25 @@
-//! Log inspection: from the flow records of all nodes to the story of one request, and its picture.
+//! Request tracing: builds the trace and diagram of one request from the flow records of all nodes.
 //!
-//! | module | what it does |
+//! | module | contents |
 //! |---|---|
-//! | [`mod@line`] | a record, read back |
-//! | [`book`] | all records; requests in short, and whole stories |
-//! | `implied` | what no record tells because another implies it |
-//! | [`mod@diagram`] | a story as columns and rows |
-//! | [`text`], [`html`], [`export`] | its picture in a terminal, on a page, in other programs |
-//! | [`gather`] | records from files and from running nodes |
+//! | [`gather`] | collects records from files and running nodes |
+//! | [`mod@line`] | parses a record |
+//! | [`trace_index`] | indexes records, and builds summaries and traces |
+//! | `infer` | restores records that other records imply |
+//! | [`mod@diagram`] | lays a trace out as columns and rows |
+//! | [`text`], [`html`], [`export`] | render it for terminals, browsers and other tools |
 //!
-//! ```text
-//! lines of all nodes ─▸ Book ─▸ story(request) ─▸ diagram ─▸ terminal, mermaid, page, …
-//! ```
-//!
-//! How records come about, and which are there at all, says `simpledynamo_actors::flow`.
+//! `simpledynamo_actors::flow` describes how records are produced and which are kept.
 
 pub mod diagram;
 pub mod export;
 pub mod gather;
 pub mod html;
-mod implied;
+mod infer;
 pub mod line;
 pub mod text;
 pub mod trace_index;
 
 pub use diagram::{Diagram, diagram};
-pub use line::{Line, named};
-pub use trace_index::{Book, Story, Summary};
+pub use line::{FlowLine, display_key};
+pub use trace_index::{RequestSummary, RequestTrace, TraceIndex};

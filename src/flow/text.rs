@@ -1,25 +1,23 @@
-//! A diagram in a terminal: Unicode, at most [`WIDTH`] columns, time down the side.
+//! The terminal renderer: Unicode diagrams of at most [`WIDTH`] columns, with time running down.
 //!
 //! ```text
 //!            client     5554      5558
 //!      0 µs    │─SET x─▶│         │
 //! ```
 //!
-//! A label that fits into its arrow stands in it, a longer one above it. Notes begin at the lifeline
-//! of whom they concern, `◆`, or `✗` where something went wrong; an arrow that ends in `╳` did not
-//! arrive.
+//! A label is drawn inside its arrow if it fits, otherwise above it. A note starts on its node's
+//! lifeline with `◆`, or with `✗` for a problem. An arrow that ends in `╳` did not arrive.
 
 use super::diagram::{Arrow, Diagram, Note, Row, micros};
 use crate::common::date::utc;
 
-/// Columns of the terminal that a diagram takes at most.
+/// Maximum width of a diagram.
 pub const WIDTH: usize = 100;
-/// Columns for the time.
+/// Width of the time column.
 const TIME: usize = 10;
-/// Columns that a participant takes at most.
+/// Maximum width of a participant's column.
 const CELL_MAX: usize = 18;
 
-/// The diagram, lines ended by line feeds.
 #[must_use]
 pub fn draw(diagram: &Diagram) -> String {
     let cell = ((WIDTH - TIME) / diagram.columns.len().max(1)).clamp(2, CELL_MAX);
@@ -44,7 +42,7 @@ pub fn draw(diagram: &Diagram) -> String {
 #[must_use]
 pub fn heading(diagram: &Diagram) -> String {
     let Diagram { title, request, outcome, took, began, .. } = diagram;
-    let title = if title.is_empty() { "(its beginning is missing)" } else { title };
+    let title = if title.is_empty() { "(command record missing)" } else { title };
     let end = match took {
         Some(took) => format!("{outcome} in {}", micros(*took)),
         None => "not answered".to_owned(),
@@ -94,16 +92,16 @@ impl Canvas {
         let (left, right) = (from.min(to), from.max(to));
         let mut label = arrow.label.clone();
         match arrow.travel {
-            Some(travel @ 1_000..) => label.push_str(&format!(" ({} on its way)", micros(travel))),
+            Some(travel @ 1_000..) => label.push_str(&format!(" ({} in transit)", micros(travel))),
             None => label.push_str(&format!(", {}", arrow.lost)),
             Some(_) => {}
         }
-        let room = right.saturating_sub(left + 3);
+        let space = right.saturating_sub(left + 3);
         let length = label.chars().count();
-        let inside = length <= room && arrow.travel.is_some();
+        let inside = length <= space && arrow.travel.is_some();
         if !inside {
             let mut line = self.blank(None);
-            // To the right of the left end, or, where the line ends, pushed back.
+            // Start at the arrow's left end, or further left if the label would not fit.
             let start = (left + 2).min(WIDTH.saturating_sub(length));
             put(&mut line, start, &label);
             self.push(&line);
@@ -116,7 +114,7 @@ impl Canvas {
             (true, true) => put(&mut line, right - 1, "▶"),
             (true, false) => put(&mut line, left + 1, "◀"),
             (false, forward) => {
-                // It stops half way.
+                // A lost message stops halfway.
                 let half = left + (right - left) / 2;
                 let (gap, end) = if forward { (half..right, half) } else { (left + 1..half, half) };
                 for at in gap {
@@ -148,8 +146,8 @@ impl Canvas {
             center.saturating_sub(length + 1).max(TIME)
         };
         let before = start < center;
-        let most = if before { center.saturating_sub(start + 1) } else { WIDTH - start };
-        put(&mut line, start, &cut(&note.label, most));
+        let width = if before { center.saturating_sub(start + 1) } else { WIDTH - start };
+        put(&mut line, start, &cut(&note.label, width));
         self.push(&line);
     }
 }
@@ -160,9 +158,9 @@ fn put(line: &mut [char], at: usize, text: &str) {
     }
 }
 
-fn cut(text: &str, most: usize) -> String {
-    if text.chars().count() <= most {
+fn cut(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
         return text.to_owned();
     }
-    text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
+    text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }

@@ -1,11 +1,10 @@
-//! All records that were gathered, and the stories in them.
+//! The trace index: all collected flow records, and the traces built from them.
 //!
-//! A request's story is what its own records lead to: every record of the request, the rounds that
-//! it joined, and from there along the causes (a message's sending, its receipt, what that caused).
-//! The walk ends where another request begins (and leaves out the word to keep records): a round that the request has not joined is not part
-//! of it, though it may be what the request waited for.
+//! A request's trace consists of its own records, the rounds that it joined, and everything that
+//! these caused (a send, its receive, and so on). The walk stops at other requests and at `Keep`
+//! messages. A round that the request did not join is left out, even if the request waited for it.
 
-use super::{implied, line::Line};
+use super::{infer, line::FlowLine};
 use simpledynamo_actors::flow::{Event, RecordId};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
@@ -14,81 +13,78 @@ use std::{
     ops::RangeInclusive,
 };
 
-/// Records of many nodes, each once.
+/// The deduplicated records of many nodes.
 #[derive(Clone, Debug, Default)]
-pub struct Book {
-    lines: BTreeMap<RecordId, Line>,
+pub struct TraceIndex {
+    lines: BTreeMap<RecordId, FlowLine>,
     by_cause: BTreeMap<RecordId, Vec<RecordId>>,
     by_message: BTreeMap<RecordId, Vec<RecordId>>,
     by_request: BTreeMap<OpId, Vec<RecordId>>,
     last: BTreeMap<(u32, u64), u64>,
     skipped: usize,
-    closed: bool,
+    permission_denied: bool,
 }
 
-/// What happened to one request, in an order that respects causes.
+/// The records of one request, in causal order.
 #[derive(Clone, Debug)]
-pub struct Story {
-    /// Which.
+pub struct RequestTrace {
     pub request: OpId,
-    /// Its records; a cause stands before what it led to.
-    pub lines: Vec<Line>,
-    /// What is missing, in words; empty for a whole story.
+    pub lines: Vec<FlowLine>,
+    /// Descriptions of missing records; empty for a complete trace.
     pub missing: Vec<String>,
 }
 
-/// A request in a list.
+/// A one-line summary of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
-    /// Which.
+pub struct RequestSummary {
     pub request: OpId,
-    /// When its command came in, or its first record; microseconds since the Unix epoch.
+    /// Time of the command, or else of the first record, in microseconds since the Unix epoch.
     pub began: u64,
-    /// `SET`, `GET`, …; empty where the beginning is missing.
+    /// `SET`, `GET`, …; empty if the command record is missing.
     pub command: String,
-    /// As records show it.
+    /// The key as it appears in records.
     pub key: String,
-    /// Microseconds until the client was answered; none while it was not.
+    /// Microseconds until the reply; `None` while unanswered.
     pub took: Option<u64>,
-    /// What the client was told: `done`, or why not.
+    /// `done` or the failure reason.
     pub outcome: String,
     /// Attempts at coordinators.
     pub attempts: u64,
-    /// The nodes that know it by its id: those that took it in or coordinated it.
+    /// The nodes that received the request from the client or coordinated it.
     pub nodes: Vec<u32>,
 }
 
-impl Summary {
-    /// Whether it ended without a result.
+impl RequestSummary {
     #[must_use]
     pub fn failed(&self) -> bool {
         self.took.is_some() && self.outcome != "done"
     }
 }
 
-impl Book {
-    /// Takes lines of text in; what is no record is counted.
+impl TraceIndex {
+    /// Parses and adds lines. Invalid lines are counted as skipped.
     pub fn read(&mut self, text: &str) {
         for line in text.lines().filter(|line| !line.trim().is_empty()) {
-            match Line::parse(line) {
+            match FlowLine::parse(line) {
                 Ok(line) => self.add(line),
                 Err(_) => self.skipped += 1,
             }
         }
     }
 
-    /// Takes one line in if it is of that time, microseconds since the Unix epoch.
-    pub fn read_of(&mut self, text: &str, time: RangeInclusive<u64>) {
-        match Line::parse(text) {
+    /// Adds one line if its wall time is within `time`, in microseconds since the Unix epoch.
+    pub fn read_within(&mut self, text: &str, time: RangeInclusive<u64>) {
+        match FlowLine::parse(text) {
             Ok(line) if time.contains(&line.wall) => self.add(line),
             Ok(_) => {}
             Err(_) => self.skipped += 1,
         }
     }
 
-    /// Forgets what is older.
+    /// Drops the records older than `wall`.
     pub fn forget_before(&mut self, wall: u64) {
-        let mut kept = Book { skipped: self.skipped, last: self.last.clone(), ..Book::default() };
+        let mut kept =
+            TraceIndex { skipped: self.skipped, last: self.last.clone(), ..TraceIndex::default() };
         for line in std::mem::take(&mut self.lines).into_values() {
             if line.wall >= wall {
                 kept.add(line);
@@ -97,29 +93,27 @@ impl Book {
         *self = kept;
     }
 
-    /// How many records there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lines.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 
-    /// The number of the last record of each life.
+    /// The last sequence number of each node and incarnation.
     pub fn last(&self) -> impl Iterator<Item = ((u32, u64), u64)> + '_ {
-        self.last.iter().map(|(life, seq)| (*life, *seq))
+        self.last.iter().map(|(incarnation, seq)| (*incarnation, *seq))
     }
 
-    /// Takes a record in, unless it is here already.
-    pub fn add(&mut self, line: Line) {
+    /// Adds a record. Duplicates are ignored.
+    pub fn add(&mut self, line: FlowLine) {
         let id = line.id();
         let last = self.last.entry((line.node, line.incarnation)).or_default();
         *last = (*last).max(line.seq);
-        // It names no record of its own.
+        // A `Lost` marker has no id of its own.
         if line.event == Event::Lost || self.lines.contains_key(&id) {
             return;
         }
@@ -135,51 +129,48 @@ impl Book {
         self.lines.insert(id, line);
     }
 
-    /// Lines that were no records.
+    /// The number of lines that could not be parsed.
     #[must_use]
     pub fn skipped(&self) -> usize {
         self.skipped
     }
 
-    /// Whether there are files that this user may not read.
+    /// Whether some record files were not readable for this user.
     #[must_use]
-    pub fn closed(&self) -> bool {
-        self.closed
+    pub fn permission_denied(&self) -> bool {
+        self.permission_denied
     }
 
-    pub(super) fn note_closed(&mut self) {
-        self.closed = true;
+    pub(super) fn note_permission_denied(&mut self) {
+        self.permission_denied = true;
     }
 
-    /// All records.
-    pub fn lines(&self) -> impl Iterator<Item = &Line> {
+    pub fn lines(&self) -> impl Iterator<Item = &FlowLine> {
         self.lines.values()
     }
 
-    /// The record of this name.
     #[must_use]
-    pub fn get(&self, id: RecordId) -> Option<&Line> {
+    pub fn get(&self, id: RecordId) -> Option<&FlowLine> {
         self.lines.get(&id)
     }
 
-    /// Every request that is mentioned, by the time it began.
+    /// Summaries of all requests, ordered by start time.
     #[must_use]
-    pub fn summaries(&self) -> Vec<Summary> {
+    pub fn summaries(&self) -> Vec<RequestSummary> {
         let mut all: Vec<_> =
             self.by_request.keys().filter_map(|request| self.summary(*request)).collect();
         all.sort_by_key(|summary| (summary.began, summary.request));
         all
     }
 
-    /// A request in short.
     #[must_use]
-    pub fn summary(&self, request: OpId) -> Option<Summary> {
+    pub fn summary(&self, request: OpId) -> Option<RequestSummary> {
         let ids = self.by_request.get(&request)?;
         let lines: Vec<_> = ids.iter().filter_map(|id| self.lines.get(id)).collect();
         let of = |event| lines.iter().find(|line| line.event == event);
         let (command, reply) = (of(Event::Command), of(Event::Reply));
         let key = lines.iter().map(|line| &line.key).find(|key| !key.is_empty());
-        Some(Summary {
+        Some(RequestSummary {
             request,
             began: command.map_or_else(
                 || lines.iter().map(|line| line.wall).min().unwrap_or(0),
@@ -199,9 +190,9 @@ impl Book {
         })
     }
 
-    /// The story of a request; none where nothing is known of it.
+    /// Builds the trace of a request; `None` if it has no records.
     #[must_use]
-    pub fn story(&self, request: OpId) -> Option<Story> {
+    pub fn trace(&self, request: OpId) -> Option<RequestTrace> {
         let own = self.by_request.get(&request)?;
         let mut found: BTreeSet<RecordId> = BTreeSet::new();
         let mut next: Vec<RecordId> =
@@ -215,7 +206,8 @@ impl Book {
                 let cause = self.lines.get(cause);
                 cause.is_some_and(|cause| cause.request.is_none() && cause.key.is_empty())
             };
-            // A round that it joined; a tail's question on behalf of all that waited.
+            // Also follow causes backward: to a joined round, or to a tail's query for many
+            // requests.
             next.extend(line.cause.filter(|cause| line.event == Event::Join || shared(cause)));
             next.extend(line.message);
             let message = line.message.unwrap_or(id);
@@ -228,11 +220,11 @@ impl Book {
         }
         let lines = self.in_order(&found);
         let missing = self.missing(&lines);
-        let lines = implied::with(lines);
-        Some(Story { request, lines, missing })
+        let lines = infer::insert_implied(lines);
+        Some(RequestTrace { request, lines, missing })
     }
 
-    /// Whether a record that something of the request led to is part of its story.
+    /// Whether a record reached from the request belongs to its trace.
     fn belongs(&self, id: RecordId, request: OpId) -> bool {
         let Some(line) = self.lines.get(&id) else { return false };
         if line.kind == "Keep" {
@@ -254,14 +246,14 @@ impl Book {
             .any(|line| line.event == Event::Join && line.request == Some(request))
     }
 
-    /// By wall time, but never before what led to it: clocks of machines differ.
-    fn in_order(&self, ids: &BTreeSet<RecordId>) -> Vec<Line> {
+    /// Sorts by wall time, but never puts a record before its cause, because clocks differ.
+    fn in_order(&self, ids: &BTreeSet<RecordId>) -> Vec<FlowLine> {
         let mut waits: BTreeMap<RecordId, usize> = BTreeMap::new();
         let mut then: BTreeMap<RecordId, Vec<RecordId>> = BTreeMap::new();
         let mut before = None::<&RecordId>;
         for id in ids {
             let mut edges = BTreeSet::new();
-            // The records of one life are in its order.
+            // Records of one incarnation keep their sequence order.
             let same =
                 |other: &&RecordId| (other.node, other.incarnation) == (id.node, id.incarnation);
             edges.extend(before.filter(same).copied());
@@ -292,9 +284,9 @@ impl Book {
         lines
     }
 
-    /// What these records name and is not there. What a node that was killed had not written yet is
-    /// not missing: its life ended.
-    fn missing(&self, lines: &[Line]) -> Vec<String> {
+    /// Describes the records that these lines refer to but the index lacks. Records that a killed
+    /// node had not written yet do not count.
+    fn missing(&self, lines: &[FlowLine]) -> Vec<String> {
         let mut missing = Vec::new();
         for line in lines {
             for (id, what) in [(line.message, "the sending"), (line.cause, "the cause")] {
@@ -308,12 +300,14 @@ impl Book {
         missing
     }
 
-    /// Whether the life in which `id` happened ended before it was written.
+    /// Whether the incarnation of `id` ended before that record was written.
     #[must_use]
     pub fn died_before(&self, id: RecordId) -> bool {
         let last = self.last.get(&(id.node.0, id.incarnation)).copied().unwrap_or(0);
-        let later =
-            self.last.keys().any(|(node, life)| *node == id.node.0 && *life > id.incarnation);
+        let later = self
+            .last
+            .keys()
+            .any(|(node, incarnation)| *node == id.node.0 && *incarnation > id.incarnation);
         id.seq > last && later
     }
 }
