@@ -1,24 +1,22 @@
-//! The text that Prometheus reads, format 0.0.4: families of samples, each with its help and type.
+//! The Prometheus text exposition format, version 0.0.4.
 //!
-//! Own, because the format is a page and what a library adds are counters of its own: ours are counted
-//! by the actors ([`simpledynamo_actors::common::metrics`]) and shown by `/status`, the page and `top` as well.
-//!
-//! Caveat: label values come from fixed lists and numbers; they are escaped all the same.
+//! A client library would bring its own counters. The actors already keep them
+//! ([`simpledynamo_actors::common::metrics`]), and share them with `/status`, the web page and
+//! `top`.
 
 use simpledynamo_actors::common::metrics::Reading;
 use std::fmt::{Display, Write};
 
-/// What the numbers of a histogram are, and so how they are written.
+/// The unit of a histogram's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
-    /// Microseconds, shown as seconds.
+    /// Recorded in microseconds, exported in seconds.
     Seconds,
-    /// A plain number.
     Count,
 }
 
 impl Unit {
-    /// The powers of two that bound the buckets shown: 64 µs to 4 s, 1 to 2,047.
+    /// The exponents of the exported bucket bounds: 64 µs to 4 s, or 1 to 2,047.
     fn bounds(self) -> std::ops::RangeInclusive<u32> {
         match self {
             Unit::Seconds => 6..=22,
@@ -33,8 +31,8 @@ impl Unit {
         }
     }
 
-    /// The largest number of a bucket that ends below `limit`. Times are cut to whole microseconds, so
-    /// what is below 64 may be anything up to 64.
+    /// The `le` label of the bucket of values below `limit`. Times are truncated to microseconds,
+    /// so a recorded 63 can be anything up to 64.
     fn bound(self, limit: u64) -> f64 {
         match self {
             Unit::Seconds => self.shown(limit),
@@ -43,10 +41,9 @@ impl Unit {
     }
 }
 
-/// One label and its value.
+/// A label's name and value.
 pub(super) type Label<'a> = (&'static str, &'a dyn Display);
 
-/// The text as far as it goes.
 #[derive(Default)]
 pub(super) struct Exposition {
     text: String,
@@ -63,17 +60,15 @@ impl Exposition {
         self.gauges(name, help).sample(&[], value);
     }
 
-    /// A family of counters; the name ends in `_total`.
+    /// Starts a counter family. The name must end in `_total`.
     pub(super) fn counters<'a>(&'a mut self, name: &'a str, help: &str) -> MetricFamily<'a> {
         self.family(name, "counter", help)
     }
 
-    /// A family of gauges.
     pub(super) fn gauges<'a>(&'a mut self, name: &'a str, help: &str) -> MetricFamily<'a> {
         self.family(name, "gauge", help)
     }
 
-    /// A family of histograms.
     pub(super) fn histograms<'a>(&'a mut self, name: &'a str, help: &str) -> MetricFamily<'a> {
         self.family(name, "histogram", help)
     }
@@ -84,25 +79,23 @@ impl Exposition {
         MetricFamily { text: &mut self.text, name }
     }
 
-    /// All of it.
     pub(super) fn finish(self) -> String {
         self.text
     }
 }
 
-/// The samples of one name.
+/// The samples of one metric name.
 pub(super) struct MetricFamily<'a> {
     text: &'a mut String,
     name: &'a str,
 }
 
 impl MetricFamily<'_> {
-    /// One sample.
     pub(super) fn sample(&mut self, labels: &[Label<'_>], value: impl Display) {
         self.line("", labels, value);
     }
 
-    /// One histogram: how many numbers are at most each bound, how many there are, and their sum.
+    /// Writes a histogram's cumulative buckets, sum and count.
     pub(super) fn histogram(&mut self, labels: &[Label<'_>], unit: Unit, reading: &Reading) {
         let count = reading.count();
         for power in unit.bounds() {
@@ -136,7 +129,7 @@ mod tests {
     use simpledynamo_actors::common::metrics::Histogram;
 
     #[test]
-    fn it_is_the_text_that_prometheus_reads() {
+    fn output_is_in_exposition_format() {
         let mut out = Exposition::default();
         out.counter("a_total", "How many.", 7);
         let mut family = out.gauges("b", "Labels are escaped.");

@@ -1,11 +1,11 @@
-//! `/flow`: the flow records in memory, as lines of JSON, oldest first.
+//! `/flow`: the flow records in memory as JSON Lines, oldest first.
 //!
-//! Without a question all that there are, at most [`RECORDS_MAX`] of the newest. With `request` or `key`
-//! those of that request or key; what concerns the node as a whole comes with every answer. Numbers are
-//! microseconds since the Unix epoch (`since`, `until`) and record numbers (`after`, of the incarnation
-//! `life`; another life is shown from its start).
+//! The response holds the newest [`RECORDS_MAX`] records at most. `request` and `key` filter them;
+//! node-wide records are always included. `since` and `until` are microseconds since the Unix
+//! epoch. `after` skips records up to that sequence number, but only if `life` is the current
+//! incarnation.
 
-use super::Site;
+use super::HttpState;
 use axum::{
     extract::{Query, State},
     http::{StatusCode, header},
@@ -14,13 +14,12 @@ use axum::{
 use serde::Deserialize;
 use simpledynamo_actors::flow::{Filter, request_id};
 
-/// Records in one answer: about 5 MB, some ten milliseconds of the node's thread.
+/// About 5 MB, which takes tens of milliseconds on the node's thread.
 const RECORDS_MAX: usize = 16_384;
 
-/// What may be asked.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Question {
+pub(super) struct FlowQuery {
     request: Option<String>,
     key: Option<String>,
     since: u64,
@@ -30,7 +29,7 @@ pub(super) struct Question {
     most: Option<usize>,
 }
 
-impl Question {
+impl FlowQuery {
     fn filter(&self) -> Result<Filter, String> {
         Ok(Filter {
             request: self.request.as_deref().map(request_id).transpose()?,
@@ -45,10 +44,10 @@ impl Question {
 }
 
 pub(super) async fn records(
-    State(site): State<Site>,
-    Query(question): Query<Question>,
+    State(site): State<HttpState>,
+    Query(query): Query<FlowQuery>,
 ) -> Response {
-    match question.filter() {
+    match query.filter() {
         Err(what) => (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response(),
         Ok(filter) => {
             let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];

@@ -1,11 +1,10 @@
-//! A listener that keeps the number of open connections bounded.
+//! A listener with a limit on open connections.
 //!
-//! Browsers, proxies and scrapers keep connections open between requests. So a connection that comes when all
-//! places are taken gets the place of an idle one: of those that wait for no answer, the one that has been
-//! silent the longest is closed. Its client connects again when it has the next question. Where every
-//! connection waits for an answer, the new one waits until one of them has it.
+//! Browsers, proxies and scrapers keep connections open between requests. At the limit, a new
+//! connection evicts the one that has been idle longest, whose client reconnects when needed. If no
+//! connection is idle, the new one waits.
 //!
-//! Caveat: an unfinished request counts as idle after [`REQUEST_TIME`], and so does a request without an answer.
+//! A connection with an incomplete or unanswered request counts as idle after [`REQUEST_TIMEOUT`].
 
 use crate::tls::{MaybeTlsStream, TlsPort};
 use axum::serve::Listener;
@@ -29,112 +28,119 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// From the last byte of a request to the first of its answer: more than a node takes that answers at all.
-const REQUEST_TIME: Duration = Duration::from_secs(5);
+/// Longer than any response takes to start after the last byte of its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Accepts connections and makes room for them.
-pub(super) struct Door {
+pub(super) struct BoundedListener {
     listener: TcpListener,
     acceptor: Option<TlsPort>,
-    most: usize,
+    limit: usize,
     accepted: u64,
-    places: Arc<Places>,
+    slots: Arc<ConnectionSlots>,
 }
 
-/// The open connections, by the order in which they came.
+/// The open connections, keyed by accept order.
 #[derive(Default)]
-struct Places {
-    taken: Mutex<BTreeMap<u64, Place>>,
-    /// A place is free, or a connection has become idle.
+struct ConnectionSlots {
+    taken: Mutex<BTreeMap<u64, ConnectionSlot>>,
+    /// Signaled when a connection closes or becomes idle.
     changed: Notify,
 }
 
-struct Place {
-    /// The client has sent something and has no answer yet.
-    asks: bool,
-    /// When a byte last went either way.
-    heard: Instant,
-    end: Arc<End>,
+struct ConnectionSlot {
+    /// The client has sent bytes since the last response bytes.
+    in_request: bool,
+    /// When a byte was last read or written.
+    last_active: Instant,
+    eviction: Arc<Eviction>,
 }
 
-/// How a connection is told to end.
+/// Tells a connection that it was evicted.
 #[derive(Default)]
-struct End {
-    told: AtomicBool,
+struct Eviction {
+    evicted: AtomicBool,
     reader: AtomicWaker,
 }
 
-impl Door {
-    /// Connections are encrypted where there is an `acceptor`.
-    pub(super) fn new(listener: TcpListener, acceptor: Option<TlsPort>, most: usize) -> Door {
-        Door { listener, acceptor, most, accepted: 0, places: Arc::default() }
+impl BoundedListener {
+    /// Connections use TLS if there is an `acceptor`.
+    pub(super) fn new(
+        listener: TcpListener,
+        acceptor: Option<TlsPort>,
+        limit: usize,
+    ) -> BoundedListener {
+        BoundedListener { listener, acceptor, limit, accepted: 0, slots: Arc::default() }
     }
 
-    /// Waits until there is a place, and takes it.
-    async fn place(&mut self) -> (u64, Arc<End>) {
-        while !self.places.make_room(self.most) {
-            // The sleep finds requests that have become too old.
+    /// Waits for a free slot and takes it.
+    async fn slot(&mut self) -> (u64, Arc<Eviction>) {
+        while !self.slots.free_slot(self.limit) {
+            // The sleep catches requests that time out.
             tokio::select! {
-                () = self.places.changed.notified() => {}
-                () = sleep(REQUEST_TIME) => {}
+                () = self.slots.changed.notified() => {}
+                () = sleep(REQUEST_TIMEOUT) => {}
             }
         }
         self.accepted += 1;
-        let end = Arc::new(End::default());
-        let place = Place { asks: false, heard: Instant::now(), end: Arc::clone(&end) };
-        self.places.taken().insert(self.accepted, place);
-        (self.accepted, end)
+        let eviction = Arc::new(Eviction::default());
+        let slot = ConnectionSlot {
+            in_request: false,
+            last_active: Instant::now(),
+            eviction: Arc::clone(&eviction),
+        };
+        self.slots.taken().insert(self.accepted, slot);
+        (self.accepted, eviction)
     }
 }
 
-impl Places {
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, Place>> {
+impl ConnectionSlots {
+    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, ConnectionSlot>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether one more may come in; closes an idle connection for it if need be.
-    fn make_room(&self, most: usize) -> bool {
+    /// Whether a slot is free, after evicting an idle connection if necessary.
+    fn free_slot(&self, limit: usize) -> bool {
         let mut taken = self.taken();
-        if taken.len() < most {
+        if taken.len() < limit {
             return true;
         }
-        let idle = taken.iter().filter(|(_, place)| place.is_idle());
-        let longest = idle.min_by_key(|(_, place)| place.heard).map(|(number, _)| *number);
-        let Some(place) = longest.and_then(|number| taken.remove(&number)) else { return false };
-        place.end.told.store(true, Ordering::Release);
-        place.end.reader.wake();
+        let idle = taken.iter().filter(|(_, slot)| slot.is_idle());
+        let longest = idle.min_by_key(|(_, slot)| slot.last_active).map(|(number, _)| *number);
+        let Some(slot) = longest.and_then(|number| taken.remove(&number)) else { return false };
+        slot.eviction.evicted.store(true, Ordering::Release);
+        slot.eviction.reader.wake();
         true
     }
 
-    /// A byte went to or came from the client of this connection.
-    fn heard(&self, number: u64, asks: bool) {
-        if let Some(place) = self.taken().get_mut(&number) {
-            (place.asks, place.heard) = (asks, Instant::now());
+    /// Records that the connection has read bytes (`in_request`) or written bytes.
+    fn touch(&self, number: u64, in_request: bool) {
+        if let Some(slot) = self.taken().get_mut(&number) {
+            (slot.in_request, slot.last_active) = (in_request, Instant::now());
         }
-        if !asks {
+        if !in_request {
             self.changed.notify_one();
         }
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     fn is_idle(&self) -> bool {
-        !self.asks || self.heard.elapsed() >= REQUEST_TIME
+        !self.in_request || self.last_active.elapsed() >= REQUEST_TIMEOUT
     }
 }
 
-impl Listener for Door {
-    type Io = Visitor;
+impl Listener for BoundedListener {
+    type Io = TrackedStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Visitor, SocketAddr) {
+    async fn accept(&mut self) -> (TrackedStream, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let stream = match &self.acceptor {
             Some(acceptor) => acceptor.accept(stream),
             None => MaybeTlsStream::Plain(stream),
         };
-        let (number, end) = self.place().await;
-        (Visitor { stream, number, end, places: Arc::clone(&self.places) }, address)
+        let (number, eviction) = self.slot().await;
+        (TrackedStream { stream, number, eviction, slots: Arc::clone(&self.slots) }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -142,42 +148,42 @@ impl Listener for Door {
     }
 }
 
-/// A connection and the place it takes.
-pub(super) struct Visitor {
+/// A connection that holds a slot.
+pub(super) struct TrackedStream {
     stream: MaybeTlsStream,
     number: u64,
-    end: Arc<End>,
-    places: Arc<Places>,
+    eviction: Arc<Eviction>,
+    slots: Arc<ConnectionSlots>,
 }
 
-impl Drop for Visitor {
+impl Drop for TrackedStream {
     fn drop(&mut self) {
-        self.places.taken().remove(&self.number);
-        self.places.changed.notify_one();
+        self.slots.taken().remove(&self.number);
+        self.slots.changed.notify_one();
     }
 }
 
-impl AsyncRead for Visitor {
-    /// A connection that is to end reads as one that its client has closed.
+impl AsyncRead for TrackedStream {
+    /// An evicted connection reads as end of stream.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.end.reader.register(context.waker());
-        if self.end.told.load(Ordering::Acquire) {
+        self.eviction.reader.register(context.waker());
+        if self.eviction.evicted.load(Ordering::Acquire) {
             return Poll::Ready(Ok(()));
         }
         let before = to.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, to);
         if to.filled().len() > before {
-            self.places.heard(self.number, true);
+            self.slots.touch(self.number, true);
         }
         read
     }
 }
 
-impl AsyncWrite for Visitor {
+impl AsyncWrite for TrackedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -185,7 +191,7 @@ impl AsyncWrite for Visitor {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
         if matches!(written, Poll::Ready(Ok(1..))) {
-            self.places.heard(self.number, false);
+            self.slots.touch(self.number, false);
         }
         written
     }
@@ -208,34 +214,34 @@ mod tests {
         net::TcpStream,
     };
 
-    /// A client that has asked, and the connection as the server has it.
-    async fn asks(door: &mut Door) -> (TcpStream, Visitor) {
-        let mut client = TcpStream::connect(door.local_addr().unwrap()).await.unwrap();
-        let (mut visitor, _) = door.accept().await;
+    /// Connects a client that has sent a request. Returns both ends.
+    async fn connect_with_request(bounded: &mut BoundedListener) -> (TcpStream, TrackedStream) {
+        let mut client = TcpStream::connect(bounded.local_addr().unwrap()).await.unwrap();
+        let (mut stream, _) = bounded.accept().await;
         client.write_all(b"?").await.unwrap();
-        assert_eq!(visitor.read_u8().await.unwrap(), b'?');
-        (client, visitor)
+        assert_eq!(stream.read_u8().await.unwrap(), b'?');
+        (client, stream)
     }
 
     #[tokio::test]
-    async fn who_waits_for_an_answer_keeps_its_place_and_who_has_it_gives_way() {
+    async fn idle_connection_is_evicted_and_busy_one_is_kept() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut door = Door::new(listener, None, 2);
-        let (_first, mut answered) = asks(&mut door).await;
-        let (_second, mut unanswered) = asks(&mut door).await;
-        let _third = TcpStream::connect(door.local_addr().unwrap()).await.unwrap();
+        let mut bounded = BoundedListener::new(listener, None, 2);
+        let (_first, mut answered) = connect_with_request(&mut bounded).await;
+        let (_second, mut unanswered) = connect_with_request(&mut bounded).await;
+        let _third = TcpStream::connect(bounded.local_addr().unwrap()).await.unwrap();
         let _admitted = {
-            let mut accept = std::pin::pin!(door.accept());
+            let mut accept = std::pin::pin!(bounded.accept());
             assert!((&mut accept).now_or_never().is_none());
             tokio::select! {
                 biased;
-                _ = &mut accept => panic!("both wait for their answers"),
+                _ = &mut accept => panic!("both connections await a response"),
                 () = async { answered.write_all(b"!").await.unwrap() } => {}
             }
             accept.await
         };
-        assert_eq!(answered.read(&mut [0]).await.unwrap(), 0, "it is told to end");
-        assert!(unanswered.read(&mut [0]).now_or_never().is_none(), "it goes on");
-        assert_eq!(door.places.taken().len(), 2);
+        assert_eq!(answered.read(&mut [0]).await.unwrap(), 0, "the idle connection is evicted");
+        assert!(unanswered.read(&mut [0]).now_or_never().is_none(), "the busy one stays open");
+        assert_eq!(bounded.slots.taken().len(), 2);
     }
 }

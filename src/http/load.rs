@@ -1,8 +1,8 @@
-//! The figures of the last seconds: what a counter cannot show by itself.
+//! Recent load: rates and quantiles over a sliding window of five seconds.
 //!
-//! A task reads the node's counters twice a second and keeps ten readings; rates and quantiles are those
-//! of the newest against the oldest. It runs whether or not somebody looks, so that the first look has
-//! figures already; a reading costs some microseconds.
+//! A task samples the node's counters twice per second, and compares the newest sample with the
+//! oldest of ten. It always runs, so that the first query already has data. A sample costs a few
+//! microseconds.
 
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::common::metrics::{Metrics, Reading};
@@ -13,34 +13,29 @@ use std::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// How often the counters are read.
-const EVERY: Duration = Duration::from_millis(500);
-/// Readings kept: five seconds, short enough to see a fault, long enough for a quantile.
-const KEPT: usize = 10;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Five seconds: short enough to show a fault, long enough for a quantile.
+const WINDOW_SAMPLES: usize = 10;
 
-/// A node's work in the last five seconds. Fields are added, never renamed or given another meaning.
+/// A node's load over the last five seconds. The JSON is a stable interface: fields may only be
+/// added.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Load {
-    /// Operations that ended, a second.
     pub operations_per_second: f64,
-    /// Of these, with an error that says not applied or not known.
+    /// Operations that were not applied or have an unknown outcome.
     pub failures_per_second: f64,
-    /// Half of the operations took at most so long, microseconds; none without operations.
+    /// Median operation latency; `None` without operations.
     pub p50_micros: Option<u64>,
-    /// 99 of 100 took at most so long.
     pub p99_micros: Option<u64>,
-    /// Durable commits, a second.
     pub commits_per_second: f64,
-    /// Operations in one commit, on average.
     pub operations_per_commit: Option<f64>,
-    /// Half of the commits took at most so long, microseconds; none without commits.
+    /// Median commit time; `None` without commits.
     pub sync_p50_micros: Option<u64>,
-    /// 99 of 100 took at most so long.
     pub sync_p99_micros: Option<u64>,
 }
 
-/// The latest [`Load`], for all who ask.
+/// Shared access to the latest [`Load`].
 #[derive(Clone, Default)]
 pub(super) struct LoadHandle(Arc<Mutex<Load>>);
 
@@ -78,7 +73,7 @@ impl Sample {
         }
     }
 
-    /// What came since an earlier one.
+    /// The load between an earlier sample and this one.
     fn since(&self, then: &Sample) -> Load {
         let seconds = self.at.duration_since(then.at).as_secs_f64().max(f64::EPSILON);
         let latency = self.latency.since(&then.latency);
@@ -98,22 +93,22 @@ impl Sample {
     }
 }
 
-/// Keeps `load` up to date for as long as it is polled.
+/// Updates `load` forever.
 pub(super) async fn run(metrics: Arc<Metrics>, load: LoadHandle) {
-    let mut ticks = interval(EVERY);
-    // After a standstill the readings go on from there.
+    let mut ticks = interval(SAMPLE_INTERVAL);
+    // After a stall, do not take the missed samples in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut kept = VecDeque::with_capacity(KEPT + 1);
+    let mut window = VecDeque::with_capacity(WINDOW_SAMPLES + 1);
     loop {
         ticks.tick().await;
         let sample = Sample::take(&metrics);
-        if let Some(oldest) = kept.front() {
+        if let Some(oldest) = window.front() {
             let since = sample.since(oldest);
             *load.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
         }
-        kept.push_back(sample);
-        if kept.len() > KEPT {
-            kept.pop_front();
+        window.push_back(sample);
+        if window.len() > WINDOW_SAMPLES {
+            window.pop_front();
         }
     }
 }
@@ -129,7 +124,7 @@ mod tests {
     };
 
     #[test]
-    fn a_load_is_what_came_between_two_samples() {
+    fn load_is_the_difference_of_two_samples() {
         let metrics = Metrics::default();
         let get = CommandKind::from(&Command::Get);
         metrics.ended(get, &Verdict::Unknown, Duration::from_secs(2));

@@ -1,9 +1,10 @@
-//! `/metrics`: what a node counts, as Prometheus reads it.
+//! `/metrics`: the node's Prometheus metrics.
 //!
-//! Every name begins with `dynamo_`, has its unit at its end and is in the table of
-//! `docs/operations.md`; tests compare both, and the dashboard and the alerts with them.
+//! Every name starts with `dynamo_` and ends with its unit. Tests compare the names with the table
+//! in the docs, the dashboard and the alerts.
 //!
-//! Caveat: histograms of commands that nobody has used yet are left out, their counters are not.
+//! A command's histogram is omitted until the command is first used. Its counters are always
+//! present.
 
 use super::{
     exposition::{Exposition, Unit},
@@ -21,14 +22,14 @@ use simpledynamo_protocol::{
 };
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What is shown.
-pub(super) struct Figures<'a> {
+/// The inputs of [`render`].
+pub(super) struct MetricInputs<'a> {
     pub(super) status: &'a Status,
     pub(super) table: &'a Table,
     pub(super) traffic: &'a Traffic,
-    /// How far the peers' wall clocks are ahead of this node's, where that is known.
+    /// How far each peer's wall clock is ahead of this node's, if known.
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
-    /// When the node's certificate expires, if it encrypts.
+    /// When the node's certificate expires, if it uses TLS.
     pub(super) certificate_end: Option<SystemTime>,
     /// Set-aside stores in the node's directory.
     pub(super) damaged_stores: usize,
@@ -38,28 +39,27 @@ pub(super) struct Figures<'a> {
     pub(super) started: u64,
     /// Bytes.
     pub(super) resident: u64,
-    /// Open event streams of the page.
+    /// Open event streams of the web page.
     pub(super) streams: usize,
 }
 
-/// The whole text.
-pub(super) fn render(figures: &Figures<'_>) -> String {
+pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     let mut out = Exposition::default();
-    node(&mut out, figures);
-    requests(&mut out, figures);
-    entities(&mut out, figures);
-    clients(&mut out, figures);
-    store(&mut out, figures);
-    peers(&mut out, figures);
-    bridge(&mut out, figures);
-    flow(&mut out, figures);
+    node(&mut out, inputs);
+    requests(&mut out, inputs);
+    entities(&mut out, inputs);
+    clients(&mut out, inputs);
+    store(&mut out, inputs);
+    peers(&mut out, inputs);
+    bridge(&mut out, inputs);
+    flow(&mut out, inputs);
     out.finish()
 }
 
-fn node(out: &mut Exposition, figures: &Figures<'_>) {
-    let Figures { status, table, started, resident, streams, .. } = figures;
+fn node(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { status, table, started, resident, streams, .. } = inputs;
     let version = env!("CARGO_PKG_VERSION");
-    out.gauges("dynamo_info", "Always 1; says which node this is, and its version.").sample(
+    out.gauges("dynamo_info", "Always 1; the labels identify the node and its version.").sample(
         &[("node", &table.me), ("version", &version), ("incarnation", &status.incarnation)],
         1,
     );
@@ -69,53 +69,52 @@ fn node(out: &mut Exposition, figures: &Figures<'_>) {
     for phase in Phase::ALL {
         phases.sample(&[("phase", &phase.name())], u8::from(*phase == status.phase));
     }
-    let help = "1 while the node serves every range that it keeps.";
-    out.gauge("dynamo_ready", help, u8::from(ready::why_not(status, table).is_none()));
-    let help =
-        "1 once the node has looked and found nothing missing, until it may have missed something.";
+    let help = "1 while the node can serve all of its ranges.";
+    out.gauge("dynamo_ready", help, u8::from(ready::not_ready_reason(status, table).is_none()));
+    let help = "1 while the node is known to be in sync with the other replicas.";
     out.gauge("dynamo_level", help, u8::from(status.level));
-    out.gauge("dynamo_memory_resident_bytes", "Memory the process holds.", resident);
-    out.gauge("dynamo_http_streams", "Event streams open, one for each page that looks.", streams);
+    out.gauge("dynamo_memory_resident_bytes", "Resident memory of the process.", resident);
+    out.gauge("dynamo_http_streams", "Open event streams of the web page.", streams);
 }
 
-fn requests(out: &mut Exposition, figures: &Figures<'_>) {
-    let Figures { status, metrics, .. } = figures;
-    let help = "Operations on one key that ended, by command and outcome; MGET of ten keys is ten.";
+fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { status, metrics, .. } = inputs;
+    let help = "Completed operations by command and outcome; an MGET of ten keys counts ten.";
     let mut requests = out.counters("dynamo_requests_total", help);
     for (command, counts) in metrics.requests() {
         for (outcome, count) in OUTCOMES.into_iter().zip(counts) {
             requests.sample(&[("command", &command), ("outcome", &outcome)], count);
         }
     }
-    let help = "From the operation's arrival at this node to its end.";
+    let help = "Time from an operation's arrival at this node to its completion.";
     let mut latency = out.histograms("dynamo_request_duration_seconds", help);
     for (command, reading) in metrics.latencies().filter(|(_, reading)| reading.count() > 0) {
         latency.histogram(&[("command", &command)], Unit::Seconds, &reading);
     }
-    out.gauge("dynamo_requests_in_flight", "Operations under way here.", status.requests.in_flight);
-    let help = "Operations that were tried at a further coordinator.";
+    out.gauge("dynamo_requests_in_flight", "Operations in flight.", status.requests.in_flight);
+    let help = "Operations that were retried at another coordinator.";
     out.counter("dynamo_retries_total", help, status.requests.retries);
-    let help = "Operations for which one more node was asked before the time-out.";
+    let help = "Operations that were also sent to another node before the timeout.";
     out.counter("dynamo_hedges_total", help, status.requests.hedges);
     out.gauge(
         "dynamo_coordinators",
-        "Keys this node coordinates just now.",
+        "Keys that this node is coordinating.",
         status.requests.coordinators,
     );
-    let help = "Rounds this node began: read, by a router or a coordinator, fast (one round trip), prepare (a \
-                ballot first), write_back (a state written again).";
+    let help = "Rounds started, by kind: read, fast (a write in one round trip), prepare (a write \
+        that needs a ballot first), write_back (a state rewritten to a quorum).";
     let mut rounds = out.counters("dynamo_rounds_total", help);
     for (kind, count) in metrics.rounds() {
         rounds.sample(&[("kind", &kind)], count);
     }
 }
 
-fn entities(out: &mut Exposition, figures: &Figures<'_>) {
+fn entities(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let known = || {
-        let types = figures.metrics.entities.iter();
+        let types = inputs.metrics.entities.iter();
         types.flat_map(|entity| entity.messages.iter().map(|message| (entity.name, message)))
     };
-    let help = "Messages for entities that this node's handlers have ended, by outcome.";
+    let help = "Entity messages processed by this node's handlers, by outcome.";
     let mut messages = out.counters("dynamo_entity_messages_total", help);
     for (entity, MessageType { name, figures, .. }) in known() {
         for (outcome, count) in [("handled", figures.handled()), ("refused", figures.refused())] {
@@ -123,57 +122,56 @@ fn entities(out: &mut Exposition, figures: &Figures<'_>) {
                 .sample(&[("entity", &entity), ("message", name), ("outcome", &outcome)], count);
         }
     }
-    let help = "Time that handlers took.";
+    let help = "Time spent in entity handlers.";
     let mut time = out.counters("dynamo_entity_handler_seconds_total", help);
     for (entity, MessageType { name, figures, .. }) in known() {
         time.sample(&[("entity", &entity), ("message", name)], figures.time().as_secs_f64());
     }
-    let help = "Handlers that took longer than a node's thread may stand still, or were given up.";
+    let help = "Handlers that stalled the node's thread for too long, or timed out.";
     let mut slow = out.counters("dynamo_entity_slow_handlers_total", help);
     for (entity, MessageType { name, figures, .. }) in known() {
         slow.sample(&[("entity", &entity), ("message", name)], figures.slow());
     }
 }
 
-fn clients(out: &mut Exposition, figures: &Figures<'_>) {
-    let metrics = figures.metrics;
+fn clients(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let metrics = inputs.metrics;
     let (opened, closed) = (metrics.clients_opened.get(), metrics.clients_closed.get());
     let now = opened.saturating_sub(closed);
     out.gauge("dynamo_client_connections", "Clients connected.", now);
-    out.counter("dynamo_client_connections_total", "Clients let in.", opened);
-    let help = "Clients turned away because too many were there.";
+    out.counter("dynamo_client_connections_total", "Clients accepted.", opened);
+    let help = "Clients rejected at the connection limit.";
     out.counter("dynamo_client_rejections_total", help, metrics.clients_turned_away.get());
-    let help = "Commands that clients sent, those without a key and wrong ones included.";
+    let help = "Commands received from clients, including keyless and invalid ones.";
     out.counter("dynamo_client_commands_total", help, metrics.client_commands.get());
-    let help = "Bytes that clients sent.";
+    let help = "Bytes received from clients.";
     out.counter("dynamo_client_received_bytes_total", help, metrics.client_bytes_in.get());
-    let help = "Bytes that clients were sent.";
+    let help = "Bytes sent to clients.";
     out.counter("dynamo_client_sent_bytes_total", help, metrics.client_bytes_out.get());
 }
 
-fn store(out: &mut Exposition, figures: &Figures<'_>) {
-    let Figures { status, traffic, metrics, .. } = figures;
+fn store(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { status, traffic, metrics, .. } = inputs;
     out.gauge("dynamo_keys", "Live keys stored here.", status.live);
-    out.gauge("dynamo_rows", "Rows stored here, marks of deletions included.", status.rows);
-    let help = "Bytes of the disk that the store takes; looked at once a second, after a commit.";
+    out.gauge("dynamo_rows", "Rows stored here, including tombstones.", status.rows);
+    let help = "Disk space used by the store; updated after a commit, at most once per second.";
     out.gauge("dynamo_store_disk_bytes", help, traffic.disk_bytes);
     let help = "Damaged stores that were set aside and are still in the node's directory.";
-    out.gauge("dynamo_damaged_stores", help, figures.damaged_stores);
+    out.gauge("dynamo_damaged_stores", help, inputs.damaged_stores);
     let disk = traffic.disk;
     out.gauge(
         "dynamo_disk_size_bytes",
         "Size of the disk that the store is on.",
         disk.figures.size,
     );
-    out.gauge("dynamo_disk_free_bytes", "Bytes of it that are free.", disk.figures.free);
-    let help =
-        "Free bytes that are kept for the store itself: below them the node takes no new values.";
+    out.gauge("dynamo_disk_free_bytes", "Free space on the store's disk.", disk.figures.free);
+    let help = "Free space reserved for the store; below it the node rejects new values.";
     out.gauge("dynamo_disk_reserve_bytes", help, disk.figures.reserve());
-    let help = "1 while the node takes no new values for want of room on its disk.";
+    let help = "1 while the node rejects new values because disk space is low.";
     out.gauge("dynamo_disk_full", help, u8::from(disk.headroom.is_short()));
-    let help = "Operations that wait for the writer.";
+    let help = "Operations queued for the writer.";
     out.gauge("dynamo_writer_queue_operations", help, traffic.queued);
-    let help = "Bytes of the operations that wait for the writer.";
+    let help = "Bytes of the operations queued for the writer.";
     out.gauge("dynamo_writer_queue_bytes", help, traffic.queued_bytes);
     let commits = metrics.commit_operations.read();
     out.histograms("dynamo_commit_operations", "Operations in one durable commit.").histogram(
@@ -186,39 +184,38 @@ fn store(out: &mut Exposition, figures: &Figures<'_>) {
         .histogram(&[], Unit::Seconds, &syncs);
     let help = "Records copied from other replicas.";
     out.counter("dynamo_catchup_copied_records_total", help, status.copied);
-    let help = "Keys written anew because their replicas disagreed.";
+    let help = "Keys rewritten because their replicas disagreed.";
     out.counter("dynamo_catchup_repairs_total", help, metrics.repairs.get());
-    let help = "Comparisons with the other replicas begun.";
+    let help = "Anti-entropy passes started.";
     out.counter("dynamo_catchup_passes_total", help, metrics.passes.get());
 }
 
-fn peers(out: &mut Exposition, figures: &Figures<'_>) {
-    let Figures { table, traffic, metrics, .. } = figures;
+fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let MetricInputs { table, traffic, metrics, .. } = inputs;
     let help = "Times a node became suspected.";
     out.counter("dynamo_suspicions_total", help, metrics.suspicions.get());
-    let mut suspected =
-        out.gauges("dynamo_peer_suspected", "1 while this node believes it silent.");
+    let mut suspected = out.gauges("dynamo_peer_suspected", "1 while this node suspects the peer.");
     for node in table.nodes.iter().filter(|node| node.standing != VoterState::Me) {
         suspected.sample(&[("peer", &node.id)], u8::from(node.standing == VoterState::Suspected));
     }
-    let help = "Seconds by which its wall clock is ahead of this node's.";
+    let help = "Seconds by which the peer's wall clock is ahead of this node's.";
     let mut clocks = out.gauges("dynamo_peer_clock_offset_seconds", help);
-    for (peer, clock) in &figures.clocks {
+    for (peer, clock) in &inputs.clocks {
         clocks.sample(&[("peer", peer)], clock.millis as f64 / 1_000.0);
     }
-    if let Some(end) = figures.certificate_end.and_then(|end| end.duration_since(UNIX_EPOCH).ok()) {
+    if let Some(end) = inputs.certificate_end.and_then(|end| end.duration_since(UNIX_EPOCH).ok()) {
         let help = "Unix time at which the node's certificate expires.";
         out.gauges("dynamo_certificate_expiry_time_seconds", help).sample(&[], end.as_secs());
     }
-    let mut connected = out.gauges("dynamo_peer_connected", "1 while there is a connection to it.");
+    let mut connected = out.gauges("dynamo_peer_connected", "1 while connected to the peer.");
     for link in &traffic.links {
         connected.sample(&[("peer", &link.peer)], u8::from(link.connected));
     }
-    let mut waiting = out.gauges("dynamo_peer_queue_bytes", "Bytes that wait for it.");
+    let mut waiting = out.gauges("dynamo_peer_queue_bytes", "Bytes queued for the peer.");
     for link in &traffic.links {
         waiting.sample(&[("peer", &link.peer)], link.waiting);
     }
-    let help = "Messages sent to it, by their part in the protocol.";
+    let help = "Messages sent to the peer, by kind.";
     let mut sent = out.counters("dynamo_peer_messages_total", help);
     for link in &traffic.links {
         for (family, count) in Family::ALL.iter().zip(link.sent) {
@@ -227,22 +224,22 @@ fn peers(out: &mut Exposition, figures: &Figures<'_>) {
     }
 }
 
-fn bridge(out: &mut Exposition, figures: &Figures<'_>) {
-    let counters = &figures.traffic.counters;
+fn bridge(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let counters = &inputs.traffic.counters;
     out.counter("dynamo_bridge_sent_frames_total", "Frames to peers.", counters.frames_out);
     out.counter("dynamo_bridge_sent_bytes_total", "Bytes to peers.", counters.bytes_out);
     let help = "Writes to peers' sockets.";
     out.counter("dynamo_bridge_writes_total", help, counters.writes);
-    out.counter("dynamo_bridge_received_frames_total", "Frames of peers.", counters.frames_in);
-    out.counter("dynamo_bridge_received_bytes_total", "Bytes of peers.", counters.bytes_in);
-    let help = "Frames that went to a peer together.";
+    out.counter("dynamo_bridge_received_frames_total", "Frames from peers.", counters.frames_in);
+    out.counter("dynamo_bridge_received_bytes_total", "Bytes from peers.", counters.bytes_in);
+    let help = "Frames per write to a peer.";
     out.histograms("dynamo_bridge_batch_frames", help).histogram(
         &[],
         Unit::Count,
-        &figures.traffic.frames_per_write,
+        &inputs.traffic.frames_per_write,
     );
-    let help = "Messages to peers that did not leave: too much waited, no connection, too large, or \
-                the connection ended while they were written.";
+    let help = "Messages to peers that were dropped: queue full, not connected, too large, or \
+        connection lost during the write.";
     let mut dropped = out.counters("dynamo_bridge_dropped_messages_total", help);
     for (reason, count) in [
         ("full", counters.dropped_full),
@@ -252,7 +249,7 @@ fn bridge(out: &mut Exposition, figures: &Figures<'_>) {
     ] {
         dropped.sample(&[("reason", &reason)], count);
     }
-    let mut events = out.counters("dynamo_bridge_connections_total", "What became of connections.");
+    let mut events = out.counters("dynamo_bridge_connections_total", "Peer connection events.");
     for (event, count) in [
         ("made", counters.connects),
         ("ended", counters.disconnects),
@@ -270,13 +267,13 @@ fn bridge(out: &mut Exposition, figures: &Figures<'_>) {
     out.counter("dynamo_bridge_unknown_frames_total", help, counters.unknown_tags);
 }
 
-fn flow(out: &mut Exposition, figures: &Figures<'_>) {
-    let counts = figures.flow;
-    let help = "Flow records taken down in memory.";
+fn flow(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let counts = inputs.flow;
+    let help = "Flow records created in memory.";
     out.counter("dynamo_flow_records_total", help, counts.recorded);
-    let help = "Flow records handed to their file.";
+    let help = "Flow records passed to the file writer.";
     out.counter("dynamo_flow_written_records_total", help, counts.written);
-    let help = "Flow records lost because their writer was too slow or the disk refused.";
+    let help = "Flow records lost because their writer was too slow or a write failed.";
     out.counter("dynamo_flow_dropped_records_total", help, counts.dropped);
     let help = "Slow, failed and retried requests, by whether their records were written.";
     let mut kept = out.counters("dynamo_flow_kept_requests_total", help);
@@ -298,7 +295,7 @@ mod tests {
     };
     use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
-    /// The text of a node with a peer and a request, so that every family has samples.
+    /// The output of a node with one peer and one request, so that every family has samples.
     fn text() -> String {
         let counter = EntityType {
             name: "counter",
@@ -318,7 +315,7 @@ mod tests {
             standing: VoterState::Suspected,
         };
         let link = LinkFigures { peer, connected: true, waiting: 5, sent: [1; Family::ALL.len()] };
-        render(&Figures {
+        render(&MetricInputs {
             damaged_stores: 1,
             status: &Status::default(),
             table: &Table { me: NodeId(5), nodes: vec![member] },
@@ -333,7 +330,7 @@ mod tests {
         })
     }
 
-    /// Every name with its type.
+    /// Every metric name with its type.
     fn exported() -> BTreeMap<String, String> {
         let text = text();
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
@@ -341,7 +338,7 @@ mod tests {
         let pairs = pairs.map(|(name, kind)| (name.to_owned(), kind.to_owned()));
         let exported: BTreeMap<_, _> = pairs.collect();
         let families = text.lines().filter(|line| line.starts_with("# TYPE ")).count();
-        assert_eq!(exported.len(), families, "a name comes once");
+        assert_eq!(exported.len(), families, "metric names must be unique");
         exported
     }
 
@@ -349,10 +346,10 @@ mod tests {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(name)).unwrap()
     }
 
-    /// The metrics that an expression names.
+    /// The metric names in a PromQL expression.
     fn named(expression: &str) -> Vec<&str> {
-        let words = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
-        words.filter(|word| word.starts_with("dynamo_")).collect()
+        let tokens = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
+        tokens.filter(|word| word.starts_with("dynamo_")).collect()
     }
 
     fn check(expression: &str, exported: &BTreeMap<String, String>) {
@@ -367,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_samples_are_as_prometheus_wants_them() {
+    fn names_and_samples_follow_prometheus_conventions() {
         let (text, exported) = (text(), exported());
         for (name, kind) in &exported {
             assert!(name.starts_with("dynamo_"), "{name}");
@@ -393,17 +390,17 @@ mod tests {
         let text = document("operations.md");
         let rows = text.lines().filter_map(|line| line.strip_prefix("| `dynamo_"));
         let rows = rows.filter_map(|row| row.split_once("` | "));
-        let told: BTreeMap<_, _> = rows
+        let documented: BTreeMap<_, _> = rows
             .map(|(name, rest)| {
                 let name = name.split('{').next().unwrap_or_default();
                 (format!("dynamo_{name}"), rest.split(' ').next().unwrap_or_default().to_owned())
             })
             .collect();
-        assert_eq!(told, exported());
+        assert_eq!(documented, exported());
     }
 
     #[test]
-    fn the_dashboard_shows_what_is_exported() {
+    fn dashboard_uses_only_exported_metrics() {
         let dashboard: serde_json::Value =
             serde_json::from_str(&document("operations/grafana.json")).unwrap();
         let exported = exported();
@@ -420,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn the_alerts_watch_what_is_exported() {
+    fn alerts_use_only_exported_metrics() {
         let rules: serde_json::Value =
             serde_norway::from_str(&document("operations/alerts.yml")).unwrap();
         let exported = exported();

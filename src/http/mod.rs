@@ -1,36 +1,38 @@
-//! http, read-only: health, status, metrics and the page.
+//! The read-only HTTP server: health, status, metrics and the web page.
 //!
-//! - `/health`: 200 while the process serves.
-//! - `/ready`: 200 while the node serves every range that it keeps, else 503 and why not.
-//! - `/status`: [`StatusPage`] as JSON: how the node is, and the ring as it sees it.
-//! - `/metrics`: the same and more, as Prometheus reads it.
-//! - `/flow`: flow records in memory as lines of JSON; `?request=`, `?key=`, `?since=`, …
-//! - `/`: the page that watches the ring (`site`), and below `/view/` what it asks for (`view`).
+//! - `/health`: 200 while the process runs.
+//! - `/ready`: 200 while the node can serve all of its ranges, otherwise 503 with the reason.
+//! - `/status`: [`StatusPage`] as JSON.
+//! - `/metrics`: Prometheus metrics.
+//! - `/flow`: the flow records in memory as JSON Lines; `?request=`, `?key=`, `?since=`, …
+//! - `/`: the web page (`site`), which gets its data from `/view/` (`view`).
 //!
-//! With a password all but `/health` ask for it: basic authentication with any user name, or
-//! `Authorization: Bearer PASSWORD`. Users come in by name and password, too, and see what their rights allow (`guard`).
+//! If a password is set, all routes except `/health` require it: basic authentication with any user
+//! name, or `Authorization: Bearer PASSWORD`. ACL users can also log in, and see what their
+//! permissions allow (`auth`).
 //!
-//! axum, because it is hyper with routes and nothing else.
-//!
-//! Connections are bounded by `CONNECTIONS_MAX`; idle ones give way to new ones (`door`).
+//! At `CONNECTIONS_MAX`, new connections evict idle ones (`listener`).
 
-pub(crate) mod ask;
+mod auth;
+pub(crate) mod client;
 mod exposition;
 mod flow;
-mod guard;
 mod listener;
+mod load;
 mod metrics;
-mod page;
 mod ready;
-mod sample;
 mod site;
+mod status;
 mod view;
 
-pub use page::{LinkRow, Row, StatusPage};
-pub use sample::Load;
+pub use load::Load;
+pub use status::{LinkRow, MemberRow, StatusPage};
+
+pub(crate) use client as ask;
 
 use crate::{config::Node, tls::TlsPort, users::Users};
 use actix::{MailboxError, Recipient};
+use auth::Access;
 use axum::{
     Json, Router,
     extract::State,
@@ -38,7 +40,6 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use guard::Shows;
 use simpledynamo_actors::{
     common::{
         metrics::Metrics,
@@ -57,35 +58,27 @@ use std::{
 };
 use tokio::{net::TcpListener, sync::watch, time::timeout};
 
-/// Connections at a time.
 const CONNECTIONS_MAX: usize = 64;
-/// How long the node may take to say how it is: its threads are busy longer only when it is ill.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// A peer's status counts for this long: the peer has been asked several times since.
-const CONDITION_AGE_MAX: Duration = ASK_EVERY.saturating_mul(5);
+/// Timeout for the node's actors. Only an unhealthy node takes longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer's status is stale after five poll intervals.
+const PEER_STATUS_AGE_MAX: Duration = ASK_EVERY.saturating_mul(5);
 
-/// Whom the pages ask; a part of [`NodeHandle`].
+/// The parts of [`NodeHandle`] that the HTTP server queries.
 #[derive(Clone)]
-pub struct Asked {
-    /// The membership table.
+pub struct HttpDeps {
     pub status: Recipient<AskStatus>,
-    /// The membership table.
     pub table: Recipient<AskTable>,
-    /// The membership table.
     pub traffic: Recipient<AskTraffic>,
-    /// The replica store.
     pub local_get: Recipient<LocalGet>,
-    /// How the other nodes are.
     pub peers: PeerStatuses,
-    /// What the node counts.
     pub metrics: Arc<Metrics>,
-    /// What was taken down of recent requests.
     pub flow: Reader,
 }
 
-impl From<&NodeHandle> for Asked {
-    fn from(node: &NodeHandle) -> Asked {
-        Asked {
+impl From<&NodeHandle> for HttpDeps {
+    fn from(node: &NodeHandle) -> HttpDeps {
+        HttpDeps {
             status: node.status.clone(),
             table: node.table.clone(),
             traffic: node.traffic.clone(),
@@ -97,97 +90,90 @@ impl From<&NodeHandle> for Asked {
     }
 }
 
-/// What the pages must know of the cluster.
 #[derive(Clone, Debug)]
 pub struct HttpSettings {
-    /// The node they belong to.
     pub me: NodeId,
     /// The node's data directory.
     pub dir: PathBuf,
-    /// Where keys live.
     pub ring: Ring,
-    /// Every node, with the http address at which this one reaches it, as the configuration says at the moment.
+    /// The current addresses of all nodes. A configuration reload updates them.
     pub nodes: watch::Receiver<Vec<Node>>,
-    /// Who may see what. The other nodes are given the ring's password.
+    /// The ACL users. Requests to other nodes use the cluster's password.
     pub users: Users,
-    /// The types of entities that the node knows.
     pub entities: EntityTypes,
-    /// How connections are encrypted; none: they are not.
     pub tls: Option<TlsPort>,
 }
 
 #[derive(Clone)]
-struct Site {
-    node: Asked,
+struct HttpState {
+    node: HttpDeps,
     settings: Arc<HttpSettings>,
-    load: sample::LoadHandle,
-    watched: view::Watched,
+    load: load::LoadHandle,
+    feed: view::StatusFeed,
     stop: watch::Receiver<bool>,
     /// Unix seconds.
     started: u64,
 }
 
-/// Serves until `stop` turns true or its sender is gone.
-///
-/// # Errors
-/// The listener's.
+/// Serves until `stop` becomes true or its sender is dropped.
 pub async fn serve(
     listener: TcpListener,
-    node: Asked,
+    node: HttpDeps,
     settings: HttpSettings,
     mut stop: watch::Receiver<bool>,
 ) -> std::io::Result<()> {
-    let site = Site {
+    let site = HttpState {
         node,
         settings: Arc::new(settings),
-        load: sample::LoadHandle::default(),
-        watched: view::Watched::default(),
+        load: load::LoadHandle::default(),
+        feed: view::StatusFeed::default(),
         stop: stop.clone(),
         started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
     };
-    let door = listener::Door::new(listener, site.settings.tls.clone(), CONNECTIONS_MAX);
-    let sampling = sample::run(site.node.metrics.clone(), site.load.clone());
+    let bounded =
+        listener::BoundedListener::new(listener, site.settings.tls.clone(), CONNECTIONS_MAX);
+    let sampling = load::run(site.node.metrics.clone(), site.load.clone());
     let watching = view::run(site.clone());
-    let server = axum::serve(door, routes(site)).into_future();
-    // Not axum's graceful shutdown: it waits for idle connections, and nothing here needs finishing.
+    let server = axum::serve(bounded, routes(site)).into_future();
+    // axum's graceful shutdown would wait for idle connections, and no request needs to finish.
     tokio::select! {
         ended = server => ended,
         _ = stop.wait_for(|stop| *stop) => Ok(()),
-        // Neither ends by itself.
+        // These two never return.
         () = sampling => Ok(()),
         () = watching => Ok(()),
     }
 }
 
-fn routes(site: Site) -> Router {
-    // What shows keys or values is also kept from pages of other origins.
+fn routes(site: HttpState) -> Router {
+    // Routes that show keys or values also get the DNS rebinding check.
     let shown = Router::new()
         .route("/flow", get(flow::records))
         .merge(site::routes())
         .merge(view::routes())
-        .layer(axum::middleware::from_fn_with_state(site.clone(), guard::own_name));
-    let figures = Router::new().route("/status", get(status)).route("/metrics", get(metrics_text));
-    let for_users = |routes: Router<Site>, shows| {
-        let state = (site.clone(), shows);
-        routes.layer(axum::middleware::from_fn_with_state(state, guard::user))
+        .layer(axum::middleware::from_fn_with_state(site.clone(), auth::check_host));
+    let stats = Router::new().route("/status", get(status)).route("/metrics", get(metrics_text));
+    let for_users = |routes: Router<HttpState>, access| {
+        let state = (site.clone(), access);
+        routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
-    for_users(Router::new().route("/ready", get(ready)), Shows::Readiness)
-        .merge(for_users(figures, Shows::Figures))
-        .merge(for_users(shown, Shows::Keys))
+    for_users(Router::new().route("/ready", get(ready)), Access::Readiness)
+        .merge(for_users(stats, Access::Statistics))
+        .merge(for_users(shown, Access::Keys))
         .route("/health", get(|| async { "ok\n" }))
         .fallback(|| async {
-            let what = "not found: there are /, /health, /ready, /status, /metrics and /flow\n";
+            let what = "not found: try /, /health, /ready, /status, /metrics or /flow\n";
             (StatusCode::NOT_FOUND, what)
         })
-        .layer(axum::middleware::map_response(guard::strict))
+        .layer(axum::middleware::map_response(auth::security_headers))
         .with_state(site)
 }
 
-async fn ready(State(site): State<Site>) -> Response {
-    let Some(told) = site.told().await else { return unavailable() };
-    match ready::why_not(&told.status, &told.table) {
+async fn ready(State(site): State<HttpState>) -> Response {
+    let Some(report) = site.report().await else { return unavailable() };
+    match ready::not_ready_reason(&report.status, &report.table) {
         None => {
-            let disk = ready::disk_short(&told.traffic.disk);
+            let disk = ready::disk_short(&report.traffic.disk);
             let disk = disk.map(|what| format!("{what}\n")).unwrap_or_default();
             format!("ready\n{disk}").into_response()
         }
@@ -195,54 +181,55 @@ async fn ready(State(site): State<Site>) -> Response {
     }
 }
 
-/// What the node says of itself.
+/// The replies of the node's actors to one status query.
 struct NodeReport {
     status: Status,
     table: Table,
     traffic: Traffic,
 }
 
-impl Site {
-    /// None: the node does not answer.
-    async fn told(&self) -> Option<NodeReport> {
+impl HttpState {
+    /// `None` if the node does not answer.
+    async fn report(&self) -> Option<NodeReport> {
         let all = async {
             let status = self.node.status.send(AskStatus).await?;
             let table = self.node.table.send(AskTable).await?;
             let traffic = self.node.traffic.send(AskTraffic).await?;
             Ok::<_, MailboxError>(NodeReport { status, table, traffic })
         };
-        timeout(ANSWER_TIME, all).await.ok()?.ok()
+        timeout(RESPONSE_TIMEOUT, all).await.ok()?.ok()
     }
 
-    /// None: the node does not answer.
+    /// `None` if the node does not answer.
     async fn status_page(&self) -> Option<StatusPage> {
-        let told = self.told().await?;
-        let page = StatusPage::new(&told, self.node.peers.differences(), self.load.get());
+        let report = self.report().await?;
+        let page = StatusPage::new(&report, self.node.peers.differences(), self.load.get());
         let certificate = self.settings.tls.as_ref().and_then(|tls| tls.expiry().1);
-        let learner_blocked = ready::learner_blocked(&told.status, &self.peers_without_vote());
-        let store_damaged = ready::store_damaged(&damaged_stores(&self.settings.dir), &told.status);
+        let learner_blocked = ready::learner_blocked(&report.status, &self.peers_without_vote());
+        let store_damaged =
+            ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
         Some(StatusPage { certificate, learner_blocked, store_damaged, ..page })
     }
 
-    /// The peers that have said lately that they do not vote.
+    /// The peers that have recently reported that they do not vote.
     fn peers_without_vote(&self) -> Vec<NodeId> {
-        let says_so = |peer: &NodeId| {
+        let is_learner = |peer: &NodeId| {
             let known = self.node.peers.of(*peer);
-            known.is_some_and(|it| !it.condition.ready && it.heard.elapsed() < CONDITION_AGE_MAX)
+            known.is_some_and(|it| !it.condition.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
         };
-        self.settings.ring.nodes().filter(says_so).collect()
+        self.settings.ring.nodes().filter(is_learner).collect()
     }
 }
 
-async fn status(State(site): State<Site>) -> Response {
+async fn status(State(site): State<HttpState>) -> Response {
     site.status_page().await.map_or_else(unavailable, |page| Json(page).into_response())
 }
 
-async fn metrics_text(State(site): State<Site>) -> Response {
-    let Some(NodeReport { status, table, traffic }) = site.told().await else {
+async fn metrics_text(State(site): State<HttpState>) -> Response {
+    let Some(NodeReport { status, table, traffic }) = site.report().await else {
         return unavailable();
     };
-    let text = metrics::render(&metrics::Figures {
+    let text = metrics::render(&metrics::MetricInputs {
         status: &status,
         table: &table,
         traffic: &traffic,
@@ -253,13 +240,13 @@ async fn metrics_text(State(site): State<Site>) -> Response {
         flow: site.node.flow.counts(),
         started: site.started,
         resident: crate::resp::resident_bytes(),
-        streams: site.watched.streams(),
+        streams: site.feed.streams(),
     });
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
 fn unavailable() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, "the node does not answer: it stops or is overloaded\n")
+    (StatusCode::SERVICE_UNAVAILABLE, "the node does not answer: it is stopping or overloaded\n")
         .into_response()
 }
 

@@ -1,7 +1,7 @@
-//! Whether a node is ready, and if not, why not, for a person; and whether its disk has room.
+//! Readiness, and operator warnings about blocked learners, damaged stores and disk space.
 //!
-//! A node is ready while each range that it keeps has a quorum of nodes that answer it and vote. It says so only
-//! from what it has heard in the last seconds, with or without clients.
+//! A node is ready while each of its ranges has a quorum of reachable voters. This is judged from
+//! the last few seconds of peer traffic, with or without clients.
 
 use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
@@ -10,10 +10,11 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::collections::BTreeSet;
 
-/// None: it is ready.
-pub(super) fn why_not(status: &Status, table: &Table) -> Option<String> {
+/// Why the node is not ready; `None` if it is.
+pub(super) fn not_ready_reason(status: &Status, table: &Table) -> Option<String> {
     if status.phase == Phase::Starting {
-        let why = "starting: a new or emptied store waits until every node has said whether it knew another one";
+        let why = "starting: a node with a new or empty store waits until every peer reports \
+            whether it had an earlier store";
         return Some(why.to_owned());
     }
     if status.unserved.is_empty() {
@@ -26,8 +27,8 @@ pub(super) fn why_not(status: &Status, table: &Table) -> Option<String> {
     Some(format!("no quorum for {:.1} % of the ring: {}", 100.0 * share, why.join("; ")))
 }
 
-/// The warning of a learner that cannot copy a range, because another replica answers and does not
-/// vote either. `without_vote` are the peers that say so of themselves.
+/// The warning for a learner that cannot copy a range, because another reachable replica does not
+/// vote either. `without_vote` lists the peers that report not voting.
 pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Option<String> {
     let missing = status.unserved.iter().flat_map(|range| &range.without);
     let blocking: BTreeSet<_> = missing.filter(|node| without_vote.contains(node)).collect();
@@ -42,7 +43,7 @@ pub(super) fn learner_blocked(status: &Status, without_vote: &[NodeId]) -> Optio
     ))
 }
 
-/// The warning of a node whose directory holds these set-aside stores.
+/// The warning for a node whose directory holds these set-aside stores.
 pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String> {
     let advice = if status.phase == Phase::Serving {
         "delete the copy once the cluster has its data; otherwise see `dynamo restore-store --help`"
@@ -54,23 +55,24 @@ pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String
         .then(|| format!("a damaged store was set aside as {stores}: check the disk, and {advice}"))
 }
 
-/// What a person should know of the room on the disk; none where there is enough.
+/// The warning about low disk space, if any.
 pub(super) fn disk_short(disk: &DiskSight) -> Option<String> {
     let (free, reserve) = (disk.figures.free >> 20, disk.figures.reserve() >> 20);
     let what = match disk.headroom {
         Headroom::Ample => return None,
         Headroom::Scarce => {
-            format!("below {reserve} MiB this node takes no new values; free room there")
+            format!("below {reserve} MiB this node will reject new values; free some space")
         }
         Headroom::Low => format!(
-            "this node takes no new values below {reserve} MiB, it reads and deletes; free room there or delete keys"
+            "below {reserve} MiB this node serves only reads and deletions; free some space or \
+             delete keys"
         ),
-        Headroom::Spent => "this node stores nothing more, it reads; free room there".to_owned(),
+        Headroom::Spent => "this node serves only reads; free some space".to_owned(),
     };
     Some(format!("{free} MiB of the disk are free: {what}"))
 }
 
-/// Why a node's vote does not count here.
+/// Explains why a node is missing from a quorum.
 fn absence(node: NodeId, me: NodeId) -> String {
     if node == me {
         return "this node has lost data and does not vote yet".to_owned();
@@ -85,7 +87,7 @@ mod tests {
     use simpledynamo_protocol::{node::headroom::DiskFigures, ring::availability::Unserved};
 
     #[test]
-    fn a_person_reads_which_part_lacks_whom() {
+    fn reason_names_the_share_and_the_missing_nodes() {
         let member = |id| Member {
             id: NodeId(id),
             peer: Address::read("127.0.0.1:1").unwrap(),
@@ -95,19 +97,19 @@ mod tests {
         };
         let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
         let mut status = Status { phase: Phase::Serving, ..Status::default() };
-        assert_eq!(why_not(&status, &table), None);
+        assert_eq!(not_ready_reason(&status, &table), None);
         let unserved = |owner, without: [u32; 2]| Unserved {
             owner: NodeId(owner),
             without: without.map(NodeId).into(),
         };
         status.unserved = vec![unserved(1, [2, 3]), unserved(4, [1, 2])];
         assert_eq!(
-            why_not(&status, &table).unwrap(),
+            not_ready_reason(&status, &table).unwrap(),
             "no quorum for 50.0 % of the ring: this node has lost data and does not vote yet; \
              node 2 does not answer, or does not vote yet; node 3 does not answer, or does not vote yet"
         );
         status.phase = Phase::Starting;
-        assert!(why_not(&status, &table).unwrap().starts_with("starting: "));
+        assert!(not_ready_reason(&status, &table).unwrap().starts_with("starting: "));
     }
 
     #[test]
@@ -122,15 +124,15 @@ mod tests {
     }
 
     #[test]
-    fn a_person_reads_how_much_room_is_missing() {
+    fn disk_warning_names_free_space_and_reserve() {
         let figures = DiskFigures { size: 1 << 30, free: 90 << 20, files: 100 << 20, memory: 0 };
         let mut disk = DiskSight { figures, headroom: Headroom::Ample };
         assert_eq!(disk_short(&disk), None);
         disk.headroom = Headroom::Low;
         assert_eq!(
             disk_short(&disk).unwrap(),
-            "90 MiB of the disk are free: this node takes no new values below 164 MiB, it reads and deletes; free \
-             room there or delete keys"
+            "90 MiB of the disk are free: below 164 MiB this node serves only reads and \
+             deletions; free some space or delete keys"
         );
     }
 }

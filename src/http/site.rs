@@ -1,9 +1,9 @@
-//! The page: files of `site/`, part of the program.
+//! The web page's static files, embedded from `site/`.
 //!
-//! Plain HTML, CSS and JavaScript modules as a browser takes them: nothing is built, nothing is fetched
-//! from elsewhere. Everything that changes comes from `/view/`.
+//! They are plain HTML, CSS and JavaScript modules, with no build step and no external resources.
+//! All live data comes from `/view/`.
 
-use super::Site;
+use super::HttpState;
 use axum::{
     Router,
     http::header,
@@ -16,7 +16,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-/// Path, type, content.
+/// Path, content type and contents.
 pub(super) const FILES: [(&str, &str, &str); 10] = [
     ("/", HTML, include_str!("site/index.html")),
     ("/site/page.css", CSS, include_str!("site/page.css")),
@@ -30,13 +30,12 @@ pub(super) const FILES: [(&str, &str, &str); 10] = [
     ("/site/text.js", SCRIPT, include_str!("site/text.js")),
 ];
 
-/// Every file at its path.
-pub(super) fn routes() -> Router<Site> {
+pub(super) fn routes() -> Router<HttpState> {
     FILES.into_iter().fold(Router::new(), |routes, (path, kind, content)| {
         routes.route(path, file(kind, content))
     })
 }
 
-fn file(kind: &'static str, content: &'static str) -> MethodRouter<Site> {
+fn file(kind: &'static str, content: &'static str) -> MethodRouter<HttpState> {
     get(move || async move { ([(header::CONTENT_TYPE, kind)], content).into_response() })
 }

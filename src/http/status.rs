@@ -1,126 +1,117 @@
-//! `/status` as JSON. Fields are added, never renamed or given another meaning.
+//! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
+//! `#[serde(default)]` are missing in responses of older versions.
 
-use super::{NodeReport, ready, sample::Load};
+use super::{NodeReport, load::Load, ready};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::bridge::LinkFigures;
 use simpledynamo_protocol::message::Family;
 use std::collections::BTreeMap;
 
-/// How a node is, and the ring as it sees it.
+/// A node's status and its view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StatusPage {
-    /// The node's id.
     pub id: u32,
-    /// The version of the program.
     pub version: String,
     /// `starting`, `learning` (serves clients, does not vote yet) or `serving`.
     pub phase: String,
-    /// Whether it has looked, and found nothing missing, since it may last have missed something.
+    /// In sync: an anti-entropy pass found nothing missing, and the node has missed nothing since.
     pub level: bool,
-    /// Its start count.
     pub incarnation: u64,
-    /// Its store's id, 16 hex digits (JSON's numbers have 53 bits).
+    /// The store's id as 16 hex digits, because JSON numbers have only 53 bits.
     pub store: String,
     /// Rows stored, tombstones included.
     pub rows: u64,
     /// Live keys stored.
     pub live: u64,
-    /// Records copied since the start.
+    /// Records copied from other replicas since the start.
     pub copied: u64,
     /// Client requests in flight.
     pub in_flight: u64,
-    /// Coordinators alive.
+    /// Active coordinators.
     pub coordinators: u64,
-    /// Client operations ended since the start.
+    /// Client operations completed since the start.
     pub operations: u64,
-    /// Of these, with an error that says not applied.
+    /// Operations that failed and were not applied.
     pub refused: u64,
-    /// Of these, with an unknown outcome.
+    /// Operations that failed with an unknown outcome.
     pub unknown: u64,
-    /// Attempts at a further coordinator.
+    /// Attempts at another coordinator.
     pub retries: u64,
-    /// Of these, made before the time-out.
+    /// Retries that were sent before the timeout.
     pub hedges: u64,
-    /// Messages to peers dropped because too much waited.
+    /// Messages to peers that were dropped because the queue was full.
     pub dropped: u64,
     /// Durable commits.
     pub commits: u64,
-    /// Operations in them.
+    /// Operations in those commits.
     pub committed: u64,
     /// Every node as this one sees it, in ring order.
-    pub nodes: Vec<Row>,
-    /// Whether it has copied what it missed at its start and in its last absence; none from older versions.
+    pub nodes: Vec<MemberRow>,
+    /// Whether the node has copied what it missed before its start and during its last absence.
     #[serde(default)]
     pub caught_up: Option<bool>,
-    /// Why it is not ready, in words; none where it is, and from older versions.
+    /// Why the node is not ready; `None` if it is.
     #[serde(default)]
     pub not_ready: Option<String>,
-    /// Operations that wait for the writer.
+    /// Operations queued for the writer.
     #[serde(default)]
     pub queued: u64,
-    /// Bytes of these.
     #[serde(default)]
     pub queued_bytes: u64,
-    /// Bytes of the disk that the store takes.
+    /// Disk space used by the store.
     #[serde(default)]
     pub disk_bytes: u64,
-    /// Bytes that are free on the disk; 0 where nobody knows, and from older versions.
+    /// Free disk space in bytes; 0 if unknown.
     #[serde(default)]
     pub disk_free: u64,
-    /// What is to be said of the room on the disk, in words; none where there is enough, and from older versions.
+    /// A warning if disk space is low.
     #[serde(default)]
     pub disk_short: Option<String>,
-    /// What does not fit together between the node and its peers, in words: clocks, limits. Empty from older versions.
+    /// Warnings about mismatches with peers, such as clocks and limits.
     #[serde(default)]
     pub differences: Vec<String>,
-    /// What is to be said of the node's certificate, in words; none where it lasts, and from older versions.
+    /// A warning if the certificate expires soon or a renewal was rejected.
     #[serde(default)]
     pub certificate: Option<String>,
-    /// A warning if the node is a learner that waits for other learners; none from older versions.
+    /// A warning if the node is a learner that waits for other learners.
     #[serde(default)]
     pub learner_blocked: Option<String>,
-    /// A warning while the node's directory holds a set-aside store; none from older versions.
+    /// A warning while the node's directory holds a set-aside store.
     #[serde(default)]
     pub store_damaged: Option<String>,
-    /// The last five seconds.
     #[serde(default)]
     pub load: Load,
-    /// The links to the other nodes.
     #[serde(default)]
     pub links: Vec<LinkRow>,
 }
 
-/// What goes to one other node.
+/// The outgoing link to one peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LinkRow {
-    /// Its id.
     pub to: u32,
-    /// Whether there is a connection.
     pub connected: bool,
-    /// Bytes that wait for it.
+    /// Bytes queued for the peer.
     pub waiting_bytes: u64,
-    /// Messages sent to it since the start, by their part in the protocol: `request`, `prepare`,
-    /// `accept`, `read`, `other`.
+    /// Messages sent since the start, by kind: `request`, `prepare`, `accept`, `read`, `other`.
     pub sent: BTreeMap<String, u64>,
 }
 
-/// One node as another sees it.
+/// One row of a node's membership table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Row {
-    /// Its id.
+pub struct MemberRow {
     pub id: u32,
-    /// Where its bridge is reached.
+    /// The peer address.
     pub peer: String,
-    /// Its place on the ring, 40 hex digits.
+    /// The position on the ring, as 40 hex digits.
     pub position: String,
-    /// The part of the ring it coordinates, 0 to 1.
+    /// The fraction of the ring that the node coordinates, 0 to 1.
     pub share: f64,
-    /// `me`, `trusted` or `suspected`.
+    /// Liveness: `me`, `trusted` or `suspected`.
     pub standing: String,
 }
 
 impl StatusPage {
-    /// How it is in a word: its phase, or `no quorum` where it lets clients in and cannot serve all of its ranges.
+    /// The phase, or `no quorum` if the node accepts clients but cannot serve all of its ranges.
     #[must_use]
     pub fn state(&self) -> &str {
         match self.phase.as_str() {
@@ -130,7 +121,7 @@ impl StatusPage {
         }
     }
 
-    /// What an operator should know, in words.
+    /// All warnings for the operator.
     pub fn warnings(&self) -> impl Iterator<Item = &String> {
         let one = [
             &self.not_ready,
@@ -147,7 +138,7 @@ impl StatusPage {
         differences: Vec<String>,
         load: Load,
     ) -> StatusPage {
-        let row = |member: &simpledynamo_actors::messages::Member| Row {
+        let row = |member: &simpledynamo_actors::messages::Member| MemberRow {
             id: member.id.0,
             peer: member.peer.to_string(),
             position: member.position.clone(),
@@ -176,7 +167,7 @@ impl StatusPage {
             committed: status.committed,
             nodes: table.nodes.iter().map(row).collect(),
             caught_up: Some(status.caught_up),
-            not_ready: ready::why_not(status, table),
+            not_ready: ready::not_ready_reason(status, table),
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,
             disk_bytes: traffic.disk_bytes,

@@ -1,4 +1,4 @@
-//! Real sockets in front of a node that is not there.
+//! Tests of the HTTP server on real sockets, with a fake node.
 
 use super::*;
 use crate::config::{self, Secret};
@@ -53,7 +53,7 @@ impl Handler<AskTraffic> for Node {
     }
 }
 
-/// Stores every key but `none`.
+/// Has a record for every key except `none`.
 impl Handler<LocalGet> for Node {
     type Result = Option<Record>;
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
@@ -63,8 +63,8 @@ impl Handler<LocalGet> for Node {
     }
 }
 
-fn asked(node: &Addr<Node>) -> Asked {
-    Asked {
+fn deps(node: &Addr<Node>) -> HttpDeps {
+    HttpDeps {
         status: node.clone().recipient(),
         table: node.clone().recipient(),
         traffic: node.clone().recipient(),
@@ -75,8 +75,7 @@ fn asked(node: &Addr<Node>) -> Asked {
     }
 }
 
-/// A ring of this node and two others: one of them is gone, the other is this very node again, so
-/// not the one that it should be.
+/// A cluster of three nodes. Node 6 is down, and the address of node 7 wrongly leads to this node.
 fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let at = Address::from;
@@ -99,7 +98,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     }
 }
 
-/// A site in front of a node in `phase`, and what ends it.
+/// Starts a server for a fake node in `phase`. Returns its address and its stop signal.
 async fn site(phase: Phase, password: Option<&str>) -> (std::net::SocketAddr, watch::Sender<bool>) {
     site_of(phase, |address| settings(address, password)).await
 }
@@ -109,15 +108,15 @@ async fn site_of(
     settings: impl FnOnce(SocketAddr) -> HttpSettings,
 ) -> (SocketAddr, watch::Sender<bool>) {
     let node = Node(phase).start();
-    let asked = asked(&node);
+    let deps = deps(&node);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
-    actix::spawn(serve(listener, asked, settings(address), stopped));
+    actix::spawn(serve(listener, deps, settings(address), stopped));
     (address, stop)
 }
 
-/// Status code and body of a GET with these further header lines.
+/// Status code and body of a GET with these extra header lines.
 async fn fetch(address: std::net::SocketAddr, path: &str, headers: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
@@ -129,7 +128,7 @@ async fn fetch(address: std::net::SocketAddr, path: &str, headers: &str) -> (u16
 }
 
 #[actix::test]
-async fn ready_tells_starting_from_serving() {
+async fn ready_distinguishes_starting_from_serving() {
     let (starting, _stop) = site(Phase::Starting, None).await;
     assert_eq!(fetch(starting, "/health", "").await, (200, "ok\n".into()));
     let (code, why) = fetch(starting, "/ready", "").await;
@@ -139,7 +138,7 @@ async fn ready_tells_starting_from_serving() {
 }
 
 #[actix::test]
-async fn status_is_the_nodes_and_reads_back() {
+async fn status_round_trips() {
     let (address, _stop) = site(Phase::Serving, None).await;
     let (code, body) = fetch(address, "/status", "").await;
     assert_eq!(code, 200);
@@ -174,7 +173,7 @@ async fn whole(address: SocketAddr, path: &str) -> (String, String) {
 }
 
 #[actix::test]
-async fn the_page_and_all_it_names_is_there_under_strict_headers() {
+async fn page_and_its_assets_are_served_with_security_headers() {
     let (address, _stop) = site(Phase::Serving, None).await;
     let mut open = vec!["/".to_owned()];
     let mut seen = Vec::new();
@@ -189,7 +188,7 @@ async fn the_page_and_all_it_names_is_there_under_strict_headers() {
             assert!(head.contains(header), "{path}: {header} is not in\n{head}");
         }
         assert!(!head.contains("unsafe"), "{head}");
-        // Markup or style made of strings is what the policy and the page's own rule exclude.
+        // The page must not build markup or styles from strings.
         for forbidden in ["innerHTML", "outerHTML", "insertAdjacentHTML", " style=", " onclick="] {
             assert!(!body.contains(forbidden), "{path} has {forbidden}");
         }
@@ -207,7 +206,7 @@ async fn the_page_and_all_it_names_is_there_under_strict_headers() {
 }
 
 #[actix::test]
-async fn pages_of_other_names_see_no_keys() {
+async fn foreign_host_headers_see_no_keys() {
     let (address, _stop) = site(Phase::Serving, None).await;
     for path in ["/", "/flow", "/view/key/61", "/view/stored/61", "/view/ring"] {
         assert_eq!(fetch(address, path, "Host: evil.example\r\n").await.0, 421, "{path}");
@@ -224,7 +223,7 @@ async fn a_key_is_shown_as_its_nodes_store_it() {
     let (code, body) = fetch(address, "/view/key/3c696d673e", "").await;
     assert_eq!(code, 200);
     let found: serde_json::Value = serde_json::from_str(&body).unwrap();
-    assert_eq!(found["agree"], serde_json::Value::Null, "one of them is gone");
+    assert_eq!(found["agree"], serde_json::Value::Null, "one replica is down");
     let replicas = found["replicas"].as_array().unwrap();
     assert_eq!(replicas.len(), 3);
     for replica in replicas {
@@ -248,7 +247,7 @@ async fn a_key_is_shown_as_its_nodes_store_it() {
     }
 }
 
-/// The first event of a stream whose text has `part`.
+/// The first event of a stream that contains `part`.
 async fn event(stream: &mut TcpStream, part: &str) -> serde_json::Value {
     let mut text = String::new();
     loop {
@@ -285,7 +284,7 @@ async fn the_ring_is_shown_as_this_node_sees_it() {
 }
 
 #[actix::test]
-async fn streams_are_bounded_and_end_with_the_node() {
+async fn streams_are_limited_and_end_with_the_node() {
     let (address, stop) = site(Phase::Serving, None).await;
     let mut streams = Vec::new();
     for _ in 0..view::STREAMS_MAX {
@@ -304,7 +303,7 @@ async fn streams_are_bounded_and_end_with_the_node() {
 }
 
 #[actix::test]
-async fn only_reading_and_only_what_there_is() {
+async fn unknown_paths_and_writes_are_rejected() {
     let (address, _stop) = site(Phase::Serving, None).await;
     assert_eq!(fetch(address, "/keys", "").await.0, 404);
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -315,7 +314,7 @@ async fn only_reading_and_only_what_there_is() {
 }
 
 #[actix::test]
-async fn password_is_asked_for_by_all_but_health() {
+async fn all_routes_except_health_need_the_password() {
     let (address, _stop) = site(Phase::Serving, Some("open:sesame")).await;
     let code = async |path: &str, headers: &str| fetch(address, path, headers).await.0;
     let basic = |pair: &str| format!("Authorization: Basic {}\r\n", STANDARD.encode(pair));
@@ -333,7 +332,7 @@ async fn password_is_asked_for_by_all_but_health() {
 }
 
 #[actix::test]
-async fn a_user_sees_what_his_rights_allow() {
+async fn permissions_decide_what_a_user_sees() {
     let users = Users::new(vec!["ring".into()]);
     for (name, rules) in [
         ("reader", "on >pw %R~* +@read +info"),
@@ -365,19 +364,19 @@ async fn a_user_sees_what_his_rights_allow() {
         assert_eq!(code("/view/stored/61", pair).await, stored, "{pair}");
         assert_eq!(code("/flow", pair).await, stored, "{pair}");
     }
-    // A default user without a password is who comes without one.
+    // Requests without credentials act as the default user, if that user has no password.
     users.set(b"default", &["nopass".into(), "resetkeys".into()]).unwrap();
     assert_eq!((code("/metrics", "").await, code("/flow", "").await), (200, 401));
 }
 
 #[actix::test]
-async fn stops_at_once_although_a_connection_idles() {
+async fn idle_connection_does_not_delay_shutdown() {
     let node = Node(Phase::Serving).start();
-    let asked = asked(&node);
+    let deps = deps(&node);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
-    let site = actix::spawn(serve(listener, asked, settings(address, None), stopped));
+    let site = actix::spawn(serve(listener, deps, settings(address, None), stopped));
     let _idle = TcpStream::connect(address).await.unwrap();
     assert_eq!(fetch(address, "/health", "").await.0, 200);
     stop.send_replace(true);
@@ -385,18 +384,18 @@ async fn stops_at_once_although_a_connection_idles() {
 }
 
 #[actix::test]
-async fn idle_connections_shut_nobody_out() {
+async fn idle_connections_do_not_block_new_ones() {
     let (address, _stop) = site(Phase::Serving, None).await;
     let mut inside = Vec::new();
     for _ in 0..2 * CONNECTIONS_MAX {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-        // The first byte of the answer: this one is inside, and stays.
+        // Read the first response byte, so that the connection is known to hold a slot.
         stream.read_u8().await.unwrap();
         inside.push(stream);
     }
     assert_eq!(fetch(address, "/metrics", "").await.0, 200);
-    // Their number is bounded: the eldest were closed for the others.
+    // The oldest connections were evicted.
     for mut closed in inside.drain(..CONNECTIONS_MAX) {
         closed.read_to_end(&mut Vec::new()).await.unwrap();
     }

@@ -14,7 +14,7 @@ function facts(pairs) {
 }
 
 function stored(record) {
-  if (!record) return [el("p", {}, "stores nothing of it")];
+  if (!record) return [el("p", {}, "no record")];
   const bytes = bytesOf(record.value);
   const cut = bytes.length < record.bytes ? `, the first ${number(bytes.length)} shown` : "";
   const pairs = [
@@ -25,9 +25,9 @@ function stored(record) {
   ];
   if (record.entity) {
     const { letters, timers } = record.entity;
-    pairs.push(["Letters", letters ? `${number(letters)} on their way` : "none"], ["Timers", timers ? `${number(timers)} wait` : "none"]);
+    pairs.push(["Outbox", letters ? `${number(letters)} pending` : "none"], ["Timers", timers ? `${number(timers)} pending` : "none"]);
   }
-  if (record.deleted) return [facts(pairs), el("p", {}, "deleted: the mark of it is kept")];
+  if (record.deleted) return [facts(pairs), el("p", {}, "deleted (tombstone)")];
   // A node that knows the actor's type says what its state is.
   const value = record.entity?.state ?? shown(bytes);
   return [facts(pairs), el("pre", { tabindex: "0", "aria-label": "Value" }, value)];
@@ -35,14 +35,14 @@ function stored(record) {
 
 function card(replica, index) {
   const role = index === 0 ? "coordinates" : `successor ${index}`;
-  const content = replica.error ? [el("p", { class: "bad" }, `not known: ${replica.error}`)] : stored(replica.stored);
+  const content = replica.error ? [el("p", { class: "bad" }, `unknown: ${replica.error}`)] : stored(replica.stored);
   return el("article", { class: "card", "data-node": replica.node }, el("h3", {}, `${replica.node} `, el("small", {}, role)), ...content);
 }
 
 function verdict(found) {
-  if (found.agree === null) return "Not all of its nodes answered.";
-  if (!found.agree) return "Its nodes hold different versions just now: a write is under way, or one of them is behind.";
-  return found.replicas.some((replica) => replica.stored) ? "All of its nodes hold the same version." : "None of its nodes stores anything of it.";
+  if (found.agree === null) return "Not all replicas answered.";
+  if (!found.agree) return "The replicas hold different versions: a write is in progress, or a replica is behind.";
+  return found.replicas.some((replica) => replica.stored) ? "All of its nodes hold the same version." : "No replica has a record of this key.";
 }
 
 export function keyFinder(form, result, ring) {
@@ -65,7 +65,7 @@ export function keyFinder(form, result, ring) {
     } catch (error) {
       if (mine !== asked) return;
       ring.showKey(null);
-      result.replaceChildren(el("p", { class: "bad" }, `Not found out: ${error.message}`));
+      result.replaceChildren(el("p", { class: "bad" }, `Lookup failed: ${error.message}`));
     }
   });
 }

@@ -24,7 +24,7 @@ function lag(node) {
   if (!node.status) return "–";
   const answer = `answers in ${micros(node.took)}`;
   if (node.status.learner_blocked) return `waiting, ${answer}`;
-  return node.status.level ? `level, ${answer}` : `copying, ${number(node.status.copied)} so far, ${answer}`;
+  return node.status.level ? `in sync, ${answer}` : `copying, ${number(node.status.copied)} so far, ${answer}`;
 }
 
 /** What the store takes, and what is free beside it. */
@@ -56,7 +56,7 @@ export class Nodes {
       this.rows.set(node.id, { row, cells });
       return row;
     });
-    const caption = el("caption", {}, `The nodes in ring order, as node ${me} sees them. A number leads to that node’s own page.`);
+    const caption = el("caption", {}, `The nodes in ring order, as node ${me} sees them. Each id links to that node’s page.`);
     this.root.replaceChildren(this.warnings, el("table", {}, caption, el("thead", {}, head), el("tbody", {}, ...body)));
   }
 

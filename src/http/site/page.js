@@ -63,8 +63,8 @@ function silent() {
   say($("link"), "no connection");
   const others = (view?.nodes ?? []).filter((node) => node.id !== view.me);
   $("broken").replaceChildren(
-    view ? `Node ${view.me}, which serves this page, does not answer; what is shown is old. ` : "This node does not answer. ",
-    ...(others.length ? ["Look from another: "] : []),
+    view ? `Node ${view.me}, which serves this page, does not answer; the data shown is stale. ` : "This node does not answer. ",
+    ...(others.length ? ["Try another node: "] : []),
     ...others.flatMap((node) => [el("a", { href: `//${node.http}/` }, String(node.id)), " "]),
   );
   $("broken").hidden = false;
@@ -72,7 +72,7 @@ function silent() {
   for (const node of view.nodes) {
     node.state = node.id === view.me ? "no answer" : "unknown";
     node.since = 0;
-    if (node.id !== view.me) node.error = "nobody tells";
+    if (node.id !== view.me) node.error = "no current data";
   }
   show();
 }
@@ -89,7 +89,7 @@ $("pause").addEventListener("click", () => {
   paused = !paused;
   ring.paused = paused;
   $("pause").setAttribute("aria-pressed", String(paused));
-  say($("pause"), paused ? "Go on" : "Pause");
+  say($("pause"), paused ? "Resume" : "Pause");
   if (paused) say($("link"), "paused");
 });
 

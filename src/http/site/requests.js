@@ -15,7 +15,7 @@ const ORDERS = {
 };
 
 const clock = (unixMicros) => new Date(unixMicros / 1000).toISOString().slice(11, 23);
-const outcome = (request) => (request.took === null ? "under way" : request.outcome);
+const outcome = (request) => (request.took === null ? "in progress" : request.outcome);
 
 function row(request, open) {
   const button = el("button", { type: "button", class: "plain" }, request.id);
@@ -90,13 +90,13 @@ function draw(diagram) {
 }
 
 function story(diagram) {
-  const took = diagram.took === null ? "under way" : `${diagram.outcome} after ${micros(diagram.took)}`;
-  const missing = diagram.missing.length ? [el("p", { class: "hint" }, `Not in the picture: ${diagram.missing.join("; ")}.`)] : [];
+  const took = diagram.took === null ? "in progress" : `${diagram.outcome} after ${micros(diagram.took)}`;
+  const missing = diagram.missing.length ? [el("p", { class: "hint" }, `Missing from the diagram: ${diagram.missing.join("; ")}.`)] : [];
   return [
     el("h3", { tabindex: "-1" }, `${diagram.title || "Request"}: ${took} `, el("small", {}, diagram.request)),
     el("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Sequence diagram" }, draw(diagram)),
     ...missing,
-    el("details", {}, el("summary", {}, "The same in words"), el("ol", {}, ...diagram.rows.map((each) => el("li", {}, sentence(each, diagram.columns))))),
+    el("details", {}, el("summary", {}, "The diagram as text"), el("ol", {}, ...diagram.rows.map((each) => el("li", {}, sentence(each, diagram.columns))))),
   ];
 }
 
@@ -111,7 +111,7 @@ export function requests(root, paused) {
       result.replaceChildren(...story(await answer.json()));
       result.querySelector("h3").focus();
     } catch (error) {
-      result.replaceChildren(el("p", { class: "bad" }, `Not shown: ${error.message}`));
+      result.replaceChildren(el("p", { class: "bad" }, `Cannot show the trace: ${error.message}`));
     }
   }
 
@@ -121,7 +121,7 @@ export function requests(root, paused) {
     rows.replaceChildren(...list.map((request) => row(request, open)));
     if (focused) rows.querySelector(`[data-request="${CSS.escape(focused)}"] button`)?.focus({ preventScroll: true });
     empty.hidden = list.length > 0;
-    const silent = latest.silent.length ? ` Of ${latest.silent.join(", ")} nothing is known: no answer.` : "";
+    const silent = latest.silent.length ? ` No answer from ${latest.silent.join(", ")}.` : "";
     say(empty, `No such request in the nodes’ memory.${silent}`);
   }
 

@@ -67,7 +67,7 @@ export function typed(text) {
   const bytes = [];
   for (let at = 0; at < text.length; ) {
     const escaped = /^\\(?:x([0-9a-fA-F]{2})|([\\nrt]))/.exec(text.slice(at, at + 4));
-    if (text[at] === "\\" && !escaped) throw new Error("after a backslash comes x and two hex digits, n, r, t or a backslash");
+    if (text[at] === "\\" && !escaped) throw new Error("a backslash must be followed by xNN, n, r, t or another backslash");
     if (escaped?.[1]) bytes.push(parseInt(escaped[1], 16));
     else if (escaped) bytes.push({ "\\": 92, n: 10, r: 13, t: 9 }[escaped[2]]);
     if (escaped) {

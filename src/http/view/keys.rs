@@ -1,14 +1,12 @@
-//! The key finder: where a key lives, and what each of its nodes stores of it, side by side.
+//! Key lookup for the web page: a key's replicas, and the record that each one stores.
 //!
-//! Keys and values are bytes of any kind. They travel as hex digits in paths and JSON and become text in
-//! the browser only, as text.
+//! Keys and values are arbitrary bytes, so paths and JSON carry them as hex.
 //!
-//! Caveat: what is stored is not a read. A replica may be behind, or hold a write that was not chosen;
-//! that is what this shows.
+//! This is not a quorum read. A replica may be behind, or hold a write that was not chosen.
 
 use super::{
-    super::{ANSWER_TIME, Site, ask, unavailable},
-    ring::part_of_circle,
+    super::{HttpState, RESPONSE_TIMEOUT, client, unavailable},
+    ring::ring_fraction,
 };
 use axum::{
     Json,
@@ -30,69 +28,67 @@ use simpledynamo_protocol::{
 use std::{fmt::Write, time::Duration};
 use tokio::time::timeout;
 
-/// Bytes of a key that can be looked for: what a person types, far below what a URL may have.
+/// Longest key that can be looked up. It is far below URL length limits.
 const KEY_BYTES_MAX: usize = 1024;
 /// Bytes of a value that are shown.
 const SHOWN_BYTES_MAX: usize = 1024;
-/// How long another node may take.
-const PEER_TIME: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A key's place, and what is stored of it.
+/// The response of `/view/key`.
 #[derive(Serialize)]
-struct Found {
-    /// The key.
+struct KeyLookup {
+    /// The key in hex.
     hex: String,
-    /// Its place, 40 hex digits.
+    /// The position on the ring, as 40 hex digits.
     position: String,
-    /// The same as a part of the circle, 0 to 1.
+    /// The position as a fraction of the ring, 0 to 1.
     angle: f64,
-    /// In the order in which they are asked to coordinate.
-    replicas: Vec<Replica>,
-    /// Whether all hold the same version under the same ballot; none where one did not answer.
+    /// In preference order.
+    replicas: Vec<ReplicaView>,
+    /// Whether all replicas hold the same version and ballot; `None` if one did not answer.
     agree: Option<bool>,
 }
 
 #[derive(Serialize)]
-struct Replica {
+struct ReplicaView {
     node: u32,
-    /// Why nothing is known.
+    /// Why the replica did not answer.
     error: Option<String>,
-    /// None: it stores nothing of the key, or is not known to.
-    stored: Option<Stored>,
+    /// `None` if the replica has no record or did not answer.
+    stored: Option<RecordView>,
 }
 
 /// A record as a node stores it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Stored {
+struct RecordView {
     version: u64,
     ballot: String,
-    /// The mark of a deletion: there is no value.
+    /// Whether the record is a tombstone.
     deleted: bool,
     /// Unix milliseconds.
     expires_at: Option<u64>,
-    /// Bytes of the value.
+    /// The value's length.
     bytes: usize,
-    /// The first of them, in hex.
+    /// The start of the value, in hex.
     value: String,
-    /// What an actor of the user's own is. Nodes of older versions do not say.
+    /// Set if the value is an entity. Older nodes omit it.
     #[serde(default)]
     entity: Option<EntityView>,
 }
 
-/// An entity, as far as the answering node knows its type.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct EntityView {
-    /// JSON.
+    /// The state as JSON, if the node knows the entity's type.
     state: Option<String>,
     letters: usize,
     timers: usize,
 }
 
-impl Stored {
-    fn new(key: &[u8], record: &Record, entities: EntityTypes) -> Stored {
+impl RecordView {
+    fn new(key: &[u8], record: &Record, entities: EntityTypes) -> RecordView {
         let value = record.datum.value().map(|value| &**value).unwrap_or_default();
         let expires_at = record.datum.expires_at();
-        Stored {
+        RecordView {
             version: record.stamp.version,
             ballot: record.stamp.ballot.to_string(),
             deleted: record.datum.value().is_none(),
@@ -118,18 +114,17 @@ impl From<ShownEntity> for EntityView {
     }
 }
 
-/// What follows a key's digits.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct KeyPlace {
-    /// The number of its database; 0 where none is given.
+pub(super) struct KeyQuery {
+    /// The database number; 0 by default.
     db: Option<String>,
 }
 
 /// `/view/key/HEX?db=N`
 pub(super) async fn key(
-    State(site): State<Site>,
+    State(site): State<HttpState>,
     Path(hex): Path<String>,
-    Query(KeyPlace { db }): Query<KeyPlace>,
+    Query(KeyQuery { db }): Query<KeyQuery>,
 ) -> Response {
     let database: Result<Database, String> = db.map_or(Ok(Database::ZERO), |db| db.parse());
     let database = match database {
@@ -142,10 +137,10 @@ pub(super) async fn key(
     let stored_hex = to_hex(&key);
     let position = Position::of(&key);
     let replicas = site.settings.ring.replicas_of(&key);
-    let asked = replicas.into_iter().map(|node| replica(&site, node, &stored_hex, &key));
-    let replicas = join_all(asked).await;
+    let pending = replicas.into_iter().map(|node| replica(&site, node, &stored_hex, &key));
+    let replicas = join_all(pending).await;
     let agree = replicas.iter().all(|replica| replica.error.is_none()).then(|| {
-        let stamp = |replica: &Replica| {
+        let stamp = |replica: &ReplicaView| {
             replica.stored.as_ref().map(|stored| (stored.version, stored.ballot.clone()))
         };
         replicas.windows(2).all(|pair| match pair {
@@ -153,49 +148,49 @@ pub(super) async fn key(
             _ => true,
         })
     });
-    let angle = part_of_circle(position.prefix());
+    let angle = ring_fraction(position.prefix());
     let position = format!("{position:?}");
-    Json(Found { hex, position, angle, replicas, agree }).into_response()
+    Json(KeyLookup { hex, position, angle, replicas, agree }).into_response()
 }
 
-/// `/view/stored/HEX`: of this very node, by the name under which it is stored.
-pub(super) async fn stored(State(site): State<Site>, Path(hex): Path<String>) -> Response {
+/// `/view/stored/HEX`: this node's record. `HEX` is the stored key, with its database prefix.
+pub(super) async fn stored(State(site): State<HttpState>, Path(hex): Path<String>) -> Response {
     let Some(key) = from_hex(&hex) else { return no_key() };
-    match own(&site, &key).await {
+    match local_record(&site, &key).await {
         Ok(stored) => Json(stored).into_response(),
         Err(_) => unavailable(),
     }
 }
 
-async fn replica(site: &Site, node: NodeId, hex: &str, key: &[u8]) -> Replica {
+async fn replica(site: &HttpState, node: NodeId, hex: &str, key: &[u8]) -> ReplicaView {
     let stored = if node == site.settings.me {
-        own(site, key).await
+        local_record(site, key).await
     } else {
-        let asked = timeout(PEER_TIME, peer(site, node, hex)).await;
-        asked.unwrap_or_else(|_| Err(format!("no answer within {} ms", PEER_TIME.as_millis())))
+        let pending = timeout(PEER_TIMEOUT, peer(site, node, hex)).await;
+        pending.unwrap_or_else(|_| Err(format!("no answer within {} ms", PEER_TIMEOUT.as_millis())))
     };
     match stored {
-        Ok(stored) => Replica { node: node.0, error: None, stored },
-        Err(error) => Replica { node: node.0, error: Some(error), stored: None },
+        Ok(stored) => ReplicaView { node: node.0, error: None, stored },
+        Err(error) => ReplicaView { node: node.0, error: Some(error), stored: None },
     }
 }
 
-async fn own(site: &Site, key: &[u8]) -> Result<Option<Stored>, String> {
-    let asked = site.node.local_get.send(LocalGet { key: Key::from(key) });
-    match timeout(ANSWER_TIME, asked).await {
+async fn local_record(site: &HttpState, key: &[u8]) -> Result<Option<RecordView>, String> {
+    let pending = site.node.local_get.send(LocalGet { key: Key::from(key) });
+    match timeout(RESPONSE_TIMEOUT, pending).await {
         Ok(Ok(record)) => {
             let entities = site.settings.entities;
-            Ok(record.as_ref().map(|record| Stored::new(key, record, entities)))
+            Ok(record.as_ref().map(|record| RecordView::new(key, record, entities)))
         }
-        _ => Err("this node does not answer itself".to_owned()),
+        _ => Err("this node's store does not answer".to_owned()),
     }
 }
 
-async fn peer(site: &Site, node: NodeId, hex: &str) -> Result<Option<Stored>, String> {
+async fn peer(site: &HttpState, node: NodeId, hex: &str) -> Result<Option<RecordView>, String> {
     let known = site.settings.nodes.borrow().iter().find(|known| known.id == node).copied();
     let known = known.ok_or_else(|| "its http address is not known".to_owned())?;
     let passwords = &site.settings.users.passwords();
-    let text = ask::get(&known, &format!("/view/stored/{hex}"), passwords).await;
+    let text = client::get(&known, &format!("/view/stored/{hex}"), passwords).await;
     let text = text.map_err(|error| error.to_string())?;
     serde_json::from_str(&text).map_err(|error| error.to_string())
 }
@@ -213,7 +208,7 @@ fn to_hex(bytes: &[u8]) -> String {
     })
 }
 
-/// None where it is not a key that can be looked for.
+/// `None` if the input is empty, too long or not hex.
 fn from_hex(hex: &str) -> Option<Vec<u8>> {
     let digits = hex.as_bytes();
     let most = 2 * (KEY_BYTES_MAX + PREFIX_BYTES);
@@ -253,20 +248,20 @@ mod tests {
     simpledynamo_actors::entity!(Stock as "stock": Fill);
 
     #[test]
-    fn the_state_of_an_actor_is_readable_where_its_type_is_known() {
+    fn entity_state_is_shown_if_its_type_is_known() {
         let entity = StoredEntity { version: 1, state: vec![7].into(), ..StoredEntity::default() };
         let datum = KeyContent::Entity(Rc::new(entity)).store(None);
         let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
-        let shown = |types| Stored::new(b"stock/shelf", &record, types).entity.unwrap();
+        let shown = |types| RecordView::new(b"stock/shelf", &record, types).entity.unwrap();
         let known = EntityTypes::new([Stock::entity_type()]).unwrap();
         assert_eq!(shown(known).state.as_deref(), Some("{\n  \"cups\": 7\n}"));
         assert_eq!(shown(EntityTypes::NONE), EntityView { state: None, letters: 0, timers: 0 });
         let text = Record { datum: KeyContent::Text("7".into()).store(None), ..record.clone() };
-        assert_eq!(Stored::new(b"stock/shelf", &text, known).entity, None);
+        assert_eq!(RecordView::new(b"stock/shelf", &text, known).entity, None);
     }
 
     #[test]
-    fn hex_is_read_as_written_or_not_at_all() {
+    fn hex_round_trips_and_rejects_invalid_input() {
         let all: Vec<u8> = (0..=255).collect();
         assert_eq!(from_hex(&to_hex(&all)), Some(all));
         assert_eq!(from_hex("3C69"), Some(b"<i".to_vec()));

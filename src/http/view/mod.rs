@@ -1,18 +1,14 @@
-//! What the page asks for: the ring as it goes (`/view/ring`), where a key lives (`/view/key/HEX`), what
-//! was asked lately (`/view/requests`) and what became of it (`/view/request/ID`).
+//! The web page's data endpoints, below `/view/`.
 //!
-//! **This node asks the others and the browser asks this node alone.** So the page needs one origin and
-//! no rule for others, its policy stays `connect-src 'self'`, the password is given once, and one
-//! forwarded port shows the whole ring. The price: what the page says of a node is what this
-//! node can reach, and it says so.
+//! The browser talks only to this node, which queries the others. The page therefore needs no CORS
+//! and only one login, and one forwarded port shows the whole cluster. It shows each node as this
+//! node can reach it.
 //!
-//! | part | what it does |
+//! | module | contents |
 //! |---|---|
-//! | [`ring`] | looks at every node while somebody watches, sends what it sees as events |
-//! | [`keys`] | where a key lives, and what each of its nodes stores of it |
-//! | [`requests`] | the latest requests of all nodes, and the story of one |
-//!
-//! Caveat: nothing here is a quorum read; what a node stores may be behind, or not chosen.
+//! | [`ring`] | the status of all nodes, as server-sent events |
+//! | [`keys`] | a key's replicas and their records |
+//! | [`requests`] | the recent requests of all nodes, and the trace of one |
 
 mod keys;
 mod requests;
@@ -20,13 +16,12 @@ mod ring;
 
 #[cfg(test)]
 pub(super) use ring::STREAMS_MAX;
-pub(super) use ring::{Watched, run};
+pub(super) use ring::{StatusFeed, run};
 
-use super::Site;
+use super::HttpState;
 use axum::{Router, routing::get};
 
-/// Everything below `/view/`.
-pub(super) fn routes() -> Router<Site> {
+pub(super) fn routes() -> Router<HttpState> {
     Router::new()
         .route("/view/ring", get(ring::events))
         .route("/view/key/{hex}", get(keys::key))

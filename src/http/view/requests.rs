@@ -1,15 +1,15 @@
-//! The latest requests of all nodes, and the story of one as a sequence diagram.
+//! Recent requests of all nodes, and the sequence diagram of one request.
 //!
-//! Both come from the flow records that the nodes hold in memory ([`crate::flow`]): this node asks the
-//! others for theirs and puts them together, away from the thread of its actors.
+//! Both are built from the flow records in the nodes' memory ([`crate::flow`]). The merging runs on
+//! a blocking thread, so that it does not delay the actors.
 //!
-//! Caveat: memory holds the last records only, under load those of a second or less. What is older is
-//! in the files, if it was written; `dynamo flow` reads them.
+//! Under load, memory holds a second of records or less. `dynamo flow` reads older records from the
+//! files, if they were written.
 
-use super::super::{Site, ask};
+use super::super::{HttpState, client};
 use crate::{
     config::Node,
-    flow::{Book, Diagram, Summary, diagram, named},
+    flow::{Diagram, RequestSummary, TraceIndex, diagram, display_key},
 };
 use axum::{
     Json,
@@ -27,41 +27,38 @@ use tokio::{
     time::timeout,
 };
 
-/// Requests of each node in the list.
-const REQUESTS_OF_NODE: usize = 40;
-/// Records of each node in a story: far more than a request causes that is tried at every replica.
-const RECORDS_OF_NODE: usize = 4_096;
-/// Clocks of nodes differ; records of others are looked for so much earlier and later, microseconds.
+const REQUESTS_PER_NODE: usize = 40;
+/// Far more records than a request causes at one node, even if it is retried at every replica.
+const RECORDS_PER_NODE: usize = 4_096;
+/// Allowance for clock skew between nodes.
 const SLACK_MICROS: u64 = 1_000_000;
-/// The same where all records of that time are asked for, of which under load there are many.
+/// A smaller allowance for queries by time alone, which match many records under load.
 const NEAR_MICROS: u64 = 50_000;
-/// How long another node may take.
-const PEER_TIME: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request in the list.
 #[derive(Serialize)]
-struct Listed {
+struct RequestRow {
     id: String,
     node: u32,
     /// Unix microseconds.
     began: u64,
     command: String,
-    /// Printable ASCII, everything else escaped.
+    /// Non-printable and non-ASCII bytes are escaped.
     key: String,
-    /// Microseconds; none while it is under way.
+    /// Microseconds; `None` while the request is in progress.
     took: Option<u64>,
     outcome: String,
     attempts: u64,
 }
 
-impl From<Summary> for Listed {
-    fn from(summary: Summary) -> Listed {
-        Listed {
+impl From<RequestSummary> for RequestRow {
+    fn from(summary: RequestSummary) -> RequestRow {
+        RequestRow {
             id: summary.request.to_string(),
             node: summary.request.router.0,
             began: summary.began,
             command: summary.command,
-            key: named(&summary.key).into_owned(),
+            key: display_key(&summary.key).into_owned(),
             took: summary.took,
             outcome: summary.outcome,
             attempts: summary.attempts,
@@ -69,49 +66,49 @@ impl From<Summary> for Listed {
     }
 }
 
-/// What the page is told.
+/// The response of `/view/requests`.
 #[derive(Serialize)]
-struct Recent {
+struct RequestList {
     /// Newest first.
-    requests: Vec<Listed>,
+    requests: Vec<RequestRow>,
     /// Nodes that did not answer.
     silent: Vec<u32>,
 }
 
-/// `/view/requests/own`: commands and replies of this node, as lines of flow records.
-pub(super) async fn own(State(site): State<Site>) -> Response {
+/// `/view/requests/own`: this node's command and reply records, as JSON Lines.
+pub(super) async fn own(State(site): State<HttpState>) -> Response {
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
-    // A command and a reply each.
-    (kind, site.node.flow.requests(2 * REQUESTS_OF_NODE)).into_response()
+    // Two records per request.
+    (kind, site.node.flow.requests(2 * REQUESTS_PER_NODE)).into_response()
 }
 
 /// `/view/requests`
-pub(super) async fn recent(State(site): State<Site>) -> Response {
-    let own = || site.node.flow.requests(2 * REQUESTS_OF_NODE);
+pub(super) async fn recent(State(site): State<HttpState>) -> Response {
+    let own = || site.node.flow.requests(2 * REQUESTS_PER_NODE);
     let (texts, silent) = gather(&site, "/view/requests/own", own).await;
     let requests = spawn_blocking(move || {
-        let book = read(&texts);
-        // A reply whose command is no longer there says too little.
-        let whole = book.summaries().into_iter().filter(|summary| !summary.command.is_empty());
-        let mut requests: Vec<_> = whole.map(Listed::from).collect();
+        let index = read(&texts);
+        // Skip replies whose command record has been overwritten.
+        let whole = index.summaries().into_iter().filter(|summary| !summary.command.is_empty());
+        let mut requests: Vec<_> = whole.map(RequestRow::from).collect();
         requests.reverse();
         requests
     });
     match requests.await {
-        Ok(requests) => Json(Recent { requests, silent }).into_response(),
+        Ok(requests) => Json(RequestList { requests, silent }).into_response(),
         Err(_) => broken(),
     }
 }
 
 /// `/view/request/ID`: a [`Diagram`].
-pub(super) async fn request(State(site): State<Site>, Path(id): Path<String>) -> Response {
+pub(super) async fn request(State(site): State<HttpState>, Path(id): Path<String>) -> Response {
     let id = match request_id(&id) {
         Ok(id) => id,
         Err(what) => return (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response(),
     };
-    // First its beginning: from there its key and its time are known, and only these are asked for.
-    let filter = Filter { request: Some(id), most: RECORDS_OF_NODE, ..Filter::default() };
-    let path = format!("/flow?request={id}&most={RECORDS_OF_NODE}");
+    // First find the request's key and time, which narrow the second query.
+    let filter = Filter { request: Some(id), most: RECORDS_PER_NODE, ..Filter::default() };
+    let path = format!("/flow?request={id}&most={RECORDS_PER_NODE}");
     let (texts, _) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
     let Ok(summary) = spawn_blocking(move || read(&texts).summary(id)).await else {
         return broken();
@@ -127,13 +124,13 @@ pub(super) async fn request(State(site): State<Site>, Path(id): Path<String>) ->
     }
     let (texts, silent) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
     let (drawn, silent) = match draw(texts, id).await {
-        // What led to some of it bears neither its name nor its key, as one question of a chain's node to
-        // its tail for many reads: then all that was done in its time is asked for.
+        // Some causes carry neither the request id nor the key, such as a chain node's query to its
+        // tail for many reads. Fetch all records of that time.
         Ok(Some(drawn)) if !drawn.missing.is_empty() => {
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);
-            let path = format!("/flow?most={RECORDS_OF_NODE}&since={since}&until={until}");
-            let filter = Filter { since, until, most: RECORDS_OF_NODE, ..Filter::default() };
+            let path = format!("/flow?most={RECORDS_PER_NODE}&since={since}&until={until}");
+            let filter = Filter { since, until, most: RECORDS_PER_NODE, ..Filter::default() };
             let (texts, silent) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
             match draw(texts, id).await {
                 Ok(Some(fuller)) if fuller.missing.len() < drawn.missing.len() => {
@@ -152,26 +149,31 @@ pub(super) async fn request(State(site): State<Site>, Path(id): Path<String>) ->
 }
 
 async fn draw(texts: Vec<String>, id: OpId) -> Result<Option<Diagram>, JoinError> {
-    spawn_blocking(move || read(&texts).story(id).map(|story| diagram(&story))).await
+    spawn_blocking(move || read(&texts).trace(id).map(|trace| diagram(&trace))).await
 }
 
 fn with_silent(mut drawn: Diagram, silent: &[u32]) -> Diagram {
-    let words = silent.iter().map(|node| format!("the records of node {node}: it does not answer"));
-    drawn.missing.extend(words);
+    let notes = silent.iter().map(|node| format!("the records of node {node}: it does not answer"));
+    drawn.missing.extend(notes);
     drawn
 }
 
-/// What every node answers at `path`, this one by `own`; and who did not.
-async fn gather(site: &Site, path: &str, own: impl FnOnce() -> Vec<u8>) -> (Vec<String>, Vec<u32>) {
+/// Fetches `path` from all peers, and calls `own` for this node. Also returns the ids of the peers
+/// that did not answer.
+async fn gather(
+    site: &HttpState,
+    path: &str,
+    own: impl FnOnce() -> Vec<u8>,
+) -> (Vec<String>, Vec<u32>) {
     let me = site.settings.me;
     let nodes = site.settings.nodes.borrow().clone();
     let peers = nodes.iter().filter(|node| node.id != me);
     let passwords = &site.settings.users.passwords();
-    let asked = peers.map(async |node: &Node| {
-        let text = timeout(PEER_TIME, ask::get(node, path, passwords)).await;
+    let pending = peers.map(async |node: &Node| {
+        let text = timeout(PEER_TIMEOUT, client::get(node, path, passwords)).await;
         text.ok().and_then(Result::ok).ok_or(node.id.0)
     });
-    let answers = join_all(asked).await;
+    let answers = join_all(pending).await;
     let mut texts = vec![String::from_utf8_lossy(&own()).into_owned()];
     let mut silent = Vec::new();
     for answer in answers {
@@ -183,13 +185,13 @@ async fn gather(site: &Site, path: &str, own: impl FnOnce() -> Vec<u8>) -> (Vec<
     (texts, silent)
 }
 
-fn read(texts: &[String]) -> Book {
-    let mut book = Book::default();
-    texts.iter().for_each(|text| book.read(text));
-    book
+fn read(texts: &[String]) -> TraceIndex {
+    let mut index = TraceIndex::default();
+    texts.iter().for_each(|text| index.read(text));
+    index
 }
 
-/// As a query takes it: every byte but letters and digits as `%XX`.
+/// Percent-encodes every byte except letters and digits.
 fn percent(text: &str) -> String {
     text.bytes().fold(String::new(), |mut out, byte| {
         if byte.is_ascii_alphanumeric() {
@@ -204,14 +206,14 @@ fn percent(text: &str) -> String {
 
 fn forgotten(id: OpId) -> Response {
     let what = format!(
-        "no node that answers remembers {id}: its records may be in the files, see \
+        "no reachable node has request {id} in memory: its records may be in the files, see \
          `dynamo flow --request {id}`\n"
     );
     (StatusCode::NOT_FOUND, what).into_response()
 }
 
 fn broken() -> Response {
-    (StatusCode::INTERNAL_SERVER_ERROR, "the records could not be put together\n").into_response()
+    (StatusCode::INTERNAL_SERVER_ERROR, "the records could not be merged\n").into_response()
 }
 
 #[cfg(test)]

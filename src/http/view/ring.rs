@@ -1,15 +1,13 @@
-//! The whole ring, as server-sent events.
+//! `/view/ring`: the status of all nodes, as server-sent events.
 //!
-//! One task asks every other node for its `/status`, four times a second and only while somebody watches,
-//! and publishes what it knows as one JSON text. However many watch, the nodes are asked once. A
-//! watcher that reads slowly misses texts and costs no memory: it always gets the latest.
+//! While at least one browser is connected, a single task polls every node's `/status` four times
+//! per second and publishes one JSON document. A slow browser skips to the latest document, so it
+//! costs no memory.
 //!
-//! A refused connection is told at once; silence counts after [`ANSWER_TIME`].
-//!
-//! Caveat: a node that is reached at another address than that of its `cluster.toml` is shown as silent
-//! here although the ring works: pages are no part of the protocol.
+//! A refused connection shows immediately, and a silent node after [`RESPONSE_TIMEOUT`]. A node
+//! whose HTTP address in `cluster.toml` is unreachable shows as silent even if the cluster works.
 
-use super::super::{Site, ask, page::StatusPage};
+use super::super::{HttpState, client, status::StatusPage};
 use crate::config::{Node, Secret};
 use axum::{
     extract::State,
@@ -36,71 +34,72 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
-/// How often every node is asked and the ring is published.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Silence after which a node is shown as such; together with [`LOOK_EVERY`] below a second.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
-/// Pages that watch at a time: a quarter of all connections, so that the rest of http stays in reach.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Together with [`POLL_INTERVAL`], this shows a silent node within a second.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Concurrent event streams: a quarter of all connections, so that other routes stay reachable.
 pub(in crate::http) const STREAMS_MAX: usize = 16;
-/// When a browser whose stream broke tries again: a node that comes back is shown at once.
+/// The browser's reconnect delay. It is short, so that a restarted node shows quickly.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Who watches, and what they see.
+/// The state shared by the poller and the event streams.
 #[derive(Clone)]
-pub(in crate::http) struct Watched {
+pub(in crate::http) struct StatusFeed {
     latest: watch::Sender<Arc<str>>,
     arrived: Arc<Notify>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
-impl Default for Watched {
-    fn default() -> Watched {
-        Watched {
+impl Default for StatusFeed {
+    fn default() -> StatusFeed {
+        StatusFeed {
             latest: watch::Sender::new(Arc::from("")),
             arrived: Arc::default(),
-            places: Arc::new(Semaphore::new(STREAMS_MAX)),
+            slots: Arc::new(Semaphore::new(STREAMS_MAX)),
         }
     }
 }
 
-impl Watched {
-    /// Streams that are open.
+impl StatusFeed {
+    /// The number of open streams.
     pub(in crate::http) fn streams(&self) -> usize {
-        STREAMS_MAX - self.places.available_permits()
+        STREAMS_MAX - self.slots.available_permits()
     }
 }
 
-/// The events, for as long as the visitor stays.
-pub(super) async fn events(State(site): State<Site>) -> Response {
-    let Site { watched: Watched { latest, arrived, places }, stop, .. } = site;
-    let Ok(place) = places.try_acquire_owned() else {
-        let what =
-            format!("{STREAMS_MAX} pages watch this node already: close one, or ask another\n");
+pub(super) async fn events(State(site): State<HttpState>) -> Response {
+    let HttpState { feed: StatusFeed { latest, arrived, slots }, stop, .. } = site;
+    let Ok(permit) = slots.try_acquire_owned() else {
+        let what = format!(
+            "{STREAMS_MAX} pages are already open on this node: close one, or use another node\n"
+        );
         let wait = [(header::RETRY_AFTER, "5")];
         return (StatusCode::SERVICE_UNAVAILABLE, wait, what).into_response();
     };
-    let mut seen = latest.subscribe();
-    seen.mark_unchanged();
+    let mut tracked = latest.subscribe();
+    tracked.mark_unchanged();
     arrived.notify_one();
-    let events = stream::unfold((seen, stop, place), |(mut seen, mut stop, place)| async move {
-        tokio::select! {
-            changed = seen.changed() => changed.ok()?,
-            // Also where its sender is gone: the page must learn that the node ends.
-            _ = stop.wait_for(|stop| *stop) => return None,
-        }
-        let text = Arc::clone(&seen.borrow_and_update());
-        let event = Event::default().event("ring").retry(RETRY).data(text);
-        Some((Ok::<_, Infallible>(event), (seen, stop, place)))
-    });
+    let events =
+        stream::unfold((tracked, stop, permit), |(mut tracked, mut stop, permit)| async move {
+            tokio::select! {
+                changed = tracked.changed() => changed.ok()?,
+                // Also ends if the sender was dropped, so that the page notices that the node
+                // stopped.
+                _ = stop.wait_for(|stop| *stop) => return None,
+            }
+            let text = Arc::clone(&tracked.borrow_and_update());
+            let event = Event::default().event("ring").retry(RETRY).data(text);
+            Some((Ok::<_, Infallible>(event), (tracked, stop, permit)))
+        });
     Sse::new(events).into_response()
 }
 
-/// What the page is told.
+/// One event.
 #[derive(Serialize)]
 struct RingView<'a> {
-    /// The node that tells it.
+    /// The node that serves the page.
     me: u32,
-    /// By its clock, Unix milliseconds.
+    /// Unix milliseconds, by that node's clock.
     at: u64,
     /// In ring order.
     nodes: Vec<NodeView<'a>>,
@@ -109,30 +108,30 @@ struct RingView<'a> {
 #[derive(Serialize)]
 struct NodeView<'a> {
     id: u32,
-    /// Its place, 40 hex digits.
+    /// The position on the ring, as 40 hex digits.
     position: String,
-    /// The same as a part of the circle, 0 to 1.
+    /// The position as a fraction of the ring, 0 to 1.
     angle: f64,
-    /// The part of the ring it coordinates, 0 to 1.
+    /// The fraction of the ring that the node coordinates, 0 to 1.
     share: f64,
     client: String,
     peer: String,
     http: String,
-    /// `starting`, `learning`, `serving`, or `down` (the connection is refused), `no answer`; `unknown`
-    /// before the first look.
+    /// [`StatusPage::state`], `down` (connection refused), `no answer`, or `unknown` before the
+    /// first poll.
     state: &'a str,
-    /// For how long, milliseconds.
+    /// Milliseconds in this state.
     since: u64,
-    /// Why there is no answer.
+    /// Why the node did not answer.
     error: Option<&'a str>,
-    /// How long its answer took, microseconds.
+    /// Response time in microseconds.
     took: Option<u64>,
-    /// What it said last; old where the state is not one of its own words.
+    /// The last status received. It is stale if the node no longer answers.
     status: Option<&'a StatusPage>,
 }
 
-/// A node as it was seen last.
-struct Seen {
+/// The last known state of a node.
+struct TrackedNode {
     node: Node,
     position: String,
     angle: f64,
@@ -142,97 +141,97 @@ struct Seen {
     error: Option<String>,
     took: Option<Duration>,
     status: Option<StatusPage>,
-    asking: bool,
+    polling: bool,
 }
 
-/// What one look gave.
-struct RingLook {
+struct PollResult {
     at: usize,
     took: Duration,
     answer: io::Result<StatusPage>,
 }
 
-/// Watches while somebody does; never ends.
-pub(in crate::http) async fn run(site: Site) {
+/// Polls the nodes whenever a browser is connected. Never returns.
+pub(in crate::http) async fn run(site: HttpState) {
     loop {
-        site.watched.arrived.notified().await;
+        site.feed.arrived.notified().await;
         watch_ring(&site).await;
     }
 }
 
-async fn watch_ring(site: &Site) {
-    let mut seen = everyone(site);
-    let mut looks = FuturesUnordered::new();
-    let mut ticks = interval(LOOK_EVERY);
+async fn watch_ring(site: &HttpState) {
+    let mut tracked = all_nodes(site);
+    let mut polls = FuturesUnordered::new();
+    let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while site.watched.latest.receiver_count() > 0 {
+    while site.feed.latest.receiver_count() > 0 {
         tokio::select! {
             _ = ticks.tick() => {
-                for node in &mut seen {
+                for node in &mut tracked {
                     let known = site.settings.nodes.borrow().iter().find(|it| it.id == node.node.id).copied();
                     node.node = known.unwrap_or(node.node);
                 }
-                for (at, node) in seen.iter_mut().enumerate().filter(|(_, node)| !node.asking) {
-                    node.asking = true;
-                    looks.push(look(site, at, node.node));
+                for (at, node) in tracked.iter_mut().enumerate().filter(|(_, node)| !node.polling) {
+                    node.polling = true;
+                    polls.push(poll(site, at, node.node));
                 }
-                publish(site, &seen);
+                publish(site, &tracked);
             }
-            Some(look) = looks.next() => {
-                let changed = seen.get_mut(look.at).is_some_and(|node| node.take(look.took, look.answer));
+            Some(poll) = polls.next() => {
+                let changed = tracked.get_mut(poll.at).is_some_and(|node| node.take(poll.took, poll.answer));
                 if changed {
-                    publish(site, &seen);
+                    publish(site, &tracked);
                 }
             }
         }
     }
 }
 
-fn everyone(site: &Site) -> Vec<Seen> {
+fn all_nodes(site: &HttpState) -> Vec<TrackedNode> {
     let ring: &Ring = &site.settings.ring;
     let node = |id| site.settings.nodes.borrow().iter().find(|node| node.id == id).copied();
     ring.nodes()
         .filter_map(|id| Some((node(id)?, ring.position(id)?)))
-        .map(|(node, position)| Seen {
+        .map(|(node, position)| TrackedNode {
             node,
             position: format!("{position:?}"),
-            angle: part_of_circle(position.prefix()),
+            angle: ring_fraction(position.prefix()),
             share: ring.share(node.id),
             state: "unknown".to_owned(),
             since: Instant::now(),
             error: None,
             took: None,
             status: None,
-            asking: false,
+            polling: false,
         })
         .collect()
 }
 
-/// A position's leading 64 bits as a part of the circle.
-pub(super) fn part_of_circle(prefix: u64) -> f64 {
+/// A position's leading 64 bits as a fraction of the ring.
+pub(super) fn ring_fraction(prefix: u64) -> f64 {
     prefix as f64 / 2_f64.powi(64)
 }
 
-async fn look(site: &Site, at: usize, node: Node) -> RingLook {
+async fn poll(site: &HttpState, at: usize, node: Node) -> PollResult {
     let began = Instant::now();
     let answer = if node.id == site.settings.me {
-        site.status_page().await.ok_or_else(|| io::Error::other("this node does not answer itself"))
+        site.status_page().await.ok_or_else(|| io::Error::other("this node's actors do not answer"))
     } else {
-        let asked = timeout(ANSWER_TIME, ask_peer(node, &site.settings.users.passwords())).await;
-        asked.unwrap_or_else(|_| {
-            let what = format!("nothing within {} ms", ANSWER_TIME.as_millis());
+        let pending =
+            timeout(RESPONSE_TIMEOUT, ask_peer(node, &site.settings.users.passwords())).await;
+        pending.unwrap_or_else(|_| {
+            let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
             Err(io::Error::new(io::ErrorKind::TimedOut, what))
         })
     };
-    RingLook { at, took: began.elapsed(), answer }
+    PollResult { at, took: began.elapsed(), answer }
 }
 
 async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
     if node.http.is_unspecified() {
-        let what = "its http address in this node's cluster.toml is none to connect to";
+        let what = "its http address in this node's cluster.toml is a wildcard address";
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, what));
     }
-    let page = ask::status(&node, passwords).await?;
+    let page = client::status(&node, passwords).await?;
     if page.id != node.id.0 {
         let what = format!("node {} answers at the http address of node {}", page.id, node.id);
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
@@ -240,10 +239,10 @@ async fn ask_peer(node: Node, passwords: &[Secret]) -> io::Result<StatusPage> {
     Ok(page)
 }
 
-impl Seen {
-    /// Takes in what a look gave; whether the node's state is another now.
+impl TrackedNode {
+    /// Records a poll result. Returns whether the node's state changed.
     fn take(&mut self, took: Duration, answer: io::Result<StatusPage>) -> bool {
-        self.asking = false;
+        self.polling = false;
         let state = match &answer {
             Ok(page) => page.state(),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => "down",
@@ -280,15 +279,15 @@ impl Seen {
     }
 }
 
-fn publish(site: &Site, seen: &[Seen]) {
+fn publish(site: &HttpState, tracked: &[TrackedNode]) {
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let nodes = seen.iter().map(Seen::view).collect();
+    let nodes = tracked.iter().map(TrackedNode::view).collect();
     let view = RingView { me: site.settings.me.0, at: millis(at), nodes };
     match serde_json::to_string(&view) {
         Ok(text) => {
-            site.watched.latest.send_replace(Arc::from(text));
+            site.feed.latest.send_replace(Arc::from(text));
         }
-        Err(error) => log::warn!("the ring could not be shown: {error}"),
+        Err(error) => log::warn!("cannot serialize the cluster view: {error}"),
     }
 }
 
