@@ -1,24 +1,25 @@
-//! One node, from start to signal.
+//! The node's lifecycle: startup, signals and shutdown.
 //!
-//! In this order: the directory and its pid file (so two processes never share a store), the client
-//! and http listeners (so a port in use is found at once, before the store is opened), the node, its
-//! front ends. SIGTERM and SIGINT end it in the opposite order; a second signal ends it at once. SIGHUP ends nothing
-//! (`reload.rs`).
+//! Startup order: the pid file (so that two processes never share a store), the client and HTTP
+//! listeners (so that a port conflict is found before the store opens), the node, its front ends.
+//! SIGTERM and SIGINT stop them in reverse order, and a second signal exits immediately. SIGHUP
+//! reloads the configuration (`reload.rs`).
 //!
-//! A full disk and what a new start mends are errors of their own ([`ServeError`]): the command line begins again.
+//! For a full disk and other errors that a restart fixes ([`ServeError`]), `dynamo node` restarts
+//! itself.
 //!
-//! Caveat: a client that connects while the node starts waits in the listener's queue for the few
-//! milliseconds until the front end is there, and then may be answered `-LOADING`.
+//! A client that connects during startup waits in the listen backlog for a few milliseconds, and
+//! may then get `-LOADING`.
 
-pub(crate) mod notify;
 pub(crate) mod reload;
+pub(crate) mod systemd;
 
 use reload::Reload;
 
 use crate::{
     common::{
         permissions,
-        pidfile::{Claimed, PidFile},
+        pidfile::{ClaimError, PidFile},
     },
     config::{Cluster, ConfigError, Node, node_dir},
     http,
@@ -56,21 +57,17 @@ use tokio::{
     task::{JoinError, JoinSet},
 };
 
-/// Why a node could not be started or did not end well.
+/// Why a node could not start or ended abnormally.
 #[derive(Debug)]
 pub enum ServeError {
-    /// The configuration.
     Config(ConfigError),
-    /// The disk is full.
-    NoRoom {
-        /// What is wrong.
+    DiskFull {
         what: String,
-        /// So many bytes must be free before the node can start.
+        /// Free bytes that the node needs to start.
         bytes: u64,
     },
-    /// The node ended for a reason that a new start mends; the log has said it.
-    StartAgain(String),
-    /// Anything else: what is wrong, and the mend.
+    /// A restart fixes the cause, which has already been logged.
+    NeedsRestart(String),
     Other(String),
 }
 
@@ -78,8 +75,8 @@ impl fmt::Display for ServeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ServeError::Config(error) => error.fmt(f),
-            ServeError::StartAgain(why) => write!(f, "{why}: start the node again"),
-            ServeError::NoRoom { what, .. } | ServeError::Other(what) => what.fmt(f),
+            ServeError::NeedsRestart(why) => write!(f, "{why}: start the node again"),
+            ServeError::DiskFull { what, .. } | ServeError::Other(what) => what.fmt(f),
         }
     }
 }
@@ -92,49 +89,45 @@ impl From<ConfigError> for ServeError {
     }
 }
 
-/// A node that serves, until it is stopped.
-pub struct Serving {
-    /// What its front ends ask of it.
+/// A running node with its front ends.
+pub struct RunningNode {
     pub node: NodeHandle,
     id: NodeId,
     dir: PathBuf,
     stopper: Stopper,
-    fronts: JoinSet<io::Result<()>>,
+    front_ends: JoinSet<io::Result<()>>,
     stop: watch::Sender<bool>,
     nodes: watch::Sender<Vec<Node>>,
     users: Users,
     _pid_file: PidFile,
 }
 
-/// Why a node ends although nobody asked it to.
-pub enum Broken {
-    /// The node itself: nothing more can be kept.
+/// The part of a running node that failed.
+pub enum NodeFault {
+    /// The node itself. It can no longer store anything.
     Node(ServeError),
-    /// A front end. The node can still be stopped in order.
+    /// A front end. The node can still shut down cleanly.
     FrontEnd(ServeError),
 }
 
-/// Starts node `id` in `data_dir/ID`. To be called inside an actix `System`.
-///
-/// # Errors
-/// It could not be started; the message has the mend.
+/// Starts node `id` in `data_dir/ID`. Must be called inside an actix `System`.
 pub async fn start(
     cluster: &Cluster,
     id: NodeId,
     data_dir: &Path,
     entities: EntityTypes,
-) -> Result<Serving, ServeError> {
+) -> Result<RunningNode, ServeError> {
     let me = *cluster.node(id)?;
     let users = cluster.users()?;
     let mut settings = Settings { entities, ..cluster.settings(id, data_dir)? };
-    settings.limits.clients = admit(settings.limits.clients)?;
+    settings.limits.clients = raise_file_limit(settings.limits.clients)?;
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;
-    if let Err(error) = permissions::close(&dir) {
-        log::warn!("other users of this machine may read {}: {error}", dir.display());
+    if let Err(error) = permissions::make_private(&dir) {
+        log::warn!("other users of this host may be able to read {}: {error}", dir.display());
     }
     let clients = bind(me.client.listened(), "client", id)?;
-    let pages = bind(me.http.listened(), "http", id)?;
+    let http_listener = bind(me.http.listened(), "http", id)?;
 
     let acceptors = cluster.tls.as_ref().map(TlsPorts::load).transpose();
     let acceptors = acceptors.map_err(ServeError::Other)?;
@@ -148,7 +141,7 @@ pub async fn start(
     let (handle, stopper) = started.map_err(|error| cannot_start(id, &error))?;
     let (stop, stopped) = watch::channel(false);
     let (nodes, known) = watch::channel(cluster.nodes.clone());
-    let pages_settings = http::HttpSettings {
+    let http_settings = http::HttpSettings {
         me: id,
         dir: dir.clone(),
         ring: settings.ring.clone(),
@@ -160,7 +153,7 @@ pub async fn start(
     if settings.workers > 0 {
         log::info!("keys are spread over {} workers", handle.execute.count());
     }
-    end_on_panic(handle.flow.clone());
+    abort_on_panic(handle.flow.clone());
     let client_settings = ClientSettings {
         limits: settings.limits,
         users: users.clone(),
@@ -170,88 +163,96 @@ pub async fn start(
         entities,
         tls: of_clients,
     };
-    let mut fronts = JoinSet::new();
-    let asked = http::Asked::from(&handle);
-    fronts.spawn_local(resp::serve(clients, handle.clone(), client_settings, stopped.clone()));
-    fronts.spawn_local(http::serve(pages, asked, pages_settings, stopped));
+    let mut front_ends = JoinSet::new();
+    let http_deps = http::HttpDeps::from(&handle);
+    front_ends.spawn_local(resp::serve(clients, handle.clone(), client_settings, stopped.clone()));
+    front_ends.spawn_local(http::serve(http_listener, http_deps, http_settings, stopped));
     let Node { client, peer, http, .. } = me;
     log::info!("node {id} is up: clients on {client}, peers on {peer}, http on {http}");
-    Ok(Serving { node: handle, id, dir, stopper, fronts, stop, nodes, users, _pid_file: pid_file })
+    Ok(RunningNode {
+        node: handle,
+        id,
+        dir,
+        stopper,
+        front_ends,
+        stop,
+        nodes,
+        users,
+        _pid_file: pid_file,
+    })
 }
 
-impl Serving {
-    /// Waits until the node ends by itself.
-    pub async fn broken(&mut self) -> Broken {
+impl RunningNode {
+    /// Waits until the node or a front end fails.
+    pub async fn broken(&mut self) -> NodeFault {
         let why = tokio::select! {
             why = self.stopper.failed() => why,
-            Some(early) = self.fronts.join_next() => return Broken::FrontEnd(ended_early(early)),
+            Some(early) = self.front_ends.join_next() => return NodeFault::FrontEnd(ended_early(early)),
         };
-        // No orderly stop: it would note that all was kept, and the store has just said otherwise.
+        // No clean shutdown: it would record that all data is durable, but the store has just
+        // failed.
         let full = free_bytes(&self.dir).is_some_and(|free| free < START_BYTES);
         if self.stopper.may_start_again() && !full {
-            return Broken::Node(ServeError::StartAgain(why));
+            return NodeFault::Node(ServeError::NeedsRestart(why));
         }
         self.node.flow.crash("the node ended itself");
         let what = format!("node {} ended: {why}", self.id);
-        Broken::Node(if full {
-            ServeError::NoRoom { what, bytes: START_BYTES }
+        NodeFault::Node(if full {
+            ServeError::DiskFull { what, bytes: START_BYTES }
         } else {
             ServeError::Other(what)
         })
     }
 
-    /// What takes in a configuration that has changed since `cluster` was read.
+    /// Creates the SIGHUP handler. `cluster` is the configuration in effect.
     fn reload(&self, cluster: Cluster) -> Reload {
         let (bridge, nodes) = (self.stopper.bridge(), self.nodes.clone());
         Reload { cluster, me: self.id, bridge, nodes, users: self.users.clone() }
     }
 
-    /// Ends in order: clients first, then the node.
+    /// Shuts down cleanly: first the front ends, then the node.
     pub async fn stop(mut self) {
         self.stop.send_replace(true);
-        while self.fronts.join_next().await.is_some() {}
+        while self.front_ends.join_next().await.is_some() {}
         self.stopper.stop().await;
     }
 }
 
-/// Runs the life of a node on this thread, in an actix `System`. The system looks at what it was given to block on at every
-/// turn of its loop, a hundredth of all work; at a task it looks when there is something.
+/// Runs a node's main future in an actix `System` on this thread. Fails if the future panics.
 ///
-/// # Errors
-/// It panicked.
-pub fn block_on<T: 'static>(life: impl Future<Output = T> + 'static) -> Result<T, String> {
-    let life = actix::System::new().block_on(async { actix::spawn(life).await });
-    life.map_err(|broken| format!("the node broke: {broken}"))
+/// The future is spawned as a task. The future passed to `block_on` is polled on every turn of the
+/// event loop, which would cost about 1 % of the node's time.
+pub fn block_on<T: 'static>(main: impl Future<Output = T> + 'static) -> Result<T, String> {
+    let main = actix::System::new().block_on(async { actix::spawn(main).await });
+    main.map_err(|broken| format!("the node panicked: {broken}"))
 }
 
-/// Runs node `id` in `data_dir/ID` until SIGTERM or SIGINT. To be called inside an actix `System`.
-///
-/// # Errors
-/// It could not be started, or an end of it failed; the message has the mend.
+/// Runs node `id` in `data_dir/ID` until SIGTERM or SIGINT. Must be called inside an actix
+/// `System`.
 pub async fn run(cluster: &Cluster, id: NodeId, data_dir: &Path) -> Result<(), ServeError> {
-    let cannot_listen = |error| other("cannot listen to signals", &error);
+    let cannot_listen = |error| other("cannot install signal handlers", &error);
     let mut signals = Signals::new().map_err(cannot_listen)?;
-    // One that comes while the node starts is answered when it has.
+    // Registered early, so that a SIGHUP during startup is handled afterwards.
     let hangup = signal(SignalKind::hangup()).map_err(cannot_listen)?;
     let mut tasks = JoinSet::new();
-    let mut serving = tokio::select! {
+    let mut running = tokio::select! {
         started = start(cluster, id, data_dir, EntityTypes::NONE) => started?,
         () = signals.next() => return Ok(()),
     };
-    tasks.spawn_local(serving.reload(cluster.clone()).at_each(hangup));
-    tasks.spawn_local(notify::ready(serving.node.status.clone()));
+    tasks.spawn_local(running.reload(cluster.clone()).on_each_signal(hangup));
+    tasks.spawn_local(systemd::ready(running.node.status.clone()));
     let end = tokio::select! {
         () = signals.next() => Ok(()),
-        broken = serving.broken() => match broken {
-            Broken::Node(error) => return Err(error),
-            Broken::FrontEnd(error) => Err(error),
+        broken = running.broken() => match broken {
+            NodeFault::Node(error) => return Err(error),
+            NodeFault::FrontEnd(error) => Err(error),
         },
     };
     log::info!("stopping");
-    notify::stopping();
+    systemd::stopping();
     tokio::select! {
-        () = serving.stop() => log::info!("stopped"),
-        () = signals.next() => log::warn!("a second signal: stopping at once"),
+        () = running.stop() => log::info!("stopped"),
+        () = signals.next() => log::warn!("a second signal: stopping immediately"),
     }
     end
 }
@@ -263,47 +264,47 @@ fn cannot_start(id: NodeId, error: &StartError) -> ServeError {
         StartError::Io(_) => None,
     };
     match bytes {
-        Some(bytes) => ServeError::NoRoom { what, bytes },
+        Some(bytes) => ServeError::DiskFull { what, bytes },
         None => ServeError::Other(what),
     }
 }
 
-/// Bytes that this user may still write to the disk of `dir`; none where nobody knows.
+/// Bytes available to this user on the file system of `dir`; `None` if unknown.
 pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     let disk = statvfs(dir).ok()?;
     Some(disk.blocks_available().saturating_mul(disk.fragment_size()))
 }
 
-/// Lets this process open as many files as so many clients need, and returns how many clients may be
-/// connected: fewer where the system does not allow so many files. Before the store is opened, which
-/// takes its share.
-fn admit(clients: usize) -> Result<usize, ServeError> {
+/// Raises the open file limit for `clients` connections, and returns how many clients fit within
+/// the system's hard limit. Must run before the store opens, which takes its share of the limit.
+fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
     let needed = Shares::needed(clients);
-    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(now, most)| {
-        let to = (needed as u64).min(most).max(now);
-        setrlimit(Resource::RLIMIT_NOFILE, to, most)
+    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(now, hard)| {
+        let to = (needed as u64).min(hard).max(now);
+        setrlimit(Resource::RLIMIT_NOFILE, to, hard)
     });
     if let Err(error) = raised {
-        log::warn!("cannot raise the number of open files: {error}");
+        log::warn!("cannot raise the open file limit: {error}");
     }
     let Some(files) = open_files::allowed() else { return Ok(clients) };
-    let left = Shares::of(files).map_err(|least| {
+    let left = Shares::of(files).map_err(|minimum| {
         let what = format!("the system allows this process {files} open files");
-        ServeError::Other(format!("{what}, a node needs {least}: raise `ulimit -Hn`"))
+        ServeError::Other(format!("{what}, a node needs {minimum}: raise `ulimit -Hn`"))
     })?;
     if left.clients < clients {
         log::warn!(
-            "at most {} clients are let in, not {clients}: the system allows this process {files} open \
-             files and {clients} clients need {needed}; raise `ulimit -Hn` or lower limits.clients",
+            "at most {} clients are accepted, not {clients}: the system allows this process \
+             {files} open files and {clients} clients need {needed}; raise `ulimit -Hn` or lower \
+             limits.clients",
             left.clients
         );
     }
     Ok(clients.min(left.clients))
 }
 
-/// Has a panic on a thread of the node end the process: actix would let an actor die alone, and half a node live on. What
-/// is remembered of recent requests is written down first.
-fn end_on_panic(flow: Reader) {
+/// Aborts the process on a panic in a node thread, after saving the recent flow records. actix
+/// would stop only the panicking actor and leave half a node running.
+fn abort_on_panic(flow: Reader) {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         usual(panic);
@@ -314,12 +315,12 @@ fn end_on_panic(flow: Reader) {
     }));
 }
 
-/// A front end has ended although nobody asked it to: half a node must not live on.
+/// The error for a front end that ended unexpectedly, which stops the node.
 fn ended_early(how: Result<io::Result<()>, JoinError>) -> ServeError {
     match how {
-        Ok(Ok(())) => ServeError::Other("a front end ended by itself".to_owned()),
+        Ok(Ok(())) => ServeError::Other("a front end ended unexpectedly".to_owned()),
         Ok(Err(error)) => other("a front end ended", &error),
-        Err(error) => other("a front end broke", &error),
+        Err(error) => other("a front end panicked", &error),
     }
 }
 
@@ -334,7 +335,7 @@ fn claim(id: NodeId, dir: &Path) -> Result<PidFile, ServeError> {
     })?;
     let path = dir.join("pid");
     PidFile::claim(&path).map_err(|claimed| match claimed {
-        Claimed::By(pid) => {
+        ClaimError::HeldBy(pid) => {
             let pid = pid.map_or_else(String::new, |pid| format!(" (pid {pid})"));
             ServeError::Other(format!(
                 "node {id} is already running in {}{pid}: stop that one first, or choose another \
@@ -342,10 +343,10 @@ fn claim(id: NodeId, dir: &Path) -> Result<PidFile, ServeError> {
                 dir.display()
             ))
         }
-        Claimed::Io(error) => {
+        ClaimError::Io(error) => {
             let what = format!("cannot claim {}: {error}", path.display());
             match error.kind() {
-                io::ErrorKind::StorageFull => ServeError::NoRoom { what, bytes: START_BYTES },
+                io::ErrorKind::StorageFull => ServeError::DiskFull { what, bytes: START_BYTES },
                 _ => ServeError::Other(what),
             }
         }
@@ -356,9 +357,8 @@ fn bind(address: SocketAddr, purpose: &str, id: NodeId) -> Result<TcpListener, S
     listen(address).map_err(|error| ServeError::Other(cannot_bind(address, purpose, id, &error)))
 }
 
-/// Connections that may wait to be accepted; the kernel takes no more than `net.core.somaxconn`. With
-/// the 128 of `TcpListener::bind` a burst of some hundred clients loses first packets, and those who
-/// sent them wait for a second before they try again.
+/// The listen backlog, capped by `net.core.somaxconn`. With the 128 of `TcpListener::bind`, a burst
+/// of a few hundred clients loses SYN packets, and those clients wait a second to retransmit.
 const BACKLOG: u32 = 4_096;
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -369,7 +369,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// What to tell when a node's address cannot be listened on.
+/// The error text for a failed bind, with advice.
 #[must_use]
 pub fn cannot_bind(address: SocketAddr, purpose: &str, id: NodeId, error: &io::Error) -> String {
     let whose = format!("the {purpose} address {address} of node {id}");
@@ -380,15 +380,15 @@ pub fn cannot_bind(address: SocketAddr, purpose: &str, id: NodeId, error: &io::E
             address.port()
         ),
         io::ErrorKind::AddrNotAvailable => format!(
-            "{whose} is not one of this machine: start that node where it is, with `dynamo node \
-             {id}`"
+            "{whose} does not belong to this host: start that node on its own host, with `dynamo \
+             node {id}`"
         ),
         io::ErrorKind::PermissionDenied => {
             format!(
-                "{whose} may not be listened on: ports below 1024 need privileges, choose a higher one"
+                "cannot listen on {whose}: ports below 1024 need privileges, choose a higher one"
             )
         }
-        _ => format!("{whose} cannot be listened on: {error}"),
+        _ => format!("cannot listen on {whose}: {error}"),
     }
 }
 
@@ -406,7 +406,6 @@ impl Signals {
         })
     }
 
-    /// Waits for either.
     async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -422,7 +421,7 @@ mod tests {
     use std::time::Duration;
 
     #[actix::test]
-    async fn what_is_accepted_finds_out_whether_the_other_end_vanished() {
+    async fn accepted_sockets_use_tcp_keepalive() {
         let listener = listen(([127, 0, 0, 1], 0).into()).unwrap();
         let client = tokio::net::TcpStream::connect(listener.local_addr().unwrap());
         let (client, accepted) = tokio::join!(client, listener.accept());

@@ -1,7 +1,7 @@
-//! SIGHUP: the node opens its log anew and reads `cluster.toml` again. It ends nothing.
+//! Configuration reload: on SIGHUP the node reopens its log and rereads `cluster.toml`.
 //!
-//! In force from then on: the addresses and secrets of the other nodes, the passwords, and the level of the log. Open
-//! connections stay. The log names what else has changed, and that it needs a new start. A file with a mistake changes
+//! Peer addresses, secrets, passwords and the log level take effect immediately, and open
+//! connections stay open. Other changes are logged as needing a restart. An invalid file changes
 //! nothing.
 
 use crate::{
@@ -13,60 +13,56 @@ use simpledynamo_actors::{bridge::BridgeHandle, common::log_limit::LogLimiter};
 use simpledynamo_protocol::ring::NodeId;
 use tokio::{signal::unix::Signal, sync::watch};
 
-/// Signals in a row of which the log tells one by one.
-const TOLD: u32 = 8;
+/// Reloads that are logged in a burst before the rate limit applies.
+const LOG_BURST: u32 = 8;
 
-/// What a running node takes from a configuration that has changed.
 pub(crate) struct Reload {
-    /// As the node was started, and what was taken since.
+    /// The configuration in effect.
     pub(crate) cluster: Cluster,
     pub(crate) me: NodeId,
     pub(crate) bridge: BridgeHandle,
-    /// What the pages know of the other nodes.
+    /// Publishes node addresses to the HTTP server.
     pub(crate) nodes: watch::Sender<Vec<Node>>,
     pub(crate) users: Users,
 }
 
 impl Reload {
-    /// Answers each signal.
-    pub(crate) async fn at_each(mut self, mut hangup: Signal) {
-        let (lines, logs) = (LogLimiter::of(TOLD), LogLimiter::of(TOLD));
+    pub(crate) async fn on_each_signal(mut self, mut hangup: Signal) {
+        let (lines, logs) = (LogLimiter::of(LOG_BURST), LogLimiter::of(LOG_BURST));
         while hangup.recv().await.is_some() {
             match logger::reopen() {
-                Ok(()) => {
-                    logs.info(|| "SIGHUP: the log is opened anew, the node goes on".to_owned())
-                }
-                Err(error) => logs.warn(|| format!("SIGHUP: the log stays where it was: {error}")),
+                Ok(()) => logs.info(|| "SIGHUP: the log was reopened".to_owned()),
+                Err(error) => logs.warn(|| format!("SIGHUP: cannot reopen the log: {error}")),
             }
             match self.read_again() {
-                Ok(news) => {
-                    lines.info(|| news);
+                Ok(changes) => {
+                    lines.info(|| changes);
                     logger::set_level(self.cluster.level);
                 }
                 Err(why) => {
                     let why = why.lines().next().unwrap_or_default();
-                    lines.warn(|| format!("SIGHUP: nothing has changed: {why}"));
+                    lines.warn(|| format!("SIGHUP: the configuration was not reloaded: {why}"));
                 }
             }
         }
     }
 
-    /// Takes what may change, and says what has.
+    /// Applies the reloadable settings, and returns the log line that describes the changes.
     fn read_again(&mut self) -> Result<String, String> {
         let next = self.cluster.read_again(&Environment::of_process());
         let next = next.map_err(|error| error.to_string())?;
         let file = next.file.display().to_string();
         if next.cluster_id() != self.cluster.cluster_id() {
             return Err(format!(
-                "{file} describes another ring: ids, strategy, replicas or quorums differ"
+                "{file} describes another cluster: ids, strategy, replicas or quorums differ"
             ));
         }
-        // An address that nobody can connect to, say.
+        // Rejects, for example, a peer address that cannot be dialed.
         next.settings(self.me, "".as_ref()).map_err(|error| error.to_string())?;
-        let mut taken = Vec::new();
+        let mut applied = Vec::new();
         let mut take = |has_changed: bool, what: &'static str| {
             if has_changed {
-                taken.push(what);
+                applied.push(what);
             }
         };
         take(next.peers(self.me) != self.cluster.peers(self.me), "addresses");
@@ -76,30 +72,31 @@ impl Reload {
         if has_passwords {
             self.users.renew(next.passwords());
         }
-        // What the log says of this comes through under either level.
+        // Use the more verbose of the two levels until the result of the reload is logged.
         let sets_level = logger::set_level(next.level.max(self.cluster.level));
-        take(sets_level && next.level != self.cluster.level, "the level of the log");
+        take(sets_level && next.level != self.cluster.level, "log level");
         self.bridge.renew(&next.peers(self.me), &next.secrets);
         self.nodes.send_replace(next.nodes.clone());
-        let waiting = self.waiting(&next);
+        let needs_restart = self.needs_restart(&next);
         let Cluster { nodes, secrets, password, old_passwords, level, .. } = next;
         for node in nodes {
-            // This one listens where it did.
+            // This node keeps listening on its old addresses.
             let known = self.cluster.nodes.iter_mut().filter(|known| known.id != self.me);
             known.filter(|known| known.id == node.id).for_each(|known| *known = node);
         }
         (self.cluster.secrets, self.cluster.level) = (secrets, level);
         (self.cluster.password, self.cluster.old_passwords) = (password, old_passwords);
-        let taken = if taken.is_empty() { "nothing new".to_owned() } else { taken.join(", ") };
-        let waiting = match waiting.as_slice() {
+        let applied =
+            if applied.is_empty() { "nothing new".to_owned() } else { applied.join(", ") };
+        let needs_restart = match needs_restart.as_slice() {
             [] => String::new(),
-            fields => format!("; after a new start: {}", fields.join(", ")),
+            fields => format!("; needs a restart: {}", fields.join(", ")),
         };
-        Ok(format!("SIGHUP: {file} was read again; in force: {taken}{waiting}"))
+        Ok(format!("SIGHUP: {file} was reloaded; in force: {applied}{needs_restart}"))
     }
 
-    /// What has changed and is in force after a new start only.
-    fn waiting(&self, next: &Cluster) -> Vec<&'static str> {
+    /// The changed settings that need a restart.
+    fn needs_restart(&self, next: &Cluster) -> Vec<&'static str> {
         let now = &self.cluster;
         let own = |cluster: &Cluster| cluster.node(self.me).ok().copied();
         let fields = [

@@ -1,6 +1,6 @@
-//! What systemd is told of a node, for a unit of `Type=notify`: a datagram to the socket that `NOTIFY_SOCKET` names.
+//! systemd notifications (`sd_notify`) for units of `Type=notify`.
 //!
-//! Where nobody asked for it, nothing is sent. Own, because it is these few lines.
+//! Each is a datagram to the socket in `NOTIFY_SOCKET`. Without that variable nothing is sent.
 
 use actix::Recipient;
 use simpledynamo_actors::messages::{AskStatus, Phase};
@@ -19,31 +19,28 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// Names the socket; set by the service manager.
 const SOCKET: &str = "NOTIFY_SOCKET";
-/// How often a starting node is asked whether it lets clients in.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Says that the node is ready, once its clients no longer get `-LOADING`.
+/// Sends `READY=1` once clients no longer get `-LOADING`.
 pub(crate) async fn ready(node: Recipient<AskStatus>) {
     if env::var_os(SOCKET).is_none() {
         return;
     }
     while node.send(AskStatus).await.is_ok_and(|status| status.phase == Phase::Starting) {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    tell("READY=1");
+    notify("READY=1");
 }
 
-/// Says that the node ends in order.
 pub(crate) fn stopping() {
-    tell("STOPPING=1");
+    notify("STOPPING=1");
 }
 
-fn tell(state: &str) {
+fn notify(state: &str) {
     let Some(socket) = env::var_os(SOCKET) else { return };
     if let Err(error) = send(&socket, state) {
-        log::warn!("the service manager is not told {state}: {SOCKET}: {error}");
+        log::warn!("cannot send {state} to the service manager: {SOCKET}: {error}");
     }
 }
 
@@ -71,9 +68,9 @@ mod tests {
         ];
         for (address, socket) in sockets {
             send(address, "READY=1").unwrap();
-            let mut told = [0; 16];
-            let length = socket.recv(&mut told).unwrap();
-            assert_eq!(&told[..length], b"READY=1");
+            let mut received = [0; 16];
+            let length = socket.recv(&mut received).unwrap();
+            assert_eq!(&received[..length], b"READY=1");
         }
     }
 }
