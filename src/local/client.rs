@@ -1,7 +1,6 @@
-//! A small RESP2 client: what `get`, `set`, `del` and the wait for a starting node need.
+//! A minimal RESP2 client for the command line, backups and the process harness.
 //!
-//! Own, because it is one page and a Redis library brings pools, clusters and retries: a retry that
-//! nobody asked for is what must not happen here.
+//! Redis libraries add pools and automatic retries. A hidden retry could apply a write twice.
 
 use crate::{
     common::printable::printable,
@@ -16,53 +15,48 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a live node may take to accept a connection and to answer PING.
-pub(crate) const GREETING_TIME: Duration = Duration::from_millis(500);
-/// Bytes of a line: longer than any error message.
+/// Timeout for connecting and the first PING.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Longer than any error message.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
-/// Commands are sent together until they take so much.
+/// Pipelined commands are flushed at this size.
 const UNSENT_BYTES: usize = 64 * 1024;
-/// Elements of an array: more than any reply has that is asked for here.
+/// More array elements than any reply to the commands sent here.
 const ELEMENTS_MAX: usize = 1_000_000;
 
-/// A reply; arrays lie in each other as SCAN's do, and no deeper.
+/// A RESP2 reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// `+OK`
     Simple(String),
-    /// `-ERR …`
     Error(String),
-    /// `:1`
     Integer(i64),
-    /// `$5 …`, none for a key that does not exist.
+    /// `None` is the nil reply.
     Bulk(Option<Vec<u8>>),
-    /// `*3 …`
     Array(Vec<Reply>),
 }
 
-/// Arrays within each other that a reply may have: the entries of a stream have three.
+/// Limit on nested arrays. Stream entries need three levels.
 const DEPTH_MAX: usize = 8;
 
-/// A connection to a node that has answered PING.
+/// A connection to a node or to a Redis server.
 pub(crate) struct Client {
     stream: BufReader<MaybeTlsStream>,
-    /// Commands that are not sent yet.
     unsent: Vec<u8>,
 }
 
 impl Client {
-    /// Connects, gives the password and hears PONG, or that the node is still starting.
+    /// Connects, authenticates and sends PING. A node that replies `-LOADING` counts as connected.
     pub(crate) async fn connect(node: &Node, password: Option<&str>) -> io::Result<Client> {
-        Client::connect_patiently(node, password, GREETING_TIME).await
+        Client::connect_patiently(node, password, CONNECT_TIMEOUT).await
     }
 
-    /// As [`Client::connect`], from a node that may be paused: `patience` at most.
+    /// Like [`Client::connect`], with another timeout, for a node that may be paused.
     pub(crate) async fn connect_patiently(
         node: &Node,
         password: Option<&str>,
-        patience: Duration,
+        limit: Duration,
     ) -> io::Result<Client> {
-        let greet = async {
+        let handshake = async {
             let mut client = Client::new(tls::connect(node.tls, node.client).await?);
             if let Some(password) = password {
                 client.log_in(password.as_bytes()).await?;
@@ -72,18 +66,18 @@ impl Client {
                 other => other.map(|()| client),
             }
         };
-        timeout(patience, greet).await.unwrap_or_else(|_| Err(silent()))
+        timeout(limit, handshake).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Connects to any server that speaks the protocol, and logs in. It sends no PING, which a
-    /// user with read permissions may not run.
+    /// Connects to any RESP server and authenticates. Sends no PING, which a read-only user may not
+    /// be allowed to run.
     pub(crate) async fn connect_to(
         connect: impl Future<Output = io::Result<MaybeTlsStream>>,
         user: Option<&str>,
         password: Option<&str>,
-        patience: Duration,
+        limit: Duration,
     ) -> io::Result<Client> {
-        let greet = async {
+        let handshake = async {
             let mut client = Client::new(connect.await?);
             let secret = password.unwrap_or_default().as_bytes();
             match (user, password) {
@@ -93,14 +87,15 @@ impl Client {
             }
             Ok(client)
         };
-        timeout(patience, greet).await.unwrap_or_else(|_| Err(silent()))
+        timeout(limit, handshake).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     fn new(stream: MaybeTlsStream) -> Client {
         Client { stream: BufReader::new(stream), unsent: Vec::new() }
     }
 
-    /// Nodes of older versions know no name for the ring: there its password is enough.
+    /// Authenticates as the cluster's own user. Older nodes lack that user and take just the
+    /// password.
     async fn log_in(&mut self, password: &[u8]) -> io::Result<()> {
         if self.expect(&[b"AUTH", &RING, password], "OK").await.is_ok() {
             return Ok(());
@@ -112,63 +107,54 @@ impl Client {
         match self.exchange(command).await? {
             Reply::Simple(text) if text == answer => Ok(()),
             Reply::Error(text) => Err(io::Error::other(text)),
-            _ => Err(strange()),
+            _ => Err(invalid_reply()),
         }
     }
 
-    /// Lets the commands that follow concern another database.
-    pub(crate) async fn select(
-        &mut self,
-        database: Database,
-        patience: Duration,
-    ) -> io::Result<()> {
+    pub(crate) async fn select(&mut self, database: Database, limit: Duration) -> io::Result<()> {
         let number = database.to_string();
         let select = async { self.expect(&[b"SELECT", number.as_bytes()], "OK").await };
-        timeout(patience, select).await.unwrap_or_else(|_| Err(silent()))
+        timeout(limit, select).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Sends a command and waits for its answer, `patience` at most. After an error the connection
-    /// must not be used again, and whether the command took place is not known.
-    pub(crate) async fn call(
-        &mut self,
-        command: &[&[u8]],
-        patience: Duration,
-    ) -> io::Result<Reply> {
-        timeout(patience, self.exchange(command)).await.unwrap_or_else(|_| Err(silent()))
+    /// Sends a command and waits for its reply. After an error the command's outcome is unknown,
+    /// and the connection must not be reused.
+    pub(crate) async fn call(&mut self, command: &[&[u8]], limit: Duration) -> io::Result<Reply> {
+        timeout(limit, self.exchange(command)).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// Sends several commands before the first answer is read. [`Client::answer`] must then be asked once for each.
-    /// The commands or their answers must be small: a server may stop reading from a client that does not read.
+    /// Pipelines commands. Call [`Client::read_reply`] once for each. Either the commands or their
+    /// replies must be small, because a server may stop reading from a client that does not read.
     pub(crate) async fn send_all<'a, C: AsRef<[&'a [u8]]>>(
         &mut self,
         commands: impl Iterator<Item = C>,
-        patience: Duration,
+        limit: Duration,
     ) -> io::Result<()> {
         for command in commands {
             self.put(command.as_ref());
             if self.unsent.len() >= UNSENT_BYTES {
-                timeout(patience, self.flush()).await.unwrap_or_else(|_| Err(silent()))?;
+                timeout(limit, self.flush()).await.unwrap_or_else(|_| Err(timed_out()))?;
             }
         }
-        timeout(patience, self.flush()).await.unwrap_or_else(|_| Err(silent()))
+        timeout(limit, self.flush()).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// The next answer to what was sent, after `patience` at most.
-    pub(crate) async fn answer(&mut self, patience: Duration) -> io::Result<Reply> {
-        timeout(patience, self.part(DEPTH_MAX)).await.unwrap_or_else(|_| Err(silent()))
+    /// Reads the next reply to a pipelined command.
+    pub(crate) async fn read_reply(&mut self, limit: Duration) -> io::Result<Reply> {
+        timeout(limit, self.read_nested(DEPTH_MAX)).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     async fn exchange(&mut self, command: &[&[u8]]) -> io::Result<Reply> {
         self.put(command);
         self.flush().await?;
-        self.part(DEPTH_MAX).await
+        self.read_nested(DEPTH_MAX).await
     }
 
     fn put(&mut self, command: &[&[u8]]) {
         self.unsent.extend_from_slice(format!("*{}\r\n", command.len()).as_bytes());
-        for word in command {
-            self.unsent.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            self.unsent.extend_from_slice(word);
+        for arg in command {
+            self.unsent.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+            self.unsent.extend_from_slice(arg);
             self.unsent.extend_from_slice(b"\r\n");
         }
     }
@@ -181,39 +167,39 @@ impl Client {
         Ok(())
     }
 
-    /// A reply, with at most so many arrays within each other.
-    async fn part(&mut self, depth: usize) -> io::Result<Reply> {
+    /// Reads a reply with at most `depth` levels of arrays.
+    async fn read_nested(&mut self, depth: usize) -> io::Result<Reply> {
         let line = self.line().await?;
         let Some(count) = line.strip_prefix('*').filter(|count| *count != "-1") else {
-            return self.plain(&line).await;
+            return self.read_scalar(&line).await;
         };
         let count = count.parse().ok().filter(|count| *count <= ELEMENTS_MAX && depth > 0);
         let mut elements = Vec::new();
-        for _ in 0..count.ok_or_else(strange)? {
-            elements.push(Box::pin(self.part(depth - 1)).await?);
+        for _ in 0..count.ok_or_else(invalid_reply)? {
+            elements.push(Box::pin(self.read_nested(depth - 1)).await?);
         }
         Ok(Reply::Array(elements))
     }
 
-    /// What begins with `line`, unless it is an array.
-    async fn plain(&mut self, line: &str) -> io::Result<Reply> {
+    /// Reads the non-array reply whose first line is `line`.
+    async fn read_scalar(&mut self, line: &str) -> io::Result<Reply> {
         let mut characters = line.chars();
         let kind = characters.next();
         let rest = characters.as_str();
         match kind {
             Some('+') => Ok(Reply::Simple(rest.to_owned())),
             Some('-') => Ok(Reply::Error(rest.to_owned())),
-            Some(':') => rest.parse().map(Reply::Integer).map_err(|_| strange()),
+            Some(':') => rest.parse().map(Reply::Integer).map_err(|_| invalid_reply()),
             Some('$' | '*') if rest == "-1" => Ok(Reply::Bulk(None)),
             Some('$') => {
-                let length = rest.parse::<u64>().map_err(|_| strange())?;
+                let length = rest.parse::<u64>().map_err(|_| invalid_reply())?;
                 self.bulk(length).await.map(|bytes| Reply::Bulk(Some(bytes)))
             }
-            _ => Err(strange()),
+            _ => Err(invalid_reply()),
         }
     }
 
-    /// A line that can be shown: errors repeat what users sent.
+    /// Reads a line and escapes it, because error replies echo user input.
     async fn line(&mut self) -> io::Result<String> {
         let mut line = Vec::new();
         (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await?;
@@ -227,10 +213,10 @@ impl Client {
         Ok(printable(&String::from_utf8_lossy(&line)).into_owned())
     }
 
-    /// `length` bytes and a line end; memory grows with what arrives, not with what is announced.
+    /// Reads `length` bytes and CRLF. Memory grows with the bytes received, not with `length`.
     async fn bulk(&mut self, length: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        let announced = length.checked_add(2).ok_or_else(strange)?;
+        let announced = length.checked_add(2).ok_or_else(invalid_reply)?;
         (&mut self.stream).take(announced).read_to_end(&mut bytes).await?;
         if bytes.len() as u64 != announced || !bytes.ends_with(b"\r\n") {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -240,10 +226,10 @@ impl Client {
     }
 }
 
-fn silent() -> io::Error {
+fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "no answer in time")
 }
 
-fn strange() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "an answer that a node does not give")
+fn invalid_reply() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "invalid or unexpected reply")
 }

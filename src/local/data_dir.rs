@@ -9,8 +9,8 @@ use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 
 impl Place {
-    /// The place that the defaults give in the directory of the configuration. None where that is
-    /// the current directory, or where another data directory was named.
+    /// The paths that the defaults would give in the configuration file's directory. `None` if that
+    /// is the current directory, or if `--data-dir` was given.
     pub(crate) fn beside_config(&self) -> Option<Place> {
         let folder = self.config.parent().filter(|_| self.data_dir == Path::new(DATA_DIR))?;
         let is_current = folder.canonicalize().ok()? == Path::new(".").canonicalize().ok()?;
@@ -23,21 +23,19 @@ impl Place {
         format!("--data-dir {}", quoted(&self.data_dir.to_string_lossy()))
     }
 
-    /// Checks the data directory before these nodes start in it. Returns a notice where it is new and
-    /// not beside the configuration.
-    ///
-    /// # Errors
-    /// The nodes have data beside the configuration, and none here.
+    /// Checks the data directory before these nodes start in it. Fails if they have data next to
+    /// the configuration file but none here. Returns a notice if the directory is new and not next
+    /// to that file.
     pub(crate) fn check_data_dir(&self, ids: &[NodeId]) -> Result<Option<String>, Failure> {
-        let has_data = |place: &Place| ids.iter().any(|id| place.of(*id).exists());
+        let has_data = |paths: &Place| ids.iter().any(|id| paths.node_dir(*id).exists());
         let Some(beside) = self.beside_config().filter(|_| !has_data(self)) else {
             return Ok(None);
         };
         let here = std::path::absolute(&self.data_dir)?;
         if has_data(&beside) {
             return Err(Failure::usage(format!(
-                "the data to start with is in {}, and {} has none: add {}, or add --data-dir \
-                 ./{DATA_DIR} to start empty here",
+                "existing data is in {}, and {} has none: add {}, or add --data-dir ./{DATA_DIR} \
+                 to start empty here",
                 beside.data_dir.display(),
                 here.display(),
                 beside.data_option()

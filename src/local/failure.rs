@@ -1,4 +1,4 @@
-//! Why a command failed, for the person who called it.
+//! The error type of subcommands.
 
 use crate::{
     common::{out, printable::printable_lines},
@@ -7,35 +7,34 @@ use crate::{
 };
 use std::{fmt, io, process::ExitCode};
 
-/// Why a subcommand failed, for the person who called it.
+/// An error message for the user, with its exit code.
 #[derive(Debug)]
 pub struct Failure {
     usage: bool,
-    /// Whoever read the result is gone: there is nobody to tell.
-    pub(crate) unread: bool,
+    /// Standard output was closed by its reader, so the error is not printed.
+    pub(crate) output_closed: bool,
     message: String,
 }
 
 impl Failure {
-    /// Something failed: exit code 1.
+    /// A runtime failure: exit code 1.
     pub(crate) fn new(message: impl Into<String>) -> Failure {
-        Failure { usage: false, unread: false, message: message.into() }
+        Failure { usage: false, output_closed: false, message: message.into() }
     }
 
-    /// What was given cannot be used: exit code 2.
+    /// A usage or configuration error: exit code 2.
     pub(crate) fn usage(message: impl Into<String>) -> Failure {
-        Failure { usage: true, unread: false, message: message.into() }
+        Failure { usage: true, output_closed: false, message: message.into() }
     }
 
-    /// Prints it on standard error.
-    pub fn tell(&self) {
-        if !self.unread {
-            // It may repeat what stands in a file or what a node said.
+    /// Prints the message on standard error.
+    pub fn print(&self) {
+        if !self.output_closed {
+            // The message may quote a file or a node's reply.
             out::error(printable_lines(&self.message));
         }
     }
 
-    /// The exit code.
     #[must_use]
     pub fn code(&self) -> ExitCode {
         ExitCode::from(if self.usage { 2 } else { 1 })
@@ -60,7 +59,7 @@ impl From<ServeError> for Failure {
     fn from(error: ServeError) -> Failure {
         match error {
             ServeError::Config(error) => error.into(),
-            ServeError::NoRoom { .. } | ServeError::StartAgain(_) | ServeError::Other(_) => {
+            ServeError::DiskFull { .. } | ServeError::NeedsRestart(_) | ServeError::Other(_) => {
                 Failure::new(error.to_string())
             }
         }
@@ -70,7 +69,7 @@ impl From<ServeError> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         let inner = error.get_ref();
-        let unread = inner.is_some_and(|inner| inner.is::<out::NobodyReads>());
-        Failure { unread, ..Failure::new(format!("input or output failed: {error}")) }
+        let output_closed = inner.is_some_and(|inner| inner.is::<out::OutputClosed>());
+        Failure { output_closed, ..Failure::new(format!("input or output failed: {error}")) }
     }
 }

@@ -1,6 +1,7 @@
-//! Node processes: started, waited for, described. Shared by `up` and `start`.
+//! Launching node processes, for `up`, `start` and the process harness.
 //!
-//! A node's output goes to `DIR/ID/log`, appended; the node keeps that file bounded ([`crate::common::log_file`]).
+//! A node's output is appended to `DIR/ID/log`, which the node rotates
+//! ([`crate::common::log_file`]).
 
 use super::{
     Place,
@@ -27,49 +28,47 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// How much of the end of a log is read to show …
+/// Bytes read from the end of a log to find its last [`TAIL_LINES`].
 const TAIL_BYTES: u64 = 8 * 1024;
-/// … so many lines.
 const TAIL_LINES: usize = 10;
-/// How often a starting node is asked.
-const LOOK: Duration = Duration::from_millis(20);
-/// How long a read of a starting node is waited for before another is tried: less than a deadline,
-/// which a read spends that came before the other nodes.
-const PROBE_TIME: Duration = Duration::from_millis(500);
-/// Read to see whether a node serves data; no key of this name need exist.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for one readiness probe. It is shorter than the deadline, which a read sent before the
+/// other nodes were up would use in full.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The key that the readiness probe reads. It need not exist.
 const PROBE_KEY: &[u8] = b"dynamo:ready";
 
-/// A process of a node that was started here.
+/// A node process started by this process.
 pub(crate) struct Launched {
     pub(crate) node: Node,
     pub(crate) child: Child,
     log: PathBuf,
-    /// Where this run's part of the log starts.
+    /// The log offset at which this process's output starts.
     log_start: u64,
 }
 
-/// How a started process is tied to this one.
+/// Whether a node process ends with its parent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tie {
-    /// It ends when this process does, but not with its Ctrl-C: that reaches this one's group only.
+    /// Ends with the parent. It has its own process group, so Ctrl-C reaches only the parent.
     Owned,
-    /// It outlives this process and the terminal.
+    /// Outlives the parent and the terminal.
     Detached,
 }
 
-/// Starts a node's process, of this very program.
-pub(crate) fn launch(place: &Place, node: &Node, tie: Tie) -> Result<Launched, Failure> {
-    launch_program(&std::env::current_exe()?, place, node, tie)
+/// Starts a node with the current executable.
+pub(crate) fn launch(paths: &Place, node: &Node, tie: Tie) -> Result<Launched, Failure> {
+    launch_program(&std::env::current_exe()?, paths, node, tie)
 }
 
-/// Starts a node's process of another `dynamo`.
+/// Starts a node with the given executable.
 pub(crate) fn launch_program(
     program: &Path,
-    place: &Place,
+    paths: &Place,
     node: &Node,
     tie: Tie,
 ) -> Result<Launched, Failure> {
-    let dir = place.of(node.id);
+    let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
         move |error: io::Error| {
             let what = "choose a directory that can be written with --data-dir DIR";
@@ -77,12 +76,12 @@ pub(crate) fn launch_program(
         }
     };
     std::fs::create_dir_all(&dir).map_err(named(dir.clone()))?;
-    let path = place.log(node.id);
+    let path = paths.log(node.id);
     let log = log_file::open(&path).map_err(named(path.clone()))?;
     let log_start = log.metadata()?.len();
     let mut command = Command::new(program);
     command.arg("node").arg(node.id.to_string());
-    command.arg("--config").arg(&place.config).arg("--data-dir").arg(&place.data_dir);
+    command.arg("--config").arg(&paths.config).arg("--data-dir").arg(&paths.data_dir);
     match tie {
         Tie::Owned => command.arg("--owner").arg(std::process::id().to_string()).process_group(0),
         Tie::Detached => command.arg("--detached"),
@@ -95,12 +94,12 @@ pub(crate) fn launch_program(
 }
 
 impl Launched {
-    /// The last lines that this run has written to its log, indented.
+    /// The last lines that this process logged, indented.
     pub(crate) fn tail(&self) -> String {
         let read = || -> io::Result<Vec<u8>> {
             let mut log = File::open(&self.log)?;
             let end = log.metadata()?.len();
-            // A file that is shorter now is a new one: the node has moved the old one aside.
+            // A shorter file means that the log was rotated.
             let start = if end < self.log_start { 0 } else { self.log_start };
             log.seek(SeekFrom::Start(start.max(end.saturating_sub(TAIL_BYTES))))?;
             let mut bytes = Vec::new();
@@ -114,7 +113,7 @@ impl Launched {
         lines.iter().skip(from).map(|line| format!("\n  {line}")).collect()
     }
 
-    /// That the process has ended before its node answered, with the end of its log.
+    /// The error for a process that exited before it answered, with the end of its log.
     pub(crate) fn died(&self, status: ExitStatus) -> Failure {
         let Node { id, .. } = self.node;
         let (log, tail) = (self.log.display(), self.tail());
@@ -123,7 +122,7 @@ impl Launched {
     }
 }
 
-/// How a process ended.
+/// Describes how a process ended.
 pub(crate) fn how(status: ExitStatus) -> String {
     let signal = status.signal().map(nix::sys::signal::Signal::try_from);
     match (status.code(), signal) {
@@ -133,32 +132,31 @@ pub(crate) fn how(status: ExitStatus) -> String {
     }
 }
 
-/// Waits until a node serves data: PONG, and a read that is answered with a value or none.
+/// Waits until the node answers a read without an error.
 pub(crate) async fn serves(cluster: &Cluster, node: &Node) {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
     loop {
         if let Ok(mut client) = Client::connect(node, password).await {
-            // -LOADING and -NOQUORUM are errors: the others may not be there yet.
-            while let Ok(reply) = client.call(&[b"GET", PROBE_KEY], PROBE_TIME).await {
+            // -LOADING and -NOQUORUM mean that the other nodes are not up yet.
+            while let Ok(reply) = client.call(&[b"GET", PROBE_KEY], PROBE_TIMEOUT).await {
                 if matches!(reply, Reply::Bulk(_)) {
                     return;
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Checks that a node is not running and that its addresses are free, so that what is in the way is
-/// named before anything is started.
-pub(crate) fn free(place: &Place, node: &Node) -> Result<(), Failure> {
+/// Checks that the node is not running and that its ports are free.
+pub(crate) fn check_startable(paths: &Place, node: &Node) -> Result<(), Failure> {
     let id = node.id;
-    if let Some(pid) = holder(&place.pid_file(id)) {
+    if let Some(pid) = holder(&paths.pid_file(id)) {
         return Err(Failure::new(match paused(pid) {
             true => {
-                let resume = place.command(&format!("resume {id}"));
-                format!("node {id} is paused (pid {pid}); let it go on with: {resume}")
+                let resume = paths.command(&format!("resume {id}"));
+                format!("node {id} is paused (pid {pid}); resume it with: {resume}")
             }
             false => {
                 format!("node {id} is already running (pid {pid}); stop it with: kill {pid}")
@@ -173,7 +171,7 @@ pub(crate) fn free(place: &Place, node: &Node) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The line that tells where a node is.
+/// One line with the node's pid, addresses and share of the ring.
 pub(crate) fn describe(cluster: &Cluster, node: &Node, pid: u32) -> String {
     let share = 100.0 * cluster.ring().share(node.id);
     format!(

@@ -1,8 +1,11 @@
-//! Merged message log: follows the log files of local nodes and prints their message lines in the order of time.
+//! Merged message log: follows the log files of local nodes and prints their message lines in time
+//! order.
 //!
-//! A thread of its own does this, so that a reader who stops reading delays neither the nodes nor the signals of `up`.
+//! It runs on a separate thread, so that a blocked output pipe delays neither the nodes nor the
+//! signal handling of `up`.
 //!
-//! Caveat: a node keeps two log files. Lines that it has rotated away before they were read are reported as skipped.
+//! A node keeps two log files. Lines that it rotated away before they were read are reported as
+//! skipped.
 
 use crate::common::{logger::is_message_line, out};
 use std::{
@@ -15,10 +18,11 @@ use std::{
     time::Duration,
 };
 
-/// How often the files are read. A line is held back for one more interval, for earlier lines of slower nodes.
+/// Poll interval. Lines are held back for one interval, so that earlier lines of slower nodes can
+/// be sorted in.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long the end of `up` waits for the last lines to be printed.
-const LAST_LINES_TIME: Duration = Duration::from_secs(2);
+/// How long `up` waits on exit for the last lines to be printed.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints message lines until it is dropped.
 pub(crate) struct MergedLog {
@@ -27,7 +31,7 @@ pub(crate) struct MergedLog {
 }
 
 impl MergedLog {
-    /// Follows these logs from their present ends. They need not exist yet.
+    /// Follows these logs from their current ends. They need not exist yet.
     pub(crate) fn follow(paths: impl IntoIterator<Item = PathBuf>) -> io::Result<MergedLog> {
         let mut tails: Vec<LogTail> = paths.into_iter().map(LogTail::at_end).collect();
         let ((stop, stopped), (end, ended)) = (mpsc::channel(), mpsc::channel());
@@ -42,7 +46,7 @@ impl MergedLog {
                 if is_last {
                     due.append(&mut held);
                 }
-                // Err: standard output is closed. The nodes go on.
+                // If standard output is closed, only this thread ends.
                 if (!due.is_empty() && out::line(due.join("\n")).is_err()) || is_last {
                     return;
                 }
@@ -54,13 +58,14 @@ impl MergedLog {
 
 impl Drop for MergedLog {
     fn drop(&mut self) {
-        // Err: the thread has ended, or standard output is not read.
+        // Errors mean that the thread has ended or is blocked on standard output.
         let _ = self.stop.send(());
-        let _ = self.ended.recv_timeout(LAST_LINES_TIME);
+        let _ = self.ended.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-/// Adds `new` lines to those `held` back, and takes out all up to the latest that was held, sorted by their timestamps.
+/// Adds `new` lines to `held`. Removes and returns, in time order, all lines up to the latest
+/// timestamp that was already held.
 fn merge(held: &mut Vec<String>, new: Vec<String>) -> Vec<String> {
     fn time(line: &str) -> &str {
         line.split(' ').next().unwrap_or_default()
@@ -89,7 +94,7 @@ impl LogTail {
 
     /// The complete lines that were written since the last call.
     fn lines(&mut self) -> Vec<String> {
-        // Checked first: a file that is rotated by now is read to its very end.
+        // Checked before reading, so that a rotated file is read to its end.
         let is_current = self.reads(&self.path);
         self.read();
         if !is_current && let Ok(new) = File::open(&self.path) {
@@ -107,7 +112,7 @@ impl LogTail {
 
     fn read(&mut self) {
         if let Some(file) = &mut self.file {
-            // Err: the next call reads on from here.
+            // After an error, the next call continues from here.
             let _ = file.read_to_end(&mut self.partial);
         }
     }
@@ -125,7 +130,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn late_line_of_a_slower_node_gets_its_place() {
+    fn late_line_of_a_slower_node_is_sorted_in() {
         let lines = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
         let mut held = Vec::new();
         assert_eq!(merge(&mut held, lines("3 z,3 a,1 a")), [""; 0]);

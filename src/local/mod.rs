@@ -1,10 +1,10 @@
-//! The nodes of this machine as processes: where they keep their files, how they are started and asked.
+//! Local node processes: their paths, how to launch them, and a client to query them.
 //!
-//! The command line and the harness on processes ([`processes`](crate::processes)) both stand on it.
+//! Shared by the command line and the process harness ([`processes`](crate::processes)).
 
 pub(crate) mod client;
 mod data_dir;
-pub mod failure;
+pub(crate) mod failure;
 pub(crate) mod launch;
 pub(crate) mod merged_log;
 
@@ -14,23 +14,22 @@ use std::path::{Path, PathBuf};
 
 /// Default of `--config`.
 pub(crate) const CONFIG: &str = "cluster.toml";
-/// What messages call the description that no file holds.
+/// The name of the built-in configuration in messages.
 const BUILT_IN_NAME: &str = "the built-in cluster.toml";
 /// Default of `--data-dir`.
 pub(crate) const DATA_DIR: &str = "data";
 
-/// Where the cluster is described and kept.
+/// The paths of the configuration file and the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
-    /// The cluster's description; where there is no cluster.toml, the built-in ring of five.
     pub(crate) config: PathBuf,
-    /// Where the nodes keep their data: DIR/ID each.
+    /// Each node uses the subdirectory named after its id.
     pub(crate) data_dir: PathBuf,
 }
 
 impl Place {
-    /// What the file describes. The built-in ring stands in where there is no file of the default
-    /// name; a file that was named must be there.
+    /// Loads the configuration. A missing `cluster.toml` means the built-in configuration; any
+    /// other file must exist.
     pub(crate) fn cluster(&self) -> Result<Cluster, ConfigError> {
         let environment = Environment::of_process();
         if self.is_built_in() {
@@ -39,28 +38,25 @@ impl Place {
         Cluster::load(&self.config, &environment)
     }
 
-    /// Whether no file describes the cluster.
     pub(crate) fn is_built_in(&self) -> bool {
         self.config == Path::new(CONFIG) && self.config.try_exists().is_ok_and(|there| !there)
     }
 
-    /// A node's own directory.
-    pub(crate) fn of(&self, id: NodeId) -> PathBuf {
+    pub(crate) fn node_dir(&self, id: NodeId) -> PathBuf {
         node_dir(&self.data_dir, id)
     }
 
-    /// A node's log, where `up` or `start` has started it.
+    /// The log of a node started by `up` or `start`.
     pub(crate) fn log(&self, id: NodeId) -> PathBuf {
-        self.of(id).join("log")
+        self.node_dir(id).join("log")
     }
 
-    /// A node's pid file.
     pub(crate) fn pid_file(&self, id: NodeId) -> PathBuf {
-        self.of(id).join("pid")
+        self.node_dir(id).join("pid")
     }
 
-    /// A command line that can be pasted: this program as it was called, and these options where
-    /// they are not the defaults.
+    /// A command line that the user can paste: the program as it was invoked, `command`, and any
+    /// non-default `--config` and `--data-dir`.
     pub(crate) fn command(&self, command: &str) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "dynamo".to_owned());
         let mut line = format!("{program} {command}");
@@ -75,7 +71,7 @@ impl Place {
     }
 }
 
-/// A word as a shell takes it.
+/// Quotes a word for the shell, if necessary.
 pub(crate) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -90,14 +86,14 @@ mod tests {
 
     #[test]
     fn command_can_be_pasted() {
-        let place = |config: &str, data: &str| {
-            let place = Place { config: config.into(), data_dir: data.into() };
-            let line = place.command("start 5558");
+        let paths = |config: &str, data: &str| {
+            let paths = Place { config: config.into(), data_dir: data.into() };
+            let line = paths.command("start 5558");
             line.split_once(" start ").map(|(_, rest)| rest.to_owned()).unwrap()
         };
-        assert_eq!(place("cluster.toml", "data"), "5558");
+        assert_eq!(paths("cluster.toml", "data"), "5558");
         assert_eq!(
-            place("a b.toml", "/tmp/it's"),
+            paths("a b.toml", "/tmp/it's"),
             "5558 --config 'a b.toml' --data-dir '/tmp/it'\\''s'"
         );
     }
