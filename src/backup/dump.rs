@@ -1,11 +1,12 @@
-//! Reading all keys of a ring, many with one question.
+//! Bulk read of all keys of a cluster with `DYNAMO DUMP`.
 //!
-//! The ring is read in slices, several at a time. For each slice a node is asked that keeps its keys: it has their
-//! contents in its own store, and compares them with what the other replicas list. The three replicas of a range take
-//! turns. Where one does not answer, the next one goes on.
+//! The ring is split into slices, and several are read concurrently. Each slice is requested from
+//! one of its replicas, which reads the values locally and compares them with the other replicas'
+//! listings. Slices rotate among the replicas, and fail over to the next one.
 
 use super::{
-    CopyCounts, CopyWithRoom, PATIENCE, PAUSE, Servers, TRIES, ToStore, fetch_all, passes, way,
+    ATTEMPTS_MAX, CopyCounts, KeyReceiver, QueuedKey, REPLY_TIMEOUT, RETRY_DELAY, Servers,
+    fetch_all, is_transient, key_queue,
 };
 use crate::{
     config::{Cluster, Node},
@@ -24,34 +25,33 @@ use std::{
 };
 use tokio::{sync::mpsc, time::sleep};
 
-/// Slices that are read at the same time.
+/// Slices read concurrently.
 const READERS: usize = 16;
-/// Slices of the ring, as a power of two.
+/// The ring is split into `2^SLICE_BITS` slices.
 const SLICE_BITS: u32 = 7;
-/// Pages that wait to be written.
-const PAGES_WAITING: usize = 2 * READERS;
+/// Pages queued for the file writer.
+const QUEUED_PAGES: usize = 2 * READERS;
 
-/// Keys as they stand in a file.
+/// A batch of keys in RDB encoding.
 pub(crate) struct KeysPage {
     pub(crate) bytes: Vec<u8>,
     pub(crate) keys: u64,
 }
 
-/// Where pages go until they are written.
-pub(crate) fn way_of_pages() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>) {
-    mpsc::channel(PAGES_WAITING)
+pub(crate) fn page_queue() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>) {
+    mpsc::channel(QUEUED_PAGES)
 }
 
-/// Sends every key of a ring to `pages`.
-pub(crate) async fn read_ring(
+/// Sends every key of the cluster to `pages`.
+pub(crate) async fn read_cluster(
     cluster: &Cluster,
     pages: mpsc::Sender<KeysPage>,
 ) -> Result<(), Failure> {
-    if !all_know_pages(cluster).await {
-        let (keys, found) = way(cluster.limits.value_bytes);
+    if !all_support_dump(cluster).await {
+        let (keys, found) = key_queue(cluster.limits.value_bytes);
         let servers = Servers::Ring(cluster);
         let fetch = async {
-            // The way ends with this block.
+            // Moved here, so that the queue closes when this block ends.
             let keys = keys;
             let counts = CopyCounts::default();
             fetch_all(&servers, &keys, &counts).await?;
@@ -70,25 +70,25 @@ pub(crate) async fn read_ring(
     try_join_all(readers).await.map(|_| ())
 }
 
-/// Whether every node that answers reads many keys with one question. Those of older versions do not.
-async fn all_know_pages(cluster: &Cluster) -> bool {
+/// Whether all reachable nodes support `DYNAMO DUMP`. Older versions do not.
+async fn all_support_dump(cluster: &Cluster) -> bool {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
     let knows = cluster.nodes.iter().map(|node| async move {
         let mut client = Client::connect(node, password).await.ok()?;
-        client.call(&[b"DYNAMO", b"DUMP", b"0", b"0"], PATIENCE).await.ok()
+        client.call(&[b"DYNAMO", b"DUMP", b"0", b"0"], REPLY_TIMEOUT).await.ok()
     });
     let unknown = |reply| matches!(reply, Some(Reply::Error(text)) if text.starts_with("ERR unknown subcommand"));
     !join_all(knows).await.into_iter().any(unknown)
 }
 
-/// Makes pages of keys that come one by one.
-async fn pack(found: ToStore, pages: &mpsc::Sender<KeysPage>) -> Result<(), Failure> {
-    let mut taken: Vec<CopyWithRoom> = Vec::new();
+/// Packs individually dumped keys into pages.
+async fn pack(found: KeyReceiver, pages: &mpsc::Sender<KeysPage>) -> Result<(), Failure> {
+    let mut taken: Vec<QueuedKey> = Vec::new();
     while found.take(&mut taken).await {
         let mut keys = KeysInFile::default();
         for (copied, _) in taken.drain(..) {
             if !keys.add_dumped(copied.database, &copied.key, copied.expires_at, &copied.dump) {
-                return Err(Failure::new("a key's content is none"));
+                return Err(Failure::new("a node returned an invalid dump"));
             }
         }
         let (bytes, keys) = keys.end();
@@ -99,12 +99,11 @@ async fn pack(found: ToStore, pages: &mpsc::Sender<KeysPage>) -> Result<(), Fail
     Ok(())
 }
 
-/// Reads slices one after another.
 struct SliceReader<'a> {
     cluster: &'a Cluster,
     ring: &'a Ring,
     clients: BTreeMap<NodeId, Client>,
-    /// Nodes that did not answer. They are asked once no other one is left.
+    /// Nodes that did not answer. They are retried only when no other replica is left.
     silent: BTreeSet<NodeId>,
 }
 
@@ -123,7 +122,7 @@ impl SliceReader<'_> {
             let last = first | u64::MAX >> SLICE_BITS;
             let mut from = Some(first);
             while let Some(at) = from {
-                let (page, next) = self.persist(slice, at, last).await?;
+                let (page, next) = self.with_retries(slice, at, last).await?;
                 if page.keys > 0 && pages.send(page).await.is_err() {
                     return Ok(());
                 }
@@ -132,8 +131,8 @@ impl SliceReader<'_> {
         }
     }
 
-    /// The next keys, from whichever replica answers.
-    async fn persist(
+    /// Fetches the next page from any replica. Also returns the position to continue from.
+    async fn with_retries(
         &mut self,
         slice: u64,
         from: u64,
@@ -144,15 +143,15 @@ impl SliceReader<'_> {
         let turn = usize::try_from(slice).unwrap_or(0) % replicas.len().max(1);
         replicas.rotate_left(turn);
         let mut why = String::new();
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             if replicas.iter().all(|id| self.silent.contains(id)) {
                 self.silent.clear();
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             let Some(id) = replicas.iter().find(|id| !self.silent.contains(id)) else { break };
             let node = self.cluster.node(*id)?;
-            match self.ask(node, from, to).await {
-                Ok(Reply::Error(text)) if passes(&text) => why = text,
+            match self.query(node, from, to).await {
+                Ok(Reply::Error(text)) if is_transient(&text) => why = text,
                 Ok(reply) => return read(reply),
                 Err(error) => why = format!("{}: {error}", node.client),
             }
@@ -162,7 +161,7 @@ impl SliceReader<'_> {
         Err(Failure::new(format!("a part of the ring cannot be read; {why}")))
     }
 
-    async fn ask(&mut self, node: &Node, from: u64, to: u64) -> io::Result<Reply> {
+    async fn query(&mut self, node: &Node, from: u64, to: u64) -> io::Result<Reply> {
         let client = match self.clients.entry(node.id) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
             std::collections::btree_map::Entry::Vacant(free) => {
@@ -171,7 +170,7 @@ impl SliceReader<'_> {
             }
         };
         let [from, to] = [from, to].map(|position| position.to_string());
-        client.call(&[b"DYNAMO", b"DUMP", from.as_bytes(), to.as_bytes()], PATIENCE).await
+        client.call(&[b"DYNAMO", b"DUMP", from.as_bytes(), to.as_bytes()], REPLY_TIMEOUT).await
     }
 }
 
@@ -185,7 +184,13 @@ fn read(reply: Reply) -> Result<(KeysPage, Option<u64>), Failure> {
             let next = next.and_then(|next| String::from_utf8(next).ok()?.parse().ok());
             Ok((KeysPage { bytes, keys: keys.unsigned_abs() }, next))
         }
-        Ok(parts) => Err(Failure::new(format!("a node answered {:.200}", format!("{parts:?}")))),
-        Err(other) => Err(Failure::new(format!("a node answered {:.200}", format!("{other:?}")))),
+        Ok(parts) => Err(Failure::new(format!(
+            "unexpected reply from a node: {:.200}",
+            format!("{parts:?}")
+        ))),
+        Err(other) => Err(Failure::new(format!(
+            "unexpected reply from a node: {:.200}",
+            format!("{other:?}")
+        ))),
     }
 }

@@ -1,29 +1,28 @@
-//! The file of a backup: an RDB file, which a Redis reads too, in parts that can be checked one by one.
+//! The backup file format: an RDB file that Redis can load, divided into checksummed parts.
 //!
-//! Before each part stands a field that Redis passes over ([`PART`]): the part's length, its checksum and its number of keys.
-//! So damage is found where it is, and a file of any size is read with the memory of one part. Each part names its
-//! database first. At the end stands the checksum of all, as in any RDB file.
+//! Each part follows an auxiliary field ([`PART`]), which Redis ignores, with the part's length,
+//! checksum and key count. This locates damage, and lets a reader keep only one part in memory.
+//! Each part starts by selecting its database. The file ends with the usual RDB checksum.
 
 use super::KeysPage;
 use bytes::Bytes;
 use simpledynamo_data::rdb::{Sum, put_auxiliary};
 use std::io::{self, Read, Write};
 
-/// The beginning of each file: that of an RDB file, and who wrote it. Of the types of keys only streams are of a later version
-/// than the one named.
-const HEADING: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
-/// The field before a part.
+/// The RDB header and an auxiliary field that marks the file as a backup. Only streams use an
+/// encoding newer than this RDB version.
+const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
+/// Name of the auxiliary field before each part.
 const PART: &[u8] = b"dynamo-part";
-/// Length of that field: type, name with length, length of the value, three numbers.
+/// Length of that field: opcode, name length, name, value length and three numbers.
 const PART_FIELD: usize = 1 + 1 + PART.len() + 1 + 3 * 8;
-/// The end of the keys.
+/// The RDB end-of-file opcode.
 const END: u8 = 0xff;
-/// A part is closed once it has so many bytes.
+/// A part is closed when it reaches this size.
 const PART_BYTES: usize = 1024 * 1024;
-/// No part is longer: the largest key with the largest value.
+/// Enough for the largest key with the largest value.
 const PART_BYTES_MAX: u64 = 1 << 31;
 
-/// Writes a backup.
 pub(crate) struct BackupWriter<W> {
     to: W,
     sum: Sum,
@@ -37,7 +36,7 @@ impl<W: Write> BackupWriter<W> {
     pub(crate) fn new(to: W) -> io::Result<BackupWriter<W>> {
         let (sum, part) = (Sum::default(), Vec::with_capacity(PART_BYTES));
         let mut writer = BackupWriter { to, sum, part, keys: 0, bytes: 0 };
-        writer.write(HEADING)?;
+        writer.write(HEADER)?;
         Ok(writer)
     }
 
@@ -47,7 +46,7 @@ impl<W: Write> BackupWriter<W> {
         self.to.write_all(bytes)
     }
 
-    /// Adds keys. They name their database themselves.
+    /// Appends a page. Pages select their own database.
     pub(crate) fn add(&mut self, page: &KeysPage) -> io::Result<()> {
         self.part.extend_from_slice(&page.bytes);
         self.keys += page.keys;
@@ -68,7 +67,7 @@ impl<W: Write> BackupWriter<W> {
         Ok(())
     }
 
-    /// Closes the file.
+    /// Writes the last part and the file's checksum.
     pub(crate) fn end(mut self) -> io::Result<W> {
         if self.keys > 0 {
             self.close_part()?;
@@ -85,9 +84,9 @@ fn sum(bytes: &[u8]) -> u64 {
     sum.end()
 }
 
-/// A part that is as it was written.
+/// A part whose checksum has been verified.
 pub(crate) struct BackupPart {
-    /// As [`simpledynamo_data::rdb::File::part`] reads it.
+    /// Input for [`simpledynamo_data::rdb::File::part`].
     pub(crate) bytes: Bytes,
     pub(crate) keys: u64,
 }
@@ -96,27 +95,25 @@ pub(crate) struct BackupPart {
 pub(crate) struct BackupReader<R> {
     from: R,
     sum: Sum,
-    /// Where in the file it is.
+    /// Offset in the file.
     at: u64,
     /// Parts read.
     parts: u64,
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Begins to read. An error where it is no backup.
+    /// Reads the header. Fails if the file is not a backup.
     pub(crate) fn new(from: R) -> Result<BackupReader<R>, String> {
         let mut reader = BackupReader { from, sum: Sum::default(), at: 0, parts: 0 };
-        match reader.read(HEADING.len() as u64) {
-            Ok(heading) if heading == HEADING => Ok(reader),
-            Ok(_) => {
-                Err("this is no backup of a ring; `dynamo import` reads the files of a Redis"
-                    .into())
-            }
+        match reader.read(HEADER.len() as u64) {
+            Ok(header) if header == HEADER => Ok(reader),
+            Ok(_) => Err("this is not a dynamo backup; use `dynamo import` for Redis files".into()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// The next bytes; fewer at the end. Memory grows with what is there, not with what is announced.
+    /// Reads `count` bytes, or fewer at the end of the file. Memory grows with the bytes read, so a
+    /// corrupt length is harmless.
     fn read(&mut self, count: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         (&mut self.from).take(count).read_to_end(&mut bytes)?;
@@ -125,15 +122,15 @@ impl<R: Read> BackupReader<R> {
         Ok(bytes)
     }
 
-    /// The next part; none at the end. An error names the first part that is damaged.
+    /// Returns the next part, or `None` at the end. An error names the damaged part.
     pub(crate) fn next_part(&mut self) -> Result<Option<BackupPart>, String> {
         let (begun, number) = (self.at, self.parts + 1);
-        let told = |error: io::Error| format!("byte {begun} cannot be read: {error}");
-        let first = self.read(1).map_err(told)?;
+        let unreadable = |error: io::Error| format!("byte {begun} cannot be read: {error}");
+        let first = self.read(1).map_err(unreadable)?;
         if first == [END] {
-            return self.check_end().map_err(told)?;
+            return self.check_end().map_err(unreadable)?;
         }
-        let field = [first, self.read(PART_FIELD as u64 - 1).map_err(told)?].concat();
+        let field = [first, self.read(PART_FIELD as u64 - 1).map_err(unreadable)?].concat();
         let damaged = |end: u64, why: &str| {
             Err(format!("part {number} is damaged (bytes {begun} to {end} of the file): {why}"))
         };
@@ -148,14 +145,14 @@ impl<R: Read> BackupReader<R> {
         let Some((true, [length, expected, keys])) = numbers else {
             return damaged(
                 self.at,
-                if field.len() < PART_FIELD { "the file ends here" } else { "no part begins here" },
+                if field.len() < PART_FIELD { "the file ends here" } else { "invalid part header" },
             );
         };
         let [length, expected, keys] = [length, expected, keys].map(|it| u64::from_le_bytes(*it));
         if length > PART_BYTES_MAX {
-            return damaged(self.at, "no part is so long");
+            return damaged(self.at, "invalid part length");
         }
-        let bytes = self.read(length).map_err(told)?;
+        let bytes = self.read(length).map_err(unreadable)?;
         if bytes.len() as u64 != length {
             return damaged(self.at, "the file ends here");
         }
@@ -174,7 +171,7 @@ impl<R: Read> BackupReader<R> {
         } else {
             let parts = self.parts;
             Err(format!(
-                "the end of the file, after part {parts}, is damaged: the checksum of all is wrong"
+                "the end of the file, after part {parts}, is damaged: the file's checksum is wrong"
             ))
         })
     }
@@ -207,7 +204,7 @@ mod tests {
     /// Database, key and expiry.
     type Entry = (u64, u8, Option<u64>);
 
-    /// The keys of all parts, and how it ended.
+    /// The keys of all readable parts, and the part count or the error.
     fn read(bytes: &[u8]) -> (Vec<Entry>, Result<u64, String>) {
         let mut all = Vec::new();
         let mut reader = match BackupReader::new(bytes) {
@@ -230,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_by_parts_and_as_a_redis_reads_it() {
+    fn backup_reads_by_parts_and_as_plain_rdb() {
         let bytes = backup();
         let (keys, end) = read(&bytes);
         let expected = (0..40).map(|at| (u64::from(at % 3), at, (at % 2 == 0).then_some(5)));
@@ -258,7 +255,7 @@ mod tests {
             let error = read(&bad).1.unwrap_err();
             let part = ends.iter().position(|end| at < *end).map(|before| before + 1);
             let name = match part {
-                _ if at < HEADING.len() => "no backup".to_owned(),
+                _ if at < HEADER.len() => "not a dynamo backup".to_owned(),
                 Some(part) => format!("part {part} is"),
                 None => format!("after part {}", ends.len()),
             };

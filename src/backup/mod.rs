@@ -1,17 +1,19 @@
-//! Copies of keys on their way: from a server or a file into a ring, or from a ring into a file.
+//! Backup, restore and import: copy keys from a server or file into a cluster, or from a cluster
+//! into a file.
 //!
-//! Each key is copied as a whole, with its expiry, in the form of DUMP. Many are on their way at a time, so what a key costs
-//! is not a way there and back. What is read and not yet stored has a bound: a fast source waits for a slow target.
+//! Each key is copied atomically with its expiry, in `DUMP` format. Requests are pipelined, so a
+//! key does not cost a round trip. A bounded queue between readers and writers applies
+//! backpressure.
 
+mod dump;
 pub(crate) mod file;
-mod pages;
 pub(crate) mod redis;
-mod server;
-mod store;
+mod restore;
+mod scan;
 
-pub(crate) use pages::{KeysPage, read_ring, way_of_pages};
-pub(crate) use server::{Servers, fetch_all};
-pub(crate) use store::store_all;
+pub(crate) use dump::{KeysPage, page_queue, read_cluster};
+pub(crate) use restore::store_all;
+pub(crate) use scan::{Servers, fetch_all};
 
 use crate::{
     common::out,
@@ -37,21 +39,19 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Keys on their way between those who read them and those who store them.
-const WAITING: usize = 4_096;
-/// Bytes that these keys and those that are being stored may take together. A larger one goes alone.
-const WAITING_BYTES: u32 = 64 * 1_024 * 1_024;
-/// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Connections that may break one after the other.
-const TRIES: usize = 10;
-/// The pause before another connection.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Keys that one connection asks for, or stores, before it reads the first answer.
-const TOGETHER: usize = 64;
+/// Capacity of the queue in keys.
+const QUEUE_KEYS: usize = 4_096;
+/// Limit on the bytes of queued and in-flight keys. A larger key is copied alone.
+const QUEUE_BYTES: u32 = 64 * 1_024 * 1_024;
+/// Timeout for a server's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Attempts before a copy gives up on broken connections or transient errors.
+const ATTEMPTS_MAX: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Keys per pipelined batch on one connection.
+const BATCH_KEYS: usize = 64;
 
-/// What is copied of one key.
-pub(crate) struct Copied {
+pub(crate) struct DumpedKey {
     pub(crate) database: Database,
     pub(crate) key: Bytes,
     /// Unix milliseconds.
@@ -59,29 +59,28 @@ pub(crate) struct Copied {
     pub(crate) dump: Bytes,
 }
 
-/// A key that waits, with its share of the room.
-pub(crate) type CopyWithRoom = (Copied, OwnedSemaphorePermit);
+/// A queued key, with its share of [`QUEUE_BYTES`].
+pub(crate) type QueuedKey = (DumpedKey, OwnedSemaphorePermit);
 
-/// Where those who read keys put them.
-pub(crate) struct Found {
-    keys: mpsc::Sender<CopyWithRoom>,
-    room: Arc<Semaphore>,
-    /// The largest value that the cluster takes.
+/// The readers' end of the queue.
+pub(crate) struct KeySender {
+    keys: mpsc::Sender<QueuedKey>,
+    capacity: Arc<Semaphore>,
+    /// The cluster's value size limit.
     value_bytes: usize,
 }
 
-/// Where those who store keys take them.
-pub(crate) struct ToStore(Mutex<mpsc::Receiver<CopyWithRoom>>);
+/// The writers' end of the queue.
+pub(crate) struct KeyReceiver(Mutex<mpsc::Receiver<QueuedKey>>);
 
-/// The way between them.
-pub(crate) fn way(value_bytes: usize) -> (Found, ToStore) {
-    let (keys, waiting) = mpsc::channel(WAITING);
-    let room = Arc::new(Semaphore::new(WAITING_BYTES as usize));
-    (Found { keys, room, value_bytes }, ToStore(Mutex::new(waiting)))
+pub(crate) fn key_queue(value_bytes: usize) -> (KeySender, KeyReceiver) {
+    let (keys, receiver) = mpsc::channel(QUEUE_KEYS);
+    let capacity = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+    (KeySender { keys, capacity, value_bytes }, KeyReceiver(Mutex::new(receiver)))
 }
 
-impl Found {
-    /// As [`Found::put`], for a decoded value.
+impl KeySender {
+    /// Like [`KeySender::put`], for a decoded value.
     pub(crate) async fn put_content(
         &self,
         (database, key): (Database, Bytes),
@@ -89,28 +88,28 @@ impl Found {
         mut content: KeyContent,
         counts: &CopyCounts,
     ) -> bool {
-        const TOO_LARGE: &str = "the value is larger than limits.value_bytes can be";
+        const TOO_LARGE: &str = "the value exceeds the maximum of limits.value_bytes";
         if shared_bytes(&content) > VALUE_BYTES_MAX {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
         let dump = Bytes::from(rdb::dump_within(&mut content, self.value_bytes));
-        // A node would take such a length for a protocol error and close the connection.
+        // A node would treat this length as a protocol error and close the connection.
         if dump.len() > VALUE_BYTES_MAX.max(2 * self.value_bytes) {
             counts.fail(&key, TOO_LARGE);
             return true;
         }
-        // RESTORE takes 0 for "never".
+        // For RESTORE, 0 means no expiry.
         let expires_at = expires_at.map(|at| at.max(1));
-        self.put(Copied { database, key, expires_at, dump }).await
+        self.put(DumpedKey { database, key, expires_at, dump }).await
     }
 
-    /// Waits for room. False where nobody takes the keys any more.
-    pub(crate) async fn put(&self, copied: Copied) -> bool {
+    /// Queues a key once there is capacity. Returns false if the queue is closed.
+    pub(crate) async fn put(&self, copied: DumpedKey) -> bool {
         let bytes = u32::try_from(copied.key.len() + copied.dump.len()).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes.min(WAITING_BYTES)).await;
-        match room {
-            Ok(room) => self.keys.send((copied, room)).await.is_ok(),
+        let capacity = Arc::clone(&self.capacity).acquire_many_owned(bytes.min(QUEUE_BYTES)).await;
+        match capacity {
+            Ok(capacity) => self.keys.send((copied, capacity)).await.is_ok(),
             Err(_) => false,
         }
     }
@@ -124,32 +123,32 @@ fn shared_bytes(content: &KeyContent) -> usize {
     stream.entries.values().flatten().chain(pending.map(|it| &it.consumer)).map(Bytes::len).sum()
 }
 
-impl ToStore {
-    /// Takes some keys. False where no more will come.
-    pub(crate) async fn take(&self, into: &mut Vec<CopyWithRoom>) -> bool {
-        self.0.lock().await.recv_many(into, TOGETHER).await > 0
+impl KeyReceiver {
+    /// Receives a batch of keys. Returns false once the queue is closed and empty.
+    pub(crate) async fn take(&self, into: &mut Vec<QueuedKey>) -> bool {
+        self.0.lock().await.recv_many(into, BATCH_KEYS).await > 0
     }
 }
 
-/// What became of the keys so far.
+/// Progress counters of a copy.
 #[derive(Default)]
 pub(crate) struct CopyCounts {
     pub(crate) copied: AtomicU64,
-    /// Were there already.
+    /// Keys that already existed at the target.
     pub(crate) kept: AtomicU64,
     /// Keys and other parts of the source that were left out.
     pub(crate) failed: AtomicU64,
-    /// An estimate of all keys; 0 where there is none.
+    /// Estimated total of keys; 0 if unknown.
     pub(crate) expected: AtomicU64,
 }
 
 impl CopyCounts {
-    /// A key is not copied.
+    /// Reports a key that is not copied.
     pub(crate) fn fail(&self, key: &[u8], why: &str) {
         self.leave_out(&quoted(key), why);
     }
 
-    /// Names a part of the source that is not copied. The command then ends with exit code 1.
+    /// Reports a part of the source that is not copied. The command then exits with code 1.
     pub(crate) fn leave_out(&self, what: &str, why: &str) {
         self.failed.fetch_add(1, Relaxed);
         out::progress("");
@@ -168,8 +167,8 @@ impl CopyCounts {
         }
     }
 
-    /// Says how far it is: every second on a terminal, more and more seldom elsewhere. Never returns.
-    pub(crate) async fn tell(&self) {
+    /// Prints progress: every second on a terminal, otherwise at growing intervals. Never returns.
+    pub(crate) async fn report_progress(&self) {
         let mut next = 1;
         for second in 1_u64.. {
             sleep(Duration::from_secs(1)).await;
@@ -182,7 +181,7 @@ impl CopyCounts {
         }
     }
 
-    /// Says how it ended. An error where keys were not copied.
+    /// Prints the summary. Fails if anything was left out.
     pub(crate) fn conclude(&self, begun: Instant) -> Result<(), Failure> {
         out::progress("");
         let [copied, kept, failed] =
@@ -200,16 +199,18 @@ impl CopyCounts {
     }
 }
 
-/// Whether the same command may succeed in a moment.
-fn passes(error: &str) -> bool {
+/// Whether a retry of the same command may succeed.
+fn is_transient(error: &str) -> bool {
     ["UNKNOWN ", "NOQUORUM ", "BUSY ", "LOADING "].iter().any(|begin| error.starts_with(begin))
 }
 
-/// The database of this number.
 pub(crate) fn database(number: u64) -> Result<Database, String> {
     let database = usize::try_from(number).ok().and_then(Database::new);
     database.ok_or_else(|| {
-        format!("it is in database {number}, and the ring has databases 0 to {}", DATABASES - 1)
+        format!(
+            "it is in database {number}, and the cluster has only databases 0 to {}",
+            DATABASES - 1
+        )
     })
 }
 
@@ -218,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_has_a_total_where_one_is_known() {
+    fn progress_shows_the_total_if_known() {
         let counts = CopyCounts { copied: 30.into(), kept: 20.into(), ..CopyCounts::default() };
         assert_eq!(counts.progress(), "30 keys copied");
         counts.expected.store(200, Relaxed);

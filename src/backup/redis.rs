@@ -1,6 +1,6 @@
-//! A running Redis or Valkey as the source of an import: the login, and the primaries of a cluster.
+//! Import from a running Redis or Valkey: authentication, and discovery of a cluster's primaries.
 
-use super::{CopyCounts, Found, PATIENCE, Servers, fetch_all};
+use super::{CopyCounts, KeySender, REPLY_TIMEOUT, Servers, fetch_all};
 use crate::{
     local::{
         client::{Client, Reply},
@@ -17,16 +17,16 @@ use tokio::net::TcpStream;
 /// The hash slots of a Redis Cluster.
 const SLOTS: i64 = 16_384;
 
-/// How to log in at the servers of a source.
+/// Credentials and TLS settings for all servers of a source.
 pub(crate) struct RedisLogin<'a> {
     pub(crate) user: Option<&'a str>,
     pub(crate) password: Option<&'a str>,
     pub(crate) tls: Option<Dialer>,
-    /// The name that certificates must have, in place of the host.
+    /// The name to verify in certificates instead of the host.
     pub(crate) server_name: Option<&'a str>,
 }
 
-/// One server. `Display`: its address.
+/// One source server. `Display` prints its address.
 #[derive(Clone)]
 pub(crate) struct RedisServer<'a> {
     host: String,
@@ -45,7 +45,7 @@ impl fmt::Display for RedisServer<'_> {
 }
 
 impl<'a> RedisServer<'a> {
-    /// The server at `HOST:PORT`; none where the text is no such address.
+    /// Parses `HOST:PORT`.
     pub(crate) fn at(address: &str, login: &'a RedisLogin<'a>) -> Option<RedisServer<'a>> {
         let (host, port) = address.rsplit_once(':').filter(|(host, _)| !host.contains('/'))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -61,14 +61,14 @@ impl<'a> RedisServer<'a> {
                 None => Ok(MaybeTlsStream::Plain(stream)),
             }
         };
-        Client::connect_to(connect, *user, *password, PATIENCE).await
+        Client::connect_to(connect, *user, *password, REPLY_TIMEOUT).await
     }
 
     /// Sends one command on a new connection. An error reply is a failure.
-    async fn ask(&self, command: &str) -> Result<Reply, Failure> {
+    async fn query(&self, command: &str) -> Result<Reply, Failure> {
         let mut client = Servers::Redis(self).connect(0).await?;
-        let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
-        match client.call(&words, PATIENCE).await {
+        let args: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+        match client.call(&args, REPLY_TIMEOUT).await {
             Ok(Reply::Error(text)) => {
                 Err(Failure::new(format!("{self} refused {command}: {text}")))
             }
@@ -77,16 +77,16 @@ impl<'a> RedisServer<'a> {
         }
     }
 
-    async fn ask_text(&self, command: &str) -> Result<String, Failure> {
-        match self.ask(command).await? {
+    async fn query_text(&self, command: &str) -> Result<String, Failure> {
+        match self.query(command).await? {
             Reply::Bulk(Some(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
             _ => Err(Failure::new(format!("{self} answered {command} without a text"))),
         }
     }
 
-    /// Reads every key of this server, or of all primaries where it belongs to a cluster.
-    pub(crate) async fn fetch(&self, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
-        let info = self.ask_text("INFO").await?;
+    /// Reads every key of this server, or of all primaries if it belongs to a Redis Cluster.
+    pub(crate) async fn fetch(&self, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
+        let info = self.query_text("INFO").await?;
         let field =
             |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
@@ -106,7 +106,7 @@ impl<'a> RedisServer<'a> {
         fetch_all(&Servers::Redis(self), keys, counts).await
     }
 
-    async fn fetch_cluster(&self, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
+    async fn fetch_cluster(&self, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
         let slots = self.slots().await?;
         let unassigned = SLOTS - slots.keys().map(|(first, last)| last - first + 1).sum::<i64>();
         if unassigned > 0 {
@@ -118,9 +118,9 @@ impl<'a> RedisServer<'a> {
             let primary = RedisServer { host, port, login: self.login };
             let fetched = async {
                 // Behind a tunnel, another server may have the announced address.
-                primary.ask_text("CLUSTER NODES").await?;
+                primary.query_text("CLUSTER NODES").await?;
                 fetch_all(&Servers::Redis(&primary), keys, counts).await?;
-                primary.ask_text("CLUSTER NODES").await
+                primary.query_text("CLUSTER NODES").await
             };
             match fetched.await {
                 Ok(nodes) => migrating |= nodes.contains("->-") || nodes.contains("-<-"),
@@ -144,17 +144,17 @@ impl<'a> RedisServer<'a> {
     }
 
     async fn slots(&self) -> Result<SlotMap, Failure> {
-        let nodes = self.ask_text("CLUSTER NODES").await?;
+        let nodes = self.query_text("CLUSTER NODES").await?;
         let own_id = nodes.lines().find(|line| line.contains(" myself,"));
         let own_id = own_id.and_then(|line| line.split(' ').next());
-        let slots = slot_map(&self.ask("CLUSTER SLOTS").await?, self, own_id);
+        let slots = slot_map(&self.query("CLUSTER SLOTS").await?, self, own_id);
         slots.ok_or_else(|| Failure::new(format!("{self} answered CLUSTER SLOTS with no slot map")))
     }
 }
 
-/// Reads the reply to `CLUSTER SLOTS`. A primary without a host is on the host that was `asked`.
-/// That server, with the id `own_id`, keeps its address, which may be a tunnel.
-fn slot_map(reply: &Reply, asked: &RedisServer<'_>, own_id: Option<&str>) -> Option<SlotMap> {
+/// Parses the reply to `CLUSTER SLOTS`. A primary without a host is on the host of `queried`. That
+/// server itself (`own_id`) keeps the address that the user gave, which may be a tunnel.
+fn slot_map(reply: &Reply, queried: &RedisServer<'_>, own_id: Option<&str>) -> Option<SlotMap> {
     let Reply::Array(ranges) = reply else { return None };
     let range = |range: &Reply| {
         let Reply::Array(range) = range else { return None };
@@ -170,10 +170,10 @@ fn slot_map(reply: &Reply, asked: &RedisServer<'_>, own_id: Option<&str>) -> Opt
         let [Reply::Bulk(host), Reply::Integer(port), ..] = &primary[..] else { return None };
         if matches!((primary.get(2), own_id), (Some(Reply::Bulk(Some(id))), Some(own)) if id == own.as_bytes())
         {
-            return Some(((*first, *last), (asked.host.clone(), asked.port)));
+            return Some(((*first, *last), (queried.host.clone(), queried.port)));
         }
         let host = host.as_deref().filter(|host| !host.is_empty());
-        let host = host.map_or(asked.host.as_str().into(), String::from_utf8_lossy).into_owned();
+        let host = host.map_or(queried.host.as_str().into(), String::from_utf8_lossy).into_owned();
         Some(((*first, *last), (host, u16::try_from(*port).ok()?)))
     };
     ranges.iter().map(range).collect()

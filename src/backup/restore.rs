@@ -1,6 +1,9 @@
-//! Storing copied keys in the ring, over several connections.
+//! Writes copied keys to the cluster with pipelined `RESTORE` commands.
 
-use super::{Copied, CopyCounts, PATIENCE, PAUSE, Servers, TRIES, ToStore, passes};
+use super::{
+    ATTEMPTS_MAX, CopyCounts, DumpedKey, KeyReceiver, REPLY_TIMEOUT, RETRY_DELAY, Servers,
+    is_transient,
+};
 use crate::{
     config::Cluster,
     local::{
@@ -13,39 +16,39 @@ use simpledynamo_data::value::database::Database;
 use std::{io, sync::atomic::Ordering::Relaxed};
 use tokio::time::sleep;
 
-/// Connections that store at the same time.
+/// Concurrent connections.
 const WORKERS: usize = 16;
 
-/// Stores keys until no more come. `replace`: also those that are there already.
+/// Stores keys until the queue closes. With `replace`, existing keys are overwritten.
 pub(crate) async fn store_all(
     cluster: &Cluster,
-    waiting: ToStore,
+    receiver: KeyReceiver,
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
     let servers = Servers::Ring(cluster);
-    let stored = (0..WORKERS).map(|place| store(&servers, place, &waiting, counts, replace));
+    let stored = (0..WORKERS).map(|index| store(&servers, index, &receiver, counts, replace));
     join_all(stored).await.into_iter().collect()
 }
 
 async fn store(
     servers: &Servers<'_>,
-    mut place: usize,
-    waiting: &ToStore,
+    mut index: usize,
+    receiver: &KeyReceiver,
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
-    let (mut client, mut selected) = (servers.connect(place).await?, Database::ZERO);
+    let (mut client, mut selected) = (servers.connect(index).await?, Database::ZERO);
     let mut taken = Vec::new();
-    while waiting.take(&mut taken).await {
-        for together in taken.chunk_by(|(one, _), (next, _)| one.database == next.database) {
-            let Some((Copied { database, .. }, _)) = together.first() else { continue };
-            let mut left: Vec<&Copied> = together.iter().map(|(copied, _)| copied).collect();
+    while receiver.take(&mut taken).await {
+        for batch in taken.chunk_by(|(one, _), (next, _)| one.database == next.database) {
+            let Some((DumpedKey { database, .. }, _)) = batch.first() else { continue };
+            let mut left: Vec<&DumpedKey> = batch.iter().map(|(copied, _)| copied).collect();
             let mut tries = 0;
             while !left.is_empty() {
                 let stored = async {
                     if *database != selected {
-                        client.select(*database, PATIENCE).await?;
+                        client.select(*database, REPLY_TIMEOUT).await?;
                         selected = *database;
                     }
                     restore(&mut client, &mut left, counts, replace, tries > 0).await
@@ -54,18 +57,18 @@ async fn store(
                 tries += 1;
                 match ended {
                     Ok(None) => {}
-                    Ok(Some(why)) if tries == TRIES => {
+                    Ok(Some(why)) if tries == ATTEMPTS_MAX => {
                         left.drain(..).for_each(|copied| counts.fail(&copied.key, &why));
                     }
-                    // The ring may be busy, or complete again in a moment.
-                    Ok(Some(_)) => sleep(PAUSE).await,
-                    Err(error) if tries == TRIES => {
-                        return Err(Failure::new(format!("the ring does not answer: {error}")));
+                    // A transient error: the cluster is busy or briefly lacks a quorum.
+                    Ok(Some(_)) => sleep(RETRY_DELAY).await,
+                    Err(error) if tries == ATTEMPTS_MAX => {
+                        return Err(Failure::new(format!("the cluster does not answer: {error}")));
                     }
                     Err(_) => {
-                        place += 1;
-                        sleep(PAUSE).await;
-                        (client, selected) = (servers.connect(place).await?, Database::ZERO);
+                        index += 1;
+                        sleep(RETRY_DELAY).await;
+                        (client, selected) = (servers.connect(index).await?, Database::ZERO);
                     }
                 }
             }
@@ -75,44 +78,45 @@ async fn store(
     Ok(())
 }
 
-/// Restores keys of the selected database. Those stay in `left` that are to be stored once more, which changes nothing
-/// where they are stored already: they had no answer, or the one that is returned. `again`: all of them were tried before.
+/// Restores keys into the selected database. Keys that got no reply or a transient error stay in
+/// `left`; retrying them is idempotent. Returns the transient error, if any. `again` is set on a
+/// retry.
 async fn restore(
     client: &mut Client,
-    left: &mut Vec<&Copied>,
+    left: &mut Vec<&DumpedKey>,
     counts: &CopyCounts,
     replace: bool,
     again: bool,
 ) -> io::Result<Option<String>> {
-    let untils: Vec<String> =
+    let expiries: Vec<String> =
         left.iter().map(|copied| copied.expires_at.unwrap_or(0).to_string()).collect();
-    let commands = left.iter().zip(&untils).map(|(Copied { key, dump, .. }, until)| {
-        let mut command: Vec<&[u8]> = vec![b"RESTORE", key, until.as_bytes(), dump, b"ABSTTL"];
+    let commands = left.iter().zip(&expiries).map(|(DumpedKey { key, dump, .. }, expiry_arg)| {
+        let mut command: Vec<&[u8]> = vec![b"RESTORE", key, expiry_arg.as_bytes(), dump, b"ABSTTL"];
         if replace {
             command.push(b"REPLACE");
         }
         command
     });
-    client.send_all(commands, PATIENCE).await?;
+    client.send_all(commands, REPLY_TIMEOUT).await?;
     let (mut answered, mut later, mut why) = (0, Vec::new(), None);
     let end = loop {
         let Some(copied) = left.get(answered) else { break Ok(()) };
-        match client.answer(PATIENCE).await {
+        match client.read_reply(REPLY_TIMEOUT).await {
             Err(error) => break Err(error),
             Ok(Reply::Simple(_)) => {
                 counts.copied.fetch_add(1, Relaxed);
             }
             Ok(Reply::Error(text)) if text.starts_with("BUSYKEY") => {
-                // An earlier try has stored it.
+                // On a retry, the earlier attempt has stored the key.
                 let count = if again { &counts.copied } else { &counts.kept };
                 count.fetch_add(1, Relaxed);
             }
-            Ok(Reply::Error(text)) if passes(&text) => {
+            Ok(Reply::Error(text)) if is_transient(&text) => {
                 later.push(*copied);
                 why = Some(text);
             }
             Ok(Reply::Error(text)) => counts.fail(&copied.key, &text),
-            Ok(other) => counts.fail(&copied.key, &format!("the ring answered {other:?}")),
+            Ok(other) => counts.fail(&copied.key, &format!("unexpected reply {other:?}")),
         }
         answered += 1;
     };

@@ -1,10 +1,11 @@
-//! Reading all keys of a Redis, or of a ring: one connection lists them, several ask for what they hold.
+//! Key-by-key read of a Redis server or a cluster: one connection runs `SCAN`, several run `DUMP`.
 //!
-//! A key that changes meanwhile has the content of one moment. Of a ring each answer is the newest state that a majority
-//! has chosen. Where a connection breaks, the same is asked on the next one, at another node of a ring.
+//! Each value is read atomically, and from a cluster linearizably. If a connection breaks, its work
+//! is repeated on a new one, at another node if there is one.
 
 use super::{
-    Copied, CopyCounts, Found, PATIENCE, PAUSE, TOGETHER, TRIES, database, redis::RedisServer,
+    ATTEMPTS_MAX, BATCH_KEYS, CopyCounts, DumpedKey, KeySender, REPLY_TIMEOUT, RETRY_DELAY,
+    database, redis::RedisServer,
 };
 use crate::{
     config::Cluster,
@@ -26,25 +27,23 @@ use tokio::{
     time::sleep,
 };
 
-/// Connections that ask for contents.
+/// Connections that fetch values.
 const FETCHERS: usize = 8;
-/// Bytes that the names of keys may take which are asked for together.
+/// Limit on the total length of the key names in one batch.
 const NAMES_BYTES: usize = 64 * 1_024;
-/// How long a node may take to accept a connection before another one is tried.
-const GREETING: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Reads of a key whose expiry changes each time. The last one is taken as it is.
 const READS_MAX: u8 = 4;
 
-/// Servers that have the same keys.
+/// The servers to read from or write to. All of them serve the same keys.
 pub(crate) enum Servers<'a> {
     Ring(&'a Cluster),
     Redis(&'a RedisServer<'a>),
 }
 
 /// A key, and how often it has been read.
-type Name = (Bytes, u8);
-/// Keys of one database.
-type Names = (Database, Vec<Name>);
+type PendingKey = (Bytes, u8);
+type PendingKeys = (Database, Vec<PendingKey>);
 
 /// The command that returns a key's expiry. Both return -1 for none and -2 for a missing key.
 #[derive(Clone, Copy)]
@@ -55,12 +54,12 @@ enum ExpiryCommand {
     Relative,
 }
 
-/// What the expiries before and after a DUMP say about the dumped value.
+/// The expiry of a dumped value, judged from reads before and after the `DUMP`.
 #[derive(Debug, PartialEq, Eq)]
 enum DumpedExpiry {
     /// The key has expired or was deleted.
     Gone,
-    /// Unix milliseconds; none for a key that does not expire.
+    /// Unix milliseconds, or `None` for a key that does not expire.
     Stable(Option<u64>),
     /// The key was written in between, so this expiry may belong to another value.
     Changed(Option<u64>),
@@ -68,7 +67,7 @@ enum DumpedExpiry {
 
 impl ExpiryCommand {
     async fn of(client: &mut Client) -> io::Result<ExpiryCommand> {
-        Ok(match client.call(&[b"PEXPIRETIME", b"dynamo:probe"], PATIENCE).await? {
+        Ok(match client.call(&[b"PEXPIRETIME", b"dynamo:probe"], REPLY_TIMEOUT).await? {
             Reply::Error(text) if text.starts_with("ERR unknown command") => {
                 ExpiryCommand::Relative
             }
@@ -98,14 +97,14 @@ impl ExpiryCommand {
     }
 }
 
-/// Why no more is read.
+/// Why fetching stopped.
 enum FetchEnd {
-    /// The connection is of no use any more.
+    /// The connection broke. A new one may work.
     Broken(io::Error),
-    /// Another connection would not help.
+    /// A permanent error.
     Failed(Failure),
-    /// Nobody takes the keys any more.
-    Over,
+    /// The queue is closed.
+    QueueClosed,
 }
 
 impl From<io::Error> for FetchEnd {
@@ -114,14 +113,14 @@ impl From<io::Error> for FetchEnd {
     }
 }
 
-fn strange(reply: &Reply) -> FetchEnd {
+fn unexpected(reply: &Reply) -> FetchEnd {
     let text = format!("{reply:?}");
     let text: String = text.chars().take(200).collect();
-    FetchEnd::Failed(Failure::new(format!("the server answered {text}")))
+    FetchEnd::Failed(Failure::new(format!("unexpected reply from the server: {text}")))
 }
 
 impl Servers<'_> {
-    /// A connection to the first that answers, from this place on.
+    /// Connects to the first server that answers, starting at index `from`.
     pub(crate) async fn connect(&self, from: usize) -> Result<Client, Failure> {
         let mut why = String::new();
         match self {
@@ -129,7 +128,7 @@ impl Servers<'_> {
                 let password = cluster.password.as_ref().map(|password| password.0.as_str());
                 let nodes = cluster.nodes.len();
                 for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
-                    match Client::connect_patiently(node, password, GREETING).await {
+                    match Client::connect_patiently(node, password, CONNECT_TIMEOUT).await {
                         Ok(client) => return Ok(client),
                         Err(error) => why = format!("{}: {error}", node.client),
                     }
@@ -143,8 +142,8 @@ impl Servers<'_> {
         Err(Failure::new(format!("no server answers; {why}")))
     }
 
-    /// Does `work` on a connection, and what is left of it on the next one where that breaks.
-    async fn persist(
+    /// Runs `work` on a connection. If the connection breaks, calls `work` again with a new one.
+    async fn with_retries(
         &self,
         from: usize,
         mut work: impl AsyncFnMut(&mut Client) -> Result<(), FetchEnd>,
@@ -153,12 +152,12 @@ impl Servers<'_> {
         let mut tries = 0;
         loop {
             match work(&mut client).await {
-                Ok(()) | Err(FetchEnd::Over) => return Ok(()),
+                Ok(()) | Err(FetchEnd::QueueClosed) => return Ok(()),
                 Err(FetchEnd::Failed(failure)) => return Err(failure),
-                Err(FetchEnd::Broken(error)) if tries == TRIES => return Err(error.into()),
+                Err(FetchEnd::Broken(error)) if tries == ATTEMPTS_MAX => return Err(error.into()),
                 Err(FetchEnd::Broken(_)) => {
                     tries += 1;
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     client = self.connect(from + tries).await?;
                 }
             }
@@ -166,28 +165,28 @@ impl Servers<'_> {
     }
 }
 
-/// Puts every key where `keys` leads to. Keys that cannot be read are named in `counts`.
+/// Sends every key to `keys`. Keys that cannot be read are reported through `counts`.
 pub(crate) async fn fetch_all(
     servers: &Servers<'_>,
-    keys: &Found,
+    keys: &KeySender,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let (names, to_fetch) = mpsc::channel(2 * FETCHERS);
     let to_fetch = Mutex::new(to_fetch);
     let list = async move { list_all(servers, &names, counts).await };
-    let fetch = (0..FETCHERS).map(|place| fetch(servers, place, &to_fetch, keys, counts));
+    let fetch = (0..FETCHERS).map(|index| fetch(servers, index, &to_fetch, keys, counts));
     tokio::try_join!(list, try_join_all(fetch))?;
     Ok(())
 }
 
 async fn list_all(
     servers: &Servers<'_>,
-    names: &mpsc::Sender<Names>,
+    names: &mpsc::Sender<PendingKeys>,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let mut found = None;
     servers
-        .persist(0, async |client| {
+        .with_retries(0, async |client| {
             found = Some(databases(client, counts).await?);
             Ok(())
         })
@@ -195,11 +194,11 @@ async fn list_all(
     for database in found.unwrap_or_default() {
         let mut cursor = b"0".to_vec();
         let list = async |client: &mut Client| {
-            client.select(database, PATIENCE).await?;
+            client.select(database, REPLY_TIMEOUT).await?;
             loop {
                 let (next, page) = page(client, &cursor).await?;
                 if !page.is_empty() && names.send((database, page)).await.is_err() {
-                    return Err(FetchEnd::Over);
+                    return Err(FetchEnd::QueueClosed);
                 }
                 if next == b"0" {
                     return Ok(());
@@ -207,21 +206,21 @@ async fn list_all(
                 cursor = next;
             }
         };
-        servers.persist(0, list).await?;
+        servers.with_retries(0, list).await?;
     }
     Ok(())
 }
 
-/// The databases of a server that have keys.
+/// The server's non-empty databases.
 async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Database>, FetchEnd> {
-    let text = match client.call(&[b"INFO", b"keyspace"], PATIENCE).await? {
+    let text = match client.call(&[b"INFO", b"keyspace"], REPLY_TIMEOUT).await? {
         Reply::Bulk(Some(text)) => String::from_utf8_lossy(&text).into_owned(),
-        other => return Err(strange(&other)),
+        other => return Err(unexpected(&other)),
     };
     let mut found = Vec::new();
-    for (number, figures) in text.lines().filter_map(|it| it.strip_prefix("db")?.split_once(':')) {
+    for (number, stats) in text.lines().filter_map(|it| it.strip_prefix("db")?.split_once(':')) {
         let Ok(number) = number.parse() else { continue };
-        let keys = figures.split(',').find_map(|it| it.strip_prefix("keys=")?.parse().ok());
+        let keys = stats.split(',').find_map(|it| it.strip_prefix("keys=")?.parse().ok());
         let keys: u64 = keys.unwrap_or(0);
         match database(number) {
             Ok(database) => {
@@ -234,82 +233,82 @@ async fn databases(client: &mut Client, counts: &CopyCounts) -> Result<Vec<Datab
     Ok(found)
 }
 
-/// The next keys, and the cursor of those that follow.
-async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Name>), FetchEnd> {
-    let page = client.call(&[b"SCAN", cursor, b"COUNT", b"1000"], PATIENCE).await?;
-    let Reply::Array(mut parts) = page else { return Err(strange(&page)) };
+/// One `SCAN` step: the next cursor and the keys.
+async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<PendingKey>), FetchEnd> {
+    let page = client.call(&[b"SCAN", cursor, b"COUNT", b"1000"], REPLY_TIMEOUT).await?;
+    let Reply::Array(mut parts) = page else { return Err(unexpected(&page)) };
     let (Some(Reply::Array(names)), Some(Reply::Bulk(Some(next)))) = (parts.pop(), parts.pop())
     else {
-        return Err(strange(&Reply::Array(parts)));
+        return Err(unexpected(&Reply::Array(parts)));
     };
     let name = |name| match name {
         Reply::Bulk(Some(key)) => Ok((Bytes::from(key), 0)),
-        other => Err(strange(&other)),
+        other => Err(unexpected(&other)),
     };
     Ok((next, names.into_iter().map(name).collect::<Result<_, _>>()?))
 }
 
-/// Asks for what the keys hold until there are no more of them.
+/// Fetches the values of listed keys until the listing ends.
 async fn fetch(
     servers: &Servers<'_>,
-    place: usize,
-    to_fetch: &Mutex<mpsc::Receiver<Names>>,
-    keys: &Found,
+    index: usize,
+    to_fetch: &Mutex<mpsc::Receiver<PendingKeys>>,
+    keys: &KeySender,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
-    let mut present: Option<Names> = None;
+    let mut current: Option<PendingKeys> = None;
     let work = async |client: &mut Client| {
         let mut selected = None;
         let fetcher = Fetcher { servers, expiry: ExpiryCommand::of(client).await?, keys, counts };
         loop {
-            if present.is_none() {
-                present = to_fetch.lock().await.recv().await;
+            if current.is_none() {
+                current = to_fetch.lock().await.recv().await;
             }
-            let Some((database, names)) = &mut present else { return Ok(()) };
+            let Some((database, names)) = &mut current else { return Ok(()) };
             if selected != Some(*database) {
-                client.select(*database, PATIENCE).await?;
+                client.select(*database, REPLY_TIMEOUT).await?;
                 selected = Some(*database);
             }
             while !names.is_empty() {
                 fetcher.fetch_some(client, *database, names).await?;
             }
-            present = None;
+            current = None;
         }
     };
-    servers.persist(place, work).await
+    servers.with_retries(index, work).await
 }
 
 /// Reads values and expiries on one connection.
 struct Fetcher<'a> {
     servers: &'a Servers<'a>,
     expiry: ExpiryCommand,
-    keys: &'a Found,
+    keys: &'a KeySender,
     counts: &'a CopyCounts,
 }
 
 impl Fetcher<'_> {
-    /// Takes the last of these names, and puts what they hold on its way.
+    /// Takes one batch from the end of `names` and queues its values.
     ///
     /// The expiry is read before and after the value. A transaction would need more permissions.
     async fn fetch_some(
         &self,
         client: &mut Client,
         database: Database,
-        names: &mut Vec<Name>,
+        names: &mut Vec<PendingKey>,
     ) -> Result<(), FetchEnd> {
-        let now = names.split_off(names.len() - together(names));
+        let now = names.split_off(names.len() - batch(names));
         let expiry = self.expiry.name();
         let commands =
             now.iter().flat_map(|(key, _)| [expiry, b"DUMP", expiry].map(|name| [name, key]));
         let sent = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let sent = u64::try_from(sent.as_millis()).unwrap_or(u64::MAX);
-        if let Err(error) = client.send_all(commands, PATIENCE).await {
+        if let Err(error) = client.send_all(commands, REPLY_TIMEOUT).await {
             names.extend(now);
             return Err(error.into());
         }
         let mut now = now.into_iter();
         while let Some((key, reads)) = now.next() {
-            let (before, dump, after) = match answers(client).await {
+            let (before, dump, after) = match read_replies(client).await {
                 Ok([Reply::Integer(before), Reply::Bulk(dump), Reply::Integer(after)]) => {
                     (before, dump, after)
                 }
@@ -319,7 +318,7 @@ impl Fetcher<'_> {
                     self.counts.fail(&key, &why);
                     continue;
                 }
-                Ok(other) => return Err(strange(&Reply::Array(other.into()))),
+                Ok(other) => return Err(unexpected(&Reply::Array(other.into()))),
                 Err(error) => {
                     names.push((key, reads));
                     names.extend(now);
@@ -332,9 +331,11 @@ impl Fetcher<'_> {
                 }
                 (DumpedExpiry::Gone, _) | (_, None) => {}
                 (DumpedExpiry::Stable(at) | DumpedExpiry::Changed(at), Some(dump)) => {
-                    if !self.put(Copied { database, key, expires_at: at, dump: dump.into() }).await
+                    if !self
+                        .put(DumpedKey { database, key, expires_at: at, dump: dump.into() })
+                        .await
                     {
-                        return Err(FetchEnd::Over);
+                        return Err(FetchEnd::QueueClosed);
                     }
                 }
             }
@@ -342,13 +343,13 @@ impl Fetcher<'_> {
         Ok(())
     }
 
-    /// False where nobody takes the keys any more.
-    async fn put(&self, copied: Copied) -> bool {
+    /// Returns false if the queue is closed.
+    async fn put(&self, copied: DumpedKey) -> bool {
         if let Servers::Ring(_) = self.servers {
             return self.keys.put(copied).await;
         }
         // Decoded here, so that the nodes need not know the source's format.
-        let Copied { database, key, expires_at, dump } = copied;
+        let DumpedKey { database, key, expires_at, dump } = copied;
         match rdb::restore(&dump) {
             Ok(content) => {
                 self.keys.put_content((database, key), expires_at, content, self.counts).await
@@ -361,15 +362,15 @@ impl Fetcher<'_> {
     }
 }
 
-async fn answers(client: &mut Client) -> io::Result<[Reply; 3]> {
-    let before = client.answer(PATIENCE).await?;
-    Ok([before, client.answer(PATIENCE).await?, client.answer(PATIENCE).await?])
+async fn read_replies(client: &mut Client) -> io::Result<[Reply; 3]> {
+    let before = client.read_reply(REPLY_TIMEOUT).await?;
+    Ok([before, client.read_reply(REPLY_TIMEOUT).await?, client.read_reply(REPLY_TIMEOUT).await?])
 }
 
-/// How many of the last of these keys are asked for together: at least one.
-fn together(keys: &[Name]) -> usize {
+/// The size of the next batch, taken from the end of `keys`. At least one key, if there is one.
+fn batch(keys: &[PendingKey]) -> usize {
     let mut bytes = 0;
-    let fits = keys.iter().rev().take(TOGETHER).take_while(|(key, _)| {
+    let fits = keys.iter().rev().take(BATCH_KEYS).take_while(|(key, _)| {
         bytes += key.len();
         bytes <= NAMES_BYTES
     });
@@ -381,7 +382,7 @@ mod tests {
     use super::{DumpedExpiry::*, ExpiryCommand::*};
 
     #[test]
-    fn an_expiry_counts_only_where_it_belongs_to_the_dumped_value() {
+    fn expiry_is_stable_only_if_unchanged_around_the_dump() {
         for command in [Absolute, Relative] {
             assert_eq!(command.judge(5, -2, 1_000), Gone);
             assert_eq!(command.judge(-1, -1, 1_000), Stable(None));
