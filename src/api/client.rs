@@ -1,12 +1,13 @@
-//! A program that asks the ring and keeps nothing of it: its messages go to the client port of a node.
+//! Client mode ([`Joining::visit`](super::Joining::visit)): sends messages to the nodes' client
+//! ports.
 //!
-//! Connections are kept for the next message. A node that does not answer is passed over, and whoever answered last is
-//! asked first.
+//! Connections are pooled. The node that answered last is tried first, and unresponsive nodes are
+//! skipped.
 
-use super::{ApiRequest, Asked, watch::Watching};
+use super::{ApiRequest, CommandRequest, watch::WatchSender};
 use crate::{
     config::{Cluster, Node},
-    local::client::{Client, Reply as Answer},
+    local::client::{Client, Reply as RespReply},
     resp::WATCHED_FOR,
 };
 use bytes::Bytes;
@@ -22,115 +23,116 @@ use tokio::{
     time::sleep,
 };
 
-/// Messages under way at once: a connection each.
-const AT_ONCE: usize = 64;
-/// The pause before another node is asked to watch.
-const PAUSE: Duration = Duration::from_millis(100);
-/// What a node may need beyond the deadline to send its answer.
-const SPARE: Duration = Duration::from_secs(1);
+/// Concurrent messages. Each uses one connection.
+const CONCURRENCY: usize = 64;
+/// The pause before a watch moves to another node.
+const FAILOVER_DELAY: Duration = Duration::from_millis(100);
+/// Time allowed beyond the deadline for the reply to arrive.
+const REPLY_GRACE: Duration = Duration::from_secs(1);
 
-struct Guest {
+struct RemoteCluster {
     cluster: Cluster,
-    /// Connections that nobody uses, by the node's place in the configuration.
+    /// Idle connections, by the node's index in the configuration.
     idle: RefCell<BTreeMap<usize, Vec<Client>>>,
-    /// The place of the node that answered last.
+    /// The index of the node that answered last.
     last: RefCell<usize>,
 }
 
-/// Sees to errands for as long as anybody may have one.
-pub(super) async fn run_errands(
+/// Serves requests until all senders are dropped.
+pub(super) async fn serve_requests(
     cluster: Cluster,
-    mut errands: mpsc::UnboundedReceiver<ApiRequest>,
+    mut requests: mpsc::UnboundedReceiver<ApiRequest>,
 ) {
-    let guest = Rc::new(Guest { cluster, idle: RefCell::default(), last: RefCell::default() });
-    let room = Arc::new(Semaphore::new(AT_ONCE));
-    while let Some(errand) = errands.recv().await {
-        let Asked { command, reply, .. } = match errand {
+    let remote =
+        Rc::new(RemoteCluster { cluster, idle: RefCell::default(), last: RefCell::default() });
+    let slots = Arc::new(Semaphore::new(CONCURRENCY));
+    while let Some(request) = requests.recv().await {
+        let CommandRequest { command, reply, .. } = match request {
             ApiRequest::Ask(asked) => asked,
-            ApiRequest::Watch(key, watching) => {
-                tokio::task::spawn_local(guest.clone().watch(key, watching));
+            ApiRequest::Watch(key, sender) => {
+                tokio::task::spawn_local(remote.clone().watch(key, sender));
                 continue;
             }
         };
-        // Err: nobody closes it.
-        let Ok(place) = room.clone().acquire_owned().await else { return };
-        let guest = guest.clone();
+        // The semaphore is never closed.
+        let Ok(permit) = slots.clone().acquire_owned().await else { return };
+        let remote = remote.clone();
         tokio::task::spawn_local(async move {
-            // Err: nobody waits any more.
-            let _ = reply.send(guest.ask(&command).await);
-            drop(place);
+            // The caller may have stopped waiting.
+            let _ = reply.send(remote.ask(&command).await);
+            drop(permit);
         });
     }
 }
 
-/// The words of a client for a message: `DYNAMO ASK key message body`.
-fn spell(command: &Command) -> Option<Vec<Bytes>> {
+/// The RESP arguments of an entity message: `DYNAMO ASK key message body`.
+fn to_args(command: &Command) -> Option<Vec<Bytes>> {
     let Command::Call(call) = command else { return None };
-    let mut words = call.args()?;
-    let name = words.first_mut()?;
+    let mut args = call.args()?;
+    let name = args.first_mut()?;
     *name = name.slice(name.iter().position(|byte| *byte == b'|')? + 1..);
-    words.insert(0, Bytes::from_static(b"DYNAMO"));
-    Some(words)
+    args.insert(0, Bytes::from_static(b"DYNAMO"));
+    Some(args)
 }
 
-impl Guest {
+impl RemoteCluster {
     async fn ask(&self, command: &Command) -> Result<Reply, Failure> {
-        let words = spell(command).ok_or("ERR this is no message for an entity")?;
-        let words: Vec<&[u8]> = words.iter().map(|word| &word[..]).collect();
+        let args = to_args(command).ok_or("ERR this is not an entity message")?;
+        let args: Vec<&[u8]> = args.iter().map(|arg| &arg[..]).collect();
         let nodes = self.cluster.nodes.len();
         let first = *self.last.borrow();
-        for place in (first..first + nodes).map(|place| place % nodes.max(1)) {
-            let Some(node) = self.cluster.nodes.get(place) else { continue };
-            let Ok(mut client) = self.connection(place, node).await else { continue };
-            match client.call(&words, self.cluster.deadline + SPARE).await {
-                Ok(Answer::Error(text)) if text.starts_with("LOADING") => {}
+        for index in (first..first + nodes).map(|index| index % nodes.max(1)) {
+            let Some(node) = self.cluster.nodes.get(index) else { continue };
+            let Ok(mut client) = self.connection(index, node).await else { continue };
+            match client.call(&args, self.cluster.deadline + REPLY_GRACE).await {
+                Ok(RespReply::Error(text)) if text.starts_with("LOADING") => {}
                 Ok(answer) => {
-                    *self.last.borrow_mut() = place;
-                    self.idle.borrow_mut().entry(place).or_default().push(client);
-                    return told(answer);
+                    *self.last.borrow_mut() = index;
+                    self.idle.borrow_mut().entry(index).or_default().push(client);
+                    return to_result(answer);
                 }
                 Err(_) => {
-                    self.idle.borrow_mut().remove(&place);
+                    self.idle.borrow_mut().remove(&index);
                     if !command.is_read() {
                         return errors::told(None, false);
                     }
                 }
             }
         }
-        Err("NOQUORUM - not applied: no node of the ring answers".into())
+        Err("NOQUORUM - not applied: no node of the cluster answers".into())
     }
 
-    /// Watches an entity over a connection of its own, from one node after the other.
-    async fn watch(self: Rc<Guest>, key: Key, mut watching: Watching) {
+    /// Watches an entity over a dedicated connection, and fails over from node to node.
+    async fn watch(self: Rc<RemoteCluster>, key: Key, mut sender: WatchSender) {
         let nodes = self.cluster.nodes.iter().cycle().skip(*self.last.borrow());
         for node in nodes {
             let password = self.cluster.password.as_ref().map(|password| password.0.as_str());
             let Ok(mut client) = Client::connect(node, password).await else {
-                sleep(PAUSE).await;
+                sleep(FAILOVER_DELAY).await;
                 continue;
             };
             loop {
-                let version = watching.version.map(|version| version.to_string());
-                let words = [&b"DYNAMO"[..], b"WATCH", &key].into_iter();
-                let words: Vec<&[u8]> =
-                    words.chain(version.as_ref().map(|version| version.as_bytes())).collect();
+                let version = sender.version.map(|version| version.to_string());
+                let args = [&b"DYNAMO"[..], b"WATCH", &key].into_iter();
+                let args: Vec<&[u8]> =
+                    args.chain(version.as_ref().map(|version| version.as_bytes())).collect();
                 let answer = tokio::select! {
-                    () = watching.is_over() => return,
-                    answer = client.call(&words, WATCHED_FOR + self.cluster.deadline + SPARE) => answer,
+                    () = sender.closed() => return,
+                    answer = client.call(&args, WATCHED_FOR + self.cluster.deadline + REPLY_GRACE) => answer,
                 };
                 match answer {
-                    Ok(Answer::Bulk(Some(found))) => watching.found(&found.into()),
-                    Ok(Answer::Bulk(None)) => {}
-                    // Another node may be able to.
+                    Ok(RespReply::Bulk(Some(found))) => sender.publish(&found.into()),
+                    Ok(RespReply::Bulk(None)) => {}
+                    // Try the next node.
                     Ok(_) | Err(_) => break,
                 }
             }
-            sleep(PAUSE).await;
+            sleep(FAILOVER_DELAY).await;
         }
     }
 
-    async fn connection(&self, place: usize, node: &Node) -> io::Result<Client> {
-        if let Some(client) = self.idle.borrow_mut().get_mut(&place).and_then(Vec::pop) {
+    async fn connection(&self, index: usize, node: &Node) -> io::Result<Client> {
+        if let Some(client) = self.idle.borrow_mut().get_mut(&index).and_then(Vec::pop) {
             return Ok(client);
         }
         let password = self.cluster.password.as_ref().map(|password| password.0.as_str());
@@ -138,10 +140,10 @@ impl Guest {
     }
 }
 
-fn told(answer: Answer) -> Result<Reply, Failure> {
+fn to_result(answer: RespReply) -> Result<Reply, Failure> {
     match answer {
-        Answer::Bulk(Some(bytes)) => Ok(Reply::Bulk(bytes.into())),
-        Answer::Error(text) => Err(text.into()),
-        other => Err(format!("UNKNOWN - the node answered {other:?}").into()),
+        RespReply::Bulk(Some(bytes)) => Ok(Reply::Bulk(bytes.into())),
+        RespReply::Error(text) => Err(text.into()),
+        other => Err(format!("UNKNOWN - unexpected reply {other:?}").into()),
     }
 }

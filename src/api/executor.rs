@@ -1,4 +1,4 @@
-//! The way of a node's own program to the keys: whole commands, whatever transactions are there.
+//! Command execution for a program that embeds a node. Waits out transactions that lock the key.
 
 use simpledynamo_actors::{common::clock::Clock, entity::EntityTypes, transaction::Transactions};
 use simpledynamo_data::{common::args::Failure, operation::Context};
@@ -7,26 +7,25 @@ use simpledynamo_protocol::{
     record::Key,
 };
 
-/// On the node's thread only; cheap to clone.
+/// Cheap to clone. Must stay on the node's thread.
 #[derive(Clone)]
-pub(super) struct KeyAsker {
+pub(super) struct KeyExecutor {
     pub(super) transactions: Transactions,
     pub(super) clock: Clock,
     pub(super) entities: EntityTypes,
     pub(super) value_bytes_max: usize,
 }
 
-impl KeyAsker {
-    /// The node's wall clock, Unix milliseconds.
+impl KeyExecutor {
+    /// The node's wall clock in Unix milliseconds.
     pub(super) fn now(&self) -> u64 {
         self.clock.now().wall
     }
 
-    /// Executes a command on one key.
-    pub(super) async fn ask(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
+    pub(super) async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
         let context = Context::new(self.now(), self.value_bytes_max);
         let context = Context { entities: self.entities, ..context };
-        let whole = self.transactions.ask(key, command, (context, false), |_| {});
-        whole.await.map(|whole| whole.reply.into())
+        let result = self.transactions.ask(key, command, (context, false), |_| {});
+        result.await.map(|result| result.reply.into())
     }
 }

@@ -1,10 +1,11 @@
-//! Jobs outside the ring, done by functions of this program.
+//! Job workers: run the program's functions for the side effects that entities request.
 //!
-//! The nodes that keep a job tell all others of it when its turn comes. Whoever knows it by name puts its turn off and thereby
-//! takes it. While the function runs, the turn is put off again and again. Once the function has returned `Ok`, the job is
-//! deleted. So a job whose node dies comes up again a little later, at any node that knows it.
+//! When a job is due, its replicas notify all nodes. A node with a function for that job takes a
+//! lease by postponing the job's due time, and renews the lease while the function runs. The job is
+//! deleted when the function returns `Ok`. If the node dies, the lease expires and another node
+//! takes the job.
 
-use super::{JoinError, asker::KeyAsker};
+use super::{JoinError, executor::KeyExecutor};
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture};
 use serde::de::DeserializeOwned;
@@ -30,37 +31,36 @@ use tokio::{
     time::sleep,
 };
 
-/// For so long a job is put off at a time: after that another node may begin it.
-const TURN: Duration = Duration::from_secs(10);
-/// The first pause after a try that failed. It doubles with each, up to [`PAUSE_MAX`].
-const PAUSE_FIRST: Duration = Duration::from_millis(200);
-/// The longest pause after a try that failed.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Jobs that one program does at the same time.
-const AT_ONCE: usize = 64;
+/// Length of a lease. After it expires, another node may start the job.
+const LEASE: Duration = Duration::from_secs(10);
+/// The first retry delay. It doubles after each failure, up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Jobs that one program runs concurrently.
+const CONCURRENCY: usize = 64;
 
-/// Does a job: from its bytes and its id.
-type Function = Box<dyn Fn(Bytes, String) -> LocalBoxFuture<'static, Result<(), String>> + Send>;
+/// Runs a job, given its payload and its id.
+type JobFunction = Box<dyn Fn(Bytes, String) -> LocalBoxFuture<'static, Result<(), String>> + Send>;
 
-/// The functions of a program that do jobs, by the jobs' names.
+/// The program's job functions, by job name.
 #[derive(Default)]
-pub(super) struct Functions(BTreeMap<String, Function>);
+pub(super) struct JobFunctions(BTreeMap<String, JobFunction>);
 
-impl fmt::Debug for Functions {
+impl fmt::Debug for JobFunctions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }
 }
 
-/// A job on its way to its function.
-struct Handed {
+/// A job sent to the job thread.
+struct JobTask {
     name: String,
     id: String,
     job: Bytes,
     end: oneshot::Sender<Result<(), String>>,
 }
 
-impl Functions {
+impl JobFunctions {
     pub(super) fn add<J, F, D, E>(&mut self, name: &str, function: F)
     where
         J: DeserializeOwned,
@@ -74,7 +74,7 @@ impl Functions {
                 async move { done.await.map_err(|error| error.to_string()) }.boxed_local()
             }
             Err(error) => {
-                let why = format!("this program cannot read it: {error}");
+                let why = format!("cannot deserialize the job: {error}");
                 async move { Err(why) }.boxed_local()
             }
         };
@@ -85,54 +85,52 @@ impl Functions {
         self.0.is_empty()
     }
 
-    /// Lets them run on a thread of their own: one that blocks holds up other jobs, and no node.
-    fn run(self) -> Result<mpsc::UnboundedSender<Handed>, JoinError> {
-        let no_thread = |error| JoinError(format!("no thread for jobs: {error}"));
+    /// Starts the job thread. A function that blocks delays other jobs, but not the node.
+    fn run(self) -> Result<mpsc::UnboundedSender<JobTask>, JoinError> {
+        let no_thread = |error| JoinError(format!("cannot start the job thread: {error}"));
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(no_thread)?;
-        let (hand, mut handed) = mpsc::unbounded_channel::<Handed>();
-        let life = move || {
+        let (tasks, mut receiver) = mpsc::unbounded_channel::<JobTask>();
+        let main = move || {
             LocalSet::new().block_on(&runtime, async move {
-                while let Some(Handed { name, id, job, end }) = handed.recv().await {
+                while let Some(JobTask { name, id, job, end }) = receiver.recv().await {
                     let Some(function) = self.0.get(&name) else { continue };
                     let done = tokio::task::spawn_local(function(job, id));
                     tokio::task::spawn_local(async move {
-                        let done = done.await.unwrap_or_else(|_| Err("it panicked".to_owned()));
-                        // Err: the node has ended.
+                        let done =
+                            done.await.unwrap_or_else(|_| Err("the function panicked".to_owned()));
+                        // The node may have stopped.
                         let _ = end.send(done);
                     });
                 }
             });
         };
-        thread::Builder::new().name("jobs".to_owned()).spawn(life).map_err(no_thread)?;
-        Ok(hand)
+        thread::Builder::new().name("jobs".to_owned()).spawn(main).map_err(no_thread)?;
+        Ok(tasks)
     }
 }
 
-/// What a node needs to do jobs.
+/// Leases jobs on the node's thread and passes them to the job thread.
 struct JobWorker {
-    asker: KeyAsker,
-    hand: mpsc::UnboundedSender<Handed>,
-    /// Jobs that it is at.
+    executor: KeyExecutor,
+    tasks: mpsc::UnboundedSender<JobTask>,
+    /// Jobs in progress at this node.
     busy: RefCell<BTreeSet<Key>>,
-    lines: LogLimiter,
+    log_limiter: LogLimiter,
 }
 
-/// Does jobs from now on, on the node's thread.
-///
-/// # Errors
-/// The system gives no thread.
+/// Starts the job worker. Must be called on the node's thread.
 pub(super) fn start(
-    functions: Functions,
-    asker: KeyAsker,
+    functions: JobFunctions,
+    executor: KeyExecutor,
     mut news: broadcast::Receiver<News>,
 ) -> Result<(), JoinError> {
     if functions.is_empty() {
         return Ok(());
     }
     let names: BTreeSet<String> = functions.0.keys().cloned().collect();
-    let (hand, busy) = (functions.run()?, RefCell::default());
-    let doer = Rc::new(JobWorker { asker, hand, busy, lines: LogLimiter::of(8) });
+    let (tasks, busy) = (functions.run()?, RefCell::default());
+    let worker = Rc::new(JobWorker { executor, tasks, busy, log_limiter: LogLimiter::of(8) });
     tokio::task::spawn_local(async move {
         loop {
             let name = match news.recv().await {
@@ -145,11 +143,13 @@ pub(super) fn start(
                 continue;
             };
             let key = Key::from(format!("{}{id}", jobs::address(name)).as_str());
-            if doer.busy.borrow().len() < AT_ONCE && doer.busy.borrow_mut().insert(key.clone()) {
-                let (doer, name, id) = (doer.clone(), name.to_owned(), id.to_owned());
+            if worker.busy.borrow().len() < CONCURRENCY
+                && worker.busy.borrow_mut().insert(key.clone())
+            {
+                let (worker, name, id) = (worker.clone(), name.to_owned(), id.to_owned());
                 tokio::task::spawn_local(async move {
-                    doer.take(&key, name, id).await;
-                    doer.busy.borrow_mut().remove(&key);
+                    worker.take(&key, name, id).await;
+                    worker.busy.borrow_mut().remove(&key);
                 });
             }
         }
@@ -162,47 +162,54 @@ fn millis(span: Duration) -> u64 {
 }
 
 impl JobWorker {
-    /// Does a job, if nobody else is at it.
+    /// Runs a job, unless another node holds its lease.
     async fn take(&self, key: &Key, name: String, id: String) {
-        let mut turn = self.asker.now() + millis(TURN);
-        let mut taken = self.asker.ask(key, jobs::put_off(key, 0, turn)).await;
+        let mut lease_end = self.executor.now() + millis(LEASE);
+        let mut taken = self.executor.execute(key, jobs::put_off(key, 0, lease_end)).await;
         if taken.is_err() {
-            // It may be this node's without its knowledge, and would lie there until its turn comes again.
-            taken = self.asker.ask(key, jobs::put_off(key, turn, turn)).await;
+            // The lease may have been taken despite the error. Check, or the job would wait until
+            // it expires.
+            taken = self.executor.execute(key, jobs::put_off(key, lease_end, lease_end)).await;
         }
         let Ok(Reply::Bulk(job)) = taken else { return };
         let Some(SeenState { form: tries, state: job, .. }) = SeenState::read(&job) else { return };
         let (end, mut ended) = oneshot::channel();
-        let handed = Handed { name: name.clone(), id: id.clone(), job, end };
-        if self.hand.send(handed).is_err() {
+        let task = JobTask { name: name.clone(), id: id.clone(), job, end };
+        if self.tasks.send(task).is_err() {
             return;
         }
         let end = loop {
             tokio::select! {
-                end = &mut ended => break end.unwrap_or_else(|_| Err("its thread has ended".to_owned())),
-                () = sleep(TURN / 3) => {
-                    let next = self.asker.now() + millis(TURN);
-                    if let Ok(Reply::Bulk(_)) = self.asker.ask(key, jobs::put_off(key, turn, next)).await {
-                        turn = next;
+                end = &mut ended => break end.unwrap_or_else(|_| Err("the job thread has ended".to_owned())),
+                () = sleep(LEASE / 3) => {
+                    let next = self.executor.now() + millis(LEASE);
+                    if let Ok(Reply::Bulk(_)) = self.executor.execute(key, jobs::put_off(key, lease_end, next)).await {
+                        lease_end = next;
                     }
                 }
             }
         };
         let last = match end {
-            Ok(()) => self.asker.ask(key, Command::Del).await,
+            Ok(()) => self.executor.execute(key, Command::Del).await,
             Err(why) => {
                 let doublings = u32::try_from(tries.saturating_sub(1).min(16)).unwrap_or(0);
-                let pause = PAUSE_FIRST.saturating_mul(1 << doublings).min(PAUSE_MAX);
-                self.lines.warn(|| {
-                    format!("{id}: the job \"{name}\" failed for the {tries}. time and is tried again in {pause:?}: {why}")
+                let pause = BACKOFF_MIN.saturating_mul(1 << doublings).min(BACKOFF_MAX);
+                self.log_limiter.warn(|| {
+                    format!(
+                        "{id}: the job \"{name}\" failed (attempt {tries}) and will be retried in \
+                         {pause:?}: {why}"
+                    )
                 });
-                let next = self.asker.now() + millis(pause);
-                self.asker.ask(key, jobs::put_off(key, turn, next)).await
+                let next = self.executor.now() + millis(pause);
+                self.executor.execute(key, jobs::put_off(key, lease_end, next)).await
             }
         };
         if let Err(why) = last {
-            self.lines.warn(|| {
-                format!("{id}: the job \"{name}\" will be done again, since its end could not be stored: {why}")
+            self.log_limiter.warn(|| {
+                format!(
+                    "{id}: the job \"{name}\" will run again, because its result could not be \
+                     stored: {why}"
+                )
             });
         }
     }

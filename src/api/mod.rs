@@ -1,52 +1,17 @@
-//! A program that is a node of its ring: it has entities of its own, and asks them from any thread.
-//!
-//! ```no_run
-//! use serde::{Deserialize, Serialize};
-//! use simpledynamo::{Cx, Handle, Ring, entity};
-//!
-//! #[derive(Default, Serialize, Deserialize)]
-//! struct Counter(u64);
-//! #[derive(Serialize, Deserialize)]
-//! struct Add(u64);
-//!
-//! impl Handle<Add> for Counter {
-//!     type Reply = u64;
-//!     fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
-//!         self.0 += n;
-//!         self.0
-//!     }
-//! }
-//!
-//! entity!(Counter as "counter": Add);
-//!
-//! #[tokio::main(flavor = "current_thread")]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let ring = Ring::open("cluster.toml")?.with::<Counter>().join(5554)?;
-//!     let visits = ring.get::<Counter>("page/home").ask(Add(1)).await?;
-//!     println!("{visits}");
-//!     Ok(())
-//! }
-//! ```
-//!
-//! The first messages wait for up to ten seconds until this node serves, and has heard every other node of a new ring.
-//!
-//! The node runs on threads of its own, with everything that `dynamo node` has: clients on its client port, the page on
-//! its http port, its data in its directory. It stops in order when the last [`Ring`] is dropped.
-//!
-//! A program that keeps nothing of the ring [visits](Joining::visit) it in place of joining.
+//! The library interface for entities: [`Ring`], [`EntityRef`], jobs and watches.
 
-mod asker;
 mod client;
+mod executor;
 mod jobs;
 mod watch;
 
 pub use watch::EntityWatch;
 
-use self::{asker::KeyAsker, watch::Watching};
+use self::{executor::KeyExecutor, watch::WatchSender};
 use crate::{
     config::ConfigError,
     local::{DATA_DIR, Place},
-    server::{self, Broken, ServeError, Serving},
+    server::{self, NodeFault, RunningNode, ServeError},
 };
 use log::{error, warn};
 use serde::{Serialize, de::DeserializeOwned};
@@ -81,20 +46,23 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// How long a message waits until this node serves and has heard every other node of the ring once.
-const COMPLETE_WITHIN: Duration = Duration::from_secs(10);
-/// How often it is looked whether they have.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How long the first messages wait until this node serves and has heard from every other node.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between their attempts.
+const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// A ring that this program will join.
+/// A builder for a [`Ring`], returned by [`Ring::open`].
+///
+/// Register entity types with [`with`](Self::with), then call [`join`](Self::join) to run a node,
+/// or [`visit`](Self::visit) to connect as a client.
 #[derive(Debug)]
 pub struct Joining {
-    place: Place,
+    paths: Place,
     types: Vec<EntityType>,
-    jobs: jobs::Functions,
+    jobs: jobs::JobFunctions,
 }
 
-/// Why a program cannot join its ring; `Display` has the mend.
+/// The error of opening, joining or visiting a cluster. Its text says how to fix the problem.
 #[derive(Debug)]
 pub struct JoinError(String);
 
@@ -118,12 +86,13 @@ impl From<ServeError> for JoinError {
     }
 }
 
-/// Why there is no reply.
+/// Why a message got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failed {
-    /// The message has changed nothing and never will; the text says why.
+    /// The message had no effect and never will. The text gives the reason.
     NotHandled(String),
-    /// The message may have been handled, or may yet be.
+    /// The message may have been handled, or may still be. See [`EntityRef::once`] for safe
+    /// retries.
     Unknown,
 }
 
@@ -132,7 +101,7 @@ impl fmt::Display for Failed {
         match self {
             Failed::NotHandled(why) => write!(f, "not handled: {why}"),
             Failed::Unknown => f.write_str(
-                "the outcome is not known: the message may have been handled or may yet be",
+                "the outcome is unknown: the message may have been handled, or may still be",
             ),
         }
     }
@@ -142,22 +111,26 @@ impl std::error::Error for Failed {}
 
 impl From<Unwritable> for Failed {
     fn from(Unwritable(why): Unwritable) -> Failed {
-        Failed::NotHandled(format!("the message cannot be written: {why}"))
+        Failed::NotHandled(format!("the message cannot be serialized: {why}"))
     }
 }
 
 impl Joining {
-    /// This program knows this type of entities.
+    /// Registers an entity type.
     #[must_use]
     pub fn with<E: Entity>(mut self) -> Joining {
         self.types.push(E::entity_type());
         self
     }
 
-    /// This program does jobs of this name, which handlers give with [`Cx::job`](crate::Cx::job). The function gets the job and
-    /// its id, which is the same at each try. It is tried again, here or at another such node, until it returns `Ok`.
+    /// Registers the function that runs jobs named `name`, which handlers create with
+    /// [`Cx::job`](crate::Cx::job).
     ///
-    /// Functions run on one thread of their own. A second function of the same name takes the place of the first.
+    /// The function receives the job and an id that stays the same across retries. A job is
+    /// retried, at any node that has registered its name, until the function returns `Ok`.
+    ///
+    /// All job functions share one dedicated thread. Registering a name again replaces its
+    /// function.
     #[must_use]
     pub fn jobs<J, F, D, E>(mut self, name: &str, function: F) -> Joining
     where
@@ -170,142 +143,160 @@ impl Joining {
         self
     }
 
-    /// The node keeps its data in `dir/ID`, not in `data/ID`.
+    /// Stores the node's data in `dir/ID` instead of `data/ID`.
     #[must_use]
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Joining {
-        self.place.data_dir = dir.into();
+        self.paths.data_dir = dir.into();
         self
     }
 
-    /// Starts node `id` on threads of its own, and returns once it listens. It serves as soon as enough of the others do.
+    /// Starts node `id` on background threads, and returns once it is listening.
+    ///
+    /// The node is the same as that of `dynamo node`: it also serves Redis clients and the web
+    /// page. It shuts down cleanly when the last [`Ring`] is dropped. The first messages wait up to
+    /// ten seconds until the node serves and, in a new cluster, has heard from every other node.
     ///
     /// # Errors
-    /// The configuration is wrong, two types have one name, or the node cannot start.
+    /// The configuration is invalid, two entity types have the same name, or the node cannot start.
     pub fn join(self, id: u32) -> Result<Ring, JoinError> {
-        let Joining { place, types, jobs } = self;
+        let Joining { paths, types, jobs } = self;
         let entities = EntityTypes::new(types).map_err(JoinError)?.bounded();
-        let cluster = place.cluster()?.for_node(NodeId(id))?;
-        let (tell, told) = std::sync::mpsc::channel();
-        let (errands, to_run) = mpsc::unbounded_channel();
+        let cluster = paths.cluster()?.for_node(NodeId(id))?;
+        let (started_tx, started_rx) = std::sync::mpsc::channel();
+        let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
-        let life = move || {
-            let life = server::block_on(async move {
-                let started = server::start(&cluster, NodeId(id), &place.data_dir, entities).await;
-                let serving = match started {
-                    Ok(serving) => serving,
-                    // Err: nobody waits.
-                    Err(error) => return drop(tell.send(Err(error.into()))),
+        let main = move || {
+            let main = server::block_on(async move {
+                let started = server::start(&cluster, NodeId(id), &paths.data_dir, entities).await;
+                let running = match started {
+                    Ok(running) => running,
+                    // The caller may have stopped waiting.
+                    Err(error) => return drop(started_tx.send(Err(error.into()))),
                 };
-                let node = serving.node.clone();
-                let (execute, serves) = (node.execute.clone(), Arc::new(AtomicBool::new(false)));
+                let node = running.node.clone();
+                let (execute, has_served) =
+                    (node.execute.clone(), Arc::new(AtomicBool::new(false)));
                 let (clock, maker) = (Clock::system(), Maker::Program);
                 let transactions =
                     Transactions::new(NodeId(id), execute.clone(), clock.clone(), maker);
                 let value_bytes_max = cluster.limits.value_bytes;
-                let asker = KeyAsker { transactions, clock, entities, value_bytes_max };
-                if let Err(error) = jobs::start(jobs, asker.clone(), node.news.subscribe()) {
-                    // Err: nobody waits.
-                    return drop(tell.send(Err(error)));
+                let executor = KeyExecutor { transactions, clock, entities, value_bytes_max };
+                if let Err(error) = jobs::start(jobs, executor.clone(), node.news.subscribe()) {
+                    return drop(started_tx.send(Err(error)));
                 }
-                tokio::task::spawn_local(run_errands(to_run, asker, node, serves.clone()));
-                let own = OwnNode { execute, serves };
-                if tell.send(Ok((own, runtime::Handle::current()))).is_ok() {
-                    live(serving, &mut stopped).await;
+                tokio::task::spawn_local(serve_requests(
+                    incoming,
+                    executor,
+                    node,
+                    has_served.clone(),
+                ));
+                let embedded = EmbeddedNode { execute, has_served };
+                if started_tx.send(Ok((embedded, runtime::Handle::current()))).is_ok() {
+                    serve(running, &mut stopped).await;
                 }
             });
-            if let Err(broken) = life {
+            if let Err(broken) = main {
                 log::error!("{broken}");
             }
         };
-        let thread = thread::Builder::new().name(format!("node {id}")).spawn(life);
-        let thread =
-            thread.map_err(|error| JoinError(format!("no thread for the node: {error}")))?;
-        let (own, runtime) =
-            told.recv().map_err(|_| JoinError("the node ended while it started".to_owned()))??;
-        let (own, thread) = (Some(own), Mutex::new(Some(thread)));
-        Ok(Ring(Arc::new(Joined { own, errands, runtime, stop, thread })))
+        let thread = thread::Builder::new().name(format!("node {id}")).spawn(main);
+        let thread = thread
+            .map_err(|error| JoinError(format!("cannot start the node's thread: {error}")))?;
+        let (embedded, runtime) = started_rx
+            .recv()
+            .map_err(|_| JoinError("the node ended during startup".to_owned()))??;
+        let (embedded, thread) = (Some(embedded), Mutex::new(Some(thread)));
+        Ok(Ring(Arc::new(RingShared { embedded, requests, runtime, stop, thread })))
     }
 
-    /// Asks the ring and keeps nothing of it: messages go to the client ports of its nodes, which know the types.
+    /// Connects as a client that stores no data. Messages go to the client ports of the nodes,
+    /// which must have registered the entity types.
     ///
     /// # Errors
-    /// The system gives no thread, or the program has functions for jobs: only nodes hear of jobs.
+    /// The configuration is invalid, a thread cannot be started, or job functions were registered.
+    /// Only nodes can run jobs.
     pub fn visit(self) -> Result<Ring, JoinError> {
         if !self.jobs.is_empty() {
-            return Err(JoinError("a guest does no jobs: join the ring as a node".to_owned()));
+            return Err(JoinError(
+                "a client cannot run jobs: use `join` instead of `visit`".to_owned(),
+            ));
         }
-        let cluster = self.place.cluster()?;
-        let (errands, to_run) = mpsc::unbounded_channel();
+        let cluster = self.paths.cluster()?;
+        let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
-        let no_thread = |error| JoinError(format!("no thread to ask the ring from: {error}"));
+        let no_thread = |error| JoinError(format!("cannot start the client thread: {error}"));
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(no_thread)?;
         let handle = runtime.handle().clone();
-        let life = move || {
+        let main = move || {
             LocalSet::new().block_on(&runtime, async move {
                 tokio::select! {
                     _ = stopped.wait_for(|stop| *stop) => {}
-                    () = client::run_errands(cluster, to_run) => {}
+                    () = client::serve_requests(cluster, incoming) => {}
                 }
             });
         };
-        let thread = thread::Builder::new().name("guest".to_owned()).spawn(life);
+        let thread = thread::Builder::new().name("client".to_owned()).spawn(main);
         let thread = Mutex::new(Some(thread.map_err(no_thread)?));
-        Ok(Ring(Arc::new(Joined { own: None, errands, runtime: handle, stop, thread })))
+        Ok(Ring(Arc::new(RingShared { embedded: None, requests, runtime: handle, stop, thread })))
     }
 }
 
-/// Serves until the node is to stop, or ends by itself.
-async fn live(mut serving: Serving, stopped: &mut signal::Receiver<bool>) {
+/// Serves until the node is stopped or fails.
+async fn serve(mut running: RunningNode, stopped: &mut signal::Receiver<bool>) {
     let broken = tokio::select! {
         _ = stopped.wait_for(|stop| *stop) => None,
-        broken = serving.broken() => Some(broken),
+        broken = running.broken() => Some(broken),
     };
     match broken {
-        None => serving.stop().await,
-        Some(Broken::FrontEnd(why)) => {
+        None => running.stop().await,
+        Some(NodeFault::FrontEnd(why)) => {
             error!("{why}");
-            serving.stop().await;
+            running.stop().await;
         }
-        Some(Broken::Node(why)) => {
-            error!("{why}; whatever is asked from here is not handled any more")
+        Some(NodeFault::Node(why)) => {
+            error!("{why}; this program's messages are no longer handled")
         }
     }
 }
 
-/// The ring, as a program sees it that is one of its nodes. Cheap to clone, for any thread.
+/// A handle to the cluster, for a program that is one of its nodes or a client.
+///
+/// It is cheap to clone and can be used from any thread. See the [crate documentation](crate) for
+/// an example.
 #[derive(Clone)]
-pub struct Ring(Arc<Joined>);
+pub struct Ring(Arc<RingShared>);
 
-struct Joined {
-    /// None: the program is a guest.
-    own: Option<OwnNode>,
-    errands: mpsc::UnboundedSender<ApiRequest>,
-    /// Of the node, or of the guest: its timers serve whoever waits.
+struct RingShared {
+    /// `None` in client mode.
+    embedded: Option<EmbeddedNode>,
+    requests: mpsc::UnboundedSender<ApiRequest>,
+    /// The background thread's runtime. It provides the timers, so callers need no Tokio runtime.
     runtime: runtime::Handle,
     stop: signal::Sender<bool>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The node that the program is.
-struct OwnNode {
+/// The node that runs inside this program.
+struct EmbeddedNode {
     execute: Shards<actix::Recipient<Execute>>,
-    /// Whether it has handled a message yet. Until then messages are errands, which wait for it.
-    serves: Arc<AtomicBool>,
+    /// Whether a message has succeeded yet. Until then, messages take the path that retries.
+    has_served: Arc<AtomicBool>,
 }
 
 impl Ring {
-    /// Reads the cluster's description. Where there is no `cluster.toml`, the built-in ring of five stands in for it.
+    /// Reads the cluster's configuration file. If `file` is `cluster.toml` and does not exist, the
+    /// built-in five-node configuration is used.
     ///
     /// # Errors
-    /// What is wrong with the file, and where.
+    /// The file cannot be read or is invalid. The error gives the line and column.
     pub fn open(file: impl AsRef<Path>) -> Result<Joining, JoinError> {
-        let place = Place { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
-        place.cluster()?;
-        Ok(Joining { place, types: Vec::new(), jobs: jobs::Functions::default() })
+        let paths = Place { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
+        paths.cluster()?;
+        Ok(Joining { paths, types: Vec::new(), jobs: jobs::JobFunctions::default() })
     }
 
-    /// The entity of this name. It need not exist yet.
+    /// Returns a reference to the entity with this name. The entity need not exist yet.
     #[must_use]
     pub fn get<E: Entity>(&self, name: impl Into<String>) -> EntityRef<E> {
         EntityRef {
@@ -317,7 +308,7 @@ impl Ring {
         }
     }
 
-    /// Has a command executed, and reads its reply.
+    /// Executes a command and decodes its reply.
     async fn execute<R: DeserializeOwned>(
         &self,
         key: Key,
@@ -338,8 +329,8 @@ impl Ring {
             }
         };
         match answer {
+            // An undecodable reply was still handled, by a node with another reply type.
             Ok(Reply::Bulk(bytes)) => entity::reply(&bytes).map_err(|_| Failed::Unknown),
-            // It was handled, by a node for which the reply has another form.
             Ok(Reply::Error(text)) => Err(Failed::NotHandled(text)),
             Ok(_) => Err(Failed::Unknown),
             Err(text) if text.starts_with("UNKNOWN") => Err(Failed::Unknown),
@@ -349,52 +340,54 @@ impl Ring {
 
     async fn answer(&self, key: Key, command: Command) -> Result<Reply, Failure> {
         let read = command.is_read();
-        let own = self.0.own.as_ref().filter(|own| own.serves.load(Ordering::Relaxed));
-        if let Some(own) = own {
+        let embedded =
+            self.0.embedded.as_ref().filter(|embedded| embedded.has_served.load(Ordering::Relaxed));
+        if let Some(embedded) = embedded {
             let (reply, end) = oneshot::channel();
             let execute =
                 Execute { key: key.clone(), command: command.clone(), keep: false, reply };
-            own.execute.do_send(execute);
+            embedded.execute.do_send(execute);
             match errors::told(end.await.ok(), read)? {
-                // Nothing was done: a transaction is at the entity.
+                // A transaction has locked the entity, and nothing was applied. Take the slow path.
                 Reply::Word(_) => {}
                 reply => return Ok(reply),
             }
         }
         let (reply, end) = oneshot::channel();
-        // Err: the node has ended, and drops `reply`.
-        let _ = self.0.errands.send(ApiRequest::Ask(Asked { key, command, reply }));
+        // If the node has stopped, `reply` is dropped, which is handled below.
+        let _ = self.0.requests.send(ApiRequest::Ask(CommandRequest { key, command, reply }));
         end.await.unwrap_or_else(|_| errors::told(None, read))
     }
 }
 
-/// What the thread of the node does for the program; or that of a guest.
+/// A request from the program to the background thread.
 enum ApiRequest {
-    Ask(Asked),
-    /// Tells what this entity is like, until nobody watches any more.
-    Watch(Key, Watching),
+    Ask(CommandRequest),
+    /// Reports the entity's states until the watch is dropped.
+    Watch(Key, WatchSender),
 }
 
-/// A command that is seen through whatever transactions are in its way.
-struct Asked {
+/// A command to execute after any transactions that lock its key.
+struct CommandRequest {
     key: Key,
     command: Command,
     reply: oneshot::Sender<Result<Reply, Failure>>,
 }
 
-/// Runs errands for as long as anybody may have one.
-async fn run_errands(
-    mut errands: mpsc::UnboundedReceiver<ApiRequest>,
-    asker: KeyAsker,
+/// Serves requests until all senders are dropped.
+async fn serve_requests(
+    mut requests: mpsc::UnboundedReceiver<ApiRequest>,
+    executor: KeyExecutor,
     node: NodeHandle,
-    serves: Arc<AtomicBool>,
+    has_served: Arc<AtomicBool>,
 ) {
-    while let Some(errand) = errands.recv().await {
-        let (asker, peers, serves) = (asker.clone(), node.peers.clone(), serves.clone());
-        let Asked { key, command, reply } = match errand {
-            ApiRequest::Ask(asked) => asked,
-            ApiRequest::Watch(key, watching) => {
-                tokio::task::spawn_local(watch::watch(node.clone(), asker, key, watching));
+    while let Some(request) = requests.recv().await {
+        let (executor, peers, has_served) =
+            (executor.clone(), node.peers.clone(), has_served.clone());
+        let CommandRequest { key, command, reply } = match request {
+            ApiRequest::Ask(to_command) => to_command,
+            ApiRequest::Watch(key, sender) => {
+                tokio::task::spawn_local(watch::watch(node.clone(), executor, key, sender));
                 continue;
             }
         };
@@ -402,33 +395,33 @@ async fn run_errands(
             let began = Instant::now();
             let end = loop {
                 let end = if peers.all_read(ENTITIES) {
-                    asker.ask(&key, command.clone()).await
+                    executor.execute(&key, command.clone()).await
                 } else {
                     Err(OFF.into())
                 };
-                // What was certainly not applied may be tried again.
+                // Only a command that was certainly not applied may be retried.
                 let is_over = match &end {
                     Ok(_) => true,
-                    Err(text) => text.starts_with("UNKNOWN") || serves.load(Ordering::Relaxed),
+                    Err(text) => text.starts_with("UNKNOWN") || has_served.load(Ordering::Relaxed),
                 };
-                if is_over || began.elapsed() > COMPLETE_WITHIN {
+                if is_over || began.elapsed() > STARTUP_TIMEOUT {
                     break end;
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(STARTUP_RETRY_DELAY).await;
             };
-            serves.fetch_or(end.is_ok(), Ordering::Relaxed);
-            // Err: nobody waits any more.
+            has_served.fetch_or(end.is_ok(), Ordering::Relaxed);
+            // The caller may have stopped waiting.
             let _ = reply.send(end);
         });
     }
 }
 
-impl Drop for Joined {
+impl Drop for RingShared {
     fn drop(&mut self) {
         self.stop.send_replace(true);
         let thread = self.thread.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        let own = |thread: &JoinHandle<()>| thread.thread().id() == thread::current().id();
-        if let Some(thread) = thread.filter(|thread| !own(thread))
+        let is_current = |thread: &JoinHandle<()>| thread.thread().id() == thread::current().id();
+        if let Some(thread) = thread.filter(|thread| !is_current(thread))
             && thread.join().is_err()
         {
             warn!("the node panicked");
@@ -436,7 +429,7 @@ impl Drop for Joined {
     }
 }
 
-/// One entity, wherever it is.
+/// A reference to one entity, returned by [`Ring::get`]. It works from any node or client.
 pub struct EntityRef<E> {
     ring: Ring,
     name: String,
@@ -446,34 +439,37 @@ pub struct EntityRef<E> {
 }
 
 impl<E: Entity> EntityRef<E> {
-    /// The next message has this id: the entity handles it once, however often it is sent within an hour, and gives the
-    /// same reply each time. So a program that was told [`Failed::Unknown`], or that died, can ask again.
+    /// Sets an idempotency id for messages sent through this reference.
+    ///
+    /// Within an hour, the entity handles a message with this id only once and repeats its reply. A
+    /// program can therefore retry safely after [`Failed::Unknown`] or after a crash.
     #[must_use]
     pub fn once(mut self, id: impl Into<String>) -> EntityRef<E> {
         self.once = Some(id.into());
         self
     }
 
-    /// Waits no longer than this, even where the ring's `deadline` is later.
+    /// Limits how long a call waits, even if the cluster's `deadline` is longer.
     #[must_use]
     pub fn within(mut self, span: Duration) -> EntityRef<E> {
         self.within = Some(span);
         self
     }
 
-    /// Has the entity handle a message, exactly once, and returns its reply.
+    /// Sends a message and returns the handler's reply. On success the message was handled exactly
+    /// once.
     ///
     /// # Errors
-    /// It was not handled, or nobody knows whether it was.
+    /// The message was not handled, or its outcome is unknown.
     pub async fn ask<M: Serialize>(&self, message: M) -> Result<<E as Handle<M>>::Reply, Failed>
     where
         E: Handle<M> + Takes<M>,
     {
-        let (key, command) = self.asked(&message)?;
+        let (key, command) = self.to_command(&message)?;
         self.ring.execute(key, command, self.within).await
     }
 
-    fn asked<M: Serialize>(&self, message: &M) -> Result<(Key, Command), Unwritable>
+    fn to_command<M: Serialize>(&self, message: &M) -> Result<(Key, Command), Unwritable>
     where
         E: Handle<M> + Takes<M>,
     {
@@ -483,7 +479,7 @@ impl<E: Entity> EntityRef<E> {
         }
     }
 
-    /// Looks at the entity: a read of two nodes that no disk takes part in.
+    /// Sends a read-only message. This is a quorum read and writes nothing to disk.
     ///
     /// # Errors
     /// No quorum answered in time.
@@ -498,24 +494,25 @@ impl<E: Entity> EntityRef<E> {
     /// Watches the entity, which need not exist yet. See [`EntityWatch::changed`].
     #[must_use]
     pub fn watch(&self) -> EntityWatch<E> {
-        let (watch, watching) = EntityWatch::new(self.ring.clone());
+        let (watch, sender) = EntityWatch::new(self.ring.clone());
         let key = entity::key::<E>(&self.name);
-        // Err: the node has ended, and drops `watching`.
-        let _ = self.ring.0.errands.send(ApiRequest::Watch(key, watching));
+        // If the node has stopped, the sender is dropped and `changed` reports it.
+        let _ = self.ring.0.requests.send(ApiRequest::Watch(key, sender));
         watch
     }
 
-    /// Sends a message and waits for nothing. It is handled once, or not at all.
+    /// Sends a message without waiting for the reply. It is handled at most once.
     ///
     /// # Errors
-    /// The message cannot be written.
+    /// The message cannot be serialized, or the node has stopped.
     pub fn tell<M: Serialize>(&self, message: M) -> Result<(), Failed>
     where
         E: Handle<M> + Takes<M>,
     {
-        let (key, command) = self.asked(&message)?;
+        let (key, command) = self.to_command(&message)?;
         let (reply, _) = oneshot::channel();
-        let told = self.ring.0.errands.send(ApiRequest::Ask(Asked { key, command, reply }));
-        told.map_err(|_| Failed::NotHandled("the node has ended".to_owned()))
+        let sent =
+            self.ring.0.requests.send(ApiRequest::Ask(CommandRequest { key, command, reply }));
+        sent.map_err(|_| Failed::NotHandled("the node has ended".to_owned()))
     }
 }

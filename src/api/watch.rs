@@ -1,9 +1,10 @@
-//! Watching an entity: its newest state, again and again.
+//! Entity watches: deliver an entity's latest state whenever it changes.
 //!
-//! A node looks when news come that the entity was stored anew, and now and then in case one was lost. Each look is a read
-//! like any other, and comes after the one before. So no state is older than one that was seen.
+//! A node reads the entity after each write notification, and also polls in case a notification was
+//! lost. The reads are linearizable and sequential, so a watcher never sees an older state after a
+//! newer one.
 
-use super::{Failed, Ring, asker::KeyAsker};
+use super::{Failed, Ring, executor::KeyExecutor};
 use simpledynamo_actors::{
     entity::{self, Entity},
     messages::{NodeHandle, TellAll},
@@ -24,30 +25,35 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The first and the longest pause between two looks where no news come.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// The shortest and longest poll interval without notifications.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// What an entity is like, as often as that changes.
+/// A subscription to an entity's state, returned by [`EntityRef::watch`](super::EntityRef::watch).
 pub struct EntityWatch<E> {
     states: watch::Receiver<Option<SeenState>>,
-    /// The node, or the guest, lives as long as somebody watches.
+    /// Keeps the node or client running.
     _ring: Ring,
     of: PhantomData<fn(E)>,
 }
 
 impl<E: Entity> EntityWatch<E> {
-    pub(super) fn new(ring: Ring) -> (EntityWatch<E>, Watching) {
-        let (tell, states) = watch::channel(None);
-        (EntityWatch { states, _ring: ring, of: PhantomData }, Watching { tell, version: None })
+    pub(super) fn new(ring: Ring) -> (EntityWatch<E>, WatchSender) {
+        let (states_tx, states) = watch::channel(None);
+        (
+            EntityWatch { states, _ring: ring, of: PhantomData },
+            WatchSender { states_tx, version: None },
+        )
     }
 
-    /// Waits until the entity has another state than the one that was returned last, and returns the newest. The first call
-    /// returns what the entity is like now. States that follow each other quickly are left out, never the last one.
+    /// Waits until the state differs from the one returned last, and returns the latest state. The
+    /// first call returns the current state. Intermediate states may be skipped, but never the
+    /// latest.
     ///
-    /// While too few nodes live to read the entity, it waits. It may be dropped and called again, as in `tokio::select!`.
+    /// While no quorum is available, the call waits. It is cancel safe, so it can be used in
+    /// `tokio::select!`.
     ///
     /// # Errors
-    /// The node has ended, or the state was written by a newer version of this type.
+    /// The node has stopped, or a newer version of the entity type wrote the state.
     pub async fn changed(&mut self) -> Result<E, Failed> {
         let ended = |_| Failed::NotHandled("the node has ended".to_owned());
         self.states.changed().await.map_err(ended)?;
@@ -59,19 +65,19 @@ impl<E: Entity> EntityWatch<E> {
     }
 }
 
-/// Where the states go that somebody watches for.
-pub(super) struct Watching {
-    tell: watch::Sender<Option<SeenState>>,
-    /// The version that was seen last.
+/// The sending half of an [`EntityWatch`].
+pub(super) struct WatchSender {
+    states_tx: watch::Sender<Option<SeenState>>,
+    /// The last version seen.
     pub(super) version: Option<u64>,
 }
 
-impl Watching {
-    /// Takes in what a look has found. A write that leaves the state as it was is no news.
-    pub(super) fn found(&mut self, reply: &Value) {
+impl WatchSender {
+    /// Publishes the result of a read, unless the state is unchanged.
+    pub(super) fn publish(&mut self, reply: &Value) {
         let Some(found) = SeenState::read(reply) else { return };
         self.version = Some(found.version);
-        self.tell.send_if_modified(|last| {
+        self.states_tx.send_if_modified(|last| {
             let is_new = last
                 .as_ref()
                 .is_none_or(|last| (last.form, &last.state) != (found.form, &found.state));
@@ -82,48 +88,53 @@ impl Watching {
         });
     }
 
-    /// Returns once nobody watches any more.
-    pub(super) async fn is_over(&self) {
-        self.tell.closed().await;
+    /// Resolves when the [`EntityWatch`] is dropped.
+    pub(super) async fn closed(&self) {
+        self.states_tx.closed().await;
     }
 }
 
-/// Watches from a node until nobody wants to know.
-pub(super) async fn watch(node: NodeHandle, asker: KeyAsker, key: Key, mut watching: Watching) {
+/// Runs a watch on the embedded node until the [`EntityWatch`] is dropped.
+pub(super) async fn watch(
+    node: NodeHandle,
+    executor: KeyExecutor,
+    key: Key,
+    mut sender: WatchSender,
+) {
     let mut news = node.news.subscribe();
-    let (mut asked, mut pause) = (None, PAUSES.0);
+    let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
-        if asked.is_none_or(|asked: Instant| asked.elapsed() > AWAITED_FOR / 2) {
-            asked = Some(Instant::now());
+        if announced.is_none_or(|announced: Instant| announced.elapsed() > AWAITED_FOR / 2) {
+            announced = Some(Instant::now());
             let (name, body) = (Value::from(&key[..]), Value::from(&b""[..]));
             let awaited = News { topic: Topic::Awaited, name, body };
-            // Err: nobody listens here.
+            // There may be no local subscriber.
             let _ = node.news.send(awaited.clone());
             node.tell_all.do_send(TellAll(awaited));
         }
-        // Where it cannot be read, it may be a moment later.
-        if let Ok(Reply::Bulk(found)) = asker.ask(&key, state(&key, watching.version)).await {
-            watching.found(&found);
-            pause = PAUSES.0;
+        // A failed read is retried in the next iteration.
+        if let Ok(Reply::Bulk(found)) = executor.execute(&key, state(&key, sender.version)).await {
+            sender.publish(&found);
+            pause = POLL_INTERVALS.0;
         }
         tokio::select! {
-            () = watching.is_over() => return,
-            told = timeout(pause, written(&mut news, &key)) => {
-                pause = if told.is_ok() { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
+            () = sender.closed() => return,
+            notified = timeout(pause, written(&mut news, &key)) => {
+                pause = if notified.is_ok() { POLL_INTERVALS.0 } else { (pause * 2).min(POLL_INTERVALS.1) };
             }
         }
     }
 }
 
-/// Waits until some node tells that it has stored the key anew.
+/// Waits for a write notification for `key`.
 async fn written(news: &mut Receiver<News>, key: &Key) {
     loop {
         match news.recv().await {
             Ok(News { topic: Topic::Written, name, .. }) if name[..] == key[..] => return,
             Ok(_) => {}
-            // What is gone may have been about this key.
+            // A dropped notification may have been for this key.
             Err(RecvError::Lagged(_)) => return,
-            Err(RecvError::Closed) => sleep(PAUSES.1).await,
+            Err(RecvError::Closed) => sleep(POLL_INTERVALS.1).await,
         }
     }
 }
