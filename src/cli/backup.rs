@@ -1,19 +1,19 @@
-//! `backup`, `restore` and `verify`: all keys of the running ring in a file, back from it, and whether the file is whole.
+//! `backup`, `restore` and `verify`.
 //!
-//! A backup has of each key the newest state that was chosen when it was read. Keys that are written meanwhile are of
-//! different moments: it is no picture of the whole ring at one time. The file takes its name once it is complete and on
-//! the disk.
+//! A backup holds each key's latest committed state at the time that key was read. It is not a
+//! point-in-time snapshot of the cluster. The file gets its final name only when it is complete and
+//! synced.
 
-use super::{Failure, Place, import::put_entry, offline, out, up::StopSignals};
+use super::{Failure, Place, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
         CopyCounts, KeysPage, Servers,
         file::{BackupPart, BackupReader, BackupWriter},
-        read_ring, store_all, way, way_of_pages,
+        key_queue, page_queue, read_cluster, store_all,
     },
     cli::client::Reply,
     config::{Cluster, parse_size},
-    http::ask,
+    http::client,
 };
 use clap::Args;
 use futures::future::join_all;
@@ -31,49 +31,46 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// How long a node may take to say how many keys there are.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for a node's key count.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `backup`
 #[derive(Args, Debug)]
 pub(super) struct BackupArguments {
-    /// The file. One of this name is replaced once the new one is complete.
+    /// Output file. An existing file is replaced once the new one is complete.
     file: PathBuf,
-    /// Write no more than so much a second, such as 20MiB, to leave the ring to its clients.
+    /// Limit the write rate to this many bytes per second, such as 20MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<usize>,
 }
 
-/// `restore`
 #[derive(Args, Debug)]
 pub(super) struct RestoreArguments {
-    /// The file that `backup` has written.
+    /// A file written by `dynamo backup`.
     file: PathBuf,
-    /// Restore over the keys of a ring that has some: those of the file are replaced, others stay.
+    /// Restore into a cluster that has keys. Keys in the file overwrite them; other keys stay.
     #[arg(long)]
     replace: bool,
-    /// Write the data directories of nodes that have never run, which is faster by far.
+    /// Write the data directories of nodes that have never run. Much faster.
     #[arg(long, conflicts_with = "replace")]
     offline: bool,
-    /// Only the directory of this node, on a machine that has no others.
+    /// Write only this node's directory. Can be repeated.
     #[arg(long, value_name = "ID", requires = "offline")]
     node: Vec<NodeId>,
 }
 
-/// `verify`
 #[derive(Args, Debug)]
 pub(super) struct VerifyArguments {
-    /// The file that `backup` has written.
+    /// A file written by `dynamo backup`.
     file: PathBuf,
 }
 
-fn of(path: &Path) -> impl Fn(io::Error) -> Failure {
+fn io_failure(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::new(format!("{}: {error}", path.display()))
 }
 
 pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> Result<(), Failure> {
     let BackupArguments { file, rate } = arguments;
-    let name = file.file_name().ok_or_else(|| Failure::new("a backup needs the name of a file"))?;
+    let name = file.file_name().ok_or_else(|| Failure::new("the backup path must name a file"))?;
     if file.is_dir() {
         return Err(Failure::new(format!("{} is a directory: name a file", file.display())));
     }
@@ -82,17 +79,17 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     partial.push(".partial");
     let partial = file.with_file_name(partial);
     let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (found, waiting) = way_of_pages();
-    let write = write(waiting, &partial, *rate, &counts);
-    let write = async { write.await.map_err(of(&partial)) };
+    let (found, receiver) = page_queue();
+    let write = write(receiver, &partial, *rate, &counts);
+    let write = async { write.await.map_err(io_failure(&partial)) };
     let copied = async {
-        let ((), bytes) = tokio::try_join!(read_ring(cluster, found), write)?;
-        fs::rename(&partial, file).map_err(of(file))?;
+        let ((), bytes) = tokio::try_join!(read_cluster(cluster, found), write)?;
+        fs::rename(&partial, file).map_err(io_failure(file))?;
         Ok(bytes)
     };
     let progress = async {
         let estimate = async { counts.expected.store(estimate_keys(cluster).await, Relaxed) };
-        tokio::join!(estimate, counts.tell())
+        tokio::join!(estimate, counts.report_progress())
     };
     let copied = tokio::select! {
         copied = copied => copied,
@@ -102,10 +99,10 @@ pub(super) async fn back_up(cluster: &Cluster, arguments: &BackupArguments) -> R
     out::progress("");
     // Best effort: the failure is reported in any case.
     let bytes = copied.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-    let home = file.parent().filter(|home| !home.as_os_str().is_empty());
-    File::open(home.unwrap_or(Path::new(".")))
-        .and_then(|home| home.sync_all())
-        .map_err(of(file))?;
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(parent.unwrap_or(Path::new(".")))
+        .and_then(|parent| parent.sync_all())
+        .map_err(io_failure(file))?;
     let keys = counts.copied.load(Relaxed);
     out::line(format!(
         "{keys} keys in {}, {}, after {:.1} s",
@@ -124,12 +121,13 @@ fn file_size(bytes: u64) -> String {
     }
 }
 
-/// The number of keys, extrapolated from the nodes that report their own; 0 where none does.
+/// Estimates the number of keys from the nodes that report their own count; 0 if none does.
 async fn estimate_keys(cluster: &Cluster) -> u64 {
     let passwords = cluster.passwords();
-    let asked = cluster.nodes.iter().map(|node| timeout(PATIENCE, ask::status(node, &passwords)));
+    let statuses =
+        cluster.nodes.iter().map(|node| timeout(COUNT_TIMEOUT, client::status(node, &passwords)));
     let (ring, mut keys, mut share) = (cluster.ring(), 0, 0.0);
-    for page in join_all(asked).await.into_iter().flatten().flatten() {
+    for page in join_all(statuses).await.into_iter().flatten().flatten() {
         keys += page.live;
         for (first, last, range) in ring.segments() {
             if ring.preference_list(range).contains(&NodeId(page.id)) {
@@ -140,16 +138,16 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
     if share > 0.0 { (keys as f64 / share).round() as u64 } else { 0 }
 }
 
-/// Writes what comes. Returns the length of the file.
+/// Writes the received pages to a backup file. Returns the file's length.
 async fn write(
-    mut waiting: mpsc::Receiver<KeysPage>,
+    mut receiver: mpsc::Receiver<KeysPage>,
     to: &Path,
     rate: Option<usize>,
     counts: &CopyCounts,
 ) -> io::Result<u64> {
     let mut writer = BackupWriter::new(BufWriter::new(File::create(to)?))?;
     let begun = Instant::now();
-    while let Some(page) = waiting.recv().await {
+    while let Some(page) = receiver.recv().await {
         writer.add(&page)?;
         counts.copied.fetch_add(page.keys, Relaxed);
         if let Some(rate) = rate {
@@ -162,60 +160,61 @@ async fn write(
     Ok(file.metadata()?.len())
 }
 
-/// Reads the whole file. Returns its parts and keys; an error names the first part that is damaged.
-/// `decode`: also decode every value, as a restore does.
-fn look_through(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
-    let told = |why: String| Failure::new(format!("{}: {why}", path.display()));
-    let mut reader =
-        BackupReader::new(BufReader::new(File::open(path).map_err(of(path))?)).map_err(told)?;
+/// Checks the whole file and returns its numbers of parts and keys. An error names the first
+/// damaged part. With `decode`, also decodes every value, as a restore does.
+fn check_file(path: &Path, decode: bool) -> Result<(u64, u64), Failure> {
+    let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
+    let mut reader = BackupReader::new(BufReader::new(File::open(path).map_err(io_failure(path))?))
+        .map_err(in_file)?;
     let (mut parts, mut keys) = (0, 0);
-    while let Some(part) = reader.next_part().map_err(told)? {
+    while let Some(part) = reader.next_part().map_err(in_file)? {
         (parts, keys) = (parts + 1, keys + part.keys);
         let mut entries = rdb::File::part(part.bytes);
-        let in_part = |why| told(format!("part {parts} cannot be restored: {why}"));
+        let in_part = |why| in_file(format!("part {parts} cannot be restored: {why}"));
         while decode && entries.next_entry().map_err(in_part)?.is_some() {}
     }
     Ok((parts, keys))
 }
 
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
-    let (parts, keys) = look_through(&arguments.file, true)?;
+    let (parts, keys) = check_file(&arguments.file, true)?;
     let parts = if parts == 1 { "1 part".to_owned() } else { format!("{parts} parts") };
-    out::line(format!("{} is whole: {keys} keys in {parts}", arguments.file.display()))?;
+    out::line(format!("{} is intact: {keys} keys in {parts}", arguments.file.display()))?;
     Ok(())
 }
 
 pub(super) async fn restore(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     arguments: &RestoreArguments,
 ) -> Result<(), Failure> {
     let RestoreArguments { file, replace, offline, node } = arguments;
-    // Nothing is restored from a file that is damaged further on.
-    let (_, expected) = look_through(file, false)?;
+    // Check the whole file first, so that nothing is restored from a damaged one.
+    let (_, expected) = check_file(file, false)?;
     if *offline {
         out::line(format!("{expected} keys to restore"))?;
-        return offline::restore(cluster, place, file, node, expected).await;
+        return restore_offline::restore(cluster, paths, file, node, expected).await;
     }
-    let there = count_keys(cluster).await?;
-    if there > 0 && !replace {
+    let existing = count_keys(cluster).await?;
+    if existing > 0 && !replace {
         return Err(Failure::new(format!(
-            "the ring has {there} keys already: --replace restores over them, `FLUSHALL` removes them"
+            "the cluster already has {existing} keys: --replace restores over them, `FLUSHALL` \
+             removes them"
         )));
     }
     out::line(format!("{expected} keys to restore"))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
-    let (keys, waiting) = way(cluster.limits.value_bytes);
+    let (keys, receiver) = key_queue(cluster.limits.value_bytes);
     let read = async {
-        // The way ends with this block.
+        // Moved here, so that the queue closes when this block ends.
         let keys = keys;
-        let told = |why: String| Failure::new(format!("{}: {why}", file.display()));
-        let opened = BufReader::new(File::open(file).map_err(of(file))?);
-        let mut reader = BackupReader::new(opened).map_err(told)?;
-        while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(told)? {
+        let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
+        let opened = BufReader::new(File::open(file).map_err(io_failure(file))?);
+        let mut reader = BackupReader::new(opened).map_err(in_file)?;
+        while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
             let mut part = rdb::File::part(bytes);
-            while let Some(entry) = part.next_entry().map_err(told)? {
+            while let Some(entry) = part.next_entry().map_err(in_file)? {
                 if !put_entry(entry, &keys, &counts).await {
                     return Ok(());
                 }
@@ -223,25 +222,25 @@ pub(super) async fn restore(
         }
         Ok::<_, Failure>(())
     };
-    let store = store_all(cluster, waiting, &counts, *replace);
+    let store = store_all(cluster, receiver, &counts, *replace);
     let (read, stored) = tokio::select! {
         ended = async { tokio::join!(read, store) } => ended,
-        () = counts.tell() => return Ok(()),
+        () = counts.report_progress() => return Ok(()),
     };
     read?;
     stored?;
     counts.conclude(begun)
 }
 
-/// The keys of all databases.
+/// Counts the keys of all databases.
 async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
     let mut client = Servers::Ring(cluster).connect(0).await?;
     let mut count = 0;
     for database in Database::all() {
-        client.select(database, PATIENCE).await?;
-        match client.call(&[b"DBSIZE"], PATIENCE).await? {
+        client.select(database, COUNT_TIMEOUT).await?;
+        match client.call(&[b"DBSIZE"], COUNT_TIMEOUT).await? {
             Reply::Integer(keys) => count += keys,
-            other => return Err(Failure::new(format!("DBSIZE was answered {other:?}"))),
+            other => return Err(Failure::new(format!("unexpected reply to DBSIZE: {other:?}"))),
         }
     }
     Ok(count)

@@ -1,8 +1,8 @@
-//! `check FILE`: a history from a file of JSON lines, judged by the checker.
+//! `check FILE`: checks a history in JSON Lines format for linearizability.
 //!
-//! Lines are read one at a time and bounded, so a file that is none does not fill the memory; the
-//! operations themselves must fit into it (about 300 B each, [`OPERATIONS_MAX`] at most). The first
-//! line that cannot be read ends the command: a verdict on half a history would be none.
+//! Line length is limited, so a wrong file cannot exhaust memory. All operations must fit in memory
+//! (about 300 B each, at most [`OPERATIONS_MAX`]). The first invalid line ends the command, because
+//! a verdict on a partial history means nothing.
 
 use super::{Failure, out};
 use clap::Args;
@@ -16,35 +16,33 @@ use std::{
     path::PathBuf,
 };
 
-/// Bytes of a line: a value of the shipped limit, every byte of it escaped, and its old value.
+/// Enough for a fully escaped value at the default size limit, plus its previous value.
 const LINE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Operations of a history: some 1.5 GB.
+/// About 1.5 GB in memory.
 const OPERATIONS_MAX: usize = 5_000_000;
 
-/// The end of the help.
-pub(super) const FORMAT: &str = r#"One operation a line, in any order:
+/// Appended to `--help`.
+pub(super) const FORMAT: &str = r#"One operation per line, in any order:
   {"client":3,"key":"x","command":{"IncrBy":1},"call":120,"returned":412,"outcome":{"Reply":{"Int":7}}}
 
-  client    who asked, a number
+  client    the client's number
   key       text; bytes that are not printable ASCII as \n \r \t \\ \xNN (in JSON: "\\x00")
   command   "Get", "Del", {"IncrBy":1}, {"Append":"a"}, "GetDel", "Exists", "StrLen", …,
             {"Set":{"value":"a","condition":"Always","expiry":"Clear","get":false}};
             condition: "Always", "IfAbsent", "IfPresent", {"IfEquals":"old"}
-  call      when it was called, microseconds on one clock
-  returned  when it was answered; null: never
+  call      invocation time in microseconds; all times must come from one clock
+  returned  response time, or null if there was no response
   outcome   {"Reply":R} with R one of "Ok", "Nil", {"Int":7}, {"Bulk":"a"}, {"Error":"ERR …"};
-            "NotApplied": it certainly had no effect; "Unknown": it may have, or may yet
+            "NotApplied": it certainly had no effect; "Unknown": it may take effect at any time
 
 Exit codes: 0 linearizable, 1 not linearizable or not decided, 2 the input cannot be read."#;
 
-/// `check`
 #[derive(Args, Debug)]
 pub(super) struct CheckArguments {
-    /// JSON lines, one operation each; `-` is standard input.
+    /// History file with one JSON operation per line; `-` reads standard input.
     file: PathBuf,
 }
 
-/// Reads, judges, prints the report.
 pub(super) fn run(arguments: &CheckArguments) -> Result<(), Failure> {
     let path = &arguments.file;
     let history = if path.as_os_str() == "-" {
@@ -65,11 +63,15 @@ pub(super) fn run(arguments: &CheckArguments) -> Result<(), Failure> {
     } else if report.wrong.is_empty() {
         Err(Failure::new("not decided: the keys listed could not be checked to the end"))
     } else {
-        Err(Failure::new(format!("{} of {} keys are wrong", report.wrong.len(), report.keys)))
+        Err(Failure::new(format!(
+            "{} of {} keys are not linearizable",
+            report.wrong.len(),
+            report.keys
+        )))
     }
 }
 
-/// The operations of `input`, which messages call `name`.
+/// Parses the history. `name` identifies the input in errors.
 fn read(name: &str, mut input: impl BufRead) -> Result<History, Failure> {
     let mut history = History::default();
     let mut line = Vec::new();
@@ -79,7 +81,9 @@ fn read(name: &str, mut input: impl BufRead) -> Result<History, Failure> {
         match (&mut input).take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line) {
             Ok(0) => break,
             Ok(length) if length as u64 > LINE_BYTES_MAX => {
-                return fail(format!("longer than {LINE_BYTES_MAX} bytes: one operation a line"));
+                return fail(format!(
+                    "longer than {LINE_BYTES_MAX} bytes: write one operation per line"
+                ));
             }
             Ok(_) => {}
             Err(error) => return fail(format!("cannot be read: {error}")),
@@ -92,16 +96,20 @@ fn read(name: &str, mut input: impl BufRead) -> Result<History, Failure> {
         }
         match serde_json::from_slice::<Operation>(&line) {
             Ok(operation) if operation.returned.is_some_and(|end| end < operation.call) => {
-                return fail("returned before it was called: both times are of one clock".into());
+                return fail(
+                    "returned before it was called: take both times from the same clock".into(),
+                );
             }
             Ok(operation) => history.operations.push(operation),
             Err(error) => {
-                return fail(format!("no operation: {error}; see `dynamo check --help`"));
+                return fail(format!("invalid operation: {error}; see `dynamo check --help`"));
             }
         }
     }
     if history.operations.is_empty() {
-        return Err(Failure::usage(format!("{name} has no operations: a line of JSON is one")));
+        return Err(Failure::usage(format!(
+            "{name} has no operations: write one JSON object per line"
+        )));
     }
     Ok(history)
 }

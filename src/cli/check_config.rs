@@ -1,4 +1,5 @@
-//! `check-config`: the file has been read and checked by the time this runs; it shows the ring.
+//! `check-config`: checks the users file and the certificates, and prints the cluster's layout. The
+//! caller has already validated `cluster.toml`.
 
 use super::{
     Failure,
@@ -10,7 +11,6 @@ use crate::{
 };
 use simpledynamo_actors::settings::{Durability, Replication};
 
-/// Prints what the file describes.
 pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let Cluster { replicas, read_quorum, write_quorum, limits, .. } = cluster;
     let users = cluster.users()?;
@@ -19,10 +19,10 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let warnings = warnings.transpose().map_err(Failure::usage)?;
     let agreeing = match cluster.replication {
         Replication::Quorum => format!("reads wait for {read_quorum}, writes for {write_quorum}"),
-        Replication::Chain => "in a chain (quorums have no meaning there)".to_owned(),
+        Replication::Chain => "chain replication (quorum sizes are ignored)".to_owned(),
     };
     out::line(format!(
-        "{GREEN}{} is right{PLAIN}: {} nodes, {replicas} replicas of each key, {agreeing}",
+        "{GREEN}{} is valid{PLAIN}: {} nodes, {replicas} replicas of each key, {agreeing}",
         cluster.file.display(),
         cluster.nodes.len()
     ))?;
@@ -38,8 +38,8 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
             Durability::Os => "os",
         },
         match cluster.workers {
-            0 => "one thread a node".to_owned(),
-            workers => format!("{workers} workers a node"),
+            0 => "one thread per node".to_owned(),
+            workers => format!("{workers} workers per node"),
         },
         if cluster.secrets.is_empty() { "not set" } else { "set" },
         if cluster.password.is_some() { "set" } else { "not set" },

@@ -1,16 +1,18 @@
-//! `flow`: what happened to a request, as a picture.
+//! `flow`: draws the trace of a request as a sequence diagram.
 //!
-//! Records are read from the files of all nodes and, over http, from the memory of those that run. With
-//! `--request` that request is drawn; without, the newest that the filters leave.
+//! Flow records come from the files of all nodes and, over HTTP, from the memory of running nodes.
+//! `--request` draws one request; otherwise the newest requests that match the filters are shown.
 
 use super::{
     Failure, Place,
-    data::InDatabase,
+    keys::InDatabase,
     out::{self, BOLD, PLAIN, RED},
 };
 use crate::{
     config::{Cluster, parse_time},
-    flow::{Book, Story, Summary, diagram, export, gather, html, named, text},
+    flow::{
+        RequestSummary, RequestTrace, TraceIndex, diagram, display_key, export, gather, html, text,
+    },
 };
 use clap::{Args, ValueEnum};
 use simpledynamo_actors::flow::{ShortKey, request_id};
@@ -20,87 +22,84 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// How often a ring that is followed is asked.
-const FOLLOW_EVERY: Duration = Duration::from_millis(250);
-/// How long after its answer a request's last records may come, microseconds: the third replica's
-/// vote is not waited for.
-const SETTLED: u64 = 300_000;
-/// Records that following keeps, and of how many seconds, where there are more.
-const FOLLOWED: (usize, u64) = (200_000, 30);
-/// How much clocks of machines may differ, microseconds, where all records of a time are asked for.
-const CLOCKS_DIFFER: u64 = 20_000;
-/// Requests in a list without a filter.
-const LISTED: usize = 20;
+/// Poll interval of `--follow`.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+/// How long after the reply a request's last records may appear, in microseconds. The reply does
+/// not wait for the third replica's vote.
+const SETTLE_MICROS: u64 = 300_000;
+/// Memory limit of `--follow`: above this many records, only this many seconds are kept.
+const FOLLOW_LIMIT: (usize, u64) = (200_000, 30);
+/// Allowance for clock skew between hosts when fetching records by time, in microseconds.
+const CLOCK_SKEW_MICROS: u64 = 20_000;
+/// Requests listed when no filter is given.
+const LIST_LENGTH: usize = 20;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  redis-cli -p 11108 dynamo flow on     in a session of its own: write every message of it down
-  redis-cli -p 11108 dynamo last        the id of the session's last request
+  redis-cli -p 11108 dynamo flow on     record every request of this connection
+  redis-cli -p 11108 dynamo last        the id of the connection's last request
   dynamo flow                           the newest requests
-  dynamo flow --request 5554-17-203     one, as a picture
-  dynamo flow --slow 20ms --follow      slow ones, as they happen
+  dynamo flow --request 5554-17-203     one request as a diagram
+  dynamo flow --slow 20ms --follow      slow requests as they happen
   dynamo flow --key cart --format mermaid
 
-Which requests are there is the ring's `flow` under [logging]; docs/inspection.md explains it.";
+`flow` under [logging] selects which requests are recorded; see docs/inspection.md.";
 
-/// `flow`
 #[derive(Args, Debug)]
 pub(super) struct FlowArguments {
-    /// This request, as DYNAMO LAST, errors and the list name it.
+    /// Show this request. IDs come from DYNAMO LAST, error replies and the list.
     #[arg(long, value_name = "ID", value_parser = request_id)]
     request: Option<OpId>,
-    /// Requests on this key.
+    /// Only requests on this key.
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]
-    place: InDatabase,
-    /// Requests that took so long, such as 20ms, or have waited so long and are not answered yet.
+    database: InDatabase,
+    /// Only requests that took, or have been waiting, at least this long, such as 20ms.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     slow: Option<Duration>,
-    /// Requests that ended with an error.
+    /// Only requests that ended with an error.
     #[arg(long)]
     failed: bool,
-    /// Requests that began so long ago at most.
+    /// Only requests that began within this time.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_time)]
     since: Duration,
-    /// Requests that this node took from the client or coordinated.
+    /// Only requests that this node received from the client or coordinated.
     #[arg(long, value_name = "ID")]
     node: Option<NodeId>,
-    /// Show requests as they end, until Ctrl-C; asks running nodes only.
+    /// Show requests as they complete, until Ctrl-C. Reads from running nodes only.
     #[arg(long)]
     follow: bool,
-    /// What to write.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
-    /// Draw so many requests at most, the newest.
+    /// Draw at most this many requests, the newest ones.
     #[arg(long, value_name = "N", default_value_t = 3)]
     limit: usize,
-    /// A line a request instead of pictures.
+    /// Print one line per request instead of diagrams.
     #[arg(long)]
     list: bool,
 }
 
-/// What a story is written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
     /// A sequence diagram for the terminal.
     Text,
-    /// A sequence diagram for mermaid.
+    /// A Mermaid sequence diagram.
     Mermaid,
-    /// A page to open in a browser.
+    /// A standalone HTML page.
     Html,
     /// A trace for ui.perfetto.dev.
     Perfetto,
     /// A log for ShiViz.
     Shiviz,
-    /// The records.
+    /// The raw flow records.
     Json,
 }
 
-/// Reads, chooses, draws.
 pub(super) async fn run(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     arguments: &FlowArguments,
 ) -> Result<(), Failure> {
     if let Some(node) = arguments.node {
@@ -109,49 +108,54 @@ pub(super) async fn run(
     if arguments.follow {
         return follow(cluster, arguments).await;
     }
-    // Gathering takes its time, too: who had no answer when it began has not waited all that longer.
-    let asked = now();
-    let mut book = gathered(cluster, place, arguments).await?;
+    // Taken first, so that the time spent collecting does not make unanswered requests look slow.
+    let collected_at = now();
+    let mut index = collect(cluster, paths, arguments).await?;
     if let Some(request) = arguments.request {
-        complete(cluster, place, &mut book, request).await?;
-        let story = book.story(request).ok_or_else(|| unknown(request))?;
-        return write(&[story], arguments.format);
+        fill_gaps(cluster, paths, &mut index, request).await?;
+        let trace = index.trace(request).ok_or_else(|| unknown(request))?;
+        return write(&[trace], arguments.format);
     }
-    let mut chosen: Vec<_> =
-        book.summaries().into_iter().filter(|summary| arguments.wants(summary, asked)).collect();
+    let mut chosen: Vec<_> = index
+        .summaries()
+        .into_iter()
+        .filter(|summary| arguments.matches(summary, collected_at))
+        .collect();
     if chosen.is_empty() && arguments.failed {
-        let among = book.len();
-        out::note(format!("no request that fits is known to have failed, among {among} records"));
+        let among = index.len();
+        out::note(format!("no matching request failed, among {among} records"));
         return Ok(());
     }
     if chosen.is_empty() {
         return Err(Failure::new(format!(
-            "no request is known that fits, among {} records: DYNAMO FLOW ON in a session has its \
-             requests written, flow = \"all\" under [logging] those of all",
-            book.len()
+            "no matching request among {} records: record a connection's requests with DYNAMO \
+             FLOW ON, or all requests with flow = \"all\" under [logging]",
+            index.len()
         )));
     }
     if arguments.list || !arguments.filters() {
-        let most = if arguments.list { usize::MAX } else { LISTED };
-        return list(chosen.split_off(chosen.len().saturating_sub(most)).as_slice());
+        let limit = if arguments.list { usize::MAX } else { LIST_LENGTH };
+        return list(chosen.split_off(chosen.len().saturating_sub(limit)).as_slice());
     }
     let older = chosen.len().saturating_sub(arguments.limit);
     let newest = chosen.split_off(older);
     for summary in &newest {
-        complete(cluster, place, &mut book, summary.request).await?;
+        fill_gaps(cluster, paths, &mut index, summary.request).await?;
     }
-    let stories: Vec<_> = newest.iter().filter_map(|summary| book.story(summary.request)).collect();
-    write(&stories, arguments.format)?;
+    let traces: Vec<_> = newest.iter().filter_map(|summary| index.trace(summary.request)).collect();
+    write(&traces, arguments.format)?;
     if older > 0 {
-        out::note(format!("{older} earlier ones fit too: --list names them, --limit draws more"));
+        out::note(format!(
+            "{older} older requests also match: --list lists them, --limit draws more"
+        ));
     }
     Ok(())
 }
 
 fn unknown(request: OpId) -> Failure {
     Failure::new(format!(
-        "nothing is known of request {request}: it was not written, and it is not in a running \
-         node's memory any more; DYNAMO FLOW ON in a session has its requests written"
+        "no records of request {request} in the files or in a running node's memory; record a \
+         connection's requests with DYNAMO FLOW ON"
     ))
 }
 
@@ -161,10 +165,11 @@ impl FlowArguments {
         key.is_some() || slow.is_some() || *failed || node.is_some() || *format != Format::Text
     }
 
-    /// Whether it fits. What has no answer yet has waited until `asked`, when records were asked for;
-    /// where the command's record is gone, the answer's may be, too, and nobody knows.
-    fn wants(&self, summary: &Summary, asked: u64) -> bool {
-        let age = asked.saturating_sub(summary.began);
+    /// Whether a request passes the filters. An unanswered request counts as waiting until
+    /// `collected_at`. If its command record is gone, its reply record may be gone too, so its
+    /// duration is unknown.
+    fn matches(&self, summary: &RequestSummary, collected_at: u64) -> bool {
+        let age = collected_at.saturating_sub(summary.began);
         let took = summary.took.or((!summary.command.is_empty()).then_some(age));
         let long = |span: Duration| took.is_some_and(|took| u128::from(took) >= span.as_micros());
         self.request.is_none_or(|request| summary.request == request)
@@ -176,7 +181,8 @@ impl FlowArguments {
     }
 
     fn shown_key(&self) -> Option<String> {
-        let stored = |key: &String| ShortKey::of(&self.place.db.stored(key.as_bytes())).to_string();
+        let stored =
+            |key: &String| ShortKey::of(&self.database.db.stored(key.as_bytes())).to_string();
         self.key.as_ref().map(stored)
     }
 }
@@ -187,75 +193,73 @@ fn now() -> u64 {
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// All records that may be of use.
-async fn gathered(
+/// Collects the records that the filters may need.
+async fn collect(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     arguments: &FlowArguments,
-) -> Result<Book, Failure> {
+) -> Result<TraceIndex, Failure> {
     let span = u64::try_from(arguments.since.as_micros()).unwrap_or(u64::MAX);
     let since = if arguments.request.is_some() { 0 } else { now().saturating_sub(span) };
     let key = arguments.shown_key();
-    let mut wanted = gather::Wanted { request: arguments.request, key, since, until: 0 };
-    let mut book = Book::default();
-    let mut silent = read(cluster, place, &wanted, &mut book).await?;
+    let mut wanted = gather::RecordFilter { request: arguments.request, key, since, until: 0 };
+    let mut index = TraceIndex::default();
+    let mut silent = read(cluster, paths, &wanted, &mut index).await?;
     if let Some(request) = arguments.request {
-        // Its replicas know it by its key only.
-        let summary = book.summary(request).ok_or_else(|| unknown(request))?;
+        // Records at the replicas carry only the key, not the request id.
+        let summary = index.summary(request).ok_or_else(|| unknown(request))?;
         if !summary.key.is_empty() {
             wanted.key = Some(summary.key);
-            silent = read(cluster, place, &wanted, &mut book).await?;
+            silent = read(cluster, paths, &wanted, &mut index).await?;
         }
     }
-    if book.skipped() > 0 {
-        out::note(format!("{} lines were no records of this version: skipped", book.skipped()));
+    if index.skipped() > 0 {
+        out::note(format!("skipped {} lines that this version cannot parse", index.skipped()));
     }
-    if book.closed() {
-        out::note(
-            "files of records are readable for the nodes' user only: what running nodes remember is shown",
-        );
+    if index.permission_denied() {
+        out::note("only the nodes' user can read their record files; showing in-memory records");
     }
     if !silent.is_empty() {
         let nodes: Vec<_> = silent.iter().map(|(id, error)| format!("{id} ({error})")).collect();
         let nodes = nodes.join(", ");
-        out::note(format!("no answer over http, what they wrote was read: {nodes}"));
+        out::note(format!("no answer over HTTP, so only their files were read: {nodes}"));
     }
-    Ok(book)
+    Ok(index)
 }
 
-/// Looks for what a story still misses among all records of its time: what a tail asks on behalf of
-/// many requests bears the name and the key of none.
-async fn complete(
+/// Fills gaps in a trace from all records of its time span. A query that a chain's tail sends for
+/// many requests carries no request id and no key.
+async fn fill_gaps(
     cluster: &Cluster,
-    place: &Place,
-    book: &mut Book,
+    paths: &Place,
+    index: &mut TraceIndex,
     request: OpId,
 ) -> Result<(), Failure> {
-    let Some(story) = book.story(request).filter(|story| !story.missing.is_empty()) else {
+    let Some(trace) = index.trace(request).filter(|trace| !trace.missing.is_empty()) else {
         return Ok(());
     };
-    let walls = || story.lines.iter().map(|line| line.wall);
+    let walls = || trace.lines.iter().map(|line| line.wall);
     let (Some(first), Some(last)) = (walls().min(), walls().max()) else { return Ok(()) };
-    let wanted = gather::Wanted {
-        since: first.saturating_sub(CLOCKS_DIFFER),
-        until: last.saturating_add(CLOCKS_DIFFER),
-        ..gather::Wanted::default()
+    let wanted = gather::RecordFilter {
+        since: first.saturating_sub(CLOCK_SKEW_MICROS),
+        until: last.saturating_add(CLOCK_SKEW_MICROS),
+        ..gather::RecordFilter::default()
     };
-    read(cluster, place, &wanted, book).await.map(|_| ())
+    read(cluster, paths, &wanted, index).await.map(|_| ())
 }
 
 async fn read(
     cluster: &Cluster,
-    place: &Place,
-    wanted: &gather::Wanted,
-    book: &mut Book,
+    paths: &Place,
+    wanted: &gather::RecordFilter,
+    index: &mut TraceIndex,
 ) -> Result<Vec<(u32, std::io::Error)>, Failure> {
-    gather::read_files(cluster, &place.data_dir, wanted, book)
+    gather::read_files(cluster, &paths.data_dir, wanted, index)
         .map_err(|error| Failure::new(format!("flow records cannot be read: {error}")))?;
-    Ok(gather::ask_nodes(cluster, wanted, book).await)
+    Ok(gather::fetch_from_nodes(cluster, wanted, index).await)
 }
 
-fn list(chosen: &[Summary]) -> Result<(), Failure> {
+fn list(chosen: &[RequestSummary]) -> Result<(), Failure> {
     out::line(format!(
         "{BOLD}{:<28} {:<26} {:<12} {:<20} {:>9}  {}{PLAIN}",
         "began", "request", "command", "key", "took", "end"
@@ -266,76 +270,76 @@ fn list(chosen: &[Summary]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn summary_line(summary: &Summary) -> String {
-    let Summary { request, began, command, key, took, outcome, attempts, .. } = summary;
+fn summary_line(summary: &RequestSummary) -> String {
+    let RequestSummary { request, began, command, key, took, outcome, attempts, .. } = summary;
     let took = took.map_or_else(|| "-".to_owned(), diagram::micros);
     let (begin, end) = if summary.failed() { (RED, PLAIN) } else { ("", "") };
     let outcome = match (outcome.is_empty(), command.is_empty()) {
         (false, _) => outcome,
         (true, false) => "not answered",
-        (true, true) => "records gone",
+        (true, true) => "records lost",
     };
     let tries = if *attempts > 1 { format!(", {attempts} attempts") } else { String::new() };
-    let (began, request, key) = (crate::common::date::utc(*began), request.to_string(), named(key));
+    let (began, request, key) =
+        (crate::common::date::utc(*began), request.to_string(), display_key(key));
     let began = began.trim_end_matches(" UTC");
     format!(
         "{began:<28} {request:<26} {command:<12} {key:<20} {took:>9}  {begin}{outcome}{end}{tries}"
     )
 }
 
-/// Draws stories.
-fn write(stories: &[Story], format: Format) -> Result<(), Failure> {
-    let diagrams = || stories.iter().map(diagram::diagram);
+fn write(traces: &[RequestTrace], format: Format) -> Result<(), Failure> {
+    let diagrams = || traces.iter().map(diagram::diagram);
     let joined = |each: Vec<String>| each.join("\n");
     let written = match format {
         Format::Text => joined(diagrams().map(|diagram| text::draw(&diagram)).collect()),
         Format::Mermaid => joined(diagrams().map(|diagram| export::mermaid(&diagram)).collect()),
         Format::Html => html::page(&diagrams().collect::<Vec<_>>()),
-        Format::Perfetto => export::perfetto(stories).to_string(),
-        Format::Shiviz => match stories {
-            [story] => export::shiviz(story),
+        Format::Perfetto => export::perfetto(traces).to_string(),
+        Format::Shiviz => match traces {
+            [trace] => export::shiviz(trace),
             _ => {
                 return Err(Failure::usage(format!(
-                    "--format shiviz writes one request and {} fit: name it with --request ID",
-                    stories.len()
+                    "--format shiviz writes one request but {} match: select it with --request ID",
+                    traces.len()
                 )));
             }
         },
-        Format::Json => stories.iter().map(export::lines).collect(),
+        Format::Json => traces.iter().map(export::lines).collect(),
     };
     Ok(out::line(written.trim_end_matches('\n'))?)
 }
 
-/// Shows requests as they end.
+/// Prints requests as they complete.
 async fn follow(cluster: &Cluster, arguments: &FlowArguments) -> Result<(), Failure> {
     let key = arguments.shown_key();
     let begin = now();
-    let wanted = gather::Wanted { request: None, key, since: begin, until: 0 };
-    let (mut book, mut shown) = (Book::default(), BTreeSet::new());
+    let wanted = gather::RecordFilter { request: None, key, since: begin, until: 0 };
+    let (mut index, mut shown) = (TraceIndex::default(), BTreeSet::new());
     loop {
-        let silent = gather::ask_news(cluster, &wanted, &mut book).await;
+        let silent = gather::fetch_new(cluster, &wanted, &mut index).await;
         if silent == cluster.nodes.len() {
-            return Err(Failure::new("no node answers over http: start the ring"));
+            return Err(Failure::new("no node answers over HTTP: start the cluster"));
         }
-        for summary in book.summaries() {
+        for summary in index.summaries() {
             let ended = summary.took.map(|took| summary.began + took);
-            let over = ended.is_some_and(|ended| ended + SETTLED < now());
-            if !over || !arguments.wants(&summary, now()) || !shown.insert(summary.request) {
+            let over = ended.is_some_and(|ended| ended + SETTLE_MICROS < now());
+            if !over || !arguments.matches(&summary, now()) || !shown.insert(summary.request) {
                 continue;
             }
-            match book.story(summary.request) {
-                Some(story) if !arguments.list => write(&[story], arguments.format)?,
+            match index.trace(summary.request) {
+                Some(trace) if !arguments.list => write(&[trace], arguments.format)?,
                 _ => out::line(summary_line(&summary))?,
             }
             if arguments.request.is_some() {
                 return Ok(());
             }
         }
-        let (most, seconds) = FOLLOWED;
-        if book.len() > most {
-            book.forget_before(now().saturating_sub(seconds * 1_000_000));
+        let (limit, seconds) = FOLLOW_LIMIT;
+        if index.len() > limit {
+            index.forget_before(now().saturating_sub(seconds * 1_000_000));
         }
-        tokio::time::sleep(FOLLOW_EVERY).await;
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
     }
 }
 
@@ -351,9 +355,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_answered_is_slow_once_it_has_waited_so_long() {
+    fn unanswered_request_is_slow_after_the_threshold() {
         let slow = Line::parse_from(["flow", "--slow", "20ms"]).flow;
-        let at = |began: u64, took: Option<u64>| Summary {
+        let at = |began: u64, took: Option<u64>| RequestSummary {
             request: OpId::default(),
             began,
             command: "SET".to_owned(),
@@ -363,13 +367,22 @@ mod tests {
             attempts: 1,
             nodes: Vec::new(),
         };
-        let asked = 1_000_000;
-        assert!(slow.wants(&at(900_000, Some(20_000)), asked));
-        assert!(!slow.wants(&at(900_000, Some(19_999)), asked));
-        assert!(slow.wants(&at(asked - 20_000, None), asked), "it waits for that long");
-        assert!(!slow.wants(&at(asked - 300, None), asked), "its answer may have come since");
-        assert!(!slow.wants(&at(asked + 50_000, None), asked), "it came in since");
-        let headless = Summary { command: String::new(), ..at(900_000, None) };
-        assert!(!slow.wants(&headless, asked), "what its router knew of it is gone");
+        let collected_at = 1_000_000;
+        assert!(slow.matches(&at(900_000, Some(20_000)), collected_at));
+        assert!(!slow.matches(&at(900_000, Some(19_999)), collected_at));
+        assert!(
+            slow.matches(&at(collected_at - 20_000, None), collected_at),
+            "it has waited 20 ms"
+        );
+        assert!(
+            !slow.matches(&at(collected_at - 300, None), collected_at),
+            "it has waited only 0.3 ms"
+        );
+        assert!(
+            !slow.matches(&at(collected_at + 50_000, None), collected_at),
+            "it began after the collection"
+        );
+        let headless = RequestSummary { command: String::new(), ..at(900_000, None) };
+        assert!(!slow.matches(&headless, collected_at), "its command record is lost");
     }
 }

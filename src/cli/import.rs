@@ -1,15 +1,15 @@
-//! `import`: copies the keys of a Redis or Valkey, from the running server or from its RDB file.
+//! `import`: copies the keys of Redis or Valkey, from a running server or from an RDB file.
 //!
-//! Each key is restored as a whole, with its expiry, in the database that it was in. A key that
-//! changes while it is copied has the content of one moment. Every part of the source that is not
-//! copied is named, and the exit code is 1 then.
+//! Each key is restored atomically, with its expiry, into the same database number. A key that
+//! changes during the import gets one of the values that it had. Anything that is not copied is
+//! reported, and the exit code is then 1.
 
 use super::{Failure, out};
 use crate::{
     backup::{
-        CopyCounts, Found, database,
+        CopyCounts, KeySender, database, key_queue,
         redis::{RedisLogin, RedisServer},
-        store_all, way,
+        store_all,
     },
     config::Cluster,
     tls::Dialer,
@@ -23,46 +23,45 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The advice for every part of an append-only log.
+/// Advice shown for any file of an append-only log.
 const REPLAY: &str = "start a server on the append-only files, and import from that server";
 
-/// `import`
 #[derive(Args, Debug)]
 pub(super) struct ImportArguments {
     /// An RDB file, or HOST:PORT of a running Redis or Valkey; any node of a Redis Cluster.
     from: String,
-    /// The user name at that server.
+    /// User name for the source server.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// The password at that server.
+    /// Password for the source server.
     #[arg(long, env = "REDIS_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Connect to that server with TLS.
+    /// Connect to the source server with TLS.
     #[arg(long)]
     tls: bool,
-    /// The certificate authorities to trust, in PEM form; by default those of the system.
+    /// Certificate authorities to trust, in PEM format; default: the system's.
     #[arg(long, value_name = "FILE", requires = "tls")]
     cacert: Option<PathBuf>,
-    /// A client certificate to show to that server, in PEM form.
+    /// Client certificate for the source server, in PEM format.
     #[arg(long, value_name = "FILE", requires = "tls", requires = "key")]
     cert: Option<PathBuf>,
     /// The private key of the client certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// The name in the server's certificate, where it differs from HOST.
+    /// The name in the server's certificate, if it differs from HOST.
     #[arg(long, value_name = "NAME", requires = "tls")]
     sni: Option<String>,
-    /// Replace keys that are in the cluster already; without it they are left as they are.
+    /// Overwrite keys that already exist in the cluster; by default they are kept.
     #[arg(long)]
     replace: bool,
 }
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
     let (counts, begun) = (CopyCounts::default(), Instant::now());
-    let (keys, waiting) = way(cluster.limits.value_bytes);
+    let (keys, receiver) = key_queue(cluster.limits.value_bytes);
     let path = Path::new(&arguments.from);
     let find = async {
-        // The way ends with this block.
+        // Moved here, so that the queue closes when this block ends.
         let keys = keys;
         if path.exists() {
             from_file(path, &keys, &counts).await
@@ -70,10 +69,10 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
             from_server(arguments, &keys, &counts).await
         }
     };
-    let store = store_all(cluster, waiting, &counts, arguments.replace);
+    let store = store_all(cluster, receiver, &counts, arguments.replace);
     let (found, stored) = tokio::select! {
         ended = async { tokio::join!(find, store) } => ended,
-        () = counts.tell() => return Ok(()),
+        () = counts.report_progress() => return Ok(()),
     };
     match (found.and(stored), counts.copied.load(Relaxed)) {
         (Ok(()), _) => counts.conclude(begun),
@@ -84,19 +83,19 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     }
 }
 
-async fn from_file(path: &Path, keys: &Found, counts: &CopyCounts) -> Result<(), Failure> {
-    let about = |why: String| Failure::new(format!("{}: {why}", path.display()));
+async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
+    let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
     if path.is_dir() {
-        return Err(about(format!("this is a directory: name an RDB file, or {REPLAY}")));
+        return Err(in_file(format!("this is a directory: name an RDB file, or {REPLAY}")));
     }
-    let bytes = fs::read(path).map_err(|error| about(error.to_string()))?;
-    // A log of commands, or the manifest of such logs.
+    let bytes = fs::read(path).map_err(|error| in_file(error.to_string()))?;
+    // An AOF command log or an AOF manifest.
     if [&b"*"[..], b"#TS:", b"file "].iter().any(|start| bytes.starts_with(start)) {
-        return Err(about(format!("this is not an RDB file: {REPLAY}")));
+        return Err(in_file(format!("this is not an RDB file: {REPLAY}")));
     }
-    let mut file = File::open(bytes.into()).map_err(about)?;
+    let mut file = File::open(bytes.into()).map_err(in_file)?;
     let mut is_shard = false;
-    while let Some(item) = file.next_item().map_err(about)? {
+    while let Some(item) = file.next_item().map_err(in_file)? {
         match item {
             // Redis skips empty collections, too.
             FileItem::Key(entry) if entry.content.is_gone() => {}
@@ -131,15 +130,15 @@ async fn from_file(path: &Path, keys: &Found, counts: &CopyCounts) -> Result<(),
     Ok(())
 }
 
-/// Whether incremental append-only files lie beside this base file, and all are empty.
+/// Whether this base file's directory has incremental AOF files, and all of them are empty.
 fn has_empty_log(base: &Path) -> bool {
     let entries = fs::read_dir(base.with_file_name(".")).into_iter().flatten().flatten();
     let logs = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".incr.aof"));
     logs.map(|log| fs::metadata(log.path()).map_or(1, |known| known.len())).max() == Some(0)
 }
 
-/// Puts a key of a file on its way. False where nobody takes the keys any more.
-pub(super) async fn put_entry(entry: FileEntry, keys: &Found, counts: &CopyCounts) -> bool {
+/// Queues a key from a file. Returns false if the queue is closed.
+pub(super) async fn put_entry(entry: FileEntry, keys: &KeySender, counts: &CopyCounts) -> bool {
     let FileEntry { database: number, key, expires_at, content } = entry;
     match database(number) {
         Ok(database) => keys.put_content((database, key), expires_at, content, counts).await,
@@ -152,7 +151,7 @@ pub(super) async fn put_entry(entry: FileEntry, keys: &Found, counts: &CopyCount
 
 async fn from_server(
     arguments: &ImportArguments,
-    keys: &Found,
+    keys: &KeySender,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let ImportArguments { from, user, password, tls, cacert, cert, key, sni, .. } = arguments;
@@ -164,7 +163,7 @@ async fn from_server(
         tls: dialer.transpose().map_err(Failure::usage)?,
         server_name: sni.as_deref(),
     };
-    // The text is not repeated where it may be a URL with a password.
+    // A URL may contain a password, so it is not echoed.
     let shown = if from.contains("://") { "a URL" } else { from };
     let server = RedisServer::at(from, &login).ok_or_else(|| {
         Failure::new(format!("{shown} is neither a file nor the HOST:PORT of a server"))

@@ -1,4 +1,4 @@
-//! `init`: the description of a ring as a file to edit. Without options it is the built-in one.
+//! `init`: writes a `cluster.toml`. Without options it writes the built-in configuration.
 
 use super::{CONFIG, Failure, Place, out, quoted};
 use crate::{
@@ -16,78 +16,79 @@ use std::{
     path::Path,
 };
 
-/// The folder of certificates, beside the file.
+/// The certificate directory, next to the configuration file.
 const TLS: &str = "tls";
-/// Ids among which those are looked for that share the ring evenly.
+/// Node ids to search for a set that divides the ring evenly.
 const CANDIDATES: u32 = 50_000;
-/// Most nodes of a new ring.
 const NODES_MAX: usize = 100;
 
-/// What the file is to describe.
 #[derive(Args, Clone, Debug)]
 pub(super) struct InitArguments {
-    /// A ring on these machines, by IP address or name, one node each; a machine that comes twice has two
-    /// nodes. By default five nodes on this machine.
+    /// Put one node on each of these hosts (IP addresses or names). A host listed twice gets two
+    /// nodes. Default: five nodes on this host.
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = host)]
     nodes: Vec<Host>,
 
-    /// Encrypt all connections, with a certificate of an authority that is made for this ring.
+    /// Encrypt all connections. Creates a certificate authority and a node certificate.
     #[arg(long)]
     tls: bool,
 }
 
 fn host(typed: &str) -> Result<Host, String> {
-    Host::read(typed.trim()).ok_or_else(|| {
-        "write IP addresses or names of machines, such as 10.0.0.1 or db-1".to_owned()
-    })
+    Host::read(typed.trim())
+        .ok_or_else(|| "write IP addresses or host names, such as 10.0.0.1 or db-1".to_owned())
 }
 
-/// Writes the file, and the folder of certificates where one is wanted; what exists stays as it is.
+/// Writes the configuration and, with `--tls`, the certificates. Never overwrites a file.
 pub(super) fn run(
-    place: &Place,
+    paths: &Place,
     InitArguments { nodes, tls }: &InitArguments,
 ) -> Result<(), Failure> {
-    let path = &place.config;
+    let path = &paths.config;
     let cannot =
         |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
     if nodes.len() > NODES_MAX {
-        return Err(Failure::new(format!("a ring of more than {NODES_MAX} nodes is not possible")));
+        return Err(Failure::new(format!("a cluster can have at most {NODES_MAX} nodes")));
     }
-    let mut text =
-        if nodes.is_empty() { BUILT_IN.to_owned() } else { ring_of(nodes).map_err(cannot)? };
+    let mut text = if nodes.is_empty() {
+        BUILT_IN.to_owned()
+    } else {
+        config_for_hosts(nodes).map_err(cannot)?
+    };
     if *tls {
         for line in ["[tls]", "certificate = ", "key = ", "authority = "] {
             text = text.replacen(&format!("\n# {line}"), &format!("\n{line}"), 1);
         }
     }
-    // What is written must be right.
+    // Validate the text before writing it.
     let environment = Environment::default();
     let cluster = Cluster::parse(path, &text, &environment)?;
     let mode = if cluster.secrets.is_empty() { 0o666 } else { 0o600 };
     let new = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     let mut file = new.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => {
-            let what = "is there already: edit it, or name another one with --config FILE";
+            let what = "already exists: edit it, or name another file with --config FILE";
             Failure::new(format!("{} {what}", path.display()))
         }
         _ => cannot(error),
     })?;
-    let folder = path.parent().unwrap_or(Path::new("")).join(TLS);
+    let dir = path.parent().unwrap_or(Path::new("")).join(TLS);
     let written = file.write_all(text.as_bytes()).map_err(cannot);
-    let written = written.and_then(|()| if *tls { certify(&cluster, &folder) } else { Ok(()) });
+    let written =
+        written.and_then(|()| if *tls { create_certificates(&cluster, &dir) } else { Ok(()) });
     if let Err(failure) = written {
-        // Half of it would be in the way of the next try.
+        // A leftover file would block the next attempt.
         fs::remove_file(path)?;
         return Err(failure);
     }
     if *tls {
         out::line(format!(
-            "wrote {}: an authority and a certificate for all nodes",
-            folder.display()
+            "wrote {}: a certificate authority and one certificate for all nodes",
+            dir.display()
         ))?;
         out::line(format!(
             "{} signs new certificates; no node needs it, so keep it in one safe place",
-            folder.join(AUTHORITY_KEY).display()
+            dir.join(AUTHORITY_KEY).display()
         ))?;
     }
     let option = if path.as_os_str() == CONFIG {
@@ -97,13 +98,14 @@ pub(super) fn run(
     };
     if nodes.is_empty() {
         out::line(format!(
-            "wrote {}: five nodes on this machine, every field explained",
+            "wrote {}: five nodes on this host, with a comment on every field",
             path.display()
         ))?;
         return Ok(out::line(format!("edit it, then: dynamo up{option}"))?);
     }
     out::line(format!(
-        "wrote {}: {} nodes, with a secret and a password; copy it to every machine{}, then run there:",
+        "wrote {}: {} nodes, with a secret and a password; copy it to every host{}, then run on \
+         each:",
         path.display(),
         nodes.len(),
         if *tls {
@@ -125,7 +127,7 @@ pub(super) fn run(
     Ok(())
 }
 
-/// A warning where the loss of one host makes keys unavailable.
+/// Returns a warning if the loss of one host makes keys unavailable.
 fn fault_tolerance_warning(cluster: &Cluster) -> Option<String> {
     let advice = "name at least three hosts, one node each, to survive the loss of one";
     if cluster.replicas == 1 {
@@ -147,25 +149,25 @@ fn fault_tolerance_warning(cluster: &Cluster) -> Option<String> {
     ))
 }
 
-/// Makes the folder of certificates for all addresses of the ring.
-fn certify(cluster: &Cluster, folder: &Path) -> Result<(), Failure> {
+/// Creates the certificate directory, with one certificate for all of the cluster's addresses.
+fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
     let local = ["127.0.0.1", "::1"].iter().filter_map(|host| Host::read(host));
     let hosts: BTreeSet<Host> =
         cluster.nodes.iter().map(|node| node.client.host).chain(local).collect();
     let hosts: Vec<Host> = hosts.into_iter().collect();
-    found(folder, &hosts).map_err(|error| {
-        let folder = folder.display();
+    found(dir, &hosts).map_err(|error| {
+        let dir = dir.display();
         Failure::new(match error.kind() {
             ErrorKind::AlreadyExists => {
-                format!("{folder} is there already: move it away; nothing was written")
+                format!("{dir} already exists: move it away; nothing was written")
             }
-            _ => format!("cannot write {folder}: {error}"),
+            _ => format!("cannot write {dir}: {error}"),
         })
     })
 }
 
-/// The file for a ring on these machines.
-fn ring_of(nodes: &[Host]) -> io::Result<String> {
+/// The configuration text for a cluster on these hosts.
+fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
     let mut text = head.to_owned();
     for name in ["secret", "password"] {
@@ -180,9 +182,9 @@ fn ring_of(nodes: &[Host]) -> io::Result<String> {
             1,
         );
     }
-    for (place, (id, host)) in even_ids(nodes.len()).into_iter().zip(nodes).enumerate() {
-        // Nodes of one machine have ports of their own.
-        let before = nodes.iter().take(place).filter(|other| *other == host).count();
+    for (paths, (id, host)) in even_ids(nodes.len()).into_iter().zip(nodes).enumerate() {
+        // Nodes on the same host need different ports.
+        let before = nodes.iter().take(paths).filter(|other| *other == host).count();
         let address = |port: usize| Address { host: *host, port: (port + 4 * before) as u16 };
         text.push_str(&format!(
             "\n[[node]]\nid = {id}\nclient = \"{}\"\npeer = \"{}\"\nhttp = \"{}\"\n",
@@ -201,13 +203,13 @@ fn random() -> io::Result<String> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Ids whose places on the ring are almost equally far from each other.
+/// Node ids whose ring positions are almost evenly spaced.
 fn even_ids(count: usize) -> Vec<u32> {
-    let places: Vec<(u64, u32)> =
+    let positions: Vec<(u64, u32)> =
         (1..=CANDIDATES).map(|id| (Position::of(id.to_string().as_bytes()).prefix(), id)).collect();
     let step = u64::MAX / count.max(1) as u64;
     let nearest = |wanted: u64| {
-        places.iter().min_by_key(|(place, _)| place.abs_diff(wanted)).map_or(1, |(_, id)| *id)
+        positions.iter().min_by_key(|(paths, _)| paths.abs_diff(wanted)).map_or(1, |(_, id)| *id)
     };
     (0..count as u64).map(|at| nearest(step / 2 + at * step)).collect()
 }
@@ -218,35 +220,35 @@ mod tests {
     use simpledynamo_protocol::ring::{NodeId, Ring};
 
     #[test]
-    fn the_table_of_encryption_names_what_is_made() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = Place { config: folder.path().join("c.toml"), data_dir: "data".into() };
-        run(&place, &InitArguments { nodes: Vec::new(), tls: true }).unwrap();
-        let cluster = Cluster::load(&place.config, &Environment::default()).unwrap();
+    fn tls_table_names_the_created_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Place { config: dir.path().join("c.toml"), data_dir: "data".into() };
+        run(&paths, &InitArguments { nodes: Vec::new(), tls: true }).unwrap();
+        let cluster = Cluster::load(&paths.config, &Environment::default()).unwrap();
         assert!(cluster.nodes.iter().all(|node| node.tls.is_some()));
         crate::tls::TlsPorts::load(&cluster.tls.unwrap()).unwrap();
     }
 
     #[test]
-    fn a_folder_of_certificates_that_is_there_stays_and_nothing_is_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = Place { config: folder.path().join("c.toml"), data_dir: "data".into() };
-        let tls = folder.path().join(TLS);
+    fn existing_certificate_directory_is_kept_and_nothing_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Place { config: dir.path().join("c.toml"), data_dir: "data".into() };
+        let tls = dir.path().join(TLS);
         fs::create_dir(&tls).unwrap();
         let arguments = InitArguments { nodes: Vec::new(), tls: true };
-        let why = run(&place, &arguments).unwrap_err().to_string();
-        assert!(why.contains("is there already: move it away"), "{why}");
+        let why = run(&paths, &arguments).unwrap_err().to_string();
+        assert!(why.contains("already exists: move it away"), "{why}");
         assert_eq!(fs::read_dir(&tls).unwrap().count(), 0);
-        assert!(!place.config.exists());
-        fs::rename(&tls, folder.path().join("old")).unwrap();
-        run(&place, &arguments).unwrap();
+        assert!(!paths.config.exists());
+        fs::rename(&tls, dir.path().join("old")).unwrap();
+        run(&paths, &arguments).unwrap();
     }
 
     #[test]
     fn a_cluster_that_cannot_lose_a_host_gets_a_warning() {
         let warning = |hosts: &str| {
             let nodes: Vec<Host> = hosts.split(',').map(|name| host(name).unwrap()).collect();
-            let text = ring_of(&nodes).unwrap();
+            let text = config_for_hosts(&nodes).unwrap();
             let cluster = Cluster::parse(Path::new("c.toml"), &text, &Environment::default());
             fault_tolerance_warning(&cluster.unwrap())
         };
@@ -256,11 +258,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_ring_is_shared_evenly_and_right() {
+    fn new_cluster_is_valid_and_evenly_spaced() {
         for count in [1, 2, 3, 5, 8] {
             let nodes: Vec<Host> =
                 (0..count).map(|at| Host::Ip([10, 0, 0, 1 + at / 2].into())).collect();
-            let text = ring_of(&nodes).unwrap();
+            let text = config_for_hosts(&nodes).unwrap();
             let cluster =
                 Cluster::parse(Path::new("c.toml"), &text, &Environment::default()).unwrap();
             let ring: Ring = cluster.ring();

@@ -1,12 +1,11 @@
-//! `get`, `set`, `del`: one command through the client port of the first node that answers.
+//! `get`, `set`, `del` and `call`: send one command to the first node that answers.
 //!
-//! A node that does not answer PING is passed over. Once the command is sent, only `get` may be
-//! tried at another node: a write without an answer may have taken place or may still, so it is
-//! reported as what it is.
+//! Nodes that do not answer PING are skipped. Once the command is sent, only `get` is retried at
+//! another node. An unanswered write may still take effect, so its outcome is reported as unknown.
 
 use super::{
     Failure,
-    client::{Client, GREETING_TIME, Reply},
+    client::{CONNECT_TIMEOUT, Client, Reply},
     out,
 };
 use crate::{common::printable::quoted, config::Cluster};
@@ -17,64 +16,59 @@ use std::{
     time::Duration,
 };
 
-/// What a node may need beyond the deadline to send its answer.
-const SPARE: Duration = Duration::from_secs(1);
+/// Time allowed beyond the deadline for the reply to arrive.
+const REPLY_GRACE: Duration = Duration::from_secs(1);
 
-/// Which of the 16 databases is meant.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct InDatabase {
-    /// The key is in this database, 0 to 15.
+    /// Database of the key, 0 to 15.
     #[arg(long, value_name = "N", default_value_t)]
     pub(super) db: Database,
 }
 
-/// `get`
 #[derive(Args, Debug)]
 pub(super) struct GetArguments {
     #[command(flatten)]
-    place: InDatabase,
-    /// Which key.
+    database: InDatabase,
+    /// The key to read.
     key: String,
 }
 
-/// `set`
 #[derive(Args, Debug)]
 pub(super) struct SetArguments {
     #[command(flatten)]
-    place: InDatabase,
-    /// Which key.
+    database: InDatabase,
+    /// The key to set.
     key: String,
-    /// Its new value.
+    /// The new value.
     #[arg(allow_hyphen_values = true)]
     value: String,
 }
 
-/// `del`
 #[derive(Args, Debug)]
 pub(super) struct DelArguments {
     #[command(flatten)]
-    place: InDatabase,
-    /// Which key.
+    database: InDatabase,
+    /// The key to delete.
     key: String,
 }
 
-/// `call`
 #[derive(Args, Debug)]
 pub(super) struct CallArguments {
-    /// The entity: its type, a slash, and its name.
+    /// The entity, as TYPE/NAME.
     key: String,
-    /// The message's name.
+    /// The name of the message.
     message: String,
-    /// The message's fields as JSON; a message without fields needs none.
+    /// The message's fields as JSON; omit for a message without fields.
     #[arg(allow_hyphen_values = true)]
     fields: Option<String>,
 }
 
-/// Prints the value and a line end: byte by byte as it is, but to a terminal as `redis-cli` does, in quotes with
-/// escapes, for a terminal obeys what it is sent.
+/// Prints the raw value and a newline. On a terminal the value is quoted and escaped, as
+/// `redis-cli` does, so that it cannot inject escape sequences.
 pub(super) async fn get(cluster: &Cluster, arguments: &GetArguments) -> Result<(), Failure> {
     let command = [b"GET".as_slice(), arguments.key.as_bytes()];
-    match ask(cluster, arguments.place, &command, true).await? {
+    match send(cluster, arguments.database, &command, true).await? {
         Reply::Bulk(Some(value)) if io::stdout().is_terminal() => Ok(out::line(quoted(&value))?),
         Reply::Bulk(Some(value)) => {
             let mut to = io::stdout().lock();
@@ -87,30 +81,28 @@ pub(super) async fn get(cluster: &Cluster, arguments: &GetArguments) -> Result<(
     }
 }
 
-/// Prints OK.
 pub(super) async fn set(cluster: &Cluster, arguments: &SetArguments) -> Result<(), Failure> {
     let command = [b"SET".as_slice(), arguments.key.as_bytes(), arguments.value.as_bytes()];
-    match ask(cluster, arguments.place, &command, false).await? {
+    match send(cluster, arguments.database, &command, false).await? {
         Reply::Simple(text) => Ok(out::line(text)?),
         other => unexpected(&other),
     }
 }
 
-/// Prints how many keys were deleted: 1 or 0.
+/// Prints the number of deleted keys: 1 or 0.
 pub(super) async fn del(cluster: &Cluster, arguments: &DelArguments) -> Result<(), Failure> {
     let command = [b"DEL".as_slice(), arguments.key.as_bytes()];
-    match ask(cluster, arguments.place, &command, false).await? {
+    match send(cluster, arguments.database, &command, false).await? {
         Reply::Integer(count) => Ok(out::line(count)?),
         other => unexpected(&other),
     }
 }
 
-/// Prints the reply.
 pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result<(), Failure> {
     let CallArguments { key, message, fields } = arguments;
     let mut command = vec![b"DYNAMO".as_slice(), b"CALL", key.as_bytes(), message.as_bytes()];
     command.extend(fields.as_ref().map(String::as_bytes));
-    match ask(cluster, InDatabase { db: Database::ZERO }, &command, false).await? {
+    match send(cluster, InDatabase { db: Database::ZERO }, &command, false).await? {
         Reply::Bulk(Some(reply)) => Ok(out::line(String::from_utf8_lossy(&reply))?),
         other => unexpected(&other),
     }
@@ -118,57 +110,57 @@ pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result
 
 fn unexpected(reply: &Reply) -> Result<(), Failure> {
     let Reply::Error(text) = reply else {
-        return Err(Failure::new(format!("the node answered {reply:?}: is this port a dynamo?")));
+        return Err(Failure::new(format!("unexpected reply {reply:?}: is this a dynamo node?")));
     };
     Err(Failure::new(text))
 }
 
-async fn ask(
+async fn send(
     cluster: &Cluster,
     InDatabase { db }: InDatabase,
     command: &[&[u8]],
-    repeat: bool,
+    may_retry: bool,
 ) -> Result<Reply, Failure> {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
-    let mut silent = Vec::new();
+    let mut failures = Vec::new();
     for node in &cluster.nodes {
         let mut client = match Client::connect(node, password).await {
             Ok(client) => client,
             Err(error) => {
-                silent.push(format!("\n  {} at {}: {error}", node.id, node.client));
+                failures.push(format!("\n  {} at {}: {error}", node.id, node.client));
                 continue;
             }
         };
         if db != Database::ZERO
-            && let Err(error) = client.select(db, GREETING_TIME).await
+            && let Err(error) = client.select(db, CONNECT_TIMEOUT).await
         {
-            silent.push(format!("\n  {} at {}: {error}", node.id, node.client));
+            failures.push(format!("\n  {} at {}: {error}", node.id, node.client));
             continue;
         }
-        match client.call(command, cluster.deadline + SPARE).await {
+        match client.call(command, cluster.deadline + REPLY_GRACE).await {
             Ok(Reply::Error(text)) if text.starts_with("LOADING") => {
-                silent.push(format!("\n  {} at {}: {text}", node.id, node.client));
+                failures.push(format!("\n  {} at {}: {text}", node.id, node.client));
             }
             Ok(reply) => return Ok(reply),
-            Err(error) if repeat => {
-                silent.push(format!("\n  {} at {}: {error}", node.id, node.client));
+            Err(error) if may_retry => {
+                failures.push(format!("\n  {} at {}: {error}", node.id, node.client));
             }
             Err(error) => {
                 return Err(Failure::new(format!(
-                    "the outcome is unknown: node {} took the command and did not answer \
-                     ({error}); read the key to see",
+                    "the outcome is unknown: node {} was sent the command but did not answer \
+                     ({error}); read the key to check",
                     node.id
                 )));
             }
         }
     }
-    let said = silent.concat();
-    let why = if ["WRONGPASS", "NOAUTH", "ERR AUTH"].iter().any(|it| said.contains(it)) {
-        "no node takes this password, or lack of one; give the ring's in DYNAMO_PASSWORD or `password`"
-    } else if said.contains("LOADING") {
-        "no node is ready yet; `dynamo status` tells more"
+    let details = failures.concat();
+    let why = if ["WRONGPASS", "NOAUTH", "ERR AUTH"].iter().any(|it| details.contains(it)) {
+        "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`"
+    } else if details.contains("LOADING") {
+        "no node is ready yet; see `dynamo status`"
     } else {
-        "no node answers; `dynamo status` tells more, `dynamo up` starts them"
+        "no node answers; see `dynamo status`, or start them with `dynamo up`"
     };
-    Err(Failure::new(format!("{why}{said}")))
+    Err(Failure::new(format!("{why}{details}")))
 }

@@ -1,4 +1,4 @@
-//! `manual DIR`: man pages and shell completions as files, from the command line's own definition. Packages install them.
+//! `manual DIR`: generates man pages and shell completions for packaging.
 
 use super::{Arguments, Failure};
 use clap::{Args, Command, CommandFactory};
@@ -9,14 +9,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// `manual`
 #[derive(Args, Debug)]
 pub(super) struct ManualArguments {
-    /// A folder that is there.
+    /// An existing directory.
     dir: PathBuf,
 }
 
-/// Writes a page for each subcommand, and completions for bash, zsh and fish.
 pub(super) fn run(ManualArguments { dir }: &ManualArguments) -> Result<(), Failure> {
     let write = || {
         let mut command = Arguments::command().disable_help_subcommand(true);
@@ -31,12 +29,12 @@ pub(super) fn run(ManualArguments { dir }: &ManualArguments) -> Result<(), Failu
     })
 }
 
-/// The pages of a command and of all below it.
+/// Writes the man pages of a command and its subcommands.
 fn pages(command: &Command, dir: &Path) -> io::Result<()> {
     let page = Man::new(command.clone());
     let mut text = Vec::new();
     page.render(&mut text)?;
-    // Examples and tables keep their lines.
+    // `.nf` keeps the line breaks of examples and tables.
     let text = String::from_utf8_lossy(&text).replace("\n.SH EXTRA\n", "\n.SH NOTES\n.nf\n");
     fs::write(
         dir.join(page.get_filename()),

@@ -1,22 +1,21 @@
-//! The command line: one subcommand a file.
+//! The command line, with one file per subcommand.
 //!
-//! Results go to standard output, all else to standard error. Exit codes: 0, 1 where something
-//! failed, 2 where the command line or the configuration is wrong; with 2 nothing was started.
-//! clap, because it checks, completes and documents arguments as people expect it.
+//! Results go to standard output, everything else to standard error. The exit code is 0 on success,
+//! 1 on failure, and 2 for a usage or configuration error, in which case nothing was started.
 //!
-//! What they share with other users of processes is in `local`.
+//! Code shared with the process harness is in `local`.
 
 mod accept_loss;
 mod backup;
 mod check;
 mod check_config;
-mod data;
 mod flow;
 mod import;
 mod init;
+mod keys;
 mod manual;
 mod node;
-mod offline;
+mod restore_offline;
 mod restore_store;
 mod signal;
 mod simulate;
@@ -36,7 +35,7 @@ use simpledynamo_actors::settings::Replication;
 use simpledynamo_protocol::ring::NodeId;
 use std::path::PathBuf;
 
-/// What may be asked for with `--replication`.
+/// The values of `--replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Strategy {
     /// Any replica coordinates, a majority decides.
@@ -60,16 +59,16 @@ Examples:
   redis-cli -p 11108 set greeting hello
   dynamo get greeting
   dynamo status
-  dynamo flow                        the newest requests; --key, --slow, --failed draw them
-  dynamo kill 5558                   as a crash: SIGKILL; every key stays readable and writable
-  dynamo start 5558                  bring it back; it copies what it missed
+  dynamo flow                        the newest requests; --key, --slow, --failed draw diagrams
+  dynamo kill 5558                   simulate a crash; every key stays readable and writable
+  dynamo start 5558                  restart it; it copies what it missed
 
 Environment:
-  DYNAMO_SECRET, DYNAMO_PASSWORD     win over `secret` and `password` of the configuration
-  RUST_LOG                           wins over `level` of the configuration
-  NO_COLOR                           no colours
+  DYNAMO_SECRET, DYNAMO_PASSWORD     override `secret` and `password` in the configuration
+  RUST_LOG                           overrides `level` in the configuration
+  NO_COLOR                           disables colors
 
-Exit codes: 0 done, 1 failed, 2 usage or configuration.";
+Exit codes: 0 success, 1 failure, 2 usage or configuration error.";
 
 /// A linearizable, always available key-value store that speaks the Redis protocol.
 #[derive(Debug, Parser)]
@@ -77,136 +76,131 @@ Exit codes: 0 done, 1 failed, 2 usage or configuration.";
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Arguments {
     #[command(flatten)]
-    place: PlaceArguments,
+    paths: PathArguments,
     #[command(subcommand)]
     command: Command,
 }
 
-/// Where the cluster is described and kept.
 #[derive(Args, Clone, Debug)]
-struct PlaceArguments {
-    /// The cluster's description; where there is no cluster.toml, the built-in ring of five.
+struct PathArguments {
+    /// Configuration file. Without a cluster.toml, a built-in five-node cluster is used.
     #[arg(long, global = true, value_name = "FILE", default_value = CONFIG)]
     config: PathBuf,
-    /// Where the nodes keep their data: DIR/ID each.
+    /// Data directory. Each node uses DIR/ID.
     #[arg(long, global = true, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write a cluster.toml, every field explained, to edit it.
+    /// Write a commented cluster.toml to edit.
     Init(init::InitArguments),
-    /// Start every node of the cluster on this machine and stay in the foreground.
+    /// Start all nodes on this host and stay in the foreground.
     ///
-    /// Waits until all answer, prints where they are, and stops them all on Ctrl-C or SIGTERM. A
-    /// node that is killed is not started again: `dynamo start ID` does. The nodes write their logs
-    /// to DIR/ID/log, appended; above 4 MiB a log becomes DIR/ID/log.old and a new one begins.
+    /// Waits until all nodes answer, prints their addresses, and stops them on Ctrl-C or SIGTERM. A
+    /// killed node is not restarted: use `dynamo start ID`. Each node appends its log to
+    /// DIR/ID/log, which is rotated to DIR/ID/log.old at 4 MiB.
     Up,
-    /// Run one node in the foreground, log on standard error, until Ctrl-C or SIGTERM.
+    /// Run one node in the foreground until Ctrl-C or SIGTERM, logging to standard error.
     Node(node::NodeArguments),
-    /// Kill a node as a crash would: SIGKILL.
+    /// Kill a node with SIGKILL, to simulate a crash.
     Kill(OneNode),
-    /// Stop a node without ending it: SIGSTOP. It looks dead to the others.
+    /// Pause a node with SIGSTOP. It looks dead to the other nodes.
     Pause(OneNode),
-    /// Let a paused node go on: SIGCONT.
+    /// Resume a paused node with SIGCONT.
     Resume(OneNode),
     /// Start a node in the background and wait until it answers.
     Start(OneNode),
-    /// Let a stopped node vote although it has lost what it stored; acknowledged writes may be gone.
+    /// Let a stopped node vote although it has lost data; acknowledged writes may be gone.
     ///
-    /// For ranges of which two replicas or all three lost something, as after a power cut with
+    /// For ranges in which two or all three replicas lost data, as after a power cut with
     /// `durability = "os"`. A replica that lost data must copy from both others before it votes. If
     /// two lost data, neither can, and the range stays unavailable.
     ///
     /// First run `dynamo restore-store ID` at each node that has set a damaged store aside. Then,
-    /// one node at a time: stop it, accept its loss, start it. Do so until two replicas of the range
-    /// vote, and choose the nodes with the most data. Refused where both others vote.
+    /// one node at a time: stop it, accept its loss, start it. Repeat until two replicas of the
+    /// range vote, and choose the nodes with the most data. The command is refused if both other
+    /// replicas vote.
     AcceptLoss(accept_loss::AcceptLossArguments),
-    /// Copy the records of a damaged store that a stopped node has set aside back into its store.
+    /// Copy the records of a set-aside damaged store back into a stopped node's store.
     ///
     /// For ranges with too few replicas left to copy from. Every record that can still be read is
-    /// copied, unless the node has a newer one. The set-aside store stays unchanged. A learner stays
-    /// a learner: `dynamo accept-loss ID` then lets it vote.
+    /// copied, unless the node has a newer one. The set-aside store stays unchanged. A learner
+    /// stays a learner: `dynamo accept-loss ID` then lets it vote.
     RestoreStore(restore_store::RestoreStoreArguments),
-    /// Show how every node is, as each says itself.
+    /// Show the state of every node.
     Status(status::StatusArguments),
-    /// Watch the ring in the terminal: load, latency, queues, suspicion of every node.
+    /// Show live load, latency, queues and suspicions of every node.
     ///
-    /// Redrawn every second; q or Ctrl-C ends it. Where the output is no terminal use
-    /// `dynamo status --watch`.
+    /// Refreshes every second; q or Ctrl-C quits. Without a terminal, use `dynamo status --watch`.
     Top,
-    /// Check the configuration and show the ring it describes; start nothing.
+    /// Validate the configuration and print the cluster's layout, without starting anything.
     CheckConfig,
-    /// Print the value of a key; exit code 1 if there is none.
-    Get(data::GetArguments),
+    /// Print the value of a key; exit code 1 if the key does not exist.
+    Get(keys::GetArguments),
     /// Set a key to a value.
-    Set(data::SetArguments),
+    Set(keys::SetArguments),
     /// Delete a key.
-    Del(data::DelArguments),
-    /// Have an entity handle a message, and print the reply as JSON.
-    Call(data::CallArguments),
-    /// Write all keys of the running ring to a file, which `dynamo restore` and a Redis read.
+    Del(keys::DelArguments),
+    /// Send a message to an entity and print the reply as JSON.
+    Call(keys::CallArguments),
+    /// Write all keys of the running cluster to an RDB file for `dynamo restore` or Redis.
     Backup(backup::BackupArguments),
-    /// Put the keys of a backup into the ring.
+    /// Load the keys of a backup into the cluster.
     Restore(backup::RestoreArguments),
-    /// Check whether a backup is whole; name the first part that is damaged.
+    /// Verify a backup file, and report the first damaged part.
     Verify(backup::VerifyArguments),
-    /// Copy the keys of a Redis into the ring: from the running server, or from its RDB file.
+    /// Copy the keys of Redis or Valkey into the cluster, from a running server or an RDB file.
     Import(import::ImportArguments),
     /// Show what happened to a request: every message and decision, as a sequence diagram.
     #[command(after_help = flow::EXAMPLES)]
     Flow(flow::FlowArguments),
-    /// Decide whether a recorded history is linearizable.
+    /// Check whether a recorded history is linearizable.
     #[command(after_help = check::FORMAT)]
     Check(check::CheckArguments),
-    /// Run a ring of five of its own under load and faults, and check what clients saw.
+    /// Run a temporary five-node cluster under load and faults, and check the clients' history.
     ///
-    /// Nothing of your cluster is touched: nodes, data and ports are temporary, `--config` and
-    /// `--data-dir` are not used. One node at a time is killed, paused, cut off or slowed down while
-    /// clients work at all five.
+    /// Your cluster is not touched: nodes, data and ports are temporary, and `--config` and
+    /// `--data-dir` are ignored. One node at a time is killed, paused, partitioned or slowed down
+    /// while clients use all five.
     #[command(after_help = torture::CAVEATS)]
     Torture(torture::TortureArguments),
-    /// Run whole rings on simulated time, with faults drawn from seeds, and check all that must hold.
+    /// Run clusters in deterministic simulation with seeded faults, and check all invariants.
     ///
-    /// Nothing is started and nothing is written: nodes, network, disks and clocks are simulated in
-    /// this process, `--config` and `--data-dir` are not used. A failure names its seed and the
+    /// Nodes, network, disks and clocks are simulated in this process. Nothing is started or
+    /// written, and `--config` and `--data-dir` are ignored. A failure prints its seed and the
     /// command that replays it.
     #[command(after_help = simulate::EXAMPLES)]
     Simulate(simulate::SimulateArguments),
-    /// Write man pages, and completions for bash, zsh and fish, to a folder.
+    /// Write man pages and completions for bash, zsh and fish to a directory.
     Manual(manual::ManualArguments),
 }
 
-/// A subcommand's node.
 #[derive(Args, Debug)]
 struct OneNode {
     /// The node's id, such as 5554.
     id: NodeId,
 }
 
-/// Does what the arguments say.
-///
-/// # Errors
-/// It failed, or the configuration is wrong.
+/// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
-    let Arguments { place: PlaceArguments { config, data_dir }, command } = arguments;
-    let place = Place { config, data_dir };
+    let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
+    let paths = Place { config, data_dir };
     match command {
-        Command::Init(arguments) => init::run(&place, &arguments),
+        Command::Init(arguments) => init::run(&paths, &arguments),
         Command::Check(arguments) => check::run(&arguments),
         Command::Verify(arguments) => backup::verify(&arguments),
         Command::Torture(arguments) => in_runtime(torture::run(&arguments)),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Manual(arguments) => manual::run(&arguments),
-        command => with_cluster(&place.cluster()?, &place, command),
+        command => with_cluster(&paths.cluster()?, &paths, command),
     }
 }
 
-/// The commands that need the configuration.
-fn with_cluster(cluster: &Cluster, place: &Place, command: Command) -> Result<(), Failure> {
-    // All that these write are the nodes' directories.
-    permissions::files_are_private();
+/// Runs a subcommand that needs the configuration.
+fn with_cluster(cluster: &Cluster, paths: &Place, command: Command) -> Result<(), Failure> {
+    // The files that these commands write hold keys and values, so they are private.
+    permissions::set_private_umask();
     match command {
         Command::Init(_)
         | Command::Check(_)
@@ -214,29 +208,29 @@ fn with_cluster(cluster: &Cluster, place: &Place, command: Command) -> Result<()
         | Command::Torture(_)
         | Command::Simulate(_)
         | Command::Manual(_) => Ok(()),
-        Command::Up => in_runtime(up::run(cluster, place)),
-        Command::Node(arguments) => node::run(cluster, place, &arguments),
-        Command::Kill(node) => signal::kill(cluster, place, node.id),
-        Command::Pause(node) => signal::pause(cluster, place, node.id),
-        Command::Resume(node) => signal::resume(cluster, place, node.id),
-        Command::Start(node) => in_runtime(start::run(cluster, place, node.id)),
-        Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, place, &arguments)),
-        Command::RestoreStore(arguments) => restore_store::run(cluster, place, &arguments),
-        Command::Top => in_runtime(top::run(cluster, place)),
-        Command::Status(arguments) => in_runtime(status::run(cluster, place, &arguments)),
+        Command::Up => in_runtime(up::run(cluster, paths)),
+        Command::Node(arguments) => node::run(cluster, paths, &arguments),
+        Command::Kill(node) => signal::kill(cluster, paths, node.id),
+        Command::Pause(node) => signal::pause(cluster, paths, node.id),
+        Command::Resume(node) => signal::resume(cluster, paths, node.id),
+        Command::Start(node) => in_runtime(start::run(cluster, paths, node.id)),
+        Command::AcceptLoss(arguments) => in_runtime(accept_loss::run(cluster, paths, &arguments)),
+        Command::RestoreStore(arguments) => restore_store::run(cluster, paths, &arguments),
+        Command::Top => in_runtime(top::run(cluster, paths)),
+        Command::Status(arguments) => in_runtime(status::run(cluster, paths, &arguments)),
         Command::CheckConfig => check_config::run(cluster),
-        Command::Get(arguments) => in_runtime(data::get(cluster, &arguments)),
-        Command::Set(arguments) => in_runtime(data::set(cluster, &arguments)),
+        Command::Get(arguments) => in_runtime(keys::get(cluster, &arguments)),
+        Command::Set(arguments) => in_runtime(keys::set(cluster, &arguments)),
         Command::Import(arguments) => in_runtime(import::run(cluster, &arguments)),
         Command::Backup(arguments) => in_runtime(backup::back_up(cluster, &arguments)),
-        Command::Restore(arguments) => in_runtime(backup::restore(cluster, place, &arguments)),
-        Command::Flow(arguments) => in_runtime(flow::run(cluster, place, &arguments)),
-        Command::Call(arguments) => in_runtime(data::call(cluster, &arguments)),
-        Command::Del(arguments) => in_runtime(data::del(cluster, &arguments)),
+        Command::Restore(arguments) => in_runtime(backup::restore(cluster, paths, &arguments)),
+        Command::Flow(arguments) => in_runtime(flow::run(cluster, paths, &arguments)),
+        Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
+        Command::Del(arguments) => in_runtime(keys::del(cluster, &arguments)),
     }
 }
 
-/// Runs a subcommand that waits for sockets or processes.
+/// Runs an async subcommand on a single-threaded runtime.
 fn in_runtime(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }

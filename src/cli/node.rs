@@ -1,8 +1,8 @@
-//! `node ID`: one node in the foreground.
+//! `node ID`: runs one node in the foreground.
 //!
-//! A node begins again by itself where its disk was full, and where its data directory turned out to be an older copy. The
-//! process starts this program anew in its own place, with nothing left of the life before. After a full disk it waits for
-//! room first.
+//! The node restarts itself after a full disk, or when its data directory turns out to be an
+//! outdated copy. It restarts with `exec`, so no state of the previous incarnation survives. After
+//! a full disk it first waits for free space.
 
 use super::{Failure, Place};
 use crate::{
@@ -20,88 +20,86 @@ use std::{
     env, os::unix::process::CommandExt, path::Path, process::Command, thread, time::Duration,
 };
 
-/// `node`
 #[derive(Args, Debug)]
 pub(super) struct NodeArguments {
     /// The node's id, such as 5554.
     id: NodeId,
-    /// End when this process ends: how `up` leaves no nodes behind, however it dies.
+    /// Exit when this process exits. Used by `up`, so that it never leaves nodes behind.
     #[arg(long, hide = true, value_name = "PID")]
     owner: Option<i32>,
-    /// Leave the terminal's session: how `start` starts a node that outlives the terminal.
+    /// Start a new session. Used by `start`, so that the node outlives the terminal.
     #[arg(long, hide = true)]
     detached: bool,
-    /// Wait until so many bytes are free on the disk: how a node begins again that found it full.
+    /// Wait until this many bytes are free. Used when a node restarts after a full disk.
     #[arg(long, hide = true, value_name = "BYTES")]
     await_room: Option<u64>,
 }
 
-/// What the process passes to its next life.
+/// The option that a restart after a full disk passes to the new process.
 const AWAIT_ROOM: &str = "--await-room";
-/// How often it is looked whether there is room; the first look comes as late, so that a disk that is full in another way
-/// than `statvfs` shows is not written to without a pause.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How often a person is told of it.
-const TELL_EVERY: u32 = 300;
+/// How often free space is checked. The node waits at least one interval, so that it does not
+/// restart in a tight loop if `statvfs` misses the cause, such as a quota.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The warning is repeated after this many checks.
+const WARN_EVERY: u32 = 300;
 
-/// Runs the node until a signal.
 pub(super) fn run(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     arguments: &NodeArguments,
 ) -> Result<(), Failure> {
     let cluster = cluster.clone().for_node(arguments.id)?;
-    let notice = place.check_data_dir(&[arguments.id])?;
-    logger::init(cluster.level, arguments.id, &place.log(arguments.id));
+    let notice = paths.check_data_dir(&[arguments.id])?;
+    logger::init(cluster.level, arguments.id, &paths.log(arguments.id));
     if let Some(notice) = notice {
         log::warn!("{notice}");
     }
-    // A process that begins again leads its session already.
+    // After a restart with `exec`, the process is already the session leader.
     if arguments.detached && unistd::getsid(None) != Ok(unistd::getpid()) {
         unistd::setsid().map_err(|error| Failure::new(format!("cannot detach: {error}")))?;
     }
     if let Some(owner) = arguments.owner {
-        follow(owner)?;
+        exit_with_parent(owner)?;
     }
     if let Some(bytes) = arguments.await_room {
-        await_room(&place.of(arguments.id), bytes);
+        await_room(&paths.node_dir(arguments.id), bytes);
     }
-    let (id, data_dir) = (arguments.id, place.data_dir.clone());
-    let life = async move { server::run(&cluster, id, &data_dir).await };
-    match server::block_on(life).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
-        Err(ServeError::NoRoom { what, bytes }) => {
+    let (id, data_dir) = (arguments.id, paths.data_dir.clone());
+    let main = async move { server::run(&cluster, id, &data_dir).await };
+    match server::block_on(main).unwrap_or_else(|broken| Err(ServeError::Other(broken))) {
+        Err(ServeError::DiskFull { what, bytes }) => {
             log::error!("{what}");
-            Err(begin_again(Some(bytes)))
+            Err(restart(Some(bytes)))
         }
-        Err(ServeError::StartAgain(_)) => Err(begin_again(None)),
+        Err(ServeError::NeedsRestart(_)) => Err(restart(None)),
         end => Ok(end?),
     }
 }
 
-/// Returns when the disk has room. A signal ends the process as it ends any other.
+/// Blocks until `bytes` are free. Signals have their default effect meanwhile.
 fn await_room(dir: &Path, bytes: u64) {
-    for look in 0_u32.. {
+    for check in 0_u32.. {
         let free = server::free_bytes(dir);
-        if look > 0 && free.is_none_or(|free| free >= bytes) {
+        if check > 0 && free.is_none_or(|free| free >= bytes) {
             return;
         }
-        if look.is_multiple_of(TELL_EVERY) {
+        if check.is_multiple_of(WARN_EVERY) {
             let mib = |bytes: u64| bytes >> 20;
             log::warn!(
-                "the disk is full: {} MiB are free and this node needs {} MiB to start; free room on the disk of {}, \
-                 and the node starts by itself",
+                "the disk is full: {} MiB are free and this node needs {} MiB to start; free \
+                 space on the disk of {}, and the node will start automatically",
                 mib(free.unwrap_or(0)),
                 mib(bytes),
                 dir.display()
             );
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(SPACE_CHECK_INTERVAL);
     }
 }
 
-/// The process becomes the same command once more, and waits first until so many bytes are free. Returns only where that
-/// fails.
-fn begin_again(bytes: Option<u64>) -> Failure {
+/// Re-executes the same command line. With `bytes`, the new process first waits for that much free
+/// space. Returns only on failure.
+fn restart(bytes: Option<u64>) -> Failure {
     let mut arguments = env::args_os();
     let name = arguments.next().unwrap_or_default();
     let mut kept = Vec::new();
@@ -112,7 +110,7 @@ fn begin_again(bytes: Option<u64>) -> Failure {
             kept.push(argument);
         }
     }
-    // Found under its own name where it has not been replaced meanwhile.
+    // Use the executable's own path, unless the file has been replaced.
     let program = env::current_exe().ok().filter(|path| path.exists());
     let program = program.unwrap_or_else(|| "/proc/self/exe".into());
     let mut again = Command::new(program);
@@ -120,14 +118,14 @@ fn begin_again(bytes: Option<u64>) -> Failure {
     if let Some(bytes) = bytes {
         again.arg(AWAIT_ROOM).arg(bytes.to_string());
     }
-    Failure::new(format!("the node cannot begin again: {}", again.exec()))
+    Failure::new(format!("the node cannot restart itself: {}", again.exec()))
 }
 
-/// Asks the kernel for a SIGTERM when `owner`, the parent, ends.
-fn follow(owner: i32) -> Result<(), Failure> {
+/// Asks the kernel to send SIGTERM when the parent process `owner` exits.
+fn exit_with_parent(owner: i32) -> Result<(), Failure> {
     prctl::set_pdeathsig(Signal::SIGTERM)
-        .map_err(|error| Failure::new(format!("cannot follow process {owner}: {error}")))?;
-    // It may have ended before the call: then the kernel has nothing to tell any more.
+        .map_err(|error| Failure::new(format!("cannot watch parent process {owner}: {error}")))?;
+    // If the parent exited before the call, no signal will come.
     if unistd::getppid().as_raw() != owner {
         return Err(Failure::new(format!("process {owner}, which started this node, has ended")));
     }

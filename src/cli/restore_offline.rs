@@ -1,7 +1,7 @@
-//! `restore --offline`: a backup becomes the data directories of nodes that have never run.
+//! `restore --offline`: builds the data directories of new nodes directly from a backup.
 //!
-//! The ring is asked nothing, so a key costs as much as storing it. Each node's directory is filled by a thread of its own,
-//! under another name. The directories get their names once all of them are complete.
+//! No replication is involved, so each key costs only a local write. One thread per node fills a
+//! temporary directory. The directories are renamed once all are complete.
 
 use super::{Failure, Place, out};
 use crate::{
@@ -30,16 +30,15 @@ use std::{
 };
 use tokio::{task::spawn_blocking, time::Instant};
 
-/// Parts of the file that a node may be behind.
-const PARTS_WAITING: usize = 4;
+/// Backup parts that may be queued for one node's thread.
+const QUEUED_PARTS: usize = 4;
 
-/// The keys of one part.
 type PartKeys = Arc<Vec<(Key, Datum)>>;
 
-/// Fills the directories of these nodes, or of all.
+/// Fills the directories of the nodes in `only`, or of all nodes if it is empty.
 pub(super) async fn restore(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     file: &Path,
     only: &[NodeId],
     expected: u64,
@@ -49,7 +48,7 @@ pub(super) async fn restore(
         if !only.is_empty() && !only.contains(&id) {
             continue;
         }
-        let dir = place.of(id);
+        let dir = paths.node_dir(id);
         if dir.exists() {
             return Err(Failure::new(format!(
                 "node {id} has data in {}: only nodes that have never run can be restored offline",
@@ -57,7 +56,7 @@ pub(super) async fn restore(
             )));
         }
         let partial = dir.with_extension("partial");
-        let settings = Settings { data_dir: partial, ..cluster.settings(id, &place.data_dir)? };
+        let settings = Settings { data_dir: partial, ..cluster.settings(id, &paths.data_dir)? };
         nodes.push((settings, dir));
     }
     for id in only {
@@ -69,31 +68,31 @@ pub(super) async fn restore(
     let fill = spawn_blocking(move || fill(&nodes, &file, &counted));
     tokio::select! {
         filled = fill => filled.map_err(|error| Failure::new(error.to_string()))??,
-        () = counts.tell() => {}
+        () = counts.report_progress() => {}
     }
     counts.conclude(begun)?;
-    Ok(out::line(format!("start all nodes of the ring: {}", place.command("up")))?)
+    Ok(out::line(format!("start all nodes with: {}", paths.command("up")))?)
 }
 
 fn fill(nodes: &[(Settings, PathBuf)], file: &Path, counts: &CopyCounts) -> Result<(), Failure> {
     let filled = thread::scope(|scope| {
-        let (mut ways, mut threads) = (Vec::new(), Vec::new());
+        let (mut senders, mut threads) = (Vec::new(), Vec::new());
         for (settings, _) in nodes {
-            let (way, parts) = sync_channel(PARTS_WAITING);
-            ways.push(way);
+            let (sender, parts) = sync_channel(QUEUED_PARTS);
+            senders.push(sender);
             threads.push(scope.spawn(move || fill_one(settings, &parts)));
         }
-        let read = read(file, ways, counts);
+        let read = read(file, senders, counts);
         let filled = threads.into_iter().map(|thread| match thread.join() {
             Ok(filled) => filled,
-            Err(_) => Err(Failure::new("a directory could not be filled")),
+            Err(_) => Err(Failure::new("a restore thread panicked")),
         });
         filled.collect::<Result<Vec<()>, Failure>>().and(read)
     });
     for (Settings { data_dir: partial, .. }, dir) in nodes {
         let named =
             if filled.is_ok() { fs::rename(partial, dir) } else { fs::remove_dir_all(partial) };
-        // Where filling has failed, that is told.
+        // After a failure, the original error matters more than a failed cleanup.
         if filled.is_ok() {
             named.map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
         }
@@ -105,7 +104,7 @@ fn fill_one(settings: &Settings, parts: &Receiver<PartKeys>) -> Result<(), Failu
     let partial = &settings.data_dir;
     let failed = |error: &dyn std::fmt::Display| Failure::new(error.to_string());
     if partial.exists() {
-        // Of a command that was ended.
+        // Left over from an interrupted restore.
         fs::remove_dir_all(partial).map_err(|error| failed(&error))?;
     }
     let mut store = Preload::begin(settings).map_err(|error| failed(&error))?;
@@ -117,23 +116,27 @@ fn fill_one(settings: &Settings, parts: &Receiver<PartKeys>) -> Result<(), Failu
     store.end().map_err(|error| failed(&error))
 }
 
-/// Gives each part to all nodes.
-fn read(file: &Path, ways: Vec<SyncSender<PartKeys>>, counts: &CopyCounts) -> Result<(), Failure> {
-    let told = |why: String| Failure::new(format!("{}: {why}", file.display()));
-    let opened = File::open(file).map_err(|error| told(error.to_string()))?;
-    let mut reader = BackupReader::new(BufReader::new(opened)).map_err(told)?;
-    while let Some(BackupPart { bytes, keys }) = reader.next_part().map_err(told)? {
+/// Sends each part of the file to every node's thread.
+fn read(
+    file: &Path,
+    senders: Vec<SyncSender<PartKeys>>,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
+    let opened = File::open(file).map_err(|error| in_file(error.to_string()))?;
+    let mut reader = BackupReader::new(BufReader::new(opened)).map_err(in_file)?;
+    while let Some(BackupPart { bytes, keys }) = reader.next_part().map_err(in_file)? {
         let mut part = rdb::File::part(bytes);
         let mut all = Vec::new();
-        while let Some(entry) = part.next_entry().map_err(told)? {
+        while let Some(entry) = part.next_entry().map_err(in_file)? {
             let FileEntry { database: number, key, expires_at, content } = entry;
-            let database = database(number).map_err(told)?;
+            let database = database(number).map_err(in_file)?;
             all.push((database.key(&key), content.store(expires_at)));
         }
         let all = Arc::new(all);
-        for way in &ways {
-            if way.send(Arc::clone(&all)).is_err() {
-                // That node's thread tells why.
+        for sender in &senders {
+            if sender.send(Arc::clone(&all)).is_err() {
+                // That thread has failed, and its result holds the error.
                 return Ok(());
             }
         }

@@ -11,7 +11,6 @@ use simpledynamo_actors::{
     storage::{Restore, Restored, StoreError, damaged_stores},
 };
 
-/// `restore-store`
 #[derive(Args, Debug)]
 pub(super) struct RestoreStoreArguments {
     #[command(flatten)]
@@ -19,20 +18,20 @@ pub(super) struct RestoreStoreArguments {
     /// The set-aside store, such as store.damaged-17; default: the newest
     #[arg(long, value_name = "NAME")]
     from: Option<String>,
-    /// Also if the node may have voted since; keys that were deleted since can come back
+    /// Restore even if the node may have voted since; keys deleted since then can come back
     #[arg(long)]
     force: bool,
 }
 
-/// `restore-store ID`, of a node that does not run.
+/// The node must be stopped.
 pub(super) fn run(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     RestoreStoreArguments { node, from, force }: &RestoreStoreArguments,
 ) -> Result<(), Failure> {
     let id = node.id;
     cluster.node(id)?;
-    let dir = place.of(id);
+    let dir = paths.node_dir(id);
     let stores = damaged_stores(&dir);
     let Some(newest) = stores.last() else {
         return Err(Failure::new(format!("{} has no set-aside store", dir.display())));
@@ -57,7 +56,7 @@ pub(super) fn run(
             "node {id} may have voted since it set {name} aside, so keys that were deleted since \
              could come back. If the cluster has its data, delete {name} instead. Otherwise stop \
              all nodes and run: {}",
-            place.command(&format!("restore-store {id} --from {name} --force"))
+            paths.command(&format!("restore-store {id} --from {name} --force"))
         )));
     }
     let Restored { copied, superseded, damaged } =
@@ -67,11 +66,11 @@ pub(super) fn run(
          superseded, {damaged} damaged parts skipped"
     ))?;
     Ok(out::line(if votes {
-        format!("start the node with: {}", place.command(&format!("start {id}")))
+        format!("start the node with: {}", paths.command(&format!("start {id}")))
     } else {
         format!(
             "the node is still a learner. Restore the other replicas, start all nodes, and see `{}`",
-            place.command("accept-loss --help")
+            paths.command("accept-loss --help")
         )
     })?)
 }

@@ -1,8 +1,8 @@
-//! `start ID`: one node in the background.
+//! `start ID`: starts one node in the background.
 
 use super::{
     Failure, Place,
-    launch::{Tie, describe, free, launch, serves},
+    launch::{Tie, check_startable, describe, launch, serves},
     out,
 };
 use crate::config::Cluster;
@@ -14,30 +14,31 @@ use tokio::{
 };
 
 /// How long a node may take to open its store and find its peers.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When whoever waits is told for what.
-const NOTICE_TIME: Duration = Duration::from_secs(3);
+/// After this time the user is shown the log of the starting node.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Starts the node and returns once it answers.
-pub(super) async fn run(cluster: &Cluster, place: &Place, id: NodeId) -> Result<(), Failure> {
+pub(super) async fn run(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), Failure> {
     let node = *cluster.node(id)?;
     cluster.users()?;
-    place.check_data_dir(&[id])?.into_iter().for_each(out::note);
-    free(place, &node)?;
+    paths.check_data_dir(&[id])?.into_iter().for_each(out::note);
+    check_startable(paths, &node)?;
     let mut ended = signal(SignalKind::child())?;
-    let mut launched = launch(place, &node, Tie::Detached)?;
-    let wait = timeout(START_TIME, serves(cluster, &node));
-    let notice = sleep(NOTICE_TIME);
+    let mut launched = launch(paths, &node, Tie::Detached)?;
+    let wait = timeout(START_TIMEOUT, serves(cluster, &node));
+    let notice = sleep(NOTICE_DELAY);
     tokio::pin!(wait, notice);
-    let mut told = false;
+    let mut notice_shown = false;
     loop {
         tokio::select! {
-            () = &mut notice, if !told => {
-                told = true;
+            () = &mut notice, if !notice_shown => {
+                notice_shown = true;
                 out::note(format!(
-                    "node {id} runs and does not answer yet; it has {} s. The end of its log:{}",
-                    START_TIME.as_secs(),
+                    "node {id} is running but does not answer yet; waiting up to {} s. The end of \
+                     its log:{}",
+                    START_TIMEOUT.as_secs(),
                     launched.tail()
                 ));
             }
@@ -47,7 +48,7 @@ pub(super) async fn run(cluster: &Cluster, place: &Place, id: NodeId) -> Result<
                 return done.map_err(|_| Failure::new(format!(
                     "node {id} is running but has not answered a read for {} s: are enough of the \
                      other nodes up? The end of its log:{}",
-                    START_TIME.as_secs(),
+                    START_TIMEOUT.as_secs(),
                     launched.tail()
                 )));
             }

@@ -1,10 +1,10 @@
-//! `status`: every node, as each says itself on `/status`.
+//! `status`: shows the `/status` of every node.
 //!
-//! All are asked at once, and one that does not answer within [`ANSWER_TIME`] is shown as that; why
-//! is told where this machine knows: its pid file is held by a process that runs, or is stopped, or
-//! by none.
+//! All nodes are queried concurrently. For a node that does not answer within [`RESPONSE_TIMEOUT`],
+//! the local pid file tells whether it is running, paused or down.
 //!
-//! The exit code is 0 if at least one node answers; with `--wait` only if every node serves and is level.
+//! The exit code is 0 if at least one node answers. With `--wait`, it is 0 only if every node is
+//! serving and in sync.
 
 use super::{
     Failure, Place,
@@ -16,7 +16,7 @@ use crate::{
         printable::printable,
     },
     config::{Cluster, Node, parse_time, time},
-    http::{StatusPage, ask},
+    http::{StatusPage, client},
 };
 use clap::Args;
 use futures::future::join_all;
@@ -29,19 +29,18 @@ use std::{
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-/// How long a node may take to answer.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often nodes are asked that are waited for.
-const LOOK: Duration = Duration::from_millis(200);
+/// Poll interval of `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// `status`
 #[derive(Args, Debug)]
 pub(super) struct StatusArguments {
-    /// As JSON: one array, one object a node, in ring order; with --watch one line a look.
+    /// Print a JSON array with one object per node, in ring order; with --watch, one array per
+    /// line.
     #[arg(long)]
     json: bool,
-    /// Look again and again, every so many seconds (1 without a number), until Ctrl-C.
+    /// Refresh every SECONDS (default 1) until Ctrl-C.
     #[arg(
         long,
         value_name = "SECONDS",
@@ -50,155 +49,156 @@ pub(super) struct StatusArguments {
         value_parser = clap::value_parser!(u64).range(1..=3600)
     )]
     watch: Option<u64>,
-    /// Wait until every node serves and is level, at most so long, such as 60s. When the time is over, say which node is
-    /// missing what, and exit with 1.
+    /// Wait up to TIME, such as 60s, until every node is serving and in sync. On timeout, list the
+    /// nodes that are not and exit with 1.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "watch")]
     wait: Option<Duration>,
 }
 
-/// One node. Fields are added, never renamed or given another meaning.
+/// One node in the output. The JSON is a stable interface: fields may only be added.
 #[derive(Debug, Serialize)]
-pub(super) struct Seen {
-    /// Its id.
+pub(super) struct PolledNode {
     pub(super) id: u32,
-    /// `starting`, `learning`, `serving`, `no quorum`, or `no answer`, `paused`, `down`.
+    /// `starting`, `learning`, `serving`, `no quorum`, `no answer`, `paused` or `down`.
     pub(super) state: &'static str,
-    /// Its process, where it runs on this machine with this data directory.
+    /// Set if the node runs on this host with this data directory.
     pid: Option<i32>,
     client: String,
     peer: String,
     http: String,
-    /// The part of the ring it coordinates, 0 to 1.
+    /// The fraction of the ring that the node coordinates, 0 to 1.
     share: f64,
-    /// Why there is no answer.
+    /// Why the node did not answer.
     pub(super) error: Option<String>,
-    /// What it says.
     pub(super) status: Option<StatusPage>,
 }
 
-/// What a node says of its replica.
+/// The reported state of a node's replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Replica {
-    /// It does not vote yet.
-    Learns,
-    /// It votes, and has not copied yet all that others hold.
-    Copies,
-    /// It votes, and has copied what it had missed.
+pub(super) enum ReplicaState {
+    /// Does not vote yet.
+    Learning,
+    /// Votes, but has not finished copying from the other replicas.
+    Copying,
+    /// Votes, and has copied what it missed.
     CaughtUp,
 }
 
-impl Seen {
-    /// None where it does not say, or does not know yet.
-    pub(super) fn replica(&self) -> Option<Replica> {
+impl PolledNode {
+    /// `None` if the node does not answer or is still starting.
+    pub(super) fn replica(&self) -> Option<ReplicaState> {
         let page = self.status.as_ref()?;
         match page.phase.as_str() {
-            "serving" if page.caught_up.unwrap_or(page.level) => Some(Replica::CaughtUp),
-            "serving" => Some(Replica::Copies),
-            "learning" => Some(Replica::Learns),
+            "serving" if page.caught_up.unwrap_or(page.level) => Some(ReplicaState::CaughtUp),
+            "serving" => Some(ReplicaState::Copying),
+            "learning" => Some(ReplicaState::Learning),
             _ => None,
         }
     }
 
-    /// Whether it answers, and does not take the password given.
-    pub(super) fn refuses_the_password(&self) -> bool {
+    pub(super) fn rejects_password(&self) -> bool {
         self.error.as_ref().is_some_and(|error| error.contains(" 401 "))
     }
 
-    /// What it is missing, as long as it does not serve or is not level.
-    fn missing(&self) -> Option<String> {
+    /// Why the node is not yet serving and in sync; `None` if it is.
+    fn pending(&self) -> Option<String> {
         let page = self.status.as_ref();
         let why = page.and_then(|page| page.not_ready.as_ref()).or(self.error.as_ref());
         match (self.state, why) {
             ("serving", _) if page.is_some_and(|page| page.level) => None,
-            ("serving", _) => Some("serving, but not level yet".to_owned()),
+            ("serving", _) => Some("serving, but not in sync yet".to_owned()),
             (state, Some(why)) => Some(format!("{state}: {why}")),
             (state, None) => Some(state.to_owned()),
         }
     }
 }
 
-/// What is said where a node does not take the password.
 pub(super) const WRONG_PASSWORD: &str =
-    "the nodes do not take this password; give the ring's in DYNAMO_PASSWORD or `password`";
+    "authentication failed; set the cluster's password in DYNAMO_PASSWORD or in `password`";
 
-/// Asks every node and prints what they say. Whoever reads may leave when it has seen enough.
+/// A closed output pipe is not an error.
 pub(super) async fn run(
     cluster: &Cluster,
-    place: &Place,
+    paths: &Place,
     arguments: &StatusArguments,
 ) -> Result<(), Failure> {
     let end = match (arguments.watch, arguments.wait) {
-        (Some(seconds), _) => watch(cluster, place, arguments.json, seconds).await,
-        (None, Some(most)) => wait(cluster, place, arguments.json, most).await,
-        (None, None) => once(cluster, place, arguments.json).await,
+        (Some(seconds), _) => watch(cluster, paths, arguments.json, seconds).await,
+        (None, Some(limit)) => wait(cluster, paths, arguments.json, limit).await,
+        (None, None) => once(cluster, paths, arguments.json).await,
     };
-    end.or_else(|failure| if failure.unread { Ok(()) } else { Err(failure) })
+    end.or_else(|failure| if failure.output_closed { Ok(()) } else { Err(failure) })
 }
 
-async fn once(cluster: &Cluster, place: &Place, json: bool) -> Result<(), Failure> {
-    let seen = all(cluster, place).await?;
-    show(&seen, json)?;
-    if seen.iter().all(|node| node.status.is_none()) {
-        if seen.iter().any(Seen::refuses_the_password) {
+async fn once(cluster: &Cluster, paths: &Place, json: bool) -> Result<(), Failure> {
+    let polled = all(cluster, paths).await?;
+    show(&polled, json)?;
+    if polled.iter().all(|node| node.status.is_none()) {
+        if polled.iter().any(PolledNode::rejects_password) {
             return Err(Failure::new(WRONG_PASSWORD));
         }
-        let start = place.command("up");
+        let start = paths.command("up");
         return Err(Failure::new(format!("no node answers; start them with: {start}")));
     }
     Ok(())
 }
 
-fn show(seen: &[Seen], json: bool) -> Result<(), Failure> {
+fn show(polled: &[PolledNode], json: bool) -> Result<(), Failure> {
     if !json {
-        return Ok(table(seen)?);
+        return Ok(print_table(polled)?);
     }
-    let json = serde_json::to_string_pretty(seen)
+    let json = serde_json::to_string_pretty(polled)
         .map_err(|error| Failure::new(format!("cannot write JSON: {error}")))?;
     Ok(out::line(json)?)
 }
 
-/// Returns once no node is missing anything, with the status printed; so it is when the time is over.
-async fn wait(cluster: &Cluster, place: &Place, json: bool, most: Duration) -> Result<(), Failure> {
+/// Waits until all nodes are in sync or the time is up, then prints the status.
+async fn wait(
+    cluster: &Cluster,
+    paths: &Place,
+    json: bool,
+    limit: Duration,
+) -> Result<(), Failure> {
     let began = Instant::now();
     loop {
-        let seen = all(cluster, place).await?;
-        let missing: Vec<_> = seen
+        let polled = all(cluster, paths).await?;
+        let pending: Vec<_> = polled
             .iter()
-            .filter_map(|node| Some(format!("\n  node {}: {}", node.id, node.missing()?)))
+            .filter_map(|node| Some(format!("\n  node {}: {}", node.id, node.pending()?)))
             .collect();
-        // Time does not bring the right password.
-        let refused = seen.iter().any(Seen::refuses_the_password);
-        let left = most.saturating_sub(began.elapsed());
-        if !missing.is_empty() && !refused && !left.is_zero() {
-            sleep(LOOK.min(left)).await;
+        // Waiting does not fix a wrong password.
+        let refused = polled.iter().any(PolledNode::rejects_password);
+        let left = limit.saturating_sub(began.elapsed());
+        if !pending.is_empty() && !refused && !left.is_zero() {
+            sleep(POLL_INTERVAL.min(left)).await;
             continue;
         }
-        let shown = show(&seen, json);
-        // Whoever reads may leave; the exit code stays true.
-        if shown.as_ref().is_err_and(|failure| !failure.unread) {
+        let shown = show(&polled, json);
+        // A closed output pipe must not change the exit code.
+        if shown.as_ref().is_err_and(|failure| !failure.output_closed) {
             return shown;
         }
-        return match (missing.is_empty(), refused) {
+        return match (pending.is_empty(), refused) {
             (true, _) => Ok(()),
             (false, true) => Err(Failure::new(WRONG_PASSWORD)),
             (false, false) => Err(Failure::new(format!(
-                "not every node serves and is level after {}:{}",
-                time(most),
-                missing.concat()
+                "not every node is serving and in sync after {}:{}",
+                time(limit),
+                pending.concat()
             ))),
         };
     }
 }
 
-/// On a terminal each table takes the place of the one before; elsewhere they follow one another.
-async fn watch(cluster: &Cluster, place: &Place, json: bool, seconds: u64) -> Result<(), Failure> {
+/// On a terminal each table replaces the previous one; otherwise tables are appended.
+async fn watch(cluster: &Cluster, paths: &Place, json: bool, seconds: u64) -> Result<(), Failure> {
     let mut ticks = interval(Duration::from_secs(seconds));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let seen = all(cluster, place).await?;
+        let polled = all(cluster, paths).await?;
         if json {
-            let json = serde_json::to_string(&seen)
+            let json = serde_json::to_string(&polled)
                 .map_err(|error| Failure::new(format!("cannot write JSON: {error}")))?;
             out::line(json)?;
             continue;
@@ -206,33 +206,33 @@ async fn watch(cluster: &Cluster, place: &Place, json: bool, seconds: u64) -> Re
         if io::stdout().is_terminal() {
             out::line(out::CLEAR)?;
         }
-        table(&seen)?;
-        loads(&seen)?;
+        print_table(&polled)?;
+        print_loads(&polled)?;
     }
 }
 
-/// Every node, in ring order.
-pub(super) async fn all(cluster: &Cluster, place: &Place) -> Result<Vec<Seen>, Failure> {
+/// Queries all nodes. The result is in ring order.
+pub(super) async fn all(cluster: &Cluster, paths: &Place) -> Result<Vec<PolledNode>, Failure> {
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
-    Ok(join_all(nodes.into_iter().map(|node| look(cluster, place, node))).await)
+    Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node))).await)
 }
 
-async fn look(cluster: &Cluster, place: &Place, node: &Node) -> Seen {
-    let answer = timeout(ANSWER_TIME, ask::status(node, &cluster.passwords())).await;
+async fn poll_node(cluster: &Cluster, paths: &Place, node: &Node) -> PolledNode {
+    let answer = timeout(RESPONSE_TIMEOUT, client::status(node, &cluster.passwords())).await;
     let answer = answer.unwrap_or_else(|_| {
-        let what = format!("nothing within {} ms", ANSWER_TIME.as_millis());
+        let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
         Err(io::Error::new(io::ErrorKind::TimedOut, what))
     });
-    let pid = holder(&place.pid_file(node.id));
+    let pid = holder(&paths.pid_file(node.id));
     let state = match (&answer, pid) {
-        (Ok(page), _) => known(page.state()),
+        (Ok(page), _) => known_state(page.state()),
         (Err(_), Some(pid)) if paused(pid) => "paused",
         (Err(error), None) if error.kind() == io::ErrorKind::ConnectionRefused => "down",
         (Err(_), _) => "no answer",
     };
     let error = answer.as_ref().err().map(ToString::to_string);
-    Seen {
+    PolledNode {
         id: node.id.0,
         state,
         pid: pid.map(Pid::as_raw),
@@ -245,15 +245,15 @@ async fn look(cluster: &Cluster, place: &Place, node: &Node) -> Seen {
     }
 }
 
-/// The states this version knows; a newer node's word is not printed unseen.
-fn known(name: &str) -> &'static str {
+/// Maps states that this version does not know to `unknown`, so that no remote text is printed.
+fn known_state(name: &str) -> &'static str {
     match name {
         "no quorum" => "no quorum",
         phase => phase.parse().map_or("unknown", Phase::name),
     }
 }
 
-fn table(seen: &[Seen]) -> io::Result<()> {
+fn print_table(polled: &[PolledNode]) -> io::Result<()> {
     out::line(format!(
         "{BOLD}{:<10} {:<9} {:>7} {:<21} {:>6} {:>9} {:>9} {:<5} {:>10} {:>7} {:>7}  {}{PLAIN}",
         "NODE",
@@ -269,8 +269,8 @@ fn table(seen: &[Seen]) -> io::Result<()> {
         "UNKNOWN",
         "SUSPECTS"
     ))?;
-    seen.iter().try_for_each(|node| out::line(row(node)))?;
-    for node in seen {
+    polled.iter().try_for_each(|node| out::line(row(node)))?;
+    for node in polled {
         let Some(page) = &node.status else { continue };
         for what in page.warnings() {
             out::line(format!("{}: {}", node.id, printable(what)))?;
@@ -279,8 +279,8 @@ fn table(seen: &[Seen]) -> io::Result<()> {
     Ok(())
 }
 
-fn row(node: &Seen) -> String {
-    let colour = match node.state {
+fn row(node: &PolledNode) -> String {
+    let color = match node.state {
         "serving" => GREEN,
         "starting" | "learning" | "paused" => YELLOW,
         _ => RED,
@@ -288,7 +288,7 @@ fn row(node: &Seen) -> String {
     let pid = node.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
     let share = format!("{:.1} %", 100.0 * node.share);
     let start = format!(
-        "{:<10} {colour}{:<9}{PLAIN} {pid:>7} {:<21} {share:>6}",
+        "{:<10} {color}{:<9}{PLAIN} {pid:>7} {:<21} {share:>6}",
         node.id, node.state, node.client
     );
     let Some(page) = &node.status else {
@@ -312,33 +312,33 @@ fn row(node: &Seen) -> String {
     )
 }
 
-/// What each did in the last five seconds.
-fn loads(seen: &[Seen]) -> io::Result<()> {
+/// Prints each node's load over the last five seconds.
+fn print_loads(polled: &[PolledNode]) -> io::Result<()> {
     let titles = LOAD_COLUMNS.map(|(title, _)| format!("{title:>9}")).join(" ");
     out::line(format!("\n{BOLD}{:<10}{titles}{PLAIN}", "NODE"))?;
-    for node in seen {
-        let cells = LOAD_COLUMNS.map(|(_, words)| {
-            let words = node.status.as_ref().map_or_else(|| "-".to_owned(), words);
-            format!("{words:>9}")
+    for node in polled {
+        let cells = LOAD_COLUMNS.map(|(_, cell)| {
+            let cell = node.status.as_ref().map_or_else(|| "-".to_owned(), cell);
+            format!("{cell:>9}")
         });
         out::line(format!("{:<10}{}", node.id, cells.join(" ")))?;
     }
     out::line("")
 }
 
-/// What a column shows of a node that answers.
-pub(super) type Words = fn(&StatusPage) -> String;
+/// Formats one table cell for a node that answers.
+pub(super) type CellFormat = fn(&StatusPage) -> String;
 
 /// Load, latency, queues and syncs of a node, for `status --watch` and `top`.
-pub(super) const LOAD_COLUMNS: [(&str, Words); 11] = [
+pub(super) const LOAD_COLUMNS: [(&str, CellFormat); 11] = [
     ("OP/S", |page| format!("{:.0}", page.load.operations_per_second)),
-    ("P50", |page| span(page.load.p50_micros)),
-    ("P99", |page| span(page.load.p99_micros)),
+    ("P50", |page| format_micros(page.load.p50_micros)),
+    ("P99", |page| format_micros(page.load.p99_micros)),
     ("FAILED/S", |page| format!("{:.0}", page.load.failures_per_second)),
     ("IN FLIGHT", |page| page.in_flight.to_string()),
     ("QUEUE", |page| page.queued.to_string()),
-    ("SYNC P50", |page| span(page.load.sync_p50_micros)),
-    ("SYNC P99", |page| span(page.load.sync_p99_micros)),
+    ("SYNC P50", |page| format_micros(page.load.sync_p50_micros)),
+    ("SYNC P99", |page| format_micros(page.load.sync_p99_micros)),
     ("OPS/SYNC", |page| {
         page.load.operations_per_commit.map_or_else(|| "-".to_owned(), |ops| format!("{ops:.1}"))
     }),
@@ -349,7 +349,6 @@ pub(super) const LOAD_COLUMNS: [(&str, Words); 11] = [
     }),
 ];
 
-/// Microseconds as people read them.
-fn span(micros: Option<u64>) -> String {
+fn format_micros(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".to_owned(), crate::flow::diagram::micros)
 }

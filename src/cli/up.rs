@@ -1,24 +1,22 @@
-//! `up`: every node of the cluster on this machine, in the foreground.
+//! `up`: runs all nodes of the cluster on this host, in the foreground.
 //!
-//! Nothing is started before the file, the pid files and every port have been looked at. From then on
-//! one loop waits for whichever comes first: all nodes answer, a child ends, a signal. Whatever ends
-//! `up`, the nodes end with it: it stops them on SIGINT, SIGTERM and SIGHUP
-//! (unless under `nohup`), and the kernel does
-//! (`--owner`) should it be killed itself.
+//! The configuration, pid files and ports are checked before any node starts. The nodes never
+//! outlive `up`: it stops them on SIGINT, SIGTERM and SIGHUP (except under `nohup`), and if it is
+//! killed, the kernel signals them (`--owner`).
 //!
-//! Caveat: a node that was killed and then brought back by `dynamo start` is no child of this
-//! process; it is found by its pid file, looked at every [`LOOK_AFTER`], and stopped with the others.
+//! A node restarted with `dynamo start` is not a child of this process. It is found through its pid
+//! file, polled every [`RESTARTED_POLL_INTERVAL`], and stopped with the others.
 
 use super::{
     Failure, Place,
-    launch::{Launched, Tie, describe, free, how, launch, serves},
+    launch::{Launched, Tie, check_startable, describe, how, launch, serves},
     out::{self, BOLD, PLAIN, YELLOW},
     quoted,
 };
 use crate::{
     common::{
         logger,
-        pidfile::{Claimed, PidFile, holder},
+        pidfile::{ClaimError, PidFile, holder},
     },
     config::Cluster,
     local::merged_log::MergedLog,
@@ -41,49 +39,53 @@ use tokio::{
 };
 
 /// How long all nodes may take to open their stores and find each other.
-const START_TIME: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop before it is killed.
-const STOP_TIME: Duration = Duration::from_secs(10);
-/// How often a stopping node is looked at.
-const LOOK: Duration = Duration::from_millis(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often stopping nodes are checked.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often nodes that came back are looked at: the kernel tells of the end of children only.
-const LOOK_AFTER: Duration = Duration::from_secs(1);
+/// How often restarted nodes are checked. SIGCHLD reports only children.
+const RESTARTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the cluster until a signal.
-pub(super) async fn run(cluster: &Cluster, place: &Place) -> Result<(), Failure> {
-    // What a node would not start with is found before the first one is started.
+pub(super) async fn run(cluster: &Cluster, paths: &Place) -> Result<(), Failure> {
+    // Detect anything that would stop a node from starting before the first one starts.
     cluster.users()?;
     let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
-    place.check_data_dir(&ids)?.into_iter().for_each(out::note);
-    let _only = claim(place)?;
+    paths.check_data_dir(&ids)?.into_iter().for_each(out::note);
+    let _lock = claim(paths)?;
     for node in &cluster.nodes {
-        free(place, node)?;
-        cluster.settings(node.id, &place.data_dir)?;
+        check_startable(paths, node)?;
+        cluster.settings(node.id, &paths.data_dir)?;
     }
-    if place.is_built_in() {
+    if paths.is_built_in() {
         out::note(
             "there is no cluster.toml here: starting the built-in ring of five; `dynamo init` writes its file, to edit it",
         );
     }
-    let logs = cluster.nodes.iter().map(|node| place.log(node.id));
+    let logs = cluster.nodes.iter().map(|node| paths.log(node.id));
     let _merged = logger::is_set_by_environment().then(|| MergedLog::follow(logs)).transpose()?;
-    let mut signals = RingSignals::new()?;
-    let mut ring =
-        Ring { cluster, place, launched: Vec::new(), gone: BTreeSet::new(), back: BTreeMap::new() };
-    let end = ring.live(&mut signals).await;
+    let mut signals = SupervisorSignals::new()?;
+    let mut supervisor = Supervisor {
+        cluster,
+        paths,
+        launched: Vec::new(),
+        exited: BTreeSet::new(),
+        restarted: BTreeMap::new(),
+    };
+    let end = supervisor.supervise(&mut signals).await;
     tokio::select! {
-        () = ring.stop() => return end,
+        () = supervisor.stop() => return end,
         _ = signals.stop.next() => {}
     }
     out::note("a second signal: killing what is left");
-    ring.kill().await;
+    supervisor.kill().await;
     end
 }
 
-/// Keeps a second `up` off the same data directory.
-fn claim(place: &Place) -> Result<PidFile, Failure> {
-    let dir = &place.data_dir;
+/// Locks `up.pid`, so that only one `up` uses a data directory.
+fn claim(paths: &Place) -> Result<PidFile, Failure> {
+    let dir = &paths.data_dir;
     let path = dir.join("up.pid");
     let cannot = |error| {
         let what = "choose a directory that can be written with --data-dir DIR";
@@ -91,43 +93,43 @@ fn claim(place: &Place) -> Result<PidFile, Failure> {
     };
     std::fs::create_dir_all(dir).map_err(cannot)?;
     PidFile::claim(&path).map_err(|claimed| match claimed {
-        Claimed::By(pid) => Failure::new(format!(
+        ClaimError::HeldBy(pid) => Failure::new(format!(
             "another `up` runs in {}{}: stop that one first, or choose another directory with \
              --data-dir DIR",
             dir.display(),
             pid.map_or_else(String::new, |pid| format!(" (pid {pid})"))
         )),
-        Claimed::Io(error) => cannot(error),
+        ClaimError::Io(error) => cannot(error),
     })
 }
 
-struct Ring<'a> {
+struct Supervisor<'a> {
     cluster: &'a Cluster,
-    place: &'a Place,
+    paths: &'a Place,
     launched: Vec<Launched>,
-    /// Children that have ended and of which it has been told.
-    gone: BTreeSet<NodeId>,
-    /// Of these, those that came back.
-    back: BTreeMap<NodeId, Pid>,
+    /// Children whose exit has been reported.
+    exited: BTreeSet<NodeId>,
+    /// Exited children that have been restarted, with their new pids.
+    restarted: BTreeMap<NodeId, Pid>,
 }
 
-impl Ring<'_> {
-    /// From the first start to the signal, or to the failure that ends the start.
-    async fn live(&mut self, signals: &mut RingSignals) -> Result<(), Failure> {
+impl Supervisor<'_> {
+    /// Starts the nodes and supervises them until a stop signal or a failed start.
+    async fn supervise(&mut self, signals: &mut SupervisorSignals) -> Result<(), Failure> {
         let began = Instant::now();
         for node in &self.cluster.nodes {
-            self.launched.push(launch(self.place, node, Tie::Owned)?);
+            self.launched.push(launch(self.paths, node, Tie::Owned)?);
         }
         if !self.start(signals).await? {
             out::note("stopping before all nodes were up");
             return Ok(());
         }
-        // Err: nobody reads the lines; a ring does not stop for that.
+        // A closed output pipe must not stop the cluster.
         let _ = self.announce(began);
         loop {
             tokio::select! {
-                _ = signals.child.recv() => self.tell_the_gone()?,
-                () = sleep(LOOK_AFTER), if !self.gone.is_empty() => self.look_after_the_back(),
+                _ = signals.child.recv() => self.report_exits()?,
+                () = sleep(RESTARTED_POLL_INTERVAL), if !self.exited.is_empty() => self.report_restarts(),
                 name = signals.stop.next() => {
                     out::note(format!("{name}: stopping {} nodes", self.alive().len()));
                     return Ok(());
@@ -136,12 +138,12 @@ impl Ring<'_> {
         }
     }
 
-    /// Waits until every node serves; false where a signal came first.
-    async fn start(&mut self, signals: &mut RingSignals) -> Result<bool, Failure> {
+    /// Waits until every node serves. Returns false if a stop signal came first.
+    async fn start(&mut self, signals: &mut SupervisorSignals) -> Result<bool, Failure> {
         let cluster = self.cluster;
         let total = cluster.nodes.len();
         let mut waiting: BTreeSet<_> = cluster.nodes.iter().map(|node| node.id).collect();
-        let mut answers: FuturesUnordered<_> = cluster
+        let mut probes: FuturesUnordered<_> = cluster
             .nodes
             .iter()
             .map(|node| async move {
@@ -149,12 +151,12 @@ impl Ring<'_> {
                 node.id
             })
             .collect();
-        let late = sleep(START_TIME);
+        let late = sleep(START_TIMEOUT);
         tokio::pin!(late);
         while !waiting.is_empty() {
             out::progress(format!("starting: {} of {total} nodes answer", total - waiting.len()));
             tokio::select! {
-                Some(id) = answers.next() => {
+                Some(id) = probes.next() => {
                     waiting.remove(&id);
                 }
                 _ = signals.child.recv() => {
@@ -179,9 +181,9 @@ impl Ring<'_> {
         Ok(true)
     }
 
-    /// That some nodes do not answer, with the ends of their logs.
+    /// The error for nodes that did not answer in time, with the ends of their logs.
     fn late(&self, waiting: &BTreeSet<NodeId>) -> Failure {
-        let mut message = format!("not all nodes answer after {} s", START_TIME.as_secs());
+        let mut message = format!("not all nodes answer after {} s", START_TIMEOUT.as_secs());
         for launched in self.launched.iter().filter(|one| waiting.contains(&one.node.id)) {
             message.push_str(&format!("\nnode {}:{}", launched.node.id, launched.tail()));
         }
@@ -213,47 +215,47 @@ impl Ring<'_> {
         Ok(())
     }
 
-    /// One line for each child that has ended since the last look.
-    fn tell_the_gone(&mut self) -> Result<(), Failure> {
+    /// Prints a line for each child that has exited since the last call.
+    fn report_exits(&mut self) -> Result<(), Failure> {
         for launched in &mut self.launched {
             let id = launched.node.id;
-            if self.gone.contains(&id) {
+            if self.exited.contains(&id) {
                 continue;
             }
             if let Some(status) = launched.child.try_wait()? {
-                self.gone.insert(id);
-                tell_of_end(self.place, id, launched.child.id(), &how(status));
+                self.exited.insert(id);
+                report_exit(self.paths, id, launched.child.id(), &how(status));
             }
         }
         Ok(())
     }
 
-    /// One line for each node that has come back, and for each of these that has ended again.
-    fn look_after_the_back(&mut self) {
-        for id in &self.gone {
-            let now = holder(&self.place.pid_file(*id));
-            let before = self.back.get(id).copied();
+    /// Prints a line for each node that was restarted, or has exited again.
+    fn report_restarts(&mut self) {
+        for id in &self.exited {
+            let now = holder(&self.paths.pid_file(*id));
+            let before = self.restarted.get(id).copied();
             if now == before {
                 continue;
             }
-            self.back.remove(id);
+            self.restarted.remove(id);
             if let Some(pid) = now {
-                self.back.insert(*id, pid);
+                self.restarted.insert(*id, pid);
                 out::note(format!("node {id} is back (pid {pid})"));
             } else if let Some(pid) = before {
-                tell_of_end(self.place, *id, pid, "has ended");
+                report_exit(self.paths, *id, pid, "has ended");
             }
         }
     }
 
-    /// Stops every node: SIGTERM, and SIGKILL for those still there after [`STOP_TIME`].
+    /// Sends SIGTERM to every node, and SIGKILL to those still running after [`STOP_TIMEOUT`].
     async fn stop(&mut self) {
         self.send(Signal::SIGTERM);
-        // A paused one has the SIGTERM pending until it goes on.
+        // A paused node handles SIGTERM only after SIGCONT.
         self.send(Signal::SIGCONT);
-        if timeout(STOP_TIME, self.ended()).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.ended()).await.is_err() {
             let left: Vec<_> = self.alive().iter().map(|(id, _)| id.to_string()).collect();
-            let seconds = STOP_TIME.as_secs();
+            let seconds = STOP_TIMEOUT.as_secs();
             out::note(format!("still there after {seconds} s, killed: {}", left.join(", ")));
             self.kill().await;
         }
@@ -261,13 +263,13 @@ impl Ring<'_> {
 
     async fn kill(&mut self) {
         self.send(Signal::SIGKILL);
-        // Err: one waits for its disk in the kernel; it will end without us.
-        let _ = timeout(STOP_TIME, self.ended()).await;
+        // On timeout a node is blocked on disk I/O in the kernel. It will exit later.
+        let _ = timeout(STOP_TIMEOUT, self.ended()).await;
     }
 
     async fn ended(&mut self) {
         while !self.alive().is_empty() {
-            sleep(LOOK).await;
+            sleep(STOP_POLL_INTERVAL).await;
         }
     }
 
@@ -279,8 +281,8 @@ impl Ring<'_> {
         }
     }
 
-    /// The processes that run: children that have not been reaped, whose pids cannot be another's,
-    /// and those that took the place of a child.
+    /// The running nodes: unreaped children, whose pids cannot have been reused, and restarted
+    /// nodes.
     fn alive(&mut self) -> Vec<(NodeId, Pid)> {
         let mut alive = Vec::new();
         for launched in &mut self.launched {
@@ -288,7 +290,7 @@ impl Ring<'_> {
             let child = i32::try_from(launched.child.id()).ok().map(Pid::from_raw);
             let pid = match launched.child.try_wait() {
                 Ok(None) => child,
-                _ => holder(&self.place.pid_file(id)),
+                _ => holder(&self.paths.pid_file(id)),
             };
             alive.extend(pid.map(|pid| (id, pid)));
         }
@@ -296,35 +298,34 @@ impl Ring<'_> {
     }
 }
 
-/// That a node's process has ended, and the mend.
-fn tell_of_end(place: &Place, id: NodeId, pid: impl Display, how: &str) {
-    let start = place.command(&format!("start {id}"));
+/// Reports that a node has exited, and how to restart it.
+fn report_exit(paths: &Place, id: NodeId, pid: impl Display, how: &str) {
+    let start = paths.command(&format!("start {id}"));
     out::note(format!("{YELLOW}node {id}{PLAIN} (pid {pid}) {how}; bring it back with: {start}"));
 }
 
-/// What may happen from outside.
-struct RingSignals {
+struct SupervisorSignals {
     stop: StopSignals,
-    /// A child has ended, stopped or gone on.
+    /// SIGCHLD.
     child: unix::Signal,
 }
 
-/// The signals that ask to stop.
+/// SIGTERM, SIGINT and SIGHUP.
 pub(super) struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
-    /// None under `nohup`, which asks that it be ignored.
+    /// `None` under `nohup`.
     hangup: Option<unix::Signal>,
 }
 
-impl RingSignals {
-    fn new() -> std::io::Result<RingSignals> {
-        Ok(RingSignals { stop: StopSignals::new()?, child: signal(SignalKind::child())? })
+impl SupervisorSignals {
+    fn new() -> std::io::Result<SupervisorSignals> {
+        Ok(SupervisorSignals { stop: StopSignals::new()?, child: signal(SignalKind::child())? })
     }
 }
 
 impl StopSignals {
-    /// From now on they no longer end the process by themselves.
+    /// Installs the handlers, so these signals no longer terminate the process.
     pub(super) fn new() -> std::io::Result<StopSignals> {
         Ok(StopSignals {
             terminate: signal(SignalKind::terminate())?,
@@ -333,7 +334,7 @@ impl StopSignals {
         })
     }
 
-    /// Waits for a signal that asks to stop; its name.
+    /// Waits for a signal and returns its name.
     pub(super) async fn next(&mut self) -> &'static str {
         let hangup = async {
             match &mut self.hangup {
@@ -349,7 +350,7 @@ impl StopSignals {
     }
 }
 
-/// Whether this process was started with SIGHUP ignored: `SigIgn:` is a mask, signal 1 its last bit.
+/// Whether the process started with SIGHUP ignored. Signal 1 is the lowest bit of `SigIgn:`.
 fn hangup_ignored() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

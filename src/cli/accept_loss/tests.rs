@@ -1,6 +1,6 @@
-//! When a loss may be accepted: single answers, and every order of events in small rings.
+//! Tests of `accept-loss`: single decisions, and every order of events in small clusters.
 
-use super::{Others, Replica, others};
+use super::{OtherReplicas, ReplicaState, classify_others};
 use simpledynamo_protocol::ring::{NodeId, RangeId, Ring};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,61 +9,74 @@ fn ring(nodes: u32) -> Ring {
 }
 
 #[test]
-fn a_loss_is_accepted_where_nobody_is_silent_who_may_hold_it() {
+fn loss_is_accepted_only_if_every_other_replica_answers() {
     let (ring, me) = (ring(6), NodeId(5558));
-    let near = neighbours(&ring, me);
-    assert_eq!(near.len(), 4, "one of the six shares no range with it");
-    assert_eq!(others(&ring, me, |_| Some(Replica::CaughtUp)), Others::Vote);
-    assert_eq!(others(&ring, me, |_| Some(Replica::Copies)), Others::Vote);
-    assert_eq!(others(&ring, me, |_| Some(Replica::Learns)), Others::Answer);
+    let near = neighbors(&ring, me);
+    assert_eq!(near.len(), 4, "one of the six nodes shares no range with this one");
+    assert_eq!(
+        classify_others(&ring, me, |_| Some(ReplicaState::CaughtUp)),
+        OtherReplicas::AllVote
+    );
+    assert_eq!(classify_others(&ring, me, |_| Some(ReplicaState::Copying)), OtherReplicas::AllVote);
+    assert_eq!(
+        classify_others(&ring, me, |_| Some(ReplicaState::Learning)),
+        OtherReplicas::SafeToAccept
+    );
     for other in ring.nodes().filter(|node| *node != me) {
-        let but = |what| move |node| if node == other { what } else { Some(Replica::CaughtUp) };
-        let learns = others(&ring, me, but(Some(Replica::Learns)));
-        let silent = others(&ring, me, but(None));
+        let except =
+            |what| move |node| if node == other { what } else { Some(ReplicaState::CaughtUp) };
+        let learns = classify_others(&ring, me, except(Some(ReplicaState::Learning)));
+        let silent = classify_others(&ring, me, except(None));
         if near.contains(&other) {
-            assert_eq!(learns, Others::Answer, "{other} learns");
-            assert_eq!(silent, Others::Silent([other].into()));
+            assert_eq!(learns, OtherReplicas::SafeToAccept, "{other} learns");
+            assert_eq!(silent, OtherReplicas::Silent([other].into()));
         } else {
-            assert_eq!((learns, silent), (Others::Vote, Others::Vote), "{other} has no part");
+            assert_eq!(
+                (learns, silent),
+                (OtherReplicas::AllVote, OtherReplicas::AllVote),
+                "{other} shares no range"
+            );
         }
     }
 }
 
 /// Nodes that share a range with this one.
-fn neighbours(ring: &Ring, node: NodeId) -> BTreeSet<NodeId> {
+fn neighbors(ring: &Ring, node: NodeId) -> BTreeSet<NodeId> {
     let lists = ring.ranges_of(node).into_iter().map(|range| ring.preference_list(range));
     lists.flatten().filter(|other| *other != node).collect()
 }
 
-/// A ring of which some nodes lost everything.
+/// A model of a cluster in which some nodes lost all their data.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
-    says: BTreeMap<NodeId, Replica>,
-    /// Who holds what was acknowledged in a range.
+    state_of: BTreeMap<NodeId, ReplicaState>,
+    /// The replicas that hold a range's acknowledged writes.
     holds: BTreeSet<(RangeId, NodeId)>,
 }
 
 impl State {
     fn new(ring: &Ring, lost: &BTreeSet<NodeId>) -> State {
-        let says = |node| if lost.contains(&node) { Replica::Learns } else { Replica::CaughtUp };
+        let state_of = |node| {
+            if lost.contains(&node) { ReplicaState::Learning } else { ReplicaState::CaughtUp }
+        };
         let holds = ring.ranges().flat_map(|range| {
             let kept = ring.preference_list(range).into_iter().filter(|node| !lost.contains(node));
             kept.map(move |node| (range, node))
         });
         State {
-            says: ring.nodes().map(|node| (node, says(node))).collect(),
+            state_of: ring.nodes().map(|node| (node, state_of(node))).collect(),
             holds: holds.collect(),
         }
     }
 
     fn votes(&self, node: NodeId) -> bool {
-        self.says[&node] != Replica::Learns
+        self.state_of[&node] != ReplicaState::Learning
     }
 
-    /// `node` has copied what those who vote hold.
+    /// The state after `node` has copied from the voters.
     fn copied(&self, ring: &Ring, node: NodeId) -> State {
         let mut next = self.clone();
-        next.says.insert(node, Replica::CaughtUp);
+        next.state_of.insert(node, ReplicaState::CaughtUp);
         for range in ring.ranges_of(node) {
             let holds =
                 |other: &NodeId| self.votes(*other) && self.holds.contains(&(range, *other));
@@ -74,25 +87,27 @@ impl State {
         next
     }
 
-    /// Every state that may follow.
+    /// All successor states.
     fn next(&self, ring: &Ring) -> Vec<State> {
         let mut next = Vec::new();
-        for (node, replica) in &self.says {
-            let all_vote = neighbours(ring, *node).iter().all(|other| self.votes(*other));
-            if *replica == Replica::Copies || *replica == Replica::Learns && all_vote {
+        for (node, replica) in &self.state_of {
+            let all_vote = neighbors(ring, *node).iter().all(|other| self.votes(*other));
+            if *replica == ReplicaState::Copying || *replica == ReplicaState::Learning && all_vote {
                 next.push(self.copied(ring, *node));
             }
-            let said = |other| self.says.get(&other).copied();
-            if *replica == Replica::Learns && others(ring, *node, said) == Others::Answer {
+            let states = |other| self.state_of.get(&other).copied();
+            if *replica == ReplicaState::Learning
+                && classify_others(ring, *node, states) == OtherReplicas::SafeToAccept
+            {
                 let mut accepted = self.clone();
-                accepted.says.insert(*node, Replica::Copies);
+                accepted.state_of.insert(*node, ReplicaState::Copying);
                 next.push(accepted);
             }
         }
         next
     }
 
-    /// Two who vote and hold nothing of a range are a quorum that says so.
+    /// Asserts that two empty voters never outvote an intact replica.
     fn check(&self, ring: &Ring, lost: &BTreeSet<NodeId>) {
         for range in ring.ranges() {
             let list = ring.preference_list(range);
@@ -100,15 +115,18 @@ impl State {
                 |node: &&NodeId| self.votes(**node) && !self.holds.contains(&(range, **node));
             let outvoted = list.iter().filter(empty).count() > 1;
             let kept = list.iter().any(|node| !lost.contains(node));
-            assert!(!(kept && outvoted), "lost {lost:?}: {list:?} outvote their holder: {self:?}");
+            assert!(
+                !(kept && outvoted),
+                "lost {lost:?}: {list:?} outvote an intact replica: {self:?}"
+            );
         }
     }
 }
 
-/// Whichever nodes lost their disks, and in whatever order people accept it and nodes copy: what an
-/// intact node of a range holds is never outvoted, and there is always a way on, until all vote.
+/// For any set of lost disks and any order of `accept-loss` and copying, an intact replica is never
+/// outvoted, and some step is possible until all nodes vote.
 #[test]
-fn no_order_of_acceptances_loses_what_is_held_and_none_is_a_dead_end() {
+fn no_order_of_events_loses_data_or_gets_stuck() {
     for ring in [ring(3), ring(4), ring(5)] {
         let nodes: Vec<_> = ring.nodes().collect();
         for mask in 1..1 << nodes.len() {
@@ -118,8 +136,11 @@ fn no_order_of_acceptances_loses_what_is_held_and_none_is_a_dead_end() {
             while let Some(state) = waiting.pop() {
                 state.check(&ring, &lost);
                 let next = state.next(&ring);
-                let done = nodes.iter().all(|node| state.says[node] == Replica::CaughtUp);
-                assert!(done || !next.is_empty(), "lost {lost:?}: nothing can follow {state:?}");
+                let done = nodes.iter().all(|node| state.state_of[node] == ReplicaState::CaughtUp);
+                assert!(
+                    done || !next.is_empty(),
+                    "lost {lost:?}: no step is possible from {state:?}"
+                );
                 if seen.insert(state) {
                     waiting.extend(next);
                 }
