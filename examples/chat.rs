@@ -1,28 +1,27 @@
-//! A chat room: whoever watches it sees what is said, at any node and from outside.
+//! A chat room: an entity that nodes and clients watch for new lines.
 //!
 //! ```console
-//! $ cargo run --example chat                        # the ring: all five nodes in one process
-//! $ cargo run --example chat 5554                   # or one process a node: the same with 5556 5558 5560 5562
-//! $ cargo run --example chat ann                    # in another terminal: ann comes in, and types what she has to say
+//! $ cargo run --example chat       # all five nodes in one process
+//! $ cargo run --example chat 5554  # or one process per node: also 5556, 5558, 5560, 5562
+//! $ cargo run --example chat ann   # in another terminal: chat as ann
 //! ```
 //!
-//! Kill a node with `kill -9`: the talk goes on, and no line is lost or said twice.
+//! Kill a node with `kill -9`: the chat continues, and no line is lost or repeated.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "that is what it is for")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Ring, entity};
 use std::{collections::VecDeque, env, error::Error, future::pending, io, thread};
 use tokio::sync::mpsc;
 
-/// Lines that a room remembers.
+/// Lines of history that a room keeps.
 const REMEMBERED: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Room {
-    /// The last lines.
     lines: VecDeque<String>,
-    /// How many lines there were before them.
+    /// The number of lines dropped from the front of `lines`.
     forgotten: u64,
 }
 
@@ -45,7 +44,7 @@ impl Handle<Say> for Room {
 
 entity!(Room as "room": Say);
 
-/// Prints each line of the room, once.
+/// Prints each line of the room once.
 async fn listen(ring: &Ring) -> Result<(), Box<dyn Error>> {
     let mut room = ring.get::<Room>("lounge").watch();
     let mut seen = 0;
@@ -60,7 +59,7 @@ async fn listen(ring: &Ring) -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Says each line that is typed.
+/// Sends each line of standard input to the room.
 async fn talk(ring: &Ring, name: &str) -> Result<(), Box<dyn Error>> {
     let (typed, mut lines) = mpsc::unbounded_channel();
     thread::spawn(move || {

@@ -1,13 +1,14 @@
-//! Visits of a page, counted on a ring of processes that are the program itself.
+//! A page visit counter, in a program that embeds the cluster's nodes.
 //!
 //! ```console
-//! $ cargo run --example counter                     # all five nodes in one process
-//! $ cargo run --example counter 5554                # or one process a node: the same with 5556 5558 5560 5562
+//! $ cargo run --example counter       # all five nodes in one process
+//! $ cargo run --example counter 5554  # or one process per node: also 5556, 5558, 5560, 5562
 //! ```
 //!
-//! Each node counts one visit after the other. Kill a process with `kill -9`: the others go on, and no visit counts twice.
+//! Each node counts visits in a loop. Kill a process with `kill -9`: the others continue, and no
+//! visit is counted twice.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "that is what it is for")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Failed, Handle, Ring, entity};
@@ -35,9 +36,9 @@ async fn count(id: u32, ring: Ring) {
     loop {
         match home.ask(Add(1)).await {
             Ok(visits) => println!("{id}: visit {visits}"),
-            // Nothing was counted: the ring is not complete yet, or too few nodes live.
+            // Nothing was counted: the cluster is still starting, or too few nodes are up.
             Err(Failed::NotHandled(why)) => eprintln!("{id}: {why}"),
-            Err(Failed::Unknown) => eprintln!("{id}: nobody knows whether this visit was counted"),
+            Err(Failed::Unknown) => eprintln!("{id}: this visit may or may not have been counted"),
         }
         sleep(Duration::from_millis(500)).await;
     }

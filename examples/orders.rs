@@ -1,12 +1,13 @@
-//! Orders take from a stock: two entities, one effect.
+//! Orders that reserve stock: two entities that exchange messages.
 //!
 //! ```console
 //! $ cargo run --example orders
 //! ```
 //!
-//! Ten orders of three pieces each meet a stock of twenty. Six are shipped, and two pieces stay.
+//! Ten orders of three items each compete for a stock of twenty. Six are shipped, and two items
+//! remain.
 
-#![allow(clippy::print_stdout, reason = "that is what it is for")]
+#![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Look, Ring, entity};
@@ -48,7 +49,7 @@ impl Handle<Place> for Order {
         if *self == Order::New {
             *self = Order::Waiting(pieces);
             let order = cx.key.clone();
-            // The letter leaves only if this state is chosen.
+            // The message is sent only if this state change commits.
             cx.send::<Stock, _>(&item, Reserve { order, pieces });
         }
     }
@@ -99,7 +100,7 @@ impl Look<Get> for Stock {
 entity!(Order as "order": Place, Reserved, Get);
 entity!(Stock as "stock": Fill, Reserve, Get);
 
-/// All nodes of the built-in ring, in this process.
+/// Starts all nodes of the built-in cluster in this process.
 fn join() -> Result<Vec<Ring>, Box<dyn Error>> {
     let join = |id| Ring::open("cluster.toml")?.with::<Order>().with::<Stock>().join(id);
     Ok([5554, 5556, 5558, 5560, 5562].into_iter().map(join).collect::<Result<_, _>>()?)

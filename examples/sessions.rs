@@ -1,13 +1,13 @@
-//! Sessions that close after a while of silence, and a mail that says so.
+//! Sessions with an idle timeout, and a job that sends a mail when one closes.
 //!
 //! ```console
 //! $ cargo run --example sessions
 //! ```
 //!
-//! Ann comes back once, so her session closes later than bob's. The timers are kept with the sessions, so they go off
-//! whichever node is dead then.
+//! Ann returns once, so her session closes later than Bob's. Timers are replicated with their
+//! sessions, so they fire even if a node dies.
 
-#![allow(clippy::print_stdout, reason = "that is what it is for")]
+#![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Ring, entity};
@@ -17,7 +17,7 @@ use tokio::{
     time::sleep,
 };
 
-/// A session closes after so long without a touch.
+/// A session closes after this long without a `Touch`.
 const IDLE: Duration = Duration::from_secs(3);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ struct Session {
 struct Touch;
 #[derive(Serialize, Deserialize)]
 struct Check;
-/// What is to be done outside the ring.
+/// A job: a side effect outside the cluster.
 #[derive(Serialize, Deserialize)]
 struct Mail {
     to: String,
@@ -63,8 +63,8 @@ impl Handle<Check> for Session {
 
 entity!(Session as "session": Touch, Check);
 
-/// All nodes of the built-in ring, in this process. Mails go to `out`, which stands for a mail server. A real one would know
-/// a repetition by its id.
+/// Starts all nodes of the built-in cluster in this process. `out` stands in for a mail server. A
+/// real one would deduplicate mails by the job's id.
 fn join(out: &UnboundedSender<String>) -> Result<Vec<Ring>, Box<dyn Error>> {
     let join = |id| {
         let out = out.clone();
