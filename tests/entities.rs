@@ -1,6 +1,7 @@
-//! Programs with entities of their own are the nodes of a ring. One is killed while all ask: each message counts once.
+//! Tests of the entity interface, with programs that embed the cluster's nodes.
 //!
-//! An executable of its own: nodes that run inside it change the process's umask, logger and panic hook.
+//! This is a separate executable, because embedded nodes change the process's umask, logger and
+//! panic hook.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,7 +29,7 @@ use support::{LONG_DEADLINE, PATIENCE, free_ports};
 mod support;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
-/// What makes this very program a node, and which one.
+/// The environment variable that gives a child process its node id.
 const NODE: &str = "ENTITY_NODE";
 /// Clients in each process.
 const CLIENTS: usize = 8;
@@ -57,10 +58,10 @@ impl Look<Get> for Counter {
 
 entity!(Counter as "counter": Add, Get);
 
-/// What the other test starts five times: a node whose clients count until the file `stop` is there. It ends when the
-/// file `end` is there, because the last requests of other nodes need it.
+/// The body of the five child processes: a node whose clients count until the file `stop` exists.
+/// It exits only when the file `end` exists, because the last requests of other nodes need it.
 #[test]
-#[ignore = "a node of the ring that the other test starts"]
+#[ignore = "runs as a child process of another test"]
 fn node() {
     let id: u32 = env::var(NODE).unwrap().parse().unwrap();
     let ring = Ring::open("cluster.toml").unwrap().with::<Counter>().join(id).unwrap();
@@ -92,7 +93,7 @@ fn node() {
 }
 
 fn start(dir: &Path, id: u32) -> Child {
-    // A second life does not write over what the first has said.
+    // A restarted node must not overwrite its earlier output.
     let files = fs::read_dir(dir).unwrap().count();
     let out = fs::File::create(dir.join(format!("{id}-{files}.out"))).unwrap();
     let mut command = Command::new(env::current_exe().unwrap());
@@ -106,7 +107,7 @@ fn lines(dir: &Path) -> Vec<String> {
     let outs = files.filter(|path| path.extension().is_some_and(|end| end == "out"));
     outs.flat_map(|path| {
         let text = fs::read_to_string(path).unwrap();
-        // The killed one may have been cut off in its last line.
+        // The last line of the killed node may be incomplete.
         let whole = text.rfind('\n').map_or("", |end| &text[..end]);
         whole.lines().map(str::to_owned).collect::<Vec<_>>()
     })
@@ -121,7 +122,7 @@ fn until(what: &str, dir: &Path, holds: impl Fn(&[String]) -> bool) {
     }
 }
 
-/// Counts from a program that is no node.
+/// Counts from a program in client mode.
 fn visit(config: &Path) -> Vec<u64> {
     let ring = Ring::open(config).unwrap().visit().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -138,8 +139,8 @@ fn visit(config: &Path) -> Vec<u64> {
     })
 }
 
-/// A directory with the description of a ring.
-fn described() -> tempfile::TempDir {
+/// A directory with the `cluster.toml` of five nodes.
+fn configure() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(3 * IDS.len());
     let mut config = LONG_DEADLINE.to_owned();
@@ -157,7 +158,7 @@ fn described() -> tempfile::TempDir {
 
 #[test]
 fn each_message_counts_once_while_a_node_is_killed() {
-    let dir = described();
+    let dir = configure();
     let dir = dir.path();
     let mut nodes: Vec<Child> = IDS.iter().map(|id| start(dir, *id)).collect();
     let counted =
@@ -166,10 +167,10 @@ fn each_message_counts_once_while_a_node_is_killed() {
     nodes[1].kill().unwrap();
     nodes[1].wait().unwrap();
     let before = counted(&lines(dir));
-    until("the others do not go on", dir, |lines| counted(lines) > before + 300);
+    until("the other nodes make no progress", dir, |lines| counted(lines) > before + 300);
     nodes[1] = start(dir, IDS[1]);
-    until("it goes no further", dir, |lines| counted(lines) > before + 600);
-    let counted_by_guest = visit(&dir.join("cluster.toml"));
+    until("no progress after the restart", dir, |lines| counted(lines) > before + 600);
+    let counted_by_client = visit(&dir.join("cluster.toml"));
     fs::write(dir.join("stop"), "").unwrap();
     let stopped = |lines: &[String]| lines.iter().filter(|line| *line == "stopped").count();
     until("the clients do not stop", dir, |lines| stopped(lines) == IDS.len());
@@ -180,10 +181,10 @@ fn each_message_counts_once_while_a_node_is_killed() {
     let lines = lines(dir);
     let counts = lines.iter().filter_map(|line| line.strip_prefix("counted "));
     let counts: Vec<u64> =
-        counts.map(|count| count.parse().unwrap()).chain(counted_by_guest).collect();
+        counts.map(|count| count.parse().unwrap()).chain(counted_by_client).collect();
     let different: BTreeSet<u64> = counts.iter().copied().collect();
     assert_eq!(different.len(), counts.len(), "a message that was counted is gone");
-    // Those of the killed one may have been counted, too.
+    // The killed node's in-flight messages may have been counted, too.
     let unknown = lines.iter().filter(|line| *line == "unknown").count() + CLIENTS;
     let last = *different.last().unwrap();
     assert!(last <= (counts.len() + unknown) as u64, "{last} counted, {} asked", counts.len());
@@ -191,7 +192,7 @@ fn each_message_counts_once_while_a_node_is_killed() {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sleeper(u64);
-/// Takes so many milliseconds.
+/// Sleeps for this many milliseconds.
 #[derive(Serialize, Deserialize)]
 struct Sleep(u64);
 
@@ -208,7 +209,7 @@ entity!(Sleeper as "sleeper": Sleep);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Clerk(u64);
-/// Has a mail sent.
+/// Creates a mail job.
 #[derive(Serialize, Deserialize)]
 struct Write;
 #[derive(Serialize, Deserialize)]
@@ -224,7 +225,7 @@ impl Handle<Write> for Clerk {
 
 entity!(Clerk as "clerk": Write);
 
-/// All types of this file, at a node of a ring that is described in `dir`.
+/// A builder with all entity types of this file, for the cluster in `dir`.
 fn joining(dir: &Path) -> Joining {
     let ring = Ring::open(dir.join("cluster.toml")).unwrap().data_dir(dir);
     ring.with::<Counter>().with::<Sleeper>().with::<Clerk>()
@@ -234,8 +235,8 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// Has a message handled once, however often it has to be asked for.
-async fn sure<E, M>(
+/// Retries a message with an idempotency id until it succeeds.
+async fn ask_until_handled<E, M>(
     ring: &Ring,
     name: &str,
     id: &str,
@@ -253,11 +254,12 @@ where
 }
 
 #[test]
-fn handler_that_takes_long_keeps_only_its_asker_waiting() {
-    let dir = described();
+fn slow_handler_delays_only_its_caller() {
+    let dir = configure();
     let nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap());
     runtime().block_on(async {
-        let sleep = |id, millis| sure::<Sleeper, _>(&nodes[0], "a", id, move || Sleep(millis));
+        let sleep =
+            |id, millis| ask_until_handled::<Sleeper, _>(&nodes[0], "a", id, move || Sleep(millis));
         assert_eq!((sleep("one", 0).await, sleep("two", 300).await), (1, 2));
         let counted = Cell::new(0);
         let count = async {
@@ -269,16 +271,16 @@ fn handler_that_takes_long_keeps_only_its_asker_waiting() {
         let sleeper = nodes[0].get::<Sleeper>("a");
         let slow = tokio::select! { end = sleeper.ask(Sleep(60_000)) => end, () = count => Ok(0) };
         assert!(matches!(&slow, Err(Failed::NotHandled(why)) if why.contains("longer than 1 s")));
-        assert!(counted.get() > 0, "all others waited, too");
-        assert_eq!(sleep("three", 0).await, 3, "what was refused has changed nothing");
+        assert!(counted.get() > 0, "the slow handler blocked other entities");
+        assert_eq!(sleep("three", 0).await, 3, "the refused message must have no effect");
     });
 }
 
 #[test]
 fn watchers_see_the_newest_state_and_none_that_is_older() {
-    let dir = described();
+    let dir = configure();
     let mut nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap()).to_vec();
-    let guest = joining(dir.path()).visit().unwrap();
+    let client = joining(dir.path()).visit().unwrap();
     let until = async |(watch, seen): &mut (EntityWatch<Counter>, u64), last: u64| {
         while *seen < last {
             let Counter(now) = watch.changed().await.unwrap();
@@ -288,44 +290,44 @@ fn watchers_see_the_newest_state_and_none_that_is_older() {
     };
     runtime().block_on(async {
         let watch = |ring: &Ring| (ring.get::<Counter>("all").watch(), 0);
-        let (mut here, mut outside) = (watch(&nodes[1]), watch(&guest));
+        let (mut here, mut outside) = (watch(&nodes[1]), watch(&client));
         let count = async {
             for id in 0..50 {
-                sure::<Counter, _>(&nodes[2], "all", &id.to_string(), || Add(1)).await;
+                ask_until_handled::<Counter, _>(&nodes[2], "all", &id.to_string(), || Add(1)).await;
             }
         };
         tokio::join!(until(&mut here, 50), until(&mut outside, 50), count);
-        // A node less, whether it keeps the counter or not.
+        // Stop one node, which may or may not be a replica of the counter.
         drop(nodes.remove(0));
-        sure::<Counter, _>(&nodes[1], "all", "last", || Add(1)).await;
+        ask_until_handled::<Counter, _>(&nodes[1], "all", "last", || Add(1)).await;
         tokio::join!(until(&mut here, 51), until(&mut outside, 51));
     });
 }
 
 #[test]
-fn job_waits_for_a_node_that_knows_it_and_is_tried_until_it_succeeds() {
-    let dir = described();
+fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
+    let dir = configure();
     let mut nodes = IDS.map(|id| joining(dir.path()).join(id).unwrap()).to_vec();
-    let (tell, mut told) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     runtime().block_on(async {
-        sure::<Clerk, _>(&nodes[0], "a", "one", || Write).await;
-        // The last node comes again, and knows the job.
+        ask_until_handled::<Clerk, _>(&nodes[0], "a", "one", || Write).await;
+        // Restart the last node with a function for the job.
         drop(nodes.pop());
         let mail = move |Mail(number), id: String| {
-            let tell = tell.clone();
+            let sender = sender.clone();
             async move {
                 static TRIES: AtomicU64 = AtomicU64::new(0);
-                tell.send((number, id)).unwrap();
+                sender.send((number, id)).unwrap();
                 if TRIES.fetch_add(1, Relaxed) < 2 { Err("no mail server") } else { Ok(()) }
             }
         };
         let _node = joining(dir.path()).jobs("mail", mail).join(IDS[4]).unwrap();
-        let tries = [told.recv().await, told.recv().await, told.recv().await];
+        let tries = [received.recv().await, received.recv().await, received.recv().await];
         let [Some((1, id)), ..] = &tries else { panic!("{tries:?}") };
         assert!(tries.iter().flatten().all(|(number, again)| (*number, again) == (1, id)));
-        sure::<Clerk, _>(&nodes[0], "a", "two", || Write).await;
-        // It may be done more than once, but goes on to the next.
-        while let Some((number, next)) = told.recv().await {
+        ask_until_handled::<Clerk, _>(&nodes[0], "a", "two", || Write).await;
+        // The first job may run again, but the second must follow.
+        while let Some((number, next)) = received.recv().await {
             assert_eq!(number == 1, next == *id);
             if number == 2 {
                 break;

@@ -1,7 +1,7 @@
-//! Both backends do what a scenario asks of them, and can fail.
+//! Tests of the harness's two backends: the simulator and real processes.
 //!
-//! Each fault is looked at from outside: what it stops, and what comes of it after healing. Whoever
-//! must object is made to: clients that are refused, a scenario that fails, a wrong history.
+//! Each fault is checked from outside, while it lasts and after healing. Negative controls show
+//! that refused clients and failing scenarios are reported.
 
 use simpledynamo::processes::{Config, processes};
 use simpledynamo_actors::harness::{Cluster, Failure, Faults, Mix, ms, play, sim};
@@ -12,7 +12,7 @@ use simpledynamo_protocol::{
 };
 use std::{fmt::Debug, fs, path::PathBuf};
 
-/// A body on both backends, as two tests.
+/// Runs each body as two tests, one per backend.
 macro_rules! on_both_backends {
     ($($body:ident),* $(,)?) => {
         mod simulated {
@@ -36,8 +36,8 @@ on_both_backends!(
     one_way_cut_stops_one_way_only,
     slow_links_lose_nothing,
     wiped_node_copies_everything_back,
-    crashed_node_answers_nobody,
-    node_that_stands_still_answers_when_it_goes_on,
+    crashed_node_does_not_answer,
+    paused_node_answers_after_it_resumes,
     clients_are_refused_when_two_of_three_are_gone,
 );
 
@@ -59,20 +59,22 @@ fn ok() -> Outcome {
     Outcome::Reply(Reply::Ok)
 }
 
-/// The key's three nodes: coordinator, second, third; and one that does not keep it.
-fn places(t: &mut impl Cluster, key: &str) -> Result<([NodeId; 3], NodeId), Failure> {
+/// The key's three replicas in preference order, and one node that is not a replica.
+fn replicas_and_other(t: &mut impl Cluster, key: &str) -> Result<([NodeId; 3], NodeId), Failure> {
     let holders = t.holders(key)?;
     let other = t.ids().into_iter().find(|id| !holders.contains(id));
     match (<[NodeId; 3]>::try_from(holders), other) {
         (Ok(holders), Some(other)) => Ok((holders, other)),
-        found => Err(Failure { text: format!("no ring of five with three replicas: {found:?}") }),
+        found => {
+            Err(Failure { text: format!("not a cluster of five with three replicas: {found:?}") })
+        }
     }
 }
 
 fn cut_off_replica_misses_a_write_and_gets_it_after_healing(
     t: &mut impl Cluster,
 ) -> Result<(), Failure> {
-    let ([first, second, third], _) = places(t, "k")?;
+    let ([first, second, third], _) = replicas_and_other(t, "k")?;
     same(t.client(first).set("k", "before")?, ok())?;
     t.heal_and_settle()?;
     t.partition(&[third]);
@@ -85,8 +87,8 @@ fn cut_off_replica_misses_a_write_and_gets_it_after_healing(
 }
 
 fn one_way_cut_stops_one_way_only(t: &mut impl Cluster) -> Result<(), Failure> {
-    let ([first, _, third], _) = places(t, "k")?;
-    // The third hears all and says nothing: it stores, and no operation at it comes to an end.
+    let ([first, _, third], _) = replicas_and_other(t, "k")?;
+    // The third replica receives but cannot send: it stores writes, and its own clients fail.
     t.partition(&[third]).one_way();
     same(t.client(first).set("k", "v")?, ok())?;
     let mut held = None;
@@ -112,7 +114,7 @@ fn slow_links_lose_nothing(t: &mut impl Cluster) -> Result<(), Failure> {
 }
 
 fn wiped_node_copies_everything_back(t: &mut impl Cluster) -> Result<(), Failure> {
-    let ([first, second, third], _) = places(t, "k")?;
+    let ([first, second, third], _) = replicas_and_other(t, "k")?;
     same(t.client(first).set("k", "v")?, ok())?;
     t.heal_and_settle()?;
     t.restart(third).wipe_disk();
@@ -121,7 +123,7 @@ fn wiped_node_copies_everything_back(t: &mut impl Cluster) -> Result<(), Failure
     differ(t.held(third, "k")?, None)
 }
 
-fn crashed_node_answers_nobody(t: &mut impl Cluster) -> Result<(), Failure> {
+fn crashed_node_does_not_answer(t: &mut impl Cluster) -> Result<(), Failure> {
     t.crash("5554");
     same(t.is_running("5554"), false)?;
     same(t.client("5554").get("k")?, Outcome::Unknown)?;
@@ -130,11 +132,11 @@ fn crashed_node_answers_nobody(t: &mut impl Cluster) -> Result<(), Failure> {
     same(t.client("5554").get("k")?, Outcome::Reply(Reply::Nil))
 }
 
-fn node_that_stands_still_answers_when_it_goes_on(t: &mut impl Cluster) -> Result<(), Failure> {
-    let ([first, _, third], other) = places(t, "k")?;
+fn paused_node_answers_after_it_resumes(t: &mut impl Cluster) -> Result<(), Failure> {
+    let ([first, _, third], other) = replicas_and_other(t, "k")?;
     t.suspend(first);
     t.suspend(third);
-    // Two of three stand still: nothing can be written, and the client is told so honestly.
+    // With two of three replicas paused, a write must not succeed.
     differ(t.client(other).set("k", "v")?, ok())?;
     t.resume(first);
     t.resume(third);
@@ -145,7 +147,7 @@ fn node_that_stands_still_answers_when_it_goes_on(t: &mut impl Cluster) -> Resul
     Ok(t.history().assert_linearizable()?)
 }
 
-/// The control of `refused`: the phases rest on it.
+/// The negative control for `refused`, on which `phases.rs` relies.
 fn clients_are_refused_when_two_of_three_are_gone(t: &mut impl Cluster) -> Result<(), Failure> {
     same(t.refused(), Vec::new())?;
     t.crash("5554");
@@ -157,7 +159,7 @@ fn clients_are_refused_when_two_of_three_are_gone(t: &mut impl Cluster) -> Resul
     Ok(history.assert_linearizable()?)
 }
 
-/// The directory that a failure names.
+/// The directory that a failed run kept.
 fn kept(failure: &Failure) -> PathBuf {
     let (_, dir) = failure.text.rsplit_once("kept in ").unwrap_or_default();
     PathBuf::from(dir)
@@ -189,10 +191,10 @@ fn good_run_leaves_nothing() -> Result<(), Failure> {
 }
 
 #[test]
-fn ring_that_cannot_start_is_told() {
+fn invalid_configuration_fails_the_start() {
     let wrong = Config { settings: "replicas = 4".to_owned(), ..Config::new(1) };
     let started = std::panic::catch_unwind(|| drop(wrong.start()));
-    assert!(started.is_err(), "a ring with a wrong configuration starts");
+    assert!(started.is_err(), "a cluster with an invalid configuration starts");
 }
 
 #[test]
@@ -213,9 +215,9 @@ fn node_that_cannot_start_fails_the_run() {
 }
 
 #[test]
-fn what_cannot_be_spelled_is_said() {
+fn unsupported_command_is_reported() {
     let failed = play(processes(6), |t| t.client("5554").ask("k", Command::Persist).map(|_| ()));
-    let Err(failure) = failed else { panic!("a command that has no words was sent") };
+    let Err(failure) = failed else { panic!("a command without a RESP form was sent") };
     assert!(failure.text.contains("not among the commands"), "{failure}");
     let dir = kept(&failure);
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));

@@ -1,7 +1,7 @@
-//! The `dynamo` command from outside: its messages, its exit codes, and the life of five processes.
+//! Black-box tests of the `dynamo` command: output, exit codes, and the lifecycle of five nodes.
 //!
-//! Ports are free ones, data lies in temporary directories, and the processes
-//! end with the test: `up` is stopped on drop, and its nodes end with it.
+//! Each test uses free ports and a temporary directory. `up` is killed on drop, and its nodes exit
+//! with it.
 
 use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use std::{
@@ -26,24 +26,24 @@ fn dynamo() -> Command {
 }
 
 /// Exit code, standard output, standard error.
-fn told(output: Output) -> (i32, String, String) {
+fn decode(output: Output) -> (i32, String, String) {
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
 fn run(arguments: &[&str]) -> (i32, String, String) {
-    told(dynamo().args(arguments).output().unwrap())
+    decode(dynamo().args(arguments).output().unwrap())
 }
 
-/// A configuration and a data directory of its own, with free ports.
-struct Home {
+/// A temporary directory with the configuration of five nodes on free ports.
+struct Sandbox {
     dir: TempDir,
     clients: Vec<u16>,
     https: Vec<u16>,
 }
 
-impl Home {
-    fn new() -> Home {
+impl Sandbox {
+    fn new() -> Sandbox {
         let ports = free_ports(15);
         let mut text = LONG_DEADLINE.to_owned();
         for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
@@ -56,14 +56,14 @@ impl Home {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cluster.toml"), text).unwrap();
         let (clients, https) = ports.chunks(3).map(|ports| (ports[0], ports[2])).unzip();
-        Home { dir, clients, https }
+        Sandbox { dir, clients, https }
     }
 
     fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// A subcommand in this home.
+    /// A subcommand that runs in this directory.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = dynamo();
         command.current_dir(self.path()).args(arguments);
@@ -71,18 +71,18 @@ impl Home {
     }
 
     fn run(&self, arguments: &[&str]) -> (i32, String, String) {
-        told(self.command(arguments).output().unwrap())
+        decode(self.command(arguments).output().unwrap())
     }
 
-    /// A subcommand that must succeed; its standard output.
-    fn done(&self, arguments: &[&str]) -> String {
+    /// Runs a subcommand that must succeed, and returns its standard output.
+    fn succeed(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
         assert_eq!(code, 0, "{arguments:?}: {err}");
         out
     }
 
-    /// The states of all nodes, by id. A node of a busy host can miss the time that `status` gives it, so this waits
-    /// until every running node answers.
+    /// The states of all nodes, by id. On a busy host a node can miss the timeout of `status`, so
+    /// this retries until every running node answers.
     fn states(&self) -> Vec<(u64, String)> {
         let mut states = Vec::new();
         until("an answer of every node that runs", || {
@@ -119,7 +119,7 @@ impl Home {
             .spawn()
             .unwrap();
         let mut up = Up { child, lines: Vec::new() };
-        // Reading ends with the last line that is looked for; what comes later is not read.
+        // Read only up to the last line of the startup output.
         for line in BufReader::new(up.child.stdout.take().unwrap()).lines() {
             let line = line.unwrap();
             let last = line.contains("redis-cli");
@@ -128,11 +128,11 @@ impl Home {
                 return up;
             }
         }
-        panic!("up ended: {}", self.notes());
+        panic!("up ended: {}", self.up_stderr());
     }
 
-    /// What `up` has told on standard error.
-    fn notes(&self) -> String {
+    /// The standard error of `up`.
+    fn up_stderr(&self) -> String {
         fs::read_to_string(self.path().join("up.err")).unwrap()
     }
 }
@@ -149,7 +149,7 @@ impl Up {
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
-    /// SIGTERM; its exit code.
+    /// Sends SIGTERM and returns the exit code.
     fn stop(mut self) -> i32 {
         self.signal("-TERM");
         self.child.wait().unwrap().code().unwrap()
@@ -158,17 +158,16 @@ impl Up {
 
 impl Drop for Up {
     fn drop(&mut self) {
-        // Its nodes end with it, whatever ends it.
+        // The nodes exit when `up` does.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Waits for a condition.
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "{what} did not come");
+        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -192,7 +191,7 @@ fn help_names_every_subcommand_and_shows_examples() {
     for option in ["--json", "--watch"] {
         assert!(run(&["status", "--help"]).1.contains(option), "status {option} is missing");
     }
-    assert!(!out.contains('\x1b'), "colours without a terminal: {out}");
+    assert!(!out.contains('\x1b'), "colors without a terminal: {out}");
     let (code, _, err) = run(&[]);
     assert_eq!(code, 2);
     assert!(err.contains("Usage: dynamo"), "{err}");
@@ -203,9 +202,9 @@ fn wrong_usage_is_exit_code_2() {
     for wrong in [["dance"].as_slice(), &["kill"], &["kill", "x"], &["get"], &["up", "--fast"]] {
         assert_eq!(run(wrong).0, 2, "{wrong:?}");
     }
-    let home = Home::new();
+    let sandbox = Sandbox::new();
     for command in ["node", "kill", "pause", "resume", "start"] {
-        let (code, _, err) = home.run(&[command, "7"]);
+        let (code, _, err) = sandbox.run(&[command, "7"]);
         let expected = "error: cluster.toml: has no node 7: name one of 5554, 5556, 5558, 5560, \
                         5562\n";
         assert_eq!((code, err.as_str()), (2, expected), "{command}");
@@ -213,11 +212,11 @@ fn wrong_usage_is_exit_code_2() {
 }
 
 #[test]
-fn shipped_configuration_is_right() {
+fn shipped_configuration_is_valid() {
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster.toml");
     let (code, out, err) = run(&["check-config", "--config", shipped]);
     assert_eq!((code, err.as_str()), (0, ""));
-    assert!(out.contains("cluster.toml is right: 5 nodes, 3 replicas"), "{out}");
+    assert!(out.contains("cluster.toml is valid: 5 nodes, 3 replicas"), "{out}");
     let order: Vec<_> = IDS.iter().map(|id| out.find(&format!("\n  {id} ")).unwrap()).collect();
     let [n5554, n5556, n5558, n5560, n5562] = order.try_into().unwrap();
     assert!(n5562 < n5556 && n5556 < n5554 && n5554 < n5558 && n5558 < n5560, "{out}");
@@ -225,179 +224,179 @@ fn shipped_configuration_is_right() {
 
 #[test]
 fn broken_configuration_is_exit_code_2_and_starts_nothing() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("replicas = 4\n{text}")).unwrap();
     for command in [["check-config"].as_slice(), &["up"], &["node", "5554"], &["start", "5554"]] {
-        let (code, out, err) = home.run(command);
+        let (code, out, err) = sandbox.run(command);
         let expected = "error: cluster.toml:1:12: replicas = 4 is not possible: write 1, 3 or 5\n    \
                         1 | replicas = 4\n      |            ^\n";
         assert_eq!((code, out.as_str(), err.as_str()), (2, "", expected), "{command:?}");
     }
     fs::write(&path, format!("users = \"users.acl\"\n{text}")).unwrap();
-    fs::write(home.path().join("users.acl"), "user app on +nosuch\n").unwrap();
+    fs::write(sandbox.path().join("users.acl"), "user app on +nosuch\n").unwrap();
     for command in [["check-config"].as_slice(), &["up"], &["node", "5554"], &["start", "5554"]] {
-        let (code, out, err) = home.run(command);
+        let (code, out, err) = sandbox.run(command);
         let expected = "users.acl:1: user 'app', '+nosuch': Unknown command or category name in ACL: \
                         correct or remove it\n";
         assert!(code == 2 && out.is_empty() && err.ends_with(expected), "{command:?}: {err}");
     }
-    assert!(!home.path().join("data").exists());
-    let (code, _, err) = home.run(&["up", "--config", "none.toml"]);
+    assert!(!sandbox.path().join("data").exists());
+    let (code, _, err) = sandbox.run(&["up", "--config", "none.toml"]);
     assert_eq!(code, 2);
     assert!(err.contains("none.toml: cannot be read"), "{err}");
 }
 
 #[test]
-fn addresses_off_the_loopback_range_are_refused_unless_closed() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+fn public_addresses_require_secret_and_password() {
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replacen("127.0.0.1", "0.0.0.0", 1)).unwrap();
     for command in [["check-config"].as_slice(), &["up"], &["node", "5554"]] {
-        let (code, _, err) = home.run(command);
+        let (code, _, err) = sandbox.run(command);
         assert_eq!(code, 2, "{command:?}");
         assert!(err.contains("cluster.toml:4:10: the client address 0.0.0.0:"), "{err}");
         assert!(err.contains("neither secret nor password is set"), "{err}");
         assert!(err.contains("DYNAMO_SECRET and DYNAMO_PASSWORD"), "{err}");
     }
-    let mut closed = home.command(&["check-config"]);
+    let mut closed = sandbox.command(&["check-config"]);
     closed.env("DYNAMO_SECRET", "s").env("DYNAMO_PASSWORD", "p");
-    assert_eq!(told(closed.output().unwrap()).0, 0);
+    assert_eq!(decode(closed.output().unwrap()).0, 0);
 }
 
 #[test]
-fn up_runs_the_ring_until_it_is_stopped() {
-    let home = Home::new();
-    let up = home.up();
-    for (id, port) in IDS.iter().zip(&home.clients) {
-        let pid = fs::read_to_string(home.path().join(format!("data/{id}/pid"))).unwrap();
+fn up_runs_the_cluster_until_it_is_stopped() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    for (id, port) in IDS.iter().zip(&sandbox.clients) {
+        let pid = fs::read_to_string(sandbox.path().join(format!("data/{id}/pid"))).unwrap();
         let line = up.lines.iter().find(|line| line.starts_with(&id.to_string())).unwrap();
         assert!(line.contains(&format!("pid {} ", pid.trim())), "{line}");
         assert!(line.contains(&format!("client 127.0.0.1:{port} ")), "{line}");
         assert!(line.ends_with("% of the ring"), "{line}");
     }
     let last = up.lines.last().unwrap();
-    assert_eq!(*last, format!("redis-cli -p {} set greeting hello", home.clients[0]));
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
+    assert_eq!(*last, format!("redis-cli -p {} set greeting hello", sandbox.clients[0]));
+    assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
 
-    let (code, _, err) = home.run(&["up"]);
+    let (code, _, err) = sandbox.run(&["up"]);
     assert_eq!(code, 1);
     assert!(err.contains("another `up` runs in data"), "{err}");
-    let (code, _, err) = home.run(&["node", "5554"]);
+    let (code, _, err) = sandbox.run(&["node", "5554"]);
     assert_eq!(code, 1);
     assert!(err.contains("node 5554 is already running in data/5554"), "{err}");
-    let (code, _, err) = home.run(&["start", "5554"]);
+    let (code, _, err) = sandbox.run(&["start", "5554"]);
     assert_eq!(code, 1);
     assert!(err.contains("node 5554 is already running (pid "), "{err}");
 
     assert_eq!(up.stop(), 0);
-    for (id, port) in IDS.iter().zip(&home.clients) {
-        assert!(!home.path().join(format!("data/{id}/pid")).exists());
+    for (id, port) in IDS.iter().zip(&sandbox.clients) {
+        assert!(!sandbox.path().join(format!("data/{id}/pid")).exists());
         TcpListener::bind(("127.0.0.1", *port)).unwrap();
     }
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "down".to_owned())));
+    assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "down".to_owned())));
 }
 
 #[test]
 fn keys_are_set_read_and_deleted_at_any_live_node() {
-    let home = Home::new();
-    let (code, _, err) = home.run(&["get", "k"]);
+    let sandbox = Sandbox::new();
+    let (code, _, err) = sandbox.run(&["get", "k"]);
     assert_eq!(code, 1);
     assert!(err.contains("no node answers"), "{err}");
-    let up = home.up();
-    assert_eq!(home.done(&["set", "k", "-v 1"]), "OK\n");
-    assert_eq!(home.done(&["get", "k"]), "-v 1\n");
-    assert_eq!(home.done(&["del", "k"]), "1\n");
-    assert_eq!(home.done(&["del", "k"]), "0\n");
-    let (code, out, err) = home.run(&["get", "k"]);
+    let up = sandbox.up();
+    assert_eq!(sandbox.succeed(&["set", "k", "-v 1"]), "OK\n");
+    assert_eq!(sandbox.succeed(&["get", "k"]), "-v 1\n");
+    assert_eq!(sandbox.succeed(&["del", "k"]), "1\n");
+    assert_eq!(sandbox.succeed(&["del", "k"]), "0\n");
+    let (code, out, err) = sandbox.run(&["get", "k"]);
     assert_eq!((code, out.as_str(), err.as_str()), (1, "", "error: there is no key \"k\"\n"));
-    home.done(&["kill", "5554"]);
-    assert_eq!(home.done(&["set", "k", "v"]), "OK\n");
-    assert_eq!(home.done(&["get", "k"]), "v\n");
+    sandbox.succeed(&["kill", "5554"]);
+    assert_eq!(sandbox.succeed(&["set", "k", "v"]), "OK\n");
+    assert_eq!(sandbox.succeed(&["get", "k"]), "v\n");
     assert_eq!(up.stop(), 0);
 }
 
 #[test]
 fn import_brings_each_key_to_the_database_of_its_number() {
-    let home = Home::new();
+    let sandbox = Sandbox::new();
     let mut file = b"REDIS0011\xfe\0\0\x01a\x02hi\xfe\x03\0\x01b\x01c".to_vec();
     file.extend(b"\xfe\x14\0\x01x\x01y\xff\0\0\0\0\0\0\0\0");
-    fs::write(home.path().join("dump.rdb"), file).unwrap();
-    let up = home.up();
-    let (code, out, err) = home.run(&["import", "dump.rdb"]);
+    fs::write(sandbox.path().join("dump.rdb"), file).unwrap();
+    let up = sandbox.up();
+    let (code, out, err) = sandbox.run(&["import", "dump.rdb"]);
     assert!(code == 1 && out.contains("2 keys copied in "), "{out}{err}");
     assert!(err.contains("\"x\" is not copied: it is in database 20"), "{err}");
-    assert_eq!(home.done(&["get", "a"]), "hi\n");
-    assert_eq!(home.done(&["get", "b", "--db", "3"]), "c\n");
-    assert_eq!(home.run(&["get", "b"]).0, 1);
-    // From a server that runs: here the ring itself, which has all of its keys.
-    let out = home.done(&["import", &format!("127.0.0.1:{}", home.clients[0])]);
+    assert_eq!(sandbox.succeed(&["get", "a"]), "hi\n");
+    assert_eq!(sandbox.succeed(&["get", "b", "--db", "3"]), "c\n");
+    assert_eq!(sandbox.run(&["get", "b"]).0, 1);
+    // Import from a running server: the cluster itself, so all keys already exist.
+    let out = sandbox.succeed(&["import", &format!("127.0.0.1:{}", sandbox.clients[0])]);
     assert!(out.contains(" 2 left as they were, 0 failed"), "{out}");
     assert_eq!(up.stop(), 0);
 }
 
 #[test]
 fn nodes_are_killed_paused_resumed_and_started() {
-    let home = Home::new();
-    let up = home.up();
-    let state = |id: u64| home.states().into_iter().find(|one| one.0 == id).unwrap().1;
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    let state = |id: u64| sandbox.states().into_iter().find(|one| one.0 == id).unwrap().1;
 
-    assert!(home.done(&["pause", "5556"]).contains(" paused; let it go on with: "));
+    assert!(sandbox.succeed(&["pause", "5556"]).contains(" paused; resume it with: "));
     assert_eq!(state(5556), "paused");
-    let (code, _, err) = home.run(&["start", "5556"]);
+    let (code, _, err) = sandbox.run(&["start", "5556"]);
     assert_eq!(code, 1);
     assert!(err.contains("node 5556 is paused"), "{err}");
-    assert!(home.done(&["resume", "5556"]).contains(" goes on"));
+    assert!(sandbox.succeed(&["resume", "5556"]).contains(" resumed"));
     assert_eq!(state(5556), "serving");
-    assert!(home.done(&["resume", "5556"]).contains(" was not paused"));
+    assert!(sandbox.succeed(&["resume", "5556"]).contains(" was not paused"));
 
-    assert!(home.done(&["kill", "5558"]).contains("start 5558"));
+    assert!(sandbox.succeed(&["kill", "5558"]).contains("start 5558"));
     assert_eq!(state(5558), "down");
     for command in ["kill", "pause", "resume"] {
-        let (code, _, err) = home.run(&[command, "5558"]);
+        let (code, _, err) = sandbox.run(&[command, "5558"]);
         assert_eq!(code, 1, "{command}");
         assert!(err.contains("node 5558 is not running in data/5558: start it with: "), "{err}");
     }
-    until("the note", || home.notes().contains("start 5558"));
+    until("the note", || sandbox.up_stderr().contains("start 5558"));
     assert!(
-        home.notes().contains("was ended by SIGKILL; bring it back with: "),
+        sandbox.up_stderr().contains("was ended by SIGKILL; bring it back with: "),
         "{}",
-        home.notes()
+        sandbox.up_stderr()
     );
-    assert!(home.done(&["start", "5558"]).starts_with("5558  pid "));
+    assert!(sandbox.succeed(&["start", "5558"]).starts_with("5558  pid "));
     assert_eq!(state(5558), "serving");
-    until("the note that it is back", || home.notes().contains("node 5558 is back (pid "));
-    home.done(&["kill", "5558"]);
+    until("the note that it is back", || sandbox.up_stderr().contains("node 5558 is back (pid "));
+    sandbox.succeed(&["kill", "5558"]);
     until("the note of its second end", || {
-        home.notes().contains(") has ended; bring it back with: ")
+        sandbox.up_stderr().contains(") has ended; bring it back with: ")
     });
-    home.done(&["start", "5558"]);
+    sandbox.succeed(&["start", "5558"]);
 
-    // It is no child of `up`, and yet stopped by it; as is a paused one.
-    home.done(&["pause", "5560"]);
+    // `up` must also stop the restarted node, which is not its child, and a paused node.
+    sandbox.succeed(&["pause", "5560"]);
     assert_eq!(up.stop(), 0);
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "down".to_owned())));
+    assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "down".to_owned())));
 }
 
 #[test]
-fn status_waits_until_every_node_serves_and_is_level() {
-    let home = Home::new();
-    let up = home.up();
-    let out = home.done(&["status", "--wait", "60s"]);
+fn status_waits_until_every_node_serves_and_is_in_sync() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    let out = sandbox.succeed(&["status", "--wait", "60s"]);
     assert_eq!(out.lines().filter(|line| line.contains(" serving ")).count(), 5, "{out}");
 
-    home.done(&["kill", "5558"]);
-    let (code, out, err) = home.run(&["status", "--json", "--wait", "300ms"]);
+    sandbox.succeed(&["kill", "5558"]);
+    let (code, out, err) = sandbox.run(&["status", "--json", "--wait", "300ms"]);
     assert_eq!(code, 1);
     assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()[3]["state"], "down");
     assert!(err.contains("after 300ms:\n  node 5558: down: "), "{err}");
 
     let waiting =
-        home.command(&["status", "--json", "--wait", "60s"]).stdout(Stdio::piped()).spawn();
-    home.done(&["start", "5558"]);
-    let (code, out, _) = told(waiting.unwrap().wait_with_output().unwrap());
+        sandbox.command(&["status", "--json", "--wait", "60s"]).stdout(Stdio::piped()).spawn();
+    sandbox.succeed(&["start", "5558"]);
+    let (code, out, _) = decode(waiting.unwrap().wait_with_output().unwrap());
     let nodes: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(code, 0, "{out}");
     assert!(nodes.as_array().unwrap().iter().all(|node| node["status"]["level"] == true), "{out}");
@@ -406,36 +405,36 @@ fn status_waits_until_every_node_serves_and_is_level() {
 
 #[test]
 fn nodes_end_with_an_up_that_is_killed() {
-    let home = Home::new();
-    let up = home.up();
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
     drop(up);
-    let running = |id| home.path().join(format!("data/{id}/pid")).exists();
+    let running = |id| sandbox.path().join(format!("data/{id}/pid")).exists();
     until("the end of all nodes", || !IDS.iter().any(running));
-    // What the killed one has left is not in the way.
-    assert_eq!(home.up().stop(), 0);
+    // Files left by the killed `up` must not block a new one.
+    assert_eq!(sandbox.up().stop(), 0);
 }
 
 #[test]
 fn hangup_stops_up_but_not_under_nohup() {
-    let home = Home::new();
-    // The tests themselves may run under nohup, whose children ignore the signal too.
-    let mut heeding = Command::new("env");
-    heeding.arg("--default-signal=HUP").arg(env!("CARGO_BIN_EXE_dynamo")).arg("up");
-    let mut up = home.up_by(heeding.current_dir(home.path()));
+    let sandbox = Sandbox::new();
+    // The tests may themselves run under nohup, whose children ignore SIGHUP.
+    let mut with_sighup = Command::new("env");
+    with_sighup.arg("--default-signal=HUP").arg(env!("CARGO_BIN_EXE_dynamo")).arg("up");
+    let mut up = sandbox.up_by(with_sighup.current_dir(sandbox.path()));
     up.signal("-HUP");
     assert_eq!(up.child.wait().unwrap().code(), Some(0));
-    assert!(home.notes().contains("SIGHUP: stopping 5 nodes"), "{}", home.notes());
+    assert!(sandbox.up_stderr().contains("SIGHUP: stopping 5 nodes"), "{}", sandbox.up_stderr());
 
     let mut command = Command::new("nohup");
-    command.arg(env!("CARGO_BIN_EXE_dynamo")).arg("up").current_dir(home.path());
-    let up = home.up_by(&mut command);
+    command.arg(env!("CARGO_BIN_EXE_dynamo")).arg("up").current_dir(sandbox.path());
+    let up = sandbox.up_by(&mut command);
     up.signal("-HUP");
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
+    assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
     assert_eq!(up.stop(), 0);
-    assert!(home.notes().contains("SIGTERM: stopping 5 nodes"), "{}", home.notes());
+    assert!(sandbox.up_stderr().contains("SIGTERM: stopping 5 nodes"), "{}", sandbox.up_stderr());
 }
 
-/// What a node answers over http: status code and body.
+/// Status code and body of an HTTP GET.
 fn page(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
@@ -447,26 +446,26 @@ fn page(port: u16, path: &str) -> Option<(u16, String)> {
 
 #[test]
 fn a_node_without_a_quorum_is_not_ready_and_says_why() {
-    let home = Home::new();
-    let up = home.up();
-    let ready = || page(home.https[2], "/ready").unwrap();
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    let ready = || page(sandbox.https[2], "/ready").unwrap();
     assert_eq!(ready(), (200, "ready\n".to_owned()));
     for id in ["5554", "5560", "5562"] {
-        home.done(&["kill", id]);
+        sandbox.succeed(&["kill", id]);
     }
-    // Nobody asks it for a key meanwhile.
-    until("the word that it is not ready", || ready().0 == 503);
+    // Readiness must change without any client request.
+    until("the loss of readiness", || ready().0 == 503);
     let (_, why) = ready();
     assert!(
         why.starts_with("no quorum for ") && why.contains("node 5560 does not answer"),
         "{why}"
     );
-    let out = home.done(&["status"]);
+    let out = sandbox.succeed(&["status"]);
     let row = out.lines().find(|line| line.starts_with("5558 ")).unwrap();
     assert!(row.contains(" no quorum "), "{out}");
     assert!(out.contains("\n5558: no quorum for "), "{out}");
-    // At once: one that is back before the others may have to wait for them.
-    let start = |id| home.command(&["start", id]).stdout(Stdio::null()).spawn().unwrap();
+    // Start them concurrently, because each may have to wait for the others.
+    let start = |id| sandbox.command(&["start", id]).stdout(Stdio::null()).spawn().unwrap();
     let back = ["5554", "5560", "5562"].map(start);
     assert!(back.into_iter().all(|mut start| start.wait().unwrap().success()));
     until("the quorum", || ready().0 == 200);
@@ -474,18 +473,18 @@ fn a_node_without_a_quorum_is_not_ready_and_says_why() {
 }
 
 #[test]
-fn a_node_that_was_away_calls_itself_level_only_when_it_has_copied_all() {
-    let home = Home::new();
-    let up = home.up();
+fn resumed_node_reports_in_sync_only_after_catching_up() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
     let status = || {
-        let (code, body) = page(home.https[2], "/status")?;
+        let (code, body) = page(sandbox.https[2], "/status")?;
         let page: serde_json::Value = serde_json::from_str(&body).unwrap();
         (code == 200).then(|| (page["level"].as_bool().unwrap(), page["rows"].as_u64().unwrap()))
     };
-    until("the first look", || status().is_some_and(|(level, _)| level));
-    home.done(&["pause", "5558"]);
+    until("the first anti-entropy pass", || status().is_some_and(|(level, _)| level));
+    sandbox.succeed(&["pause", "5558"]);
     let (began, mut written) = (Instant::now(), 0);
-    let mut client = TcpStream::connect(("127.0.0.1", home.clients[0])).unwrap();
+    let mut client = TcpStream::connect(("127.0.0.1", sandbox.clients[0])).unwrap();
     while written < 2_000 || began.elapsed() < Duration::from_secs(3) {
         let batch: String =
             (written..written + 100).map(|n| format!("SET away-{n} v\r\n")).collect();
@@ -495,29 +494,29 @@ fn a_node_that_was_away_calls_itself_level_only_when_it_has_copied_all() {
         assert_eq!(String::from_utf8_lossy(&answers), "+OK\r\n".repeat(100));
         written += 100;
     }
-    home.done(&["resume", "5558"]);
-    let mut looks = Vec::new();
-    until("level again", || {
-        looks.extend(status());
-        looks.last().is_some_and(|(level, rows)| *level && *rows > 0)
+    sandbox.succeed(&["resume", "5558"]);
+    let mut samples = Vec::new();
+    until("the node to be in sync again", || {
+        samples.extend(status());
+        samples.last().is_some_and(|(level, rows)| *level && *rows > 0)
     });
-    let (_, all) = *looks.last().unwrap();
+    let (_, all) = *samples.last().unwrap();
     assert!(all > written / 5, "{all} of {written}");
-    assert!(looks.iter().all(|(level, rows)| !level || *rows == all), "{looks:?}");
+    assert!(samples.iter().all(|(level, rows)| !level || *rows == all), "{samples:?}");
     assert_eq!(up.stop(), 0);
 }
 
 #[test]
-fn a_running_nodes_log_is_bounded_and_opened_anew_on_a_hangup() {
-    let home = Home::new();
-    let up = home.up();
-    let file = |name: &str| home.path().join("data/5556").join(name);
+fn log_is_rotated_and_reopened_on_sighup() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
+    let file = |name: &str| sandbox.path().join("data/5556").join(name);
     let hang_up = |message| {
         let pid = fs::read_to_string(file("pid")).unwrap();
         assert!(Command::new("kill").args(["-HUP", pid.trim()]).status().unwrap().success());
         until(message, || fs::read_to_string(file("log")).is_ok_and(|log| log.contains("SIGHUP")));
     };
-    // As a tool does that rotates logs.
+    // Move the file, as logrotate does.
     fs::rename(file("log"), file("log.1")).unwrap();
     hang_up("the line in a new log");
     assert!(fs::read_to_string(file("log.1")).unwrap().contains("node 5556 is up"));
@@ -525,29 +524,29 @@ fn a_running_nodes_log_is_bounded_and_opened_anew_on_a_hangup() {
     let mut log = fs::OpenOptions::new().append(true).open(file("log")).unwrap();
     log.write_all(&vec![b'\n'; 5 << 20]).unwrap();
     hang_up("a line in the full log");
-    until("the full log aside", || file("log.old").exists());
+    until("the rotation of the full log", || file("log.old").exists());
     assert!(fs::metadata(file("log")).unwrap().len() < 1 << 20);
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
+    assert_eq!(sandbox.states(), IDS.map(|id| (id.into(), "serving".to_owned())));
     assert_eq!(up.stop(), 0);
     assert!(fs::read_to_string(file("log")).unwrap().contains("stopped"));
 }
 
 #[test]
-fn what_nodes_write_is_their_users_alone() {
-    let home = Home::new();
-    let data = home.path().join("data");
-    // As an earlier release left them.
+fn data_files_are_private() {
+    let sandbox = Sandbox::new();
+    let data = sandbox.path().join("data");
+    // Permissions as an earlier release left them.
     fs::create_dir_all(data.join("5554/flow")).unwrap();
     fs::write(data.join("5554/flow/1.jsonl"), "").unwrap();
     for (path, mode) in [("5554", 0o755), ("5554/flow", 0o755), ("5554/flow/1.jsonl", 0o644)] {
         fs::set_permissions(data.join(path), PermissionsExt::from_mode(mode)).unwrap();
     }
-    let up = home.up();
-    home.done(&["set", "k", "v"]);
+    let up = sandbox.up();
+    sandbox.succeed(&["set", "k", "v"]);
     let mut open: Vec<_> = IDS.map(|id| data.join(id.to_string())).into();
     let mut seen = 0;
     while let Some(path) = open.pop() {
-        // Some files come and go.
+        // Temporary files may disappear.
         let Ok(found) = fs::symlink_metadata(&path) else { continue };
         assert_eq!(found.permissions().mode() & 0o077, 0, "{}", path.display());
         seen += 1;
@@ -560,66 +559,70 @@ fn what_nodes_write_is_their_users_alone() {
 }
 
 #[test]
-fn a_terminal_is_told_nothing_that_it_would_obey() {
-    let home = Home::new();
-    let up = home.up();
+fn get_escapes_values_on_a_terminal() {
+    let sandbox = Sandbox::new();
+    let up = sandbox.up();
     let value = "\x1b]0;owned\x07 \"Grüße\"";
-    home.done(&["set", "k", value]);
-    assert_eq!(home.done(&["get", "k"]), format!("{value}\n"), "a pipe gets it as it is");
+    sandbox.succeed(&["set", "k", value]);
+    assert_eq!(sandbox.succeed(&["get", "k"]), format!("{value}\n"), "a pipe gets it as it is");
     let mut terminal = Command::new("script");
     let get = format!("{} get k", env!("CARGO_BIN_EXE_dynamo"));
     terminal.args(["--quiet", "--return", "--command", &get, "/dev/null"]);
-    terminal.current_dir(home.path()).stdin(Stdio::null());
-    let (code, out, err) = told(terminal.output().unwrap());
+    terminal.current_dir(sandbox.path()).stdin(Stdio::null());
+    let (code, out, err) = decode(terminal.output().unwrap());
     assert_eq!((code, err.as_str()), (0, ""));
     assert_eq!(out.trim_end(), r#""\x1b]0;owned\a \"Grüße\"""#);
     assert_eq!(up.stop(), 0);
 }
 
 #[test]
-fn stale_pid_file_is_not_believed() {
-    let home = Home::new();
-    let dir = home.path().join("data/5554");
+fn stale_pid_file_is_ignored() {
+    let sandbox = Sandbox::new();
+    let dir = sandbox.path().join("data/5554");
     fs::create_dir_all(&dir).unwrap();
-    // A living process that is no node: this test.
+    // A running process that is not a node: this test.
     fs::write(dir.join("pid"), format!("{}\n", std::process::id())).unwrap();
-    let (code, _, err) = home.run(&["kill", "5554"]);
+    let (code, _, err) = sandbox.run(&["kill", "5554"]);
     assert_eq!(code, 1);
     assert!(err.contains("node 5554 is not running"), "{err}");
-    assert_eq!(home.up().stop(), 0);
+    assert_eq!(sandbox.up().stop(), 0);
 }
 
 #[test]
 fn port_in_use_is_named_before_anything_is_started() {
-    let home = Home::new();
-    let _taken = TcpListener::bind(("127.0.0.1", home.clients[2])).unwrap();
+    let sandbox = Sandbox::new();
+    let _taken = TcpListener::bind(("127.0.0.1", sandbox.clients[2])).unwrap();
     for command in [["up"].as_slice(), &["start", "5558"], &["node", "5558"]] {
-        let (code, out, err) = home.run(command);
+        let (code, out, err) = sandbox.run(command);
         assert_eq!((code, out.as_str()), (1, ""), "{command:?}");
-        let port = home.clients[2];
+        let port = sandbox.clients[2];
         let expected = format!(
             "the client address 127.0.0.1:{port} of node 5558 is in use by another process"
         );
         assert!(err.contains(&expected), "{err}");
     }
-    assert!(!home.path().join("data/5554/log").exists(), "a node was started");
+    assert!(!sandbox.path().join("data/5554/log").exists(), "a node was started");
 }
 
 #[test]
 fn node_that_cannot_start_is_named_with_its_log() {
-    let home = Home::new();
-    // A directory where the pid file goes: the node cannot claim it.
-    fs::create_dir_all(home.path().join("data/5560/pid")).unwrap();
-    let (code, out, err) = home.run(&["up"]);
+    let sandbox = Sandbox::new();
+    // A directory in place of the pid file makes the start fail.
+    fs::create_dir_all(sandbox.path().join("data/5560/pid")).unwrap();
+    let (code, out, err) = sandbox.run(&["up"]);
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.contains("node 5560 did not start, it ended with exit code 1"), "{err}");
     assert!(err.contains("data/5560/log") && err.contains("cannot claim data/5560/pid"), "{err}");
-    assert_eq!(home.states(), IDS.map(|id| (id.into(), "down".to_owned())), "others run on");
+    assert_eq!(
+        sandbox.states(),
+        IDS.map(|id| (id.into(), "down".to_owned())),
+        "other nodes are still running"
+    );
 }
 
 #[test]
 fn one_node_runs_in_the_foreground_and_stops_cleanly() {
-    let log = runs_and_stops(&Home::new());
+    let log = runs_and_stops(&Sandbox::new());
     assert!(!log.contains("workers"), "{log}");
 }
 
@@ -636,43 +639,43 @@ impl Drop for Nodes {
 }
 
 #[test]
-fn a_service_manager_hears_that_clients_are_let_in_and_that_the_node_stops() {
-    let home = Home::new();
-    let path = home.path().join("notify");
+fn systemd_is_notified_of_readiness_and_shutdown() {
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let told = || {
+    let decode = || {
         let mut state = [0; 64];
         let length = socket.recv(&mut state).unwrap();
         String::from_utf8(state[..length].to_vec()).unwrap()
     };
     let start = |id: u32| {
-        let mut command = home.command(&["node", &id.to_string()]);
+        let mut command = sandbox.command(&["node", &id.to_string()]);
         command.env_remove("NOTIFY_SOCKET").stderr(Stdio::null());
         command
     };
     let mut nodes = Nodes(vec![start(5554).env("NOTIFY_SOCKET", &path).spawn().unwrap()]);
-    until("a start that waits for the others", || home.states()[0].1 == "starting");
+    until("a start that waits for the others", || sandbox.states()[0].1 == "starting");
     socket.set_nonblocking(true).unwrap();
     assert_eq!(socket.recv(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
     socket.set_nonblocking(false).unwrap();
 
     nodes.0.extend(IDS[1..].iter().map(|id| start(*id).spawn().unwrap()));
-    assert_eq!(told(), "READY=1");
+    assert_eq!(decode(), "READY=1");
     // The others may still be starting.
-    assert_ne!(home.states()[0].1, "starting");
+    assert_ne!(sandbox.states()[0].1, "starting");
     let pid = nodes.0[0].id().to_string();
     assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
-    assert_eq!(told(), "STOPPING=1");
+    assert_eq!(decode(), "STOPPING=1");
     assert!(nodes.0[0].wait().unwrap().success());
 }
 
 #[test]
-fn a_node_takes_what_may_change_from_its_file_at_a_hangup() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+fn sighup_reloads_the_configuration() {
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
-    let node = home.command(&["node", "5554"]).stderr(Stdio::piped()).spawn().unwrap();
+    let node = sandbox.command(&["node", "5554"]).stderr(Stdio::piped()).spawn().unwrap();
     let mut nodes = Nodes(vec![node]);
     let node = &mut nodes.0[0];
     let mut log = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);
@@ -684,18 +687,19 @@ fn a_node_takes_what_may_change_from_its_file_at_a_hangup() {
             format!(
                 "secret = \"s\"\npassword = \"p\"\ndeadline = \"3s\"\n[logging]\nlevel = \"warn\"\n{other}"
             ),
-            "in force: addresses, secrets, passwords, the level of the log; after a new start: this node's own addresses, deadline",
+            "in force: addresses, secrets, passwords, log level; needs a restart: this node's own \
+             addresses, deadline",
         ),
-        (text.clone(), "in force: addresses, secrets, passwords, the level of the log"),
-        ("deadline = 3 s".to_owned(), "nothing has changed: cluster.toml:1:12"),
-        (text.replace("5556", "5557"), "nothing has changed: cluster.toml describes another ring"),
+        (text.clone(), "in force: addresses, secrets, passwords, log level"),
+        ("deadline = 3 s".to_owned(), "not reloaded: cluster.toml:1:12"),
+        (text.replace("5556", "5557"), "not reloaded: cluster.toml describes another cluster"),
     ];
     for (text, expected) in files {
         fs::write(&path, text).unwrap();
         let hangup = Command::new("kill").args(["-HUP", &node.id().to_string()]).status();
         assert!(hangup.unwrap().success());
         let line = log
-            .find(|line| line.contains("was read again") || line.contains("nothing has"))
+            .find(|line| line.contains("was reloaded") || line.contains("not reloaded"))
             .unwrap();
         assert!(line.contains(expected), "{line}");
     }
@@ -705,50 +709,51 @@ fn a_node_takes_what_may_change_from_its_file_at_a_hangup() {
 
 #[test]
 fn node_with_workers_has_them_and_stops_cleanly() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("workers = 3\n{text}")).unwrap();
-    let log = runs_and_stops(&home);
+    let log = runs_and_stops(&sandbox);
     assert!(log.contains("keys are spread over 3 workers"), "{log}");
 }
 
-/// Only a direct write is filled up to whole blocks, and the first segment of a log ends with its last write.
+/// Only direct writes are padded to whole blocks, and a log's first segment ends with its last
+/// write.
 #[test]
-fn nodes_sync_with_fdatasync_when_told_and_keep_their_keys_under_the_other_method() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+fn fdatasync_is_used_if_configured_and_keys_survive_a_switch() {
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("sync_method = \"fdatasync\"\n{text}")).unwrap();
-    let up = home.up();
-    home.done(&["set", "greeting", "hello"]);
+    let up = sandbox.up();
+    sandbox.succeed(&["set", "greeting", "hello"]);
     let unfilled = IDS
         .iter()
-        .flat_map(|id| fs::read_dir(home.path().join(format!("data/{id}/store.log"))).unwrap())
+        .flat_map(|id| fs::read_dir(sandbox.path().join(format!("data/{id}/store.log"))).unwrap())
         .map(|segment| segment.unwrap().metadata().unwrap().len())
         .filter(|bytes| !bytes.is_multiple_of(4096));
     assert!(unfilled.count() >= 2);
 
     for id in IDS {
-        home.done(&["kill", &id.to_string()]);
+        sandbox.succeed(&["kill", &id.to_string()]);
     }
     up.stop();
     fs::write(&path, text).unwrap();
-    let _up = home.up();
-    assert_eq!(home.done(&["get", "greeting"]).trim(), "hello");
+    let _up = sandbox.up();
+    assert_eq!(sandbox.succeed(&["get", "greeting"]).trim(), "hello");
 }
 
-/// What the node says while it is up.
-fn runs_and_stops(home: &Home) -> String {
-    let mut said = String::new();
+/// Starts and stops a node with each stop signal. Returns its startup logs.
+fn runs_and_stops(sandbox: &Sandbox) -> String {
+    let mut logged = String::new();
     for signal in ["-TERM", "-INT"] {
-        let mut node = home.command(&["node", "5554"]).stderr(Stdio::piped()).spawn().unwrap();
+        let mut node = sandbox.command(&["node", "5554"]).stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(node.stderr.take().unwrap());
         let mut line = String::new();
         while !line.contains("node 5554 is up") {
             line.clear();
             assert_ne!(log.read_line(&mut line).unwrap(), 0, "the node has ended");
-            said.push_str(&line);
+            logged.push_str(&line);
         }
         assert!(line.contains(" INFO  5554 "), "{line}");
         assert!(
@@ -758,45 +763,45 @@ fn runs_and_stops(home: &Home) -> String {
             line.clear();
             assert_ne!(log.read_line(&mut line).unwrap(), 0, "a hangup has ended the node");
         }
-        let pid = fs::read_to_string(home.path().join("data/5554/pid")).unwrap();
+        let pid = fs::read_to_string(sandbox.path().join("data/5554/pid")).unwrap();
         assert_eq!(pid.trim(), node.id().to_string());
         assert!(Command::new("kill").args([signal, pid.trim()]).status().unwrap().success());
         let mut rest = String::new();
         log.read_to_string(&mut rest).unwrap();
         assert_eq!(node.wait().unwrap().code(), Some(0), "{rest}");
         assert!(rest.contains("stopped"), "{rest}");
-        assert!(!home.path().join("data/5554/pid").exists());
+        assert!(!sandbox.path().join("data/5554/pid").exists());
     }
-    said
+    logged
 }
 
 #[test]
-fn password_closes_clients_and_pages_and_the_commands_give_it() {
-    let home = Home::new();
-    let path = home.path().join("cluster.toml");
+fn password_is_required_and_subcommands_send_it() {
+    let sandbox = Sandbox::new();
+    let path = sandbox.path().join("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, format!("password = \"open sesame\"\n{text}")).unwrap();
-    let up = home.up();
+    let up = sandbox.up();
     assert!(up.lines.last().unwrap().contains("--askpass set greeting hello"));
-    assert_eq!(home.done(&["set", "k", "v"]), "OK\n");
-    assert_eq!(home.states()[0].1, "serving");
-    let mut stranger = home.command(&["status"]);
-    stranger.env("DYNAMO_PASSWORD", "wrong");
-    let (code, out, _) = told(stranger.output().unwrap());
+    assert_eq!(sandbox.succeed(&["set", "k", "v"]), "OK\n");
+    assert_eq!(sandbox.states()[0].1, "serving");
+    let mut intruder = sandbox.command(&["status"]);
+    intruder.env("DYNAMO_PASSWORD", "wrong");
+    let (code, out, _) = decode(intruder.output().unwrap());
     assert_eq!(code, 1);
     assert!(out.contains("401 Unauthorized"), "{out}");
     assert_eq!(up.stop(), 0);
 }
 
 #[test]
-fn built_in_ring_stands_in_where_no_file_describes_one() {
+fn built_in_configuration_is_used_without_a_file() {
     let folder = tempfile::tempdir().unwrap();
     let ask = |arguments: &[&str]| {
-        told(dynamo().current_dir(folder.path()).args(arguments).output().unwrap())
+        decode(dynamo().current_dir(folder.path()).args(arguments).output().unwrap())
     };
     let (code, out, _) = ask(&["check-config"]);
     assert_eq!(code, 0);
-    assert!(out.starts_with("the built-in cluster.toml is right: 5 nodes"), "{out}");
+    assert!(out.starts_with("the built-in cluster.toml is valid: 5 nodes"), "{out}");
     let (code, _, err) = ask(&["check-config", "--config", "named.toml"]);
     assert_eq!(code, 2, "a file that was named must be there");
     assert!(err.contains("named.toml: cannot be read"), "{err}");
@@ -809,6 +814,6 @@ fn built_in_ring_stands_in_where_no_file_describes_one() {
     assert_eq!(written, fs::read(shipped).unwrap());
     let (code, _, err) = ask(&["init"]);
     assert_eq!(code, 1);
-    assert!(err.contains("cluster.toml is there already"), "{err}");
+    assert!(err.contains("cluster.toml already exists"), "{err}");
     assert_eq!(fs::read(folder.path().join("cluster.toml")).unwrap(), written);
 }

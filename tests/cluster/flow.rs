@@ -1,11 +1,13 @@
-//! Every diagram is complete: a thousand random requests on five real processes that are killed and
-//! paused, with everything recorded. Each receipt has its sending, each record its cause, each answer
-//! leads back to its command; what is missing is what a killed node had not yet written.
+//! Tests of request tracing on five real processes.
+//!
+//! With everything recorded, every trace must be complete, even under kills and pauses: each
+//! receive has its send, each record its cause, and each reply leads back to its command. Only
+//! records that a killed node had not written yet may be missing.
 
 use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use simpledynamo::{
     config::{Cluster, Environment},
-    flow::{Book, Line, Story, diagram, diagram::Row, gather, text},
+    flow::{FlowLine, RequestTrace, TraceIndex, diagram, diagram::Row, gather, text},
     processes::host_is_busy,
 };
 use simpledynamo_actors::flow::{Event, RecordId, request_id};
@@ -29,28 +31,29 @@ const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const REQUESTS: u64 = 1_000;
 const CLIENTS: u64 = 6;
 const KEYS: u64 = 12;
-/// Lines of cluster.toml with which a busy host sends no request a second way.
+/// Settings that keep a busy host from causing retries or hedges.
 const NO_RETRIES: &str = "request_timeout = \"30s\"\nhedge_after = \"30s\"\n";
-/// A client leaves a node that is silent for so long.
+/// A client abandons a node after this long without a reply.
 const SILENCE: Duration = Duration::from_secs(5);
 
 fn wait(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !holds() {
-        assert!(Instant::now() < end, "waited in vain until {what}");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Five nodes.
-struct Home {
+/// Five nodes under `dynamo up`.
+struct FiveNodes {
     dir: TempDir,
     clients: Vec<SocketAddr>,
     up: Child,
 }
 
-/// A directory with the cluster.toml of five nodes and these settings, and the nodes' client addresses.
-fn described(settings: &str) -> (TempDir, Vec<SocketAddr>) {
+/// A directory with the cluster.toml of five nodes and these settings, and the nodes' client
+/// addresses.
+fn configure(settings: &str) -> (TempDir, Vec<SocketAddr>) {
     let ports = free_ports(15).into_iter();
     let addresses: Vec<_> = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
     let mut file = format!("{LONG_DEADLINE}{settings}");
@@ -64,23 +67,23 @@ fn described(settings: &str) -> (TempDir, Vec<SocketAddr>) {
     (dir, addresses.as_chunks().0.iter().map(|[client, _, _]| *client).collect())
 }
 
-impl Home {
-    /// Nodes with these lines of cluster.toml.
-    fn start(settings: &str) -> Home {
-        let (dir, clients) = described(settings);
+impl FiveNodes {
+    /// Starts the nodes with these extra lines in cluster.toml.
+    fn start(settings: &str) -> FiveNodes {
+        let (dir, clients) = configure(settings);
         let mut up = command(dir.path(), &["up"]).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(up.stdout.take().unwrap()).lines();
         let mut lines = lines.map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("redis-cli")), "the ring did not start");
-        Home { dir, clients, up }
+        assert!(lines.any(|line| line.starts_with("redis-cli")), "the cluster did not start");
+        FiveNodes { dir, clients, up }
     }
 
-    fn does(&self, arguments: &[&str]) {
+    fn run(&self, arguments: &[&str]) {
         let output = command(self.dir.path(), arguments).output().unwrap();
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     }
 
-    /// Ends every node in order, so that all it recorded is written.
+    /// Shuts every node down cleanly, so that all its records are written.
     fn stop(&self) {
         for id in IDS {
             let file = self.dir.path().join(format!("data/{id}/pid"));
@@ -96,27 +99,28 @@ impl Home {
         Cluster::load(&file, &Environment::default()).unwrap()
     }
 
-    /// What the nodes have in memory; none where a node did not answer in time.
-    fn remembered(&self) -> Option<Book> {
+    /// The nodes' in-memory records; `None` if a node did not answer in time.
+    fn in_memory(&self) -> Option<TraceIndex> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let (mut book, wanted) = (Book::default(), gather::Wanted::default());
-        let silent = runtime.block_on(gather::ask_nodes(&self.cluster(), &wanted, &mut book));
-        silent.is_empty().then_some(book)
+        let (mut index, wanted) = (TraceIndex::default(), gather::RecordFilter::default());
+        let silent =
+            runtime.block_on(gather::fetch_from_nodes(&self.cluster(), &wanted, &mut index));
+        silent.is_empty().then_some(index)
     }
 
-    fn book(&self) -> Book {
+    fn index(&self) -> TraceIndex {
         let (path, cluster) = (self.dir.path(), self.cluster());
-        let mut book = Book::default();
-        let wanted = gather::Wanted::default();
-        gather::read_files(&cluster, &path.join("data"), &wanted, &mut book).unwrap();
-        book
+        let mut index = TraceIndex::default();
+        let wanted = gather::RecordFilter::default();
+        gather::read_files(&cluster, &path.join("data"), &wanted, &mut index).unwrap();
+        index
     }
 }
 
-impl Drop for Home {
+impl Drop for FiveNodes {
     fn drop(&mut self) {
         for id in IDS {
-            // Whatever is left of them; those that `start` started outlive `up`.
+            // Nodes restarted with `start` would outlive `up`.
             let _ = command(self.dir.path(), &["kill", &id.to_string()]).output();
         }
         let _ = self.up.kill();
@@ -124,19 +128,19 @@ impl Drop for Home {
     }
 }
 
-fn command(home: &Path, arguments: &[&str]) -> Command {
+fn command(nodes: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
     for variable in ["DYNAMO_SECRET", "DYNAMO_PASSWORD", "RUST_LOG"] {
         command.env_remove(variable);
     }
-    command.current_dir(home).args(arguments).stderr(Stdio::null());
+    command.current_dir(nodes).args(arguments).stderr(Stdio::null());
     command
 }
 
-/// One request, and the first line of its answer or its string.
-fn ask(stream: &mut BufReader<TcpStream>, words: &[&str]) -> std::io::Result<String> {
-    let mut request = format!("*{}\r\n", words.len());
-    for word in words {
+/// Sends a command. Returns a bulk reply's contents, or else the reply's first line.
+fn ask(stream: &mut BufReader<TcpStream>, args: &[&str]) -> std::io::Result<String> {
+    let mut request = format!("*{}\r\n", args.len());
+    for word in args {
         request.push_str(&format!("${}\r\n{word}\r\n", word.len()));
     }
     stream.get_mut().write_all(request.as_bytes())?;
@@ -153,14 +157,14 @@ fn ask(stream: &mut BufReader<TcpStream>, words: &[&str]) -> std::io::Result<Str
     Ok(line)
 }
 
-/// Asks at random nodes until told to stop.
+/// Sends random commands to random nodes until `stop` is set.
 fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
-    let mut chance = 0x9e37_79b9_7f4a_7c15 ^ me;
+    let mut rng = 0x9e37_79b9_7f4a_7c15 ^ me;
     let mut below = move |end: u64| {
-        chance ^= chance << 13;
-        chance ^= chance >> 7;
-        chance ^= chance << 17;
-        chance % end
+        rng ^= rng << 13;
+        rng ^= rng >> 7;
+        rng ^= rng << 17;
+        rng % end
     };
     let mut connection: Option<BufReader<TcpStream>> = None;
     while !stop.load(Ordering::SeqCst) {
@@ -173,13 +177,13 @@ fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
         }
         let Some(stream) = &mut connection else { continue };
         let key = format!("key {}", below(KEYS));
-        let words: &[&str] = match below(5) {
+        let args: &[&str] = match below(5) {
             0 | 1 => &["GET", &key],
             2 => &["SET", &key, "7"],
             3 => &["INCR", &key],
             _ => &["DEL", &key],
         };
-        match ask(stream, words) {
+        match ask(stream, args) {
             Ok(_) => {
                 done.fetch_add(1, Ordering::SeqCst);
             }
@@ -188,30 +192,31 @@ fn work(me: u64, clients: &[SocketAddr], stop: &AtomicBool, done: &AtomicU64) {
     }
 }
 
-/// Follows the causes of an answer back to the command, or to what a node that was killed had not yet
-/// written.
-fn leads_to_its_command(book: &Book, story: &Story, reply: RecordId) -> bool {
+/// Whether a reply's causes lead back to its command, or to a record that a killed node had not
+/// written yet.
+fn leads_to_its_command(index: &TraceIndex, trace: &RequestTrace, reply: RecordId) -> bool {
     let mut next = vec![reply];
     let mut seen = BTreeSet::new();
     while let Some(id) = next.pop() {
         if !seen.insert(id) {
             continue;
         }
-        let Some(line) = book.get(id) else {
-            if book.died_before(id) {
+        let Some(line) = index.get(id) else {
+            if index.died_before(id) {
                 return true;
             }
             continue;
         };
-        if line.event == Event::Command && line.request == Some(story.request) {
+        if line.event == Event::Command && line.request == Some(trace.request) {
             return true;
         }
-        // What lets a round begin may be another request's end; this one came by its own message.
-        let joins = |own: &&Line| own.event == Event::Join && own.cause == Some(id);
-        let leads = line.request == Some(story.request);
-        if line.event == Event::Round && (leads || story.lines.iter().any(|own| joins(&own))) {
-            let asked = |own: &&Line| own.event == Event::Send && own.kind == "Request";
-            next.extend(story.lines.iter().filter(asked).map(Line::id));
+        // Another request's completion may have started the round, so also follow this request's
+        // own messages.
+        let joins = |own: &&FlowLine| own.event == Event::Join && own.cause == Some(id);
+        let leads = line.request == Some(trace.request);
+        if line.event == Event::Round && (leads || trace.lines.iter().any(|own| joins(&own))) {
+            let asked = |own: &&FlowLine| own.event == Event::Send && own.kind == "Request";
+            next.extend(trace.lines.iter().filter(asked).map(FlowLine::id));
         }
         next.extend(line.cause);
         next.extend(line.message);
@@ -219,24 +224,24 @@ fn leads_to_its_command(book: &Book, story: &Story, reply: RecordId) -> bool {
     false
 }
 
-/// What is wrong with a story; `disturbed` nodes may lose messages.
-fn faults(book: &Book, story: &Story, disturbed: &[u32]) -> Vec<String> {
-    let mut faults = story.missing.clone();
-    let reply = story.lines.iter().find(|line| line.event == Event::Reply);
+/// The defects of a trace. Messages to and from `disturbed` nodes may be lost.
+fn faults(index: &TraceIndex, trace: &RequestTrace, disturbed: &[u32]) -> Vec<String> {
+    let mut faults = trace.missing.clone();
+    let reply = trace.lines.iter().find(|line| line.event == Event::Reply);
     match reply {
-        Some(reply) if !leads_to_its_command(book, story, reply.id()) => {
+        Some(reply) if !leads_to_its_command(index, trace, reply.id()) => {
             faults.push("the answer does not lead back to the command".to_owned());
         }
         Some(_) => {}
         None => {
-            let (router, life) = (story.request.router, story.request.incarnation);
-            let next = RecordId { node: router, incarnation: life, seq: u64::MAX };
-            if !book.died_before(next) {
+            let (router, incarnation) = (trace.request.router, trace.request.incarnation);
+            let next = RecordId { node: router, incarnation, seq: u64::MAX };
+            if !index.died_before(next) {
                 faults.push("no answer, and its router did not die".to_owned());
             }
         }
     }
-    let drawn = diagram(story);
+    let drawn = diagram(trace);
     for row in &drawn.rows {
         let Row::Arrow(arrow) = row else { continue };
         let ends = [arrow.from, arrow.to].map(|column| drawn.columns[column].node);
@@ -249,102 +254,106 @@ fn faults(book: &Book, story: &Story, disturbed: &[u32]) -> Vec<String> {
 
 #[test]
 fn every_diagram_of_a_thousand_requests_is_complete_under_kills_and_pauses() {
-    let home = Home::start("[logging]\nflow = \"all\"\n");
+    let nodes = FiveNodes::start("[logging]\nflow = \"all\"\n");
     let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let workers: Vec<_> = (0..CLIENTS)
         .map(|me| {
-            let (clients, stop, done) = (home.clients.clone(), stop.clone(), done.clone());
+            let (clients, stop, done) = (nodes.clients.clone(), stop.clone(), done.clone());
             thread::spawn(move || work(me, &clients, &stop, &done))
         })
         .collect();
     let goal = |requests: u64| {
         let from = done.load(Ordering::SeqCst);
-        wait("the clients get on", || done.load(Ordering::SeqCst) >= from + requests);
+        wait("the clients make progress", || done.load(Ordering::SeqCst) >= from + requests);
     };
     goal(100);
     for (killed, paused) in [("5558", "5560"), ("5562", "5554")] {
-        home.does(&["kill", killed]);
+        nodes.run(&["kill", killed]);
         goal(80);
-        home.does(&["start", killed]);
+        nodes.run(&["start", killed]);
         goal(80);
-        home.does(&["pause", paused]);
+        nodes.run(&["pause", paused]);
         goal(60);
-        home.does(&["resume", paused]);
+        nodes.run(&["resume", paused]);
         goal(80);
     }
     wait("a thousand requests are done", || done.load(Ordering::SeqCst) >= REQUESTS);
     stop.store(true, Ordering::SeqCst);
     workers.into_iter().for_each(|worker| worker.join().unwrap());
-    home.stop();
+    nodes.stop();
 
-    let book = home.book();
-    assert_eq!(book.skipped(), 0);
-    let requests = book.summaries();
-    let commands = book.lines().filter(|line| line.event == Event::Command).count();
+    let index = nodes.index();
+    assert_eq!(index.skipped(), 0);
+    let requests = index.summaries();
+    let commands = index.lines().filter(|line| line.event == Event::Command).count();
     assert!(commands as u64 >= REQUESTS, "{commands} requests");
     let disturbed = [5558, 5560, 5562, 5554];
     for summary in &requests {
-        let story = book.story(summary.request).unwrap();
-        let faults = faults(&book, &story, &disturbed);
-        let drawn = text::draw(&diagram(&story));
+        let trace = index.trace(summary.request).unwrap();
+        let faults = faults(&index, &trace, &disturbed);
+        let drawn = text::draw(&diagram(&trace));
         assert!(faults.is_empty(), "{faults:#?}\n{drawn}");
         assert!(
             drawn.lines().all(|line| line.chars().count() <= text::WIDTH || !line.contains('│'))
         );
     }
-    control(&book);
+    control(&index);
 }
 
-/// By default a receipt is taken down only where nothing that it led to says it. Of what is in memory,
-/// asked for from outside, the diagrams are whole all the same.
+/// By default a receive is recorded only if no other record implies it. Diagrams built from the
+/// nodes' memory must still be complete.
 #[test]
-fn receipts_that_are_not_taken_down_are_drawn_all_the_same() {
-    let home = Home::start(NO_RETRIES);
+fn inferred_receives_complete_the_diagrams() {
+    let nodes = FiveNodes::start(NO_RETRIES);
     let was_busy = host_is_busy();
-    let mut connections: Vec<_> =
-        home.clients.iter().map(|node| BufReader::new(TcpStream::connect(node).unwrap())).collect();
-    // By id: on a busy host the nodes make requests of their own to repair these keys.
+    let mut connections: Vec<_> = nodes
+        .clients
+        .iter()
+        .map(|node| BufReader::new(TcpStream::connect(node).unwrap()))
+        .collect();
+    // Select by id, because on a busy host the nodes also make repair requests for these keys.
     let mut requests = Vec::new();
     for turn in 0..40 {
         for (at, connection) in connections.iter_mut().enumerate() {
             let key = format!("key {}", (turn + at) % 7);
-            let words: &[&str] = if turn % 2 == 0 { &["SET", &key, "7"] } else { &["GET", &key] };
-            ask(connection, words).unwrap();
+            let args: &[&str] = if turn % 2 == 0 { &["SET", &key, "7"] } else { &["GET", &key] };
+            ask(connection, args).unwrap();
             requests.push(request_id(&ask(connection, &["DYNAMO", "LAST"]).unwrap()).unwrap());
         }
     }
-    let mut stories = Vec::new();
-    wait("all that was sent has come in", || {
-        let Some(book) = home.remembered() else { return false };
-        stories = requests.iter().filter_map(|request| book.story(*request)).collect();
-        let gap = stories.iter().find(|story| !gaps(story).is_empty());
-        if let Some(story) = gap {
-            eprintln!("{:#?}\n{}", gaps(story), text::draw(&diagram(story)));
+    let mut traces = Vec::new();
+    wait("every sent message is received", || {
+        let Some(index) = nodes.in_memory() else { return false };
+        traces = requests.iter().filter_map(|request| index.trace(*request)).collect();
+        let gap = traces.iter().find(|trace| !gaps(trace).is_empty());
+        if let Some(trace) = gap {
+            eprintln!("{:#?}\n{}", gaps(trace), text::draw(&diagram(trace)));
         }
-        stories.len() == 200 && gap.is_none()
+        traces.len() == 200 && gap.is_none()
     });
-    let (mut told, mut inferred) = (0, 0);
-    for story in stories {
-        let receipts = story.lines.iter().filter(|line| line.event == Event::Receive);
+    let (mut recorded, mut inferred) = (0, 0);
+    for trace in traces {
+        let receipts = trace.lines.iter().filter(|line| line.event == Event::Receive);
         let (guessed, taken): (Vec<_>, Vec<_>) = receipts.partition(|line| line.inferred);
-        (told, inferred) = (told + taken.len(), inferred + guessed.len());
+        (recorded, inferred) = (recorded + taken.len(), inferred + guessed.len());
     }
-    // Replicas of a busy host lag. Their late answers lead to nothing, so these receipts are taken down.
-    let least = if was_busy || host_is_busy() { requests.len() } else { told };
-    assert!(inferred > least, "{told} receipts were taken down, {inferred} were not");
+    // On a busy host replicas lag. Their late replies cause nothing, so those receives are
+    // recorded.
+    let least = if was_busy || host_is_busy() { requests.len() } else { recorded };
+    assert!(inferred > least, "{recorded} receives were recorded, {inferred} inferred");
 }
 
 /// The lines that `up` prints for one `SET` with `RUST_LOG=flow=debug`, without their prefixes.
 fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
-    let (dir, clients) = described(settings);
+    let (dir, clients) = configure(settings);
     let mut up = command(dir.path(), &["up"]);
     let mut up = up.env("RUST_LOG", "flow=debug").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(up.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let home = Home { dir, clients, up };
+    let nodes = FiveNodes { dir, clients, up };
     assert!(lines.any(|line| line.starts_with("redis-cli")), "the cluster did not start");
-    let mut client = BufReader::new(TcpStream::connect(home.clients[0]).unwrap());
+    let mut client = BufReader::new(TcpStream::connect(nodes.clients[0]).unwrap());
     assert_eq!(ask(&mut client, &["SET", "greeting", "hello"]).unwrap(), "+OK\r\n");
-    let up = nix::unistd::Pid::from_raw(home.up.id().try_into().unwrap());
+    let up = nix::unistd::Pid::from_raw(nodes.up.id().try_into().unwrap());
     let mut logged = Vec::new();
     for line in lines {
         let Some((_, message)) = line.split_once(" flow: ") else { continue };
@@ -360,7 +369,7 @@ fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
 }
 
 #[test]
-fn log_tells_the_story_of_a_request_by_its_id() {
+fn log_shows_the_messages_of_a_request_by_its_id() {
     let both = [
         "client → 5554/router SET \"greeting\"",
         "5554/router → 5558/coordinator Request \"greeting\" (SET)",
@@ -374,17 +383,17 @@ fn log_tells_the_story_of_a_request_by_its_id() {
     for (settings, own) in
         [("[logging]\nflow = \"off\"\n", of_quorums), ("replication = \"chain\"\n", of_chains)]
     {
-        let story = logged_messages_of_a_write(&format!("{NO_RETRIES}{settings}"));
-        let count = |part: &str| story.iter().filter(|line| line.contains(part)).count();
-        assert!(both.iter().all(|part| count(part) == 1), "{story:#?}");
-        assert!(own.iter().all(|part| count(part) > 0), "{story:#?}");
+        let trace = logged_messages_of_a_write(&format!("{NO_RETRIES}{settings}"));
+        let count = |part: &str| trace.iter().filter(|line| line.contains(part)).count();
+        assert!(both.iter().all(|part| count(part) == 1), "{trace:#?}");
+        assert!(own.iter().all(|part| count(part) > 0), "{trace:#?}");
     }
 }
 
-/// What is missing of a story, and messages of which nothing says that they came in or why not.
-fn gaps(story: &Story) -> Vec<String> {
-    let mut gaps = story.missing.clone();
-    for row in diagram(story).rows {
+/// A trace's missing records, and its messages that have neither a receive nor a drop record.
+fn gaps(trace: &RequestTrace) -> Vec<String> {
+    let mut gaps = trace.missing.clone();
+    for row in diagram(trace).rows {
         let Row::Arrow(arrow) = row else { continue };
         if arrow.lost == "never received" {
             gaps.push(format!("{} was not received", arrow.label));
@@ -393,19 +402,23 @@ fn gaps(story: &Story) -> Vec<String> {
     gaps
 }
 
-/// The check objects where one record is taken away.
-fn control(book: &Book) {
-    let received: BTreeSet<_> = book
+/// Negative control: the check must fail if one record is removed.
+fn control(index: &TraceIndex) {
+    let received: BTreeSet<_> = index
         .lines()
         .filter(|line| line.event == Event::Receive)
         .filter_map(|line| line.message)
         .collect();
-    let gone = book.lines().find(|line| {
+    let gone = index.lines().find(|line| {
         line.event == Event::Send && line.request.is_some() && received.contains(&line.id())
     });
     let gone = gone.unwrap().clone();
-    let mut less = Book::default();
-    book.lines().filter(|line| line.id() != gone.id()).for_each(|line| less.add(line.clone()));
-    let story = less.story(gone.request.unwrap()).unwrap();
-    assert!(!faults(&less, &story, &IDS).is_empty(), "the sending {} is not missed", gone.id());
+    let mut less = TraceIndex::default();
+    index.lines().filter(|line| line.id() != gone.id()).for_each(|line| less.add(line.clone()));
+    let trace = less.trace(gone.request.unwrap()).unwrap();
+    assert!(
+        !faults(&less, &trace, &IDS).is_empty(),
+        "the missing send {} is not reported",
+        gone.id()
+    );
 }

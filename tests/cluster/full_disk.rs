@@ -1,4 +1,4 @@
-//! A node that finds its disk full waits for room, and begins by itself when there is some.
+//! A node that starts on a full disk waits for free space, then starts automatically.
 
 use crate::support::{PATIENCE, free_ports};
 use std::{
@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Ends the node with the test.
+/// Kills the node on drop.
 struct Node(Child);
 
 impl Drop for Node {
@@ -20,10 +20,9 @@ impl Drop for Node {
     }
 }
 
-/// Returns when `is_so`.
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_so() {
+    while !condition() {
         assert!(began.elapsed() < PATIENCE, "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -42,7 +41,7 @@ fn answers(port: u16) -> bool {
 }
 
 #[test]
-fn start_on_a_full_disk_waits_for_room() {
+fn start_on_a_full_disk_waits_for_free_space() {
     let dir = tempfile::tempdir().unwrap();
     let [port, peer, http] = free_ports(3).try_into().unwrap();
     let config = format!(
@@ -50,7 +49,7 @@ fn start_on_a_full_disk_waits_for_room() {
          http = \"127.0.0.1:{http}\"\n"
     );
     fs::write(dir.path().join("cluster.toml"), config).unwrap();
-    // What is written here finds the disk full.
+    // Writes to this file fail with ENOSPC.
     let own = dir.path().join("data/1");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&own).unwrap();
     let full = own.join("identity.new");
@@ -63,12 +62,14 @@ fn start_on_a_full_disk_waits_for_room() {
         .stderr(File::create(&log).unwrap())
         .spawn();
     let mut node = Node(node.unwrap());
-    let told = |text: &str| fs::read_to_string(&log).unwrap().matches(text).count();
-    wait_until("it says that it waits", || told("and the node starts by itself") > 0);
-    // It tries again, in the same process, and finds the same.
-    wait_until("it tries again", || told("node 1 cannot start") > 1);
+    let logged = |text: &str| fs::read_to_string(&log).unwrap().matches(text).count();
+    wait_until("the node does not log that it waits", || {
+        logged("the node will start automatically") > 0
+    });
+    // The node retries in the same process, and fails again.
+    wait_until("the node does not retry", || logged("node 1 cannot start") > 1);
     assert!(node.0.try_wait().unwrap().is_none() && !answers(port));
     fs::remove_file(&full).unwrap();
-    wait_until("it serves", || answers(port));
-    assert!(node.0.try_wait().unwrap().is_none(), "it is the same process");
+    wait_until("the node does not serve", || answers(port));
+    assert!(node.0.try_wait().unwrap().is_none(), "the process has exited");
 }

@@ -72,7 +72,7 @@ fn backup_progress_has_a_total() {
 }
 
 #[test]
-fn an_import_names_what_a_file_has_beside_its_keys() {
+fn an_import_reports_unsupported_parts_of_a_file() {
     let node = OneNode::configure("").start();
     let import = |records: &[u8]| {
         let file = [b"REDIS0012", records, b"\x00\x01k\x01v\xff", &[0; 8]].concat();
@@ -101,9 +101,9 @@ fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-/// Serves as a Redis 6.2 in cluster mode that wants the user `reader`. `keys`: names and TTLs.
+/// A fake Redis 6.2 in cluster mode that requires the user `reader`. `keys` holds names and TTLs.
 fn serve_shard(listener: TcpListener, slots: String, keys: &'static [(&str, i64)]) {
-    let answer = move |words: &[&str]| match words {
+    let answer = move |args: &[&str]| match args {
         ["INFO", ..] => bulk("cluster_enabled:1\r\ndb0:keys=1,expires=0\r\n"),
         ["CLUSTER", "SLOTS"] => slots.clone(),
         ["CLUSTER", "NODES"] => bulk("one 127.0.0.1:1@2 myself,master - 0 0 1 connected"),
@@ -125,15 +125,14 @@ fn serve_shard(listener: TcpListener, slots: String, keys: &'static [(&str, i64)
                 let mut logged_in = false;
                 while let Some(Ok(head)) = lines.next() {
                     let count: usize = head[1..].parse().unwrap();
-                    let words: Vec<_> =
-                        (0..count).map(|_| lines.nth(1).unwrap().unwrap()).collect();
-                    let words: Vec<_> = words.iter().map(String::as_str).collect();
-                    let reply = match words[..] {
+                    let args: Vec<_> = (0..count).map(|_| lines.nth(1).unwrap().unwrap()).collect();
+                    let args: Vec<_> = args.iter().map(String::as_str).collect();
+                    let reply = match args[..] {
                         ["AUTH", "reader", "word"] => {
                             logged_in = true;
                             "+OK\r\n".to_owned()
                         }
-                        _ if logged_in => answer(&words),
+                        _ if logged_in => answer(&args),
                         _ => "-NOAUTH Authentication required.\r\n".to_owned(),
                     };
                     stream.write_all(reply.as_bytes()).unwrap();
@@ -151,7 +150,7 @@ fn an_import_reads_every_primary_of_a_cluster() {
     let range = |from, to, id, port| {
         format!("*3\r\n:{from}\r\n:{to}\r\n*3\r\n{}:{port}\r\n{}", bulk(""), bulk(id))
     };
-    // The first is reached as through a tunnel: the port that it announces is not its own.
+    // The first shard acts as if behind a tunnel: it announces a port other than its own.
     let ranges = [range(0, 8_000, "one", second), range(8_001, 16_000, "two", second)];
     let slots = format!("*2\r\n{}", ranges.concat());
     serve_shard(one, slots.clone(), &[("plain", -1), ("expired", -2)]);

@@ -1,4 +1,4 @@
-//! Cluster tests: the `dynamo` binary and clusters of its processes, from outside.
+//! Black-box tests of the `dynamo` binary and of clusters of its processes.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "notes, shown with --nocapture")]
@@ -25,6 +25,6 @@ mod stalls;
 mod torture;
 mod workers;
 
-/// The allocator of the nodes. Simulations allocate so much that it saves a good part of their time.
+/// The nodes' allocator. It also speeds up the allocation-heavy simulations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -11,7 +11,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// The node ends with this value.
+/// Kills the node on drop.
 pub(crate) struct OneNode {
     dir: TempDir,
     pub(crate) port: u16,
@@ -37,7 +37,7 @@ pub(crate) fn command_in(dir: &Path, arguments: &[&str]) -> Command {
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(120);
     while !holds() {
-        assert!(Instant::now() < end, "waited in vain for {what}");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -63,7 +63,7 @@ impl OneNode {
         node
     }
 
-    /// Starts the node.
+    /// Starts the node without waiting.
     pub(crate) fn spawn(mut self) -> OneNode {
         let log = fs::File::create(self.path().join("log")).unwrap();
         let mut command = command_in(self.path(), &["node", "1"]);
@@ -80,9 +80,9 @@ impl OneNode {
     }
 
     /// Sends a command. Returns the bytes of a bulk reply, or else the first line of the reply.
-    pub(crate) fn ask(&self, words: &[&[u8]]) -> Vec<u8> {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
+    pub(crate) fn ask(&self, args: &[&[u8]]) -> Vec<u8> {
+        let mut request = format!("*{}\r\n", args.len()).into_bytes();
+        for word in args {
             request.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
         }
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
@@ -96,17 +96,17 @@ impl OneNode {
         bulk
     }
 
-    /// As [`OneNode::ask`], for words between blanks and a reply that is text.
+    /// Like [`OneNode::ask`], for space-separated arguments and a text reply.
     pub(crate) fn ask_text(&self, command: &str) -> String {
-        let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
-        String::from_utf8(self.ask(&words)).unwrap()
+        let args: Vec<_> = command.split(' ').map(str::as_bytes).collect();
+        String::from_utf8(self.ask(&args)).unwrap()
     }
 }
 
 impl Drop for OneNode {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // Err: it has ended already.
+            // The node may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,4 +1,5 @@
-//! A node that may open few files: clients are turned away before the store or a peer lacks one.
+//! With a low open file limit, a node rejects clients before the store or a peer runs out of
+//! descriptors.
 
 use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
 use std::{
@@ -11,7 +12,7 @@ use std::{
 
 const FILES: usize = 256;
 
-/// Ends the node with the test.
+/// Kills the node on drop.
 struct Node(Child);
 
 impl Drop for Node {
@@ -31,7 +32,7 @@ impl Client {
     }
 
     fn ask(&mut self, request: &[u8]) -> std::io::Result<String> {
-        // A client that is turned away may find the connection closed, and still read why.
+        // A rejected client may fail to write, but can still read the error.
         let _ = self.0.get_mut().write_all(request);
         let mut line = String::new();
         self.0.read_line(&mut line)?;
@@ -39,7 +40,7 @@ impl Client {
     }
 }
 
-/// Connects as soon as there is a place.
+/// Connects as soon as the node accepts another client.
 fn admitted(port: u16) -> Client {
     let began = Instant::now();
     loop {
@@ -48,13 +49,13 @@ fn admitted(port: u16) -> Client {
         {
             return client;
         }
-        assert!(began.elapsed() < PATIENCE, "nobody is let in");
+        assert!(began.elapsed() < PATIENCE, "no client is accepted");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn idle_clients_leave_the_store_its_files() {
+fn idle_clients_cannot_exhaust_file_descriptors() {
     let dir = tempfile::tempdir().unwrap();
     let [port, peer, http] = free_ports(3).try_into().unwrap();
     let config = format!(
@@ -77,13 +78,13 @@ fn idle_clients_leave_the_store_its_files() {
     let mut writer = admitted(port);
     let mut idle: Vec<_> = (0..FILES).map(|_| Client::connect(port).unwrap()).collect();
     let replies = idle.iter_mut().map(|client| client.ask(b"PING\r\n").unwrap());
-    let (served, turned_away): (Vec<_>, Vec<_>) = replies.partition(|reply| reply == "+PONG\r\n");
-    assert!(served.len() > 10, "{} clients were let in", served.len());
-    assert!(!turned_away.is_empty());
-    for reply in turned_away {
+    let (served, rejected): (Vec<_>, Vec<_>) = replies.partition(|reply| reply == "+PONG\r\n");
+    assert!(served.len() > 10, "{} clients were accepted", served.len());
+    assert!(!rejected.is_empty());
+    for reply in rejected {
         assert_eq!(reply, "-ERR max number of clients reached\r\n");
     }
-    // More than the store keeps in memory before it writes further files.
+    // More than the memtable holds, so that the store must open new files.
     let value = "v".repeat(1_000_000);
     for i in 0..40 {
         let set = format!("*3\r\n$3\r\nSET\r\n$1\r\n{}\r\n$1000000\r\n{value}\r\n", i % 10);
@@ -91,9 +92,9 @@ fn idle_clients_leave_the_store_its_files() {
     }
     let open = fs::read_dir(format!("/proc/{}/fd", node.0.id())).unwrap().count();
     assert!(open < FILES - 100, "{open} files are open: the reserve is used up");
-    let told = fs::read_to_string(&log).unwrap();
-    assert_eq!(told.matches("clients are let in").count(), 1, "{told}");
-    assert!(told.lines().count() < 20, "{told}");
+    let logged = fs::read_to_string(&log).unwrap();
+    assert_eq!(logged.matches("clients are accepted").count(), 1, "{logged}");
+    assert!(logged.lines().count() < 20, "{logged}");
 
     drop(idle);
     admitted(port);

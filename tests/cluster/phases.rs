@@ -1,9 +1,9 @@
-//! The six phases and two more, each one body for two backends: simulated, with many seeds, and on
-//! five real processes with real sockets and disks; with quorums and with chains.
+//! Acceptance scenarios: six phases of increasing difficulty, plus full crashes and pauses. Each
+//! runs in the simulator and on five real processes, with quorums and with chains.
 //!
-//! Phases 2 to 6 record what clients saw and have it checked for linearizability. In no phase may
-//! an operation fail: what is in flight to the very node that is killed has an unknown outcome, all
-//! else is answered. On processes, a time-out during a measured stall of the host does not count.
+//! The clients' history is checked for linearizability. No operation may fail, except that one in
+//! flight at a killed node has an unknown outcome. On processes, a timeout during a measured stall
+//! of the host is ignored.
 
 use simpledynamo_actors::{
     harness::{self, Cluster, Failure, Mix, Pairs, Sim, ms, play, seed_or, sim},
@@ -19,13 +19,13 @@ use std::{
     fmt::{Debug, Display},
 };
 
-/// Clients of a load, two a node.
+/// Two clients per node.
 const CLIENTS: u32 = 10;
 
-/// Seeds that the simulator tries of each phase. On processes there is one.
+/// Seeds per phase in the simulator. Processes run one seed.
 const SEEDS: u64 = 5;
 
-/// A phase on both backends and with both strategies, as four tests.
+/// Runs each phase as four tests: two backends times two replication strategies.
 macro_rules! on_both_backends {
     ($($phase:ident),* $(,)?) => {
         mod simulated {
@@ -62,34 +62,34 @@ macro_rules! on_both_backends {
     };
 }
 
-/// The shipped ring with chains, simulated.
+/// The default cluster with chain replication, simulated.
 fn simulated_chains(seed: u64) -> Sim {
     harness::Config { replication: Replication::Chain, ..harness::Config::new(seed_or(seed)) }
         .start()
 }
 
 on_both_backends!(
-    phase_1_basic_operations_and_where_keys_lie,
+    phase_1_basic_operations_and_key_placement,
     phase_2_concurrent_operations_on_different_keys,
     phase_3_concurrent_operations_on_the_same_keys,
     phase_4_every_operation_with_each_node_dead,
     phase_5_crash_and_recovery_in_the_middle,
     phase_6_one_node_after_another_crashes_and_recovers,
     all_five_killed_at_once_keep_every_acknowledged_write,
-    each_node_in_turn_stands_still_under_load,
-    one_node_stands_still_for_ten_seconds_of_reads_and_writes,
+    each_node_in_turn_pauses_under_load,
+    one_node_pauses_for_ten_seconds_of_reads_and_writes,
 );
 
-fn phase_1_basic_operations_and_where_keys_lie(t: &mut impl Cluster) -> Result<(), Failure> {
+fn phase_1_basic_operations_and_key_placement(t: &mut impl Cluster) -> Result<(), Failure> {
     let ids = t.ids();
     let at = |i: usize| ids[i % ids.len()];
     let keys: Vec<String> = (0..60).map(|i| format!("key-{i}")).collect();
     for (i, key) in keys.iter().enumerate() {
-        says(t.client(at(i)).get(key)?, "nil", key)?;
-        says(t.client(at(i)).set(key, "first")?, "OK", key)?;
-        says(t.client(at(i + 1)).get(key)?, "\"first\"", key)?;
-        says(t.client(at(i + 2)).set(key, key)?, "OK", key)?;
-        says(t.client(at(i + 3)).get(key)?, &format!("\"{key}\""), key)?;
+        expect_outcome(t.client(at(i)).get(key)?, "nil", key)?;
+        expect_outcome(t.client(at(i)).set(key, "first")?, "OK", key)?;
+        expect_outcome(t.client(at(i + 1)).get(key)?, "\"first\"", key)?;
+        expect_outcome(t.client(at(i + 2)).set(key, key)?, "OK", key)?;
+        expect_outcome(t.client(at(i + 3)).get(key)?, &format!("\"{key}\""), key)?;
     }
     t.heal_and_settle()?;
     let ring = Ring::new(ids.iter().copied(), 3);
@@ -103,9 +103,9 @@ fn phase_1_basic_operations_and_where_keys_lie(t: &mut impl Cluster) -> Result<(
         same(t.all(*node)?, keys.iter().map(pair).collect(), node)?;
     }
     for (i, key) in keys.iter().enumerate() {
-        says(t.client(at(i)).del(key)?, "1", key)?;
-        says(t.client(at(i + 1)).get(key)?, "nil", key)?;
-        says(t.client(at(i + 2)).del(key)?, "0", key)?;
+        expect_outcome(t.client(at(i)).del(key)?, "1", key)?;
+        expect_outcome(t.client(at(i + 1)).get(key)?, "nil", key)?;
+        expect_outcome(t.client(at(i + 2)).del(key)?, "0", key)?;
     }
     t.heal_and_settle()?;
     for node in &ids {
@@ -130,22 +130,22 @@ fn phase_4_every_operation_with_each_node_dead(t: &mut impl Cluster) -> Result<(
     for (dead, id) in ids.iter().enumerate() {
         t.crash(*id);
         for i in 0..20 {
-            // Every other node in turn, and keys of every range.
+            // Rotate through the live nodes, with keys of every range.
             let at = ids[(dead + 1 + i % 4) % ids.len()];
             let key = &format!("r-{dead}-{i}");
-            says(t.client(at).get(key)?, "nil", id)?;
-            says(t.client(at).set(key, "a")?, "OK", id)?;
+            expect_outcome(t.client(at).get(key)?, "nil", id)?;
+            expect_outcome(t.client(at).set(key, "a")?, "OK", id)?;
             let a = Condition::IfEquals("a".into());
-            says(t.client(at).set_if(key, "b", a)?, "OK", id)?;
-            says(t.client(at).ask(key, Command::Append("c".into()))?, "2", id)?;
-            says(t.client(at).get(key)?, "\"bc\"", id)?;
-            says(t.client(at).del(key)?, "1", id)?;
-            says(t.client(at).ask(key, Command::IncrBy(5))?, "5", id)?;
+            expect_outcome(t.client(at).set_if(key, "b", a)?, "OK", id)?;
+            expect_outcome(t.client(at).ask(key, Command::Append("c".into()))?, "2", id)?;
+            expect_outcome(t.client(at).get(key)?, "\"bc\"", id)?;
+            expect_outcome(t.client(at).del(key)?, "1", id)?;
+            expect_outcome(t.client(at).ask(key, Command::IncrBy(5))?, "5", id)?;
         }
         t.restart(*id).keep_disk();
         t.until_serving()?;
         for i in 0..20 {
-            says(t.client(*id).get(&format!("r-{dead}-{i}"))?, "\"5\"", id)?;
+            expect_outcome(t.client(*id).get(&format!("r-{dead}-{i}"))?, "\"5\"", id)?;
         }
     }
     end(t)
@@ -180,8 +180,8 @@ fn phase_6_one_node_after_another_crashes_and_recovers(
 fn all_five_killed_at_once_keep_every_acknowledged_write(
     t: &mut impl Cluster,
 ) -> Result<(), Failure> {
-    // Clients pause for about as long as an answer takes on links without delay, so that now and then
-    // all of them would be pausing when the nodes are killed.
+    // Add link latency, so that requests are in flight when the nodes are killed. Without it, all
+    // clients might be between requests.
     for (from, to) in pairs(&t.ids()) {
         t.latency(from, to, ms(1)..ms(5));
     }
@@ -204,25 +204,25 @@ fn all_five_killed_at_once_keep_every_acknowledged_write(
     settled(t)
 }
 
-fn each_node_in_turn_stands_still_under_load(t: &mut impl Cluster) -> Result<(), Failure> {
+fn each_node_in_turn_pauses_under_load(t: &mut impl Cluster) -> Result<(), Failure> {
     t.clients(CLIENTS).run(mix(18)).start();
     for node in t.ids() {
         t.progress(300)?;
         t.pause(node, ms(400));
-        // Each client comes to the node soon and waits there, so this outlasts the pause.
+        // Each client soon blocks at the paused node, so this outlasts the pause.
         t.progress(300)?;
     }
     let history = t.finish()?;
     let (_, not_applied, unknown) = history.outcomes();
-    // `end` judges refused operations, by the host's stalls.
+    // `end` checks refused operations against the host's stalls.
     if t.refused().is_empty() {
-        same((not_applied, unknown), (0, 0), "a node that stands still loses nothing")?;
+        same((not_applied, unknown), (0, 0), "a paused node loses nothing")?;
     }
     end(t)
 }
 
-/// Long enough to be replaced everywhere: as the last of three keys' nodes it is a chain's tail, too.
-fn one_node_stands_still_for_ten_seconds_of_reads_and_writes(
+/// The pause is long enough for the node to be replaced in all its chains, also as a tail.
+fn one_node_pauses_for_ten_seconds_of_reads_and_writes(
     t: &mut impl Cluster,
 ) -> Result<(), Failure> {
     t.clients(CLIENTS).run(Mix::default().keys(18).think(ms(0)..ms(5))).start();
@@ -235,18 +235,18 @@ fn one_node_stands_still_for_ten_seconds_of_reads_and_writes(
     settled(t)
 }
 
-/// Each node with each other.
+/// All ordered pairs of distinct nodes.
 fn pairs(ids: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> {
     let with_each = |from: NodeId| ids.iter().map(move |to| (from, *to));
     ids.iter().copied().flat_map(with_each).filter(|(from, to)| from != to)
 }
 
-/// Many keys and next to no thinking.
+/// A workload with almost no think time.
 fn mix(keys: u64) -> Mix {
     Mix::default().keys(keys).think(ms(0)..ms(1))
 }
 
-/// The clients stop. Nothing was refused, and all is as it must be.
+/// Stops the clients, and checks that nothing was refused and that the cluster settles.
 fn end(t: &mut impl Cluster) -> Result<(), Failure> {
     t.finish()?;
     same(
@@ -257,8 +257,8 @@ fn end(t: &mut impl Cluster) -> Result<(), Failure> {
     settled(t)
 }
 
-/// Every key is read once more, each at another node; what all saw is linearizable, and the replicas
-/// of each key are equal.
+/// Reads every key once more, rotating through the nodes. Checks that the replicas converge and
+/// that the history is linearizable.
 fn settled(t: &mut impl Cluster) -> Result<(), Failure> {
     let keys: BTreeSet<_> = t.history().operations.into_iter().map(|op| op.key).collect();
     let ids: Vec<NodeId> = t.ids();
@@ -270,12 +270,12 @@ fn settled(t: &mut impl Cluster) -> Result<(), Failure> {
     Ok(t.history().assert_linearizable()?)
 }
 
-/// A failure unless an outcome reads like this.
-fn says(outcome: Outcome, expected: &str, of: impl Display) -> Result<(), Failure> {
+/// Fails unless the outcome displays as `expected`.
+fn expect_outcome(outcome: Outcome, expected: &str, of: impl Display) -> Result<(), Failure> {
     same(outcome.to_string(), expected.to_owned(), of)
 }
 
-/// A failure unless both are the same.
+/// Fails unless both values are equal.
 fn same<T: PartialEq + Debug>(found: T, expected: T, of: impl Display) -> Result<(), Failure> {
     if found == expected {
         return Ok(());

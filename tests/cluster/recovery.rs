@@ -1,4 +1,4 @@
-//! Recovery of a cluster whose nodes have all set their stores aside, as docs/operations.md describes it.
+//! The documented recovery of a cluster whose nodes have all set their stores aside.
 
 use crate::support::{LONG_DEADLINE, free_ports};
 use std::{
@@ -44,7 +44,7 @@ impl ThreeNodes {
         if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
-    /// Repeats a command until it succeeds with such an output.
+    /// Repeats a command until it succeeds with output that satisfies `wanted`.
     fn until(&self, line: &str, wanted: impl Fn(&str) -> bool) {
         let began = Instant::now();
         loop {

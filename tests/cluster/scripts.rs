@@ -1,4 +1,5 @@
-//! Scripts at a real node: hostile ones end without harm, and `KEYS` and `SCAN` work.
+//! Lua scripts at a real node: hostile scripts are stopped without harm, and `KEYS` and `SCAN`
+//! work.
 
 use crate::support::{LONG_DEADLINE, free_ports};
 use std::{
@@ -62,7 +63,7 @@ impl Node {
 }
 
 #[test]
-fn a_script_beyond_a_limit_has_no_effect_and_the_node_goes_on() {
+fn a_script_beyond_a_limit_has_no_effect_and_the_node_survives() {
     let node = Node::start();
     for (hostile, why) in [
         ("table.insert({}, -2^31 + 2, 1)", "steps"),
@@ -79,7 +80,7 @@ fn a_script_beyond_a_limit_has_no_effect_and_the_node_goes_on() {
     }
     let deep = "return ('a'):rep(1e5):find(('a?'):rep(1e5))";
     assert_eq!(node.ask(&["EVAL", deep, "1", "k"]), ":1");
-    // Its functions need more memory than a script has between other requests.
+    // Compiling this script needs more memory than a script gets on the node's own thread.
     let large = format!("local f {}", "f = function() end ".repeat(40_000));
     assert_eq!(node.ask(&["SCRIPT", "LOAD", &large]), "$40");
 }

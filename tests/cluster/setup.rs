@@ -1,4 +1,4 @@
-//! Mistakes in setting up a cluster, and the advice that they get.
+//! Mistakes in setting up a cluster, and the advice in their errors.
 
 use crate::one_node::{OneNode, run_in, until};
 use simpledynamo::{
@@ -58,7 +58,7 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
     let config = Cluster::load(&node.path().join("cluster.toml"), &Environment::default()).unwrap();
     let files = config.tls.unwrap();
     let with = Dialer::load(&files).unwrap();
-    // Without the key, a dialer shows no certificate.
+    // Without the key, a dialer presents no certificate.
     let without = Dialer::load(&TlsFiles { key: "none".into(), ..files }).unwrap();
     let refusals = || {
         let log = fs::read_to_string(node.path().join("log")).unwrap();
@@ -76,7 +76,7 @@ fn client_certificates_are_required_at_every_port_and_refusals_are_logged() {
     }
 }
 
-/// Whether a request over TLS gets an answer. The subcommands would give up on a busy host.
+/// Whether a request over TLS gets a response. The subcommands would time out on a busy host.
 fn answers(dialer: &Dialer, address: Address, request: &str) -> bool {
     let ask = async {
         let mut stream = tls::connect(Some(dialer), address).await?;

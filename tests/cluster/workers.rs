@@ -1,4 +1,4 @@
-//! Nodes whose keys are spread over threads: what holds on one thread holds on several.
+//! Nodes with worker threads must give the same guarantees as single-threaded nodes.
 
 use crate::stalls::play_unless_stalled;
 use simpledynamo_actors::{
@@ -7,7 +7,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply, ring::NodeId};
 
-/// More keys than shards, so that each has several.
+/// More keys than shards, so that each shard has several.
 fn load() -> Mix {
     Mix::default().keys(20)
 }
@@ -29,7 +29,7 @@ fn nodes_die_under_load(t: &mut impl Cluster) -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// Each of many keys is counted at every node, whichever shards these have for it.
+/// Increments many keys at every node, which covers all shards.
 fn every_node_serves_every_key(t: &mut impl Cluster) -> Result<(), Failure> {
     for key in (0..40).map(|number| format!("key-{number}")) {
         for (node, count) in t.ids().into_iter().zip(1..) {
@@ -46,7 +46,7 @@ fn every_node_serves_every_key(t: &mut impl Cluster) -> Result<(), Failure> {
     t.heal_and_settle()
 }
 
-/// Every replication on both backends, with `workers` that divide nothing evenly.
+/// Runs each body with both strategies on both backends, with three workers for an uneven split.
 macro_rules! with_workers {
     ($($body:ident),* $(,)?) => {
         mod simulated {
@@ -77,24 +77,26 @@ macro_rules! with_workers {
 
 with_workers!(nodes_die_under_load, every_node_serves_every_key);
 
-fn places(holders: Vec<NodeId>) -> [NodeId; 3] {
+fn three_replicas(holders: Vec<NodeId>) -> [NodeId; 3] {
     <[NodeId; 3]>::try_from(holders).unwrap_or([NodeId(0); 3])
 }
 
-/// A coordinator has the vote of a node that then loses its store, and comes back before the own vote
-/// is durable. Together they would be a quorum of which one holds the value.
+/// A coordinator has the vote of a node that then loses its store and restarts before the
+/// coordinator's own vote is durable. Counting both votes would give a quorum in which only one
+/// node holds the value.
 #[test]
-fn every_shard_forgets_the_votes_of_a_former_life() -> Result<(), Failure> {
+fn every_shard_forgets_the_votes_of_a_former_incarnation() -> Result<(), Failure> {
     for key in (0..9).map(|number| format!("key-{number}")) {
         let mut t = harness::Config { workers: 3, ..harness::Config::new(3) }.start();
-        let [first, second, third] = places(t.holders(&key)?);
+        let [first, second, third] = three_replicas(t.holders(&key)?);
         t.client(first).set(&key, "before")?;
         t.heal_and_settle()?;
         t.cut(first, third, true);
         t.cut(third, first, true);
         t.disk(first).slow(ms(300)..ms(301));
         t.after(ms(30), move |t| t.restart(second).wipe_disk());
-        // Only the third replica can make the write durable. It comes back long after the first one's own vote.
+        // Only the third replica can complete the quorum. It returns long after the first replica's
+        // vote.
         t.after(ms(1_000), Faults::heal);
         assert_eq!(t.client(first).set(&key, "after")?, Outcome::Reply(Reply::Ok), "{key}");
         let held = [t.held(second, &key)?, t.held(third, &key)?];
