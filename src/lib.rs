@@ -1,6 +1,57 @@
-//! What a person touches: configuration, command line, client protocol, http.
+//! Fault-tolerant actors for Rust programs, on the replicated key-value store SimpleDynamo.
 //!
-//! For programs of one's own: [`Ring`], and the entities that live on it.
+//! An *entity* is a value of your own type with a name and message handlers. Its state is
+//! replicated on three nodes, each message is handled at most once, and the entity stays available
+//! when any one node dies. Your program either runs a node of the cluster ([`Joining::join`]) or
+//! connects as a client ([`Joining::visit`]).
+//!
+//! This program counts page visits. It runs all five nodes of the built-in cluster in one process;
+//! in production each process joins with one id.
+//!
+//! ```no_run
+//! use serde::{Deserialize, Serialize};
+//! use simpledynamo::{Cx, Handle, Ring, entity};
+//!
+//! #[derive(Default, Serialize, Deserialize)]
+//! struct Counter(u64);
+//!
+//! #[derive(Serialize, Deserialize)]
+//! struct Add(u64);
+//!
+//! impl Handle<Add> for Counter {
+//!     type Reply = u64;
+//!     fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
+//!         self.0 += n;
+//!         self.0
+//!     }
+//! }
+//!
+//! entity!(Counter as "counter": Add);
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let mut nodes = Vec::new();
+//!     for id in [5554, 5556, 5558, 5560, 5562] {
+//!         nodes.push(Ring::open("cluster.toml")?.with::<Counter>().join(id)?);
+//!     }
+//!     let visits = nodes[0].get::<Counter>("page/home").ask(Add(1)).await?;
+//!     println!("visit {visits}");
+//!     Ok(())
+//! }
+//! ```
+//!
+//! The nodes keep their data in `data/`, so a second run prints `visit 2`.
+//!
+//! | To | Use |
+//! |---|---|
+//! | define an entity | [`entity!`], [`Handle`], [`Look`], [`Cx`] |
+//! | join a cluster or connect to one | [`Ring`], [`Joining`] |
+//! | send messages and watch state | [`EntityRef`], [`EntityWatch`] |
+//! | test with faults in simulated time | [`harness`] |
+//! | run the same tests on real processes | [`processes`] |
+//!
+//! The package also builds the `dynamo` command, which runs nodes and serves Redis clients.
+//! `docs/actors.md` in the repository is the guide to entities.
 
 mod api;
 mod backup;
@@ -27,10 +78,10 @@ pub mod tls;
 #[doc(hidden)]
 pub mod users;
 
-/// The examples of `docs/actors.md`, compiled and run.
+/// Compiles and runs the examples of `docs/actors.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/actors.md")]
-struct Page;
+struct ActorsGuide;
 
 pub use api::{EntityRef, EntityWatch, Failed, JoinError, Joining, Ring};
 pub use simpledynamo_actors::{
