@@ -131,15 +131,6 @@ impl Fleet {
         Ok(Fleet { cluster, dir, stalls, program, links, launched, dying, wiped: 0, _ports: ports })
     }
 
-    /// Starts every node and waits until all serve.
-    pub(crate) async fn start(&mut self) -> Result<(), Failure> {
-        (0..self.launched.len()).try_for_each(|node| self.launch(node))?;
-        for node in 0..self.launched.len() {
-            self.ready(node).await?;
-        }
-        Ok(())
-    }
-
     /// Starts the process of a node.
     pub(crate) fn launch(&mut self, node: usize) -> Result<(), Failure> {
         self.reap(node)?;
@@ -187,25 +178,53 @@ impl Fleet {
     pub(crate) async fn ready(&mut self, node: usize) -> Result<(), Failure> {
         let cluster = Rc::clone(&self.cluster);
         let Some(described) = cluster.nodes.get(node) else { return Ok(()) };
-        let id = described.id;
-        let end = Instant::now() + PATIENCE;
+        let what = format!("node {} is in sync again", described.id);
         let all = async {
             serves(&cluster, described).await;
             while !calm(&cluster, node).await {
                 sleep(LOOK).await;
             }
         };
-        tokio::pin!(all);
+        self.until(&what, all).await
+    }
+
+    /// Awaits `work`. Fails if a node exits meanwhile, or after [`PATIENCE`].
+    pub(crate) async fn until<T>(
+        &mut self,
+        what: &str,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        let end = Instant::now() + PATIENCE;
+        tokio::pin!(work);
         loop {
-            if timeout(LOOK, &mut all).await.is_ok() {
-                return Ok(());
+            if let Ok(result) = timeout(LOOK, &mut work).await {
+                return Ok(result);
             }
             self.living()?;
             if Instant::now() > end {
-                let what = format!("node {id} is not level again after {} s", PATIENCE.as_secs());
-                return Err(Failure::new(what));
+                let seconds = PATIENCE.as_secs();
+                return Err(Failure::new(format!(
+                    "timed out after {seconds} s waiting until {what}"
+                )));
             }
         }
+    }
+
+    /// Sends SIGTERM and waits until the process has exited.
+    pub(crate) async fn terminate(&mut self, node: usize) -> Result<(), Failure> {
+        self.signal(node, Signal::SIGTERM)?;
+        let Some(mut launched) = self.launched.get_mut(node).and_then(Option::take) else {
+            return Ok(());
+        };
+        let what = format!("node {} obeys SIGTERM", launched.node.id);
+        let exit = async {
+            while matches!(launched.child.try_wait(), Ok(None)) {
+                sleep(LOOK).await;
+            }
+        };
+        let result = self.until(&what, exit).await;
+        launched.child.kill()?;
+        result
     }
 
     /// That no process has ended by itself.

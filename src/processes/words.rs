@@ -62,7 +62,7 @@ pub(crate) fn understand(answer: io::Result<Answer>) -> (Outcome, Option<String>
         Ok(Answer::Error(text)) => {
             let code = text.split(' ').next().unwrap_or_default();
             let outcome = match code {
-                "NOQUORUM" | "BUSY" | "LOADING" => Outcome::NotApplied,
+                "NOQUORUM" | "BUSY" | "LOADING" | "OOM" => Outcome::NotApplied,
                 "UNKNOWN" => Outcome::Unknown,
                 _ => Outcome::Reply(Reply::Error(text.clone())),
             };

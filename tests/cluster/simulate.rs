@@ -13,10 +13,10 @@ fn text(bytes: &[u8]) -> String {
 
 #[test]
 fn two_processes_send_the_same_messages() {
-    let out = simulate("--from 0 --seeds 6 --jobs 2 --check-determinism");
+    let out = simulate("--from 8 --seeds 6 --jobs 2 --check-determinism");
     let told = text(&out.stdout);
     assert!(out.status.success(), "{told}{}", text(&out.stderr));
-    for part in ["seeds 0 to 5", "again:", "replied", "hours", "faults", "byte for byte", "held"] {
+    for part in ["seeds 8 to 13", "again:", "replied", "hours", "faults", "byte for byte", "held"] {
         assert!(told.contains(part), "no \"{part}\" in:\n{told}");
     }
 }

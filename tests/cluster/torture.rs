@@ -170,6 +170,18 @@ fn torture(replication: &str, workers: &str) {
     {
         assert!(out.contains(&format!("\n  {fault} ")), "{fault} did not come:\n{out}");
     }
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--mount", "--map-root-user", "mount", "-t", "tmpfs", "tmpfs"]).arg(dir.path());
+    let can_mount = unshare.output().is_ok_and(|output| output.status.success());
+    assert_eq!(out.contains("\n  nearly full disk "), can_mount, "{out}");
+    for event in [
+        "starts with a pipelining client",
+        "pipelined commands refused with LOADING",
+        "clients that vanished in BLPOP",
+        "hostile scripts rejected",
+    ] {
+        assert!(out.contains(event), "no {event}:\n{out}");
+    }
     let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(left, ["history.jsonl"], "nothing is left but what was asked for");
     let (code, out, err) = told(dynamo(&["check", record.to_str().unwrap()]).output().unwrap());

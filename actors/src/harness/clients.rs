@@ -13,7 +13,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
 };
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     time::Duration,
 };
@@ -294,6 +294,8 @@ struct Client {
     flight: Option<Flight>,
     /// When it asks next.
     next: u64,
+    /// Sends one pipelined request, which does not count toward the run's operations.
+    one_shot: bool,
 }
 
 /// Operations that [`Clients::refused`] remembers.
@@ -314,6 +316,8 @@ pub(super) struct Clients {
     pub(super) refused: Vec<String>,
     /// By operation: the node that was asked.
     pub(super) asked: Vec<NodeId>,
+    /// Indexes of the operations whose client vanished.
+    pub(super) dropped: BTreeSet<usize>,
 }
 
 impl Clients {
@@ -324,7 +328,7 @@ impl Clients {
         for number in 0..count {
             let next = now + rng.within(&micros_of(&mix.think));
             let asker = Asker::new(self.first + number);
-            self.clients.push(Client { asker, flight: None, next });
+            self.clients.push(Client { asker, flight: None, next, one_shot: false });
         }
         (self.left, self.mix) = (operations, mix);
     }
@@ -403,8 +407,8 @@ impl Clients {
         let think = rng.within(&micros_of(&self.mix.think));
         let Some(client) = self.clients.get_mut(number) else { return };
         let Some(flight) = client.flight.take() else { return };
-        client.next = now + think;
-        self.ended += 1;
+        client.next = if client.one_shot { u64::MAX } else { now + think };
+        self.ended += u64::from(!client.one_shot);
         let Some(operation) = self.operations.get_mut(flight.place) else { return };
         client.asker.saw(&operation.key, &outcome);
         operation.returned = Some(now);
@@ -423,12 +427,41 @@ impl Clients {
             return false;
         }
         let up: Vec<&SimNode> = nodes.values().filter(|node| node.serves()).collect();
-        let Some((node, handle)) = rng.pick(&up).and_then(|node| Some((node.id(), node.handle()?)))
-        else {
+        let Some(node) = rng.pick(&up) else {
             client.next = now + 5_000;
             return false;
         };
-        let id = client.asker.id;
+        self.left -= 1;
+        self.send(number, node, now, rng);
+        true
+    }
+
+    /// Sends `count` requests to a node without waiting for their replies.
+    pub(super) fn pipeline(&mut self, count: usize, node: &SimNode, now: u64, rng: &mut Rng) {
+        for number in self.clients.len()..self.clients.len() + count {
+            let asker = Asker::new(self.first + u32::try_from(number).unwrap_or(0));
+            self.clients.push(Client { asker, flight: None, next: u64::MAX, one_shot: true });
+            self.send(number, node, now, rng);
+        }
+    }
+
+    /// A client that waits at `node` drops its request. Returns whether there was one.
+    pub(super) fn vanish(&mut self, node: NodeId, now: u64, rng: &mut Rng) -> bool {
+        let flights = self.clients.iter().map(|client| client.flight.as_ref());
+        let waiting = flights.enumerate().find_map(|(number, flight)| {
+            flight.filter(|flight| flight.node == node).map(|flight| (number, flight.place))
+        });
+        let Some((number, index)) = waiting else { return false };
+        self.dropped.insert(index);
+        self.end(number, now, Outcome::Unknown, rng);
+        true
+    }
+
+    fn send(&mut self, number: usize, node: &SimNode, now: u64, rng: &mut Rng) {
+        let (Some(client), Some(handle)) = (self.clients.get_mut(number), node.handle()) else {
+            return;
+        };
+        let (id, node) = (client.asker.id, node.id());
         let (key, command) = client.asker.next(&self.mix, WALL_START + now / 1_000, rng);
         let (reply, end) = oneshot::channel();
         handle.execute.do_send(Execute {
@@ -440,7 +473,6 @@ impl Clients {
         let flight = Flight { node, place: self.operations.len(), end };
         client.flight = Some(flight);
         self.asked.push(node);
-        self.left -= 1;
         let outcome = Outcome::Unknown;
         self.operations.push(Operation {
             client: id,
@@ -450,7 +482,6 @@ impl Clients {
             returned: None,
             outcome,
         });
-        true
     }
 
     /// The node is gone: whoever waits there does not know, and will not.

@@ -31,7 +31,13 @@ use crate::bridge::{
 };
 use crate::storage::MemoryPlace;
 use bytes::{Bytes, BytesMut};
-use simpledynamo_protocol::{message::Message, ring::NodeId};
+use simpledynamo_data::value::intent::TxnReply;
+use simpledynamo_protocol::{
+    command::Reply,
+    message::{Answer, Message, Outcome},
+    record::dedup::OpId,
+    ring::NodeId,
+};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     io,
@@ -152,6 +158,8 @@ pub(super) struct Wire {
     pub(super) invariants: Invariants,
     /// Records sent for catch-up.
     pub(super) copied: u64,
+    /// When each attempt of an operation was answered with "the script exceeded its budget".
+    pub(super) over_budget: BTreeMap<(OpId, u32), u64>,
     pub(super) log: Log,
     pub(super) traffic: Traffic,
 }
@@ -182,6 +190,7 @@ impl Wire {
             places: BTreeMap::new(),
             invariants: Invariants::default(),
             copied: 0,
+            over_budget: BTreeMap::new(),
             log,
             traffic: Traffic::default(),
         }
@@ -331,6 +340,11 @@ impl Wire {
         self.traffic.sent += 1;
         if let Message::Records(records) = &*message {
             self.copied += records.records.len() as u64;
+        }
+        if let Message::Answer(Answer { op, attempt, outcome }) = &*message
+            && matches!(outcome, Outcome::Done { reply, .. } if is_over_budget(reply))
+        {
+            self.over_budget.entry((*op, *attempt)).or_insert(now);
         }
         self.log.message(now, "", from, to, &message, &bytes);
         self.invariants.sent(from, to, &message, self.disks.get(&from));
@@ -522,6 +536,11 @@ impl Wire {
             !connection.ends.iter().all(|end| end.dropped)
         });
     }
+}
+
+/// Whether a coordinator has stopped a script at its budget.
+pub(super) fn is_over_budget(reply: &Reply) -> bool {
+    matches!(reply, Reply::Word(word) if **word == TxnReply::Alone)
 }
 
 fn wake(waker: &mut Option<Waker>) {

@@ -141,7 +141,14 @@ fn swarm_of(seeds: impl Iterator<Item = u64>) -> Figures {
 #[test]
 fn swarm_of_fixed_seeds_finds_nothing() {
     let figures = swarm_of(0..SEEDS);
-    assert!(figures.faults.contains_key("start on a nearly full disk"), "{figures}");
+    for fault in [
+        "start on a nearly full disk",
+        "pipeline into a starting node",
+        "vanished client",
+        "hostile script",
+    ] {
+        assert!(figures.faults.contains_key(fault), "no {fault}: {figures}");
+    }
 }
 
 #[test]

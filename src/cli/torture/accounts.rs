@@ -22,6 +22,7 @@ const ACCOUNTS: u64 = 16;
 const TELLERS: u32 = 4;
 /// Clients that read the sum.
 const AUDITORS: u32 = 2;
+pub(super) const CLIENTS: u32 = TELLERS + AUDITORS;
 /// Times the last sum and the last counts are asked for, at one node after another.
 const READS_MAX: usize = 10;
 
@@ -61,7 +62,7 @@ fn account(number: u64) -> String {
     format!("account:{number}")
 }
 
-fn count_of(teller: u32) -> String {
+pub(super) fn count_of(teller: u32) -> String {
     format!("transfers:{teller}")
 }
 

@@ -14,6 +14,7 @@ pub(super) const LATE_REPLY: &str = "the reply to a transaction came late";
 /// The faults of a run in their order, each with its node. A fault ends before the next one begins.
 #[derive(Default)]
 pub(super) struct FaultLog {
+    chains: bool,
     begun: Vec<(usize, Fault)>,
     ended: usize,
 }
@@ -23,6 +24,10 @@ pub(super) struct FaultLog {
 pub(super) struct FaultMark(usize);
 
 impl FaultLog {
+    pub(super) fn new(chains: bool) -> FaultLog {
+        FaultLog { chains, ..FaultLog::default() }
+    }
+
     /// A fault begins at a node.
     pub(super) fn begin(&mut self, node: usize, fault: Fault) {
         self.begun.push((node, fault));
@@ -45,6 +50,11 @@ impl FaultLog {
     /// Whether the node was disturbed at some time since `mark`.
     pub(super) fn disturbed(&self, node: usize, mark: FaultMark) -> bool {
         self.since(mark).iter().any(|(at, _)| *at == node)
+    }
+
+    /// Whether a nearly full disk has blocked writes since `mark`. A chain needs all its members.
+    pub(super) fn blocks_writes(&self, mark: FaultMark) -> bool {
+        self.chains && self.since(mark).iter().any(|(_, fault)| *fault == Fault::Disk)
     }
 
     /// Whether the faults since `mark` explain this error of a node.
@@ -79,6 +89,17 @@ mod tests {
         log.begin(0, Fault::Delay);
         for error in ["NOQUORUM", "UNKNOWN", "BUSY not applied", "connection: no answer in time"] {
             assert!(!log.explains(error, 1, log.mark()), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_nearly_full_disk_blocks_writes_only_in_chains() {
+        for chains in [false, true] {
+            let mut log = FaultLog::new(chains);
+            log.begin(0, Fault::Disk);
+            assert_eq!(log.blocks_writes(log.mark()), chains);
+            log.end();
+            assert!(!log.blocks_writes(log.mark()));
         }
     }
 

@@ -9,7 +9,7 @@
 //! - `delay`: every chunk between the node and the others comes later
 //! - `cut`: the node's peer connections are closed, and new ones at once
 
-use super::{super::Failure, Shared};
+use super::{super::Failure, Shared, full_disk, startup::restart};
 use crate::processes::{fleet::Fleet, proxy::Flow};
 use clap::ValueEnum;
 use nix::sys::signal::Signal;
@@ -39,6 +39,14 @@ pub(super) enum Kind {
     Delay,
     /// Peer connections are closed again and again.
     Cut,
+    /// A node's disk stays nearly full across a restart. Needs user namespaces.
+    Disk,
+    /// A client pipelines transactions and plain commands into each starting node.
+    Pipelines,
+    /// Clients close their connection while they are blocked in BLPOP.
+    Vanish,
+    /// A client sends scripts that exceed the limits on work and memory.
+    Scripts,
 }
 
 /// Which directions between one node and all others a fault has.
@@ -65,6 +73,7 @@ pub(super) enum Fault {
     Delay,
     /// Closed connections.
     Cut,
+    Disk,
 }
 
 impl Fault {
@@ -76,6 +85,9 @@ impl Fault {
             Kind::Partition => [Ways::Both, Ways::Out, Ways::In].map(Fault::Partition).to_vec(),
             Kind::Delay => vec![Fault::Delay],
             Kind::Cut => vec![Fault::Cut],
+            Kind::Disk => vec![Fault::Disk],
+            // These disturb no node, and run alongside the schedule.
+            Kind::Pipelines | Kind::Vanish | Kind::Scripts => Vec::new(),
         };
         kinds.iter().flat_map(faults).collect()
     }
@@ -91,25 +103,23 @@ impl fmt::Display for Fault {
             Fault::Partition(Ways::In) => "partition, inward",
             Fault::Delay => "delay",
             Fault::Cut => "cut",
+            Fault::Disk => "nearly full disk",
         })
     }
 }
 
 /// Disturbs the ring until the time is over and each fault has come once, or the run is stopped.
-pub(super) async fn conduct(
-    shared: &Shared,
-    ring: &mut Fleet,
-    kinds: &[Kind],
-) -> Result<(), Failure> {
+pub(super) async fn conduct(shared: &Shared, ring: &mut Fleet) -> Result<(), Failure> {
     let mut rng = Rng::new(shared.seed, 0);
     let mut bag = Vec::new();
     let mut first = true;
     while shared.running() {
         wait(shared, rng.span(&CALM)).await;
+        ring.living()?;
         if bag.is_empty() {
-            bag = Fault::of(kinds);
+            bag = Fault::of(&shared.kinds);
         }
-        let over = shared.time_is_over() && (!first || kinds.is_empty());
+        let over = shared.time_is_over() && (!first || bag.is_empty());
         if over || !shared.running() {
             break;
         }
@@ -119,7 +129,6 @@ pub(super) async fn conduct(
         let fault = bag.swap_remove(index(&mut rng, bag.len()));
         first = first && !bag.is_empty();
         let node = index(&mut rng, shared.cluster.nodes.len());
-        ring.living()?;
         shared.disturb(node, fault)?;
         strike(shared, ring, node, fault, &mut rng).await?;
         ring.ready(node).await?;
@@ -142,8 +151,9 @@ async fn strike(
         Fault::Kill => {
             ring.kill(node)?;
             wait(shared, lasts).await;
-            ring.launch(node)
+            restart(shared, ring, node).await
         }
+        Fault::Disk => full_disk::inject(shared, ring, node, lasts / 2, rng.chance(500)).await,
         Fault::Pause => {
             ring.signal(node, Signal::SIGSTOP)?;
             wait(shared, lasts).await;
@@ -177,7 +187,7 @@ fn index(rng: &mut Rng, length: usize) -> usize {
 }
 
 /// Waits, unless the run ends before.
-async fn wait(shared: &Shared, time: Duration) {
+pub(super) async fn wait(shared: &Shared, time: Duration) {
     let end = tokio::time::Instant::now() + time;
     while shared.running() && tokio::time::Instant::now() < end {
         sleep(LOOK).await;

@@ -130,10 +130,9 @@ fn save(file: &std::path::Path, history: &History) -> Result<(), Failure> {
 /// Waits until the replicas of every key of the last slices hold the same value, version and ballot:
 /// how many keys were compared, and those that stay different.
 pub(super) async fn compare(shared: &Shared, slices: u32) -> Result<(usize, Vec<String>), Failure> {
-    let password = shared.cluster.password.as_ref().map(|password| password.0.as_str());
     let mut clients = BTreeMap::new();
     for node in &shared.cluster.nodes {
-        clients.insert(node.id, Client::connect(node, password).await?);
+        clients.insert(node.id, Client::connect(node, shared.password()).await?);
     }
     let (mut compared, mut different) = (0, Vec::new());
     let end = Instant::now() + PATIENCE;

@@ -93,7 +93,7 @@ impl Worker {
     /// Waits for a connection to a node, its own first; false where the run ends before.
     pub(super) async fn connected(&mut self) -> bool {
         let shared = Rc::clone(&self.shared);
-        let password = shared.cluster.password.as_ref().map(|password| password.0.as_str());
+
         let mut refused = 0;
         while self.connection.is_none() {
             if shared.given_up() {
@@ -101,7 +101,7 @@ impl Worker {
             }
             let Some(node) = shared.cluster.nodes.get(self.node) else { return false };
             let (before, began) = (shared.faults.borrow().mark(), Instant::now());
-            match Client::connect(node, password).await {
+            match Client::connect(node, shared.password()).await {
                 Ok(client) => self.connection = Some(client),
                 Err(error) => {
                     let disturbed = shared.faults.borrow().disturbed(self.node, before);
@@ -136,7 +136,7 @@ impl Worker {
         let disturbed = shared.faults.borrow().disturbed(self.node, before);
         let coordinator = shared.coordinator(&key);
         shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
-        self.note(&outcome, error, before, began);
+        self.note(&outcome, error, !command.is_read(), (before, began));
         let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
@@ -158,19 +158,21 @@ impl Worker {
         &mut self,
         outcome: &Outcome,
         error: Option<String>,
-        before: FaultMark,
-        began: Instant,
+        writes: bool,
+        start: (FaultMark, Instant),
     ) {
         let Some(text) = error else { return };
         if matches!(outcome, Outcome::Reply(_)) {
             return self.shared.unexpected(text);
         }
-        self.count(text, before, began);
+        self.count(text, writes, start);
         self.go_to(self.node + 1);
     }
 
-    fn count(&self, error: String, before: FaultMark, began: Instant) {
-        let explained = self.shared.faults.borrow().explains(&error, self.node, before);
+    fn count(&self, error: String, writes: bool, (before, began): (FaultMark, Instant)) {
+        let faults = self.shared.faults.borrow();
+        let explained =
+            faults.explains(&error, self.node, before) || (writes && faults.blocks_writes(before));
         let expected = explained || self.shared.stall_excuses(began);
         self.shared.figures.borrow_mut().error(error, expected);
     }
@@ -182,18 +184,37 @@ impl Worker {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let (outcome, error) = of_last(self.send(&words, self.patience() + LASTS.end).await);
         if error.is_none() && began.elapsed() > self.patience() {
-            self.count(LATE_REPLY.to_owned(), before, began);
+            self.count(LATE_REPLY.to_owned(), true, (before, began));
         }
-        self.note(&outcome, error, before, began);
+        self.note(&outcome, error, true, (before, began));
+        outcome
+    }
+
+    /// Sends a command for which an error reply is the correct result.
+    pub(super) async fn ask_for_error(&mut self, words: &[&str], timeout: Duration) -> Outcome {
+        let start = (self.shared.faults.borrow().mark(), Instant::now());
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        let (outcome, error) = understand(self.send(&words, timeout).await);
+        if !matches!(outcome, Outcome::Reply(_)) {
+            self.note(&outcome, error, true, start);
+        }
         outcome
     }
 
     /// Goes to any node, now and then.
     pub(super) fn wander(&mut self) {
         if self.below(CHANGE_ONE_IN) == 0 {
-            let node = self.below(self.shared.cluster.nodes.len() as u64);
-            self.go_to(usize::try_from(node).unwrap_or(0));
+            self.go_to_any();
         }
+    }
+
+    pub(super) fn go_to_any(&mut self) {
+        let node = self.below(self.shared.cluster.nodes.len() as u64);
+        self.go_to(usize::try_from(node).unwrap_or(0));
+    }
+
+    pub(super) fn node(&self) -> usize {
+        self.node
     }
 
     /// Leaves the connection, with whatever was begun on it.

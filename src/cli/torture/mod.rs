@@ -21,26 +21,33 @@
 //! share this machine, so its times are upper bounds. Clocks and disks are left alone.
 
 mod accounts;
+mod events;
 mod excuses;
 mod faults;
 mod figures;
+mod full_disk;
 mod judge;
 mod load;
+mod scripts;
 mod slices;
+mod startup;
+mod waiters;
 
 use super::{Failure, Strategy, out, up::StopSignals};
 use crate::{
-    config::Cluster,
+    config::{Cluster, Replication},
     processes::{
         fleet::{Fleet, IDS, Plan},
         stalls::StallDetector,
     },
 };
 use accounts::Accounts;
-use clap::Args;
+use clap::{Args, ValueEnum};
+use events::ClientEvents;
 use excuses::FaultLog;
 use faults::{Fault, Kind};
 use figures::Figures;
+use full_disk::SmallDisk;
 use judge::Judged;
 use load::Worker;
 use simpledynamo_protocol::record::Key;
@@ -49,7 +56,7 @@ use std::{
     cell::{Cell, RefCell},
     fs::OpenOptions,
     io::{self, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     rc::Rc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -97,13 +104,8 @@ pub(super) struct TortureArguments {
     /// Write every operation to FILE, a line of JSON each.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// Which kinds of faults.
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        default_value = "kill,pause,partition,delay,cut"
-    )]
+    /// The kinds of faults; by default all that this host supports.
+    #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Kind>,
     /// For a machine with other work: errors of nodes that were not disturbed are shown, and do not fail
     /// the run.
@@ -141,6 +143,7 @@ struct Shared {
     seed: u64,
     clients: u32,
     keys: usize,
+    kinds: Vec<Kind>,
     lose_one_in: Option<u64>,
     cluster: Rc<Cluster>,
     ring: simpledynamo_protocol::ring::Ring,
@@ -158,6 +161,7 @@ struct Shared {
     slices: RefCell<Slices>,
     figures: RefCell<Figures>,
     accounts: Accounts,
+    events: ClientEvents,
 }
 
 impl Shared {
@@ -184,6 +188,10 @@ impl Shared {
     /// Microseconds since the start.
     fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn password(&self) -> Option<&str> {
+        self.cluster.password.as_ref().map(|password| password.0.as_str())
     }
 
     fn unexpected(&self, text: String) {
@@ -271,6 +279,22 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
     end
 }
 
+/// The kinds of faults in this run. A kind that was requested explicitly is never skipped.
+fn kinds(requested: &[Kind], dir: &Path) -> Result<Vec<Kind>, Failure> {
+    let mut kinds = if requested.is_empty() { Kind::value_variants() } else { requested }.to_vec();
+    if kinds.contains(&Kind::Disk)
+        && let Err(error) = SmallDisk::mount(dir, 1 << 20)
+    {
+        let text = format!("the disk fault needs user namespaces: {error}");
+        if !requested.is_empty() {
+            return Err(Failure::new(text));
+        }
+        out::line(format!("skipped       {text}"))?;
+        kinds.retain(|kind| *kind != Kind::Disk);
+    }
+    Ok(kinds)
+}
+
 fn share(
     arguments: &TortureArguments,
     seed: u64,
@@ -283,6 +307,7 @@ fn share(
         seed,
         clients: arguments.clients,
         keys: usize::try_from(arguments.keys).unwrap_or(usize::MAX),
+        kinds: kinds(&arguments.faults, &ring.dir)?,
         lose_one_in: arguments.lose_one_in(),
         cluster: Rc::clone(&ring.cluster),
         ring: ring.cluster.ring(),
@@ -291,7 +316,7 @@ fn share(
         end: Cell::new(start),
         stopping: Cell::new(false),
         failure: RefCell::new(None),
-        faults: RefCell::default(),
+        faults: RefCell::new(FaultLog::new(ring.cluster.replication == Replication::Chain)),
         stalls: Rc::clone(&ring.stalls),
         excuse_stalls: arguments.excuse_stalls,
         now_at: RefCell::new("starting".to_owned()),
@@ -299,6 +324,7 @@ fn share(
         slices: RefCell::new(Slices::new(sender, arguments.record.as_deref())?),
         figures: RefCell::new(Figures::new(nodes)),
         accounts: Accounts::default(),
+        events: ClientEvents::default(),
     };
     Ok((Rc::new(shared), complete))
 }
@@ -318,7 +344,7 @@ async fn session(
     arguments: &TortureArguments,
     complete: mpsc::Receiver<Slice>,
 ) -> Result<(), Failure> {
-    ring.start().await?;
+    startup::start_all(shared, ring).await?;
     let nodes = shared.cluster.nodes.len();
     out::line(format!(
         "{nodes} nodes, {} clients, {} keys at a time, seed {}, directory {}",
@@ -332,10 +358,18 @@ async fn session(
     shared.figures.borrow_mut().begin();
     let clients: Vec<JoinHandle<()>> =
         (0..shared.clients).map(|id| spawn_local(Worker::new(id, shared.clone()).work())).collect();
-    let tellers = accounts::begin(shared);
+    let mut tellers = accounts::begin(shared);
+    let worker =
+        |number| Worker::new(shared.clients + 1 + accounts::CLIENTS + number, shared.clone());
+    if shared.kinds.contains(&Kind::Vanish) {
+        tellers.push(spawn_local(waiters::run(worker(0), worker(1))));
+    }
+    if shared.kinds.contains(&Kind::Scripts) {
+        tellers.push(spawn_local(scripts::run(worker(2))));
+    }
     let judge = spawn_local(judge::judge(Rc::clone(shared), complete));
     let progress = spawn_local(progress(Rc::clone(shared), began));
-    if let Err(failure) = faults::conduct(shared, ring, &arguments.faults).await {
+    if let Err(failure) = faults::conduct(shared, ring).await {
         shared.fail(failure);
     }
     shared.stopping.set(true);
@@ -351,6 +385,7 @@ async fn session(
     shared.figures.borrow().print(ran, &judged)?;
     figures::print_stalls(shared.stalls.totals())?;
     shared.accounts.print()?;
+    shared.events.print()?;
     if let Some(first) = &judged.first {
         out::line(first)?;
     }
@@ -364,7 +399,8 @@ async fn session(
     figures::print_compared(compared, &different)?;
     // Nodes that get no processor answer late, too.
     let unexpected = if arguments.busy { 0 } else { shared.figures.borrow().unexpected() };
-    let wrong = objections(&judged, different.len(), unexpected, shared.accounts.wrong());
+    let clients = (shared.accounts.wrong(), shared.events.violations());
+    let wrong = objections(&judged, different.len(), unexpected, clients);
     if wrong.is_empty() {
         return Ok(out::line("verdict       linearizable, nothing lost, three replicas equal")?);
     }
@@ -373,7 +409,12 @@ async fn session(
 }
 
 /// What speaks against a run; nothing where all is as it must be.
-fn objections(judged: &Judged, different: usize, unexpected: u64, accounts: usize) -> Vec<String> {
+fn objections(
+    judged: &Judged,
+    different: usize,
+    unexpected: u64,
+    (accounts, events): (usize, usize),
+) -> Vec<String> {
     let found = [
         (judged.wrong, "keys are not linearizable"),
         (judged.undecided, "keys are undecided"),
@@ -381,6 +422,7 @@ fn objections(judged: &Judged, different: usize, unexpected: u64, accounts: usiz
         (different, "keys have replicas that differ"),
         (usize::try_from(unexpected).unwrap_or(usize::MAX), "errors are unexpected"),
         (accounts, "reads of the accounts are explained by no order of whole transfers"),
+        (events, "checks of the client faults failed"),
     ];
     let wrong = found.iter().filter(|(count, _)| *count > 0);
     wrong.map(|(count, what)| format!("{count} {what}")).collect()
@@ -412,14 +454,14 @@ mod tests {
     #[test]
     fn every_finding_is_an_objection() {
         let none = Judged::default;
-        assert_eq!(objections(&none(), 0, 0, 0), Vec::<String>::new());
+        assert_eq!(objections(&none(), 0, 0, (0, 0)), Vec::<String>::new());
         for judged in [
             Judged { wrong: 1, ..none() },
             Judged { undecided: 1, ..none() },
             Judged { unread: 1, ..none() },
         ] {
-            assert_eq!(objections(&judged, 0, 0, 0).len(), 1);
+            assert_eq!(objections(&judged, 0, 0, (0, 0)).len(), 1);
         }
-        assert_eq!(objections(&none(), 2, 3, 4).len(), 3);
+        assert_eq!(objections(&none(), 2, 3, (4, 5)).len(), 4);
     }
 }

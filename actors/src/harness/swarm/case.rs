@@ -10,7 +10,10 @@
 //! Faults are drawn within what three copies bear *for safety*: a disk is lost only while all nodes
 //! vote, one at a time. How many may be disturbed at once is the [`Temper`]'s matter.
 
-use super::fault::{Fault, Planned};
+use super::{
+    fault::{Fault, Planned},
+    scripts::HOSTILE,
+};
 use crate::{
     bridge::codec::PLAIN_BYTES_MAX,
     harness::{
@@ -42,6 +45,10 @@ const SHORT_GRACE: Duration = Duration::from_secs(8);
 
 /// A value whose record is larger than a peer takes without an announcement.
 const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
+
+/// The RNG stream of client faults. It gives none to the seeds that `tests/seeds/failed.txt` and the
+/// negative controls name.
+const CLIENT_FAULTS_STREAM: u64 = 773;
 
 /// How much goes wrong at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +99,10 @@ impl Case {
         let mut rng = Rng::new(seed, 6);
         if rng.chance(300) {
             case.config.workers = 2 + usize::from(rng.chance(500));
+        }
+        let mut draw = Draw { rng: Rng::new(seed, CLIENT_FAULTS_STREAM), seed };
+        if draw.rng.chance(250) {
+            draw.client_faults(&case.config, &mut case.schedule);
         }
         case
     }
@@ -416,6 +427,23 @@ impl Draw {
                 (Fault::OlderCopy { node: self.node(config) }, self.span(ms(200)..every));
             schedule.push(Planned { at, lasts: Some(lasts), fault });
             at += lasts + self.span(ms(200)..every);
+        }
+    }
+
+    /// Pipelines, vanishing clients and hostile scripts. Their intervals double, because a run may
+    /// last anything from a fraction of a second to many seconds.
+    fn client_faults(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
+        for step in 0..9 {
+            let mut faults = vec![Fault::Vanish { node: self.node(config) }; 2];
+            if step % 2 == 0 {
+                faults.push(Fault::Pipeline);
+            } else if let Some(body) = self.rng.pick(&HOSTILE) {
+                faults.push(Fault::Script { node: self.node(config), body });
+            }
+            for fault in faults {
+                let at = self.span(ms(20 << step)..ms(40 << step));
+                schedule.push(Planned { at, lasts: None, fault });
+            }
         }
     }
 

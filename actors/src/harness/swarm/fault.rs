@@ -35,6 +35,12 @@ pub(super) enum Fault {
     Clock { node: NodeId, millis: i64 },
     /// A rule for messages; of every node, and of every type, where none is named.
     Link { from: Option<NodeId>, to: Option<NodeId>, tag: Option<u16>, action: Action },
+    /// A client pipelines requests into the next node that starts.
+    Pipeline,
+    /// A client drops the request that it has in flight at the node.
+    Vanish { node: NodeId },
+    /// The node receives a script that exceeds a limit.
+    Script { node: NodeId, body: &'static str },
 }
 
 /// A fault with its time.
@@ -68,6 +74,9 @@ impl Fault {
             Fault::NearlyFull { .. } => "nearly full disk",
             Fault::SlowDisk { .. } => "slow disk",
             Fault::Clock { .. } => "clock jump",
+            Fault::Pipeline => "pipeline into a starting node",
+            Fault::Vanish { .. } => "vanished client",
+            Fault::Script { .. } => "hostile script",
             Fault::Link { action, .. } => match action {
                 Action::DropFirst(_) | Action::Drop(_) => "lossy link",
                 Action::Delay(_) => "slow link",
@@ -89,11 +98,13 @@ impl Fault {
             | Fault::Disk { node, .. }
             | Fault::NearlyFull { node, .. }
             | Fault::SlowDisk { node, .. }
+            | Fault::Vanish { node }
+            | Fault::Script { node, .. }
             | Fault::Clock { node, .. } => Some(*node),
             Fault::Cut { from, .. } => Some(*from),
             Fault::Reset { one, .. } => Some(*one),
             Fault::Partition { group, .. } => group.first().copied(),
-            Fault::Link { .. } => None,
+            Fault::Link { .. } | Fault::Pipeline => None,
         }
     }
 }
@@ -161,6 +172,9 @@ impl fmt::Display for Planned {
             Fault::SlowDisk { node, most } => {
                 write!(f, "syncs of {node} take up to {} ms for{after}", most.as_millis())
             }
+            Fault::Pipeline => write!(f, "a client pipelines into the next node that starts"),
+            Fault::Vanish { node } => write!(f, "a client that waits at {node} vanishes"),
+            Fault::Script { node, body } => write!(f, "{node} receives the script `{body}`"),
             Fault::Clock { node, millis } => write!(f, "the clock of {node} jumps by {millis} ms"),
             Fault::Link { from, to, tag, action } => {
                 let end =

@@ -6,6 +6,7 @@
 use super::{
     case::Case,
     fault::{Fault, Planned},
+    scripts::{self, SentScript},
 };
 use crate::harness::{
     World,
@@ -26,6 +27,11 @@ use std::{
 const LOOK_EVERY: Duration = ms(20);
 /// A node of which no fault says how long it stays down.
 const DOWN: Duration = ms(100);
+
+/// Requests in a batch of a pipelining client.
+const PIPELINE_DEPTH: usize = 3;
+/// The pauses between its batches. The first batch arrives as soon as the node takes requests.
+const PIPELINE_PAUSES: &[Duration] = &[ms(2), ms(10)];
 
 /// When a node comes back, and on which disk.
 #[derive(Clone, Copy)]
@@ -79,6 +85,9 @@ pub(super) struct Met {
     pub(super) relearned: u64,
     /// The largest and smallest error of a wall clock, milliseconds.
     pub(super) clocks: (i64, i64),
+    pub(super) scripts: Vec<SentScript>,
+    /// Pipelining clients that wait for a node to start.
+    pipelines: u32,
     returns: BTreeMap<NodeId, Return>,
     /// How long a node that dies by itself stays down.
     downtime: BTreeMap<NodeId, u64>,
@@ -175,6 +184,13 @@ impl Injector {
         if world.nodes.get(&node).is_some_and(|node| node.disk.is_nearly_full()) {
             *self.met.borrow_mut().faults.entry("start on a nearly full disk").or_default() += 1;
         }
+        if self.met.borrow().pipelines > 0 {
+            self.met.borrow_mut().pipelines -= 1;
+            let injector = self.clone();
+            world.after(Duration::ZERO, move |world| {
+                injector.pipeline(node, PIPELINE_PAUSES, world)
+            });
+        }
         if matches!(disk, Found::Wiped | Found::Cut(_)) {
             self.met.borrow_mut().learning.insert(node);
         }
@@ -192,6 +208,24 @@ impl Injector {
             Found::Kept => {}
         }
         world.restart(node).keep_disk();
+    }
+
+    /// Sends a batch of requests to a starting node, and another one after each of `pauses`.
+    fn pipeline(self, id: NodeId, pauses: &'static [Duration], world: &mut World) {
+        let now = world.now();
+        let Some(node) = world.nodes.get(&id).filter(|node| node.is_up() && !self.over.get())
+        else {
+            return;
+        };
+        if !node.serves() {
+            let retry = Duration::from_micros(100);
+            return world.after(retry, move |world| self.pipeline(id, pauses, world));
+        }
+        world.clients.pipeline(PIPELINE_DEPTH, node, now, &mut world.rng);
+        match pauses.split_first() {
+            Some((pause, rest)) => world.after(*pause, move |world| self.pipeline(id, rest, world)),
+            None => *self.met.borrow_mut().faults.entry(Fault::Pipeline.kind()).or_default() += 1,
+        }
     }
 
     /// Copies the directory of a node that is down, and has it put back later, where the others can tell by then.
@@ -308,6 +342,16 @@ impl Injector {
                 self.see_clocks(world);
             }
             Fault::Link { .. } => self.disturb_links(planned, mark, world),
+            Fault::Vanish { node } => return world.clients.vanish(*node, now, &mut world.rng),
+            // These two are counted when they have taken effect.
+            Fault::Pipeline => {
+                self.met.borrow_mut().pipelines += 1;
+                return false;
+            }
+            Fault::Script { node, body } => {
+                self.met.borrow_mut().scripts.extend(scripts::send(world, *node, body));
+                return false;
+            }
         }
         true
     }
@@ -342,7 +386,11 @@ impl Injector {
             Fault::Partition { group, .. } => group.clone(),
             // A rule for a while concerns its sender.
             Fault::Link { from, .. } if end > now => from.iter().copied().collect(),
-            Fault::Link { .. } | Fault::Clock { .. } => Vec::new(),
+            Fault::Link { .. }
+            | Fault::Clock { .. }
+            | Fault::Pipeline
+            | Fault::Vanish { .. }
+            | Fault::Script { .. } => Vec::new(),
             Fault::CrashAt { node, .. } | Fault::Disk { node, .. } => vec![*node],
         };
         for node in nodes {

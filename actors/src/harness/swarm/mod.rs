@@ -27,6 +27,7 @@ mod fault;
 mod figures;
 mod inject;
 mod owed;
+mod scripts;
 mod shrink;
 
 pub use case::{Case, OPERATIONS_MIN, Selection};
@@ -224,6 +225,9 @@ impl Case {
         // Those that were still learning vote now.
         injector.look(t);
         outcome.relearned = injector.met.borrow().relearned;
+        let stopped = scripts::check(self, t, &mut injector.met.borrow_mut())
+            .map_err(|text| (Broke::Invariant, Failure { text }))?;
+        outcome.faults.extend((stopped > 0).then_some(("hostile script", stopped)));
         let history = History::from_iter(t.clients.operations.iter().cloned());
         let (replies, refused, unknown) = history.outcomes();
         outcome.operations = (history.operations.len(), replies, refused, unknown);

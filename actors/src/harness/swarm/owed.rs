@@ -31,7 +31,7 @@ use std::time::Duration;
 const MARGIN: Duration = ms(1_500);
 
 /// Whether the links and time-outs of a case let anything be claimed.
-fn claims(case: &Case) -> bool {
+pub(super) fn claims(case: &Case) -> bool {
     let kind = |action: &Action| match action {
         Action::DropFirst(_) | Action::Drop(_) => false,
         Action::Delay(range) => Duration::from_micros(range.end) * 2 <= case.config.request_timeout,
@@ -60,7 +60,7 @@ pub(super) fn judge(
         return Ok(0);
     }
     let mut owed = 0;
-    for (node, operation) in asked {
+    for (index, (node, operation)) in asked.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
         let disturbed = |node: &NodeId| met.disturbed.within(*node, from, to);
@@ -69,6 +69,7 @@ pub(super) fn judge(
         let waits = case.chains() && operation.command.needs_space();
         let forgets = case.config.uneven_limits && !operation.command.is_read();
         if disturbed(node)
+            || world.clients.dropped.contains(&index)
             || broken > 1
             || forgets
             || waits && replicas(world, &operation.key).iter().any(full)

@@ -1,0 +1,66 @@
+//! Hostile scripts: each overwrites a key of the clients and then exceeds a limit.
+//!
+//! The coordinator must stop the script at its small budget and hand it back. Which limit it hits
+//! first does not change that reply, so the run stays deterministic. The second execution, with
+//! the full budget, belongs to the front end and is covered by `dynamo torture`.
+//!
+//! The scripts are not in the history, so the checker rejects a read that sees one of their writes.
+
+use super::{case::Case, inject::Met, owed};
+use crate::{
+    harness::{Command, World, fault::micros, wire::is_over_budget},
+    messages::{Completed, Execute, Verdict},
+};
+use simpledynamo_protocol::{command::TypedCommand, ring::NodeId};
+use tokio::sync::oneshot;
+
+/// Each takes a few milliseconds at most.
+pub(super) const HOSTILE: [&str; 4] = [
+    "while true do end",
+    "pcall(string.rep, 'x', 1e9)",
+    "local s = 'x' while true do s = s .. s end",
+    "local s, t = ('x'):rep(1e5), {} for i = 1, 1e4 do t[i] = s end return t",
+];
+
+pub(super) struct SentScript {
+    sent_at: u64,
+    result: oneshot::Receiver<Completed>,
+}
+
+/// Sends a script for the key of the latest operation. Returns `None` if the node is not up.
+pub(super) fn send(world: &World, node: NodeId, body: &str) -> Option<SentScript> {
+    let key = world.clients.operations.last()?.key.clone();
+    let script = format!("redis.call('SET', KEYS[1], 'hostile') {body}");
+    let command =
+        Command::Call(TypedCommand::new(&[&b"EVAL"[..], script.as_bytes(), b"1", &key], 0));
+    let (reply, result) = oneshot::channel();
+    let handle = world.nodes.get(&node)?.handle()?;
+    handle.execute.do_send(Execute { key, command, keep: false, reply });
+    Some(SentScript { sent_at: world.now(), result })
+}
+
+/// Checks the results of all scripts, and returns how many were stopped.
+pub(super) fn check(case: &Case, world: &World, met: &mut Met) -> Result<u64, String> {
+    let mut stopped = 0;
+    for SentScript { sent_at, mut result } in std::mem::take(&mut met.scripts) {
+        let Ok(Completed { op, verdict, .. }) = result.try_recv() else { continue };
+        if let Verdict::Reply(reply) = verdict {
+            if !is_over_budget(&reply) {
+                return Err(format!("the hostile script {op} was not stopped: {reply:?}"));
+            }
+            stopped += 1;
+        }
+        // A hedge or a fault is a legitimate reason for a second attempt.
+        let hedge_at = sent_at + micros(case.config.hedge_after);
+        let disturbed = world.ids().iter().any(|node| met.disturbed.within(*node, 0, hedge_at));
+        let wire = world.wire.borrow();
+        let attempts = wire.over_budget.range((op, 0)..=(op, u32::MAX));
+        if attempts.filter(|(_, at)| **at < hedge_at).count() > 1
+            && !disturbed
+            && owed::claims(case)
+        {
+            return Err(format!("the hostile script {op} was retried after it was stopped"));
+        }
+    }
+    Ok(stopped)
+}

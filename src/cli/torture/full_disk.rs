@@ -1,0 +1,188 @@
+//! The `disk` fault: a node's disk stays nearly full across a restart.
+//!
+//! The node's directory moves to a small tmpfs, where a ballast file takes most of the free space.
+//! The tmpfs is mounted in the user namespace of a helper process, which needs no privileges, and
+//! the node reaches it through `/proc/PID/cwd`. The node must keep its store through all restarts.
+
+use super::{super::Failure, Shared, faults::wait, startup::restart};
+use crate::{
+    local::client::{Client, Reply},
+    processes::fleet::{Fleet, LOOK, PATIENCE, status_of},
+};
+use nix::{fcntl::posix_fallocate, sys::statvfs::statvfs};
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    os::unix::{fs::symlink, process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+use tokio::{task::spawn_blocking, time::sleep};
+
+/// The size of the tmpfs, in addition to twice the node's directory.
+const SPARE_BYTES: u64 = 192 << 20;
+
+/// A private tmpfs. It exists until this value is dropped or this process ends.
+pub(super) struct SmallDisk {
+    helper: Child,
+    root: PathBuf,
+    /// The free space that the ballast leaves: less than the smallest reserve of a store.
+    free_bytes: u64,
+    /// The original path of the directory that was moved here.
+    borrowed: Option<PathBuf>,
+}
+
+impl SmallDisk {
+    /// Mounts a tmpfs over `dir`, visible to the helper only. Fails without user namespaces.
+    pub(super) fn mount(dir: &Path, size: u64) -> io::Result<SmallDisk> {
+        let script = r#"mount -t tmpfs -o "size=$1" tmpfs "$0" && cd "$0" && echo && read -r _"#;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--map-root-user", "sh", "-c", script]).arg(dir);
+        command.arg(size.to_string()).process_group(0);
+        let helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let helper = helper.spawn()?;
+        let root = PathBuf::from(format!("/proc/{}/cwd", helper.id()));
+        let free_bytes = (size / 10).min(48 << 20);
+        let mut disk = SmallDisk { helper, root, free_bytes, borrowed: None };
+        match disk.helper.stdout.take().map(|mut out| out.read_exact(&mut [0])) {
+            Some(Ok(())) => Ok(disk),
+            _ => Err(io::Error::other("`unshare --mount --map-root-user` cannot mount a tmpfs")),
+        }
+    }
+
+    /// Moves `dir` to a new tmpfs and leaves a symbolic link in its place.
+    fn holding(dir: PathBuf) -> io::Result<SmallDisk> {
+        let size = 2 * bytes_below(&dir)? + SPARE_BYTES;
+        let mut disk = SmallDisk::mount(dir.parent().unwrap_or(&dir), size)?;
+        move_dir(&dir, &disk.root.join("node"))?;
+        symlink(disk.root.join("node"), disk.borrowed.insert(dir))?;
+        Ok(disk)
+    }
+
+    fn move_back(&mut self) -> io::Result<()> {
+        let Some(dir) = self.borrowed.take() else { return Ok(()) };
+        fs::remove_file(&dir)?;
+        move_dir(&self.root.join("node"), &dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Best effort: a failed run keeps the node's log and data for inspection.
+        let _ = self.move_back();
+        let _ = self.helper.kill();
+        let _ = self.helper.wait();
+    }
+}
+
+fn bytes_below(path: &Path) -> io::Result<u64> {
+    if !path.is_dir() {
+        return Ok(path.metadata()?.len());
+    }
+    fs::read_dir(path)?.map(|entry| bytes_below(&entry?.path())).sum()
+}
+
+/// Unlike `fs::rename`, `mv` crosses file systems.
+fn move_dir(from: &Path, to: &Path) -> io::Result<()> {
+    let output = Command::new("mv").arg(from).arg(to).process_group(0).output()?;
+    let error = || io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned());
+    output.status.success().then_some(()).ok_or_else(error)
+}
+
+/// Runs file operations on another thread, so that the clients continue.
+async fn unblock<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Keeps the disk nearly full for `duration` before and after a restart, which follows SIGTERM if
+/// `graceful` and SIGKILL otherwise.
+pub(super) async fn inject(
+    shared: &Shared,
+    fleet: &mut Fleet,
+    node: usize,
+    duration: Duration,
+    graceful: bool,
+) -> Result<(), Failure> {
+    let Some(id) = shared.cluster.nodes.get(node).map(|node| node.id) else { return Ok(()) };
+    let dir = shared.dir.join("data").join(id.to_string());
+    fleet.terminate(node).await?;
+    let mut disk = unblock(move || SmallDisk::holding(dir)).await?;
+    for graceful in [graceful, false] {
+        restart(shared, fleet, node).await?;
+        let nearly_full = async {
+            while !status_of(&shared.cluster, node)
+                .await
+                .is_some_and(|page| page.disk_short.is_some() && page.disk_free <= disk.free_bytes)
+            {
+                sleep(LOOK).await;
+            }
+            wait(shared, duration).await;
+        };
+        let what = format!("node {id} reports its nearly full disk");
+        tokio::select! {
+            result = fleet.until(&what, nearly_full) => result?,
+            error = keep_full(&disk) => return Err(error.into()),
+        }
+        if graceful {
+            fleet.terminate(node).await?;
+        } else {
+            fleet.kill(node)?;
+            fleet.reap(node)?;
+        }
+    }
+    unblock(move || disk.move_back()).await?;
+    restart(shared, fleet, node).await?;
+    fleet.ready(node).await?;
+    let what = format!("all nodes accept writes for node {id} again");
+    let damage = fleet.until(&what, recovered(shared, node)).await?;
+    damage.map_or(Ok(()), |warning| {
+        Err(Failure::new(format!("node {id} lost its store on a nearly full disk: {warning}")))
+    })
+}
+
+/// Returns only on an error.
+async fn keep_full(disk: &SmallDisk) -> io::Error {
+    loop {
+        let (root, free_bytes) = (disk.root.clone(), disk.free_bytes);
+        if let Err(error) = unblock(move || fill(&root, free_bytes)).await {
+            return error;
+        }
+        sleep(LOOK).await;
+    }
+}
+
+/// Resizes the ballast so that `free_bytes` remain, whatever the node has written or freed.
+fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
+    let ballast = File::options().create(true).append(true).open(root.join("ballast"))?;
+    let (disk, old) = (statvfs(root)?, ballast.metadata()?.len());
+    let new = (old + disk.blocks_available() * disk.fragment_size()).saturating_sub(free_bytes);
+    if new <= old {
+        return ballast.set_len(new);
+    }
+    Ok(posix_fallocate(&ballast, old.cast_signed(), (new - old).cast_signed())?)
+}
+
+/// Waits until no peer believes that the disk is still full. Returns the node's warning about a
+/// store that was set aside.
+async fn recovered(shared: &Shared, node: usize) -> Option<String> {
+    let mut keys = (0..).map(|number| format!("disk-probe:{number}"));
+    let key = keys.find(|key| shared.coordinator(&key.as_str().into()) == node)?;
+    for peer in &shared.cluster.nodes {
+        let write = async || {
+            let mut client = Client::connect(peer, shared.password()).await?;
+            client.call(&[b"SET", key.as_bytes(), b"1"], PATIENCE).await
+        };
+        while !matches!(write().await, Ok(Reply::Simple(_))) {
+            sleep(LOOK).await;
+        }
+    }
+    loop {
+        match status_of(&shared.cluster, node).await {
+            Some(page) => return page.store_damaged,
+            None => sleep(LOOK).await,
+        }
+    }
+}
