@@ -1,5 +1,5 @@
-//! Rules of chains taken out: what stands between a node's chains and its writer lies, forgets or
-//! hurries. The state machine itself stays as it is.
+//! Negative controls for chain replication. They alter the messages and effects around a node's
+//! chain state machine, which itself is unchanged.
 
 use super::{Rule, hide_values, is_broken};
 use simpledynamo_protocol::{
@@ -18,29 +18,28 @@ use std::{
     time::Duration,
 };
 
-/// Silence after which a member is taken for dead where suspicion decides: below what a survey waits.
-const SILENCE: Duration = Duration::from_millis(60);
+/// `RegisterDecides`: a member that is silent this long counts as dead. Shorter than a survey's
+/// timeout.
+const SUSPECT_AFTER: Duration = Duration::from_millis(60);
 
-/// What the controls remember of one node's chains.
+/// The state of the controls for one node's chains.
 #[derive(Default)]
 pub(crate) struct ChainTamper {
-    /// Of writes that were passed on and not acknowledged: the row before.
+    /// The previous row of each write that was forwarded and is not yet acknowledged.
     before: BTreeMap<Key, Option<Record>>,
-    /// Surveys under way, by range.
-    surveys: BTreeMap<RangeId, Surveyed>,
-    /// The disk is nearly full.
+    surveys: BTreeMap<RangeId, OpenSurvey>,
+    /// Whether the disk is nearly full.
     pub(crate) short: bool,
 }
 
-/// Who was asked, since when, and who has answered.
-struct Surveyed {
+struct OpenSurvey {
     config: Config,
     since: Time,
     heard: BTreeSet<NodeId>,
 }
 
 impl ChainTamper {
-    /// Hands a message to the chains, or what is made of it.
+    /// Delivers a message to the chains, altered by the active control.
     pub(crate) fn message(
         &mut self,
         chain: &mut Chain,
@@ -52,7 +51,8 @@ impl ChainTamper {
     ) {
         match &mut message {
             Message::Forward(forward)
-                if is_broken(Rule::OldEpochRefused) && take_old(chain, forward, rows, out) =>
+                if is_broken(Rule::OldEpochRefused)
+                    && accept_old_epoch(chain, forward, rows, out) =>
             {
                 return;
             }
@@ -80,7 +80,7 @@ impl ChainTamper {
         });
     }
 
-    /// One step of the chains, and what becomes of it.
+    /// Runs one step of the chains and alters its effects.
     pub(crate) fn act(
         &mut self,
         chain: &mut Chain,
@@ -92,7 +92,7 @@ impl ChainTamper {
         let mut effects = Effects::new();
         act(chain, &mut *rows, &mut effects);
         if is_broken(Rule::HeadKeeps) {
-            effects = self.forgetful(chain.me(), effects, &mut *rows);
+            effects = self.roll_back_forwarded(chain.me(), effects, &mut *rows);
         }
         let mut confirmed = Vec::new();
         for mut effect in effects {
@@ -106,7 +106,7 @@ impl ChainTamper {
                 }
                 Effect::Send { message: Message::Survey(ask), .. } => {
                     let (config, heard) = (ask.config.clone(), BTreeSet::from([chain.me()]));
-                    let survey = Surveyed { config, since: now.mono, heard };
+                    let survey = OpenSurvey { config, since: now.mono, heard };
                     self.surveys.insert(ask.range, survey);
                 }
                 effect if is_broken(Rule::ExactlyOnce) => forget_results(effect),
@@ -119,16 +119,16 @@ impl ChainTamper {
         }
     }
 
-    /// Time has passed: who has not answered a survey is taken for dead, where suspicion decides.
+    /// `RegisterDecides`: removes members that have not answered a survey, without consensus.
     pub(crate) fn tick(&mut self, chain: &mut Chain, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if !is_broken(Rule::RegisterDecides) {
             return;
         }
-        let due = |survey: &Surveyed| survey.since + SILENCE <= now.mono;
+        let due = |survey: &OpenSurvey| survey.since + SUSPECT_AFTER <= now.mono;
         let (over, rest): (BTreeMap<_, _>, _) =
             std::mem::take(&mut self.surveys).into_iter().partition(|(_, survey)| due(survey));
         self.surveys = rest;
-        for (range, Surveyed { config, heard, .. }) in over {
+        for (range, OpenSurvey { config, heard, .. }) in over {
             let level = chain.seat(range).is_some_and(|it| it.is_level(chain.me()));
             let silent = config.members.iter().any(|member| !heard.contains(&member.node));
             if level && silent {
@@ -138,8 +138,8 @@ impl ChainTamper {
         }
     }
 
-    /// A node that becomes the head, or remains it in a new chain, forgets what it had passed on.
-    fn forgetful(&mut self, me: NodeId, effects: Effects, rows: Rows<'_>) -> Effects {
+    /// `HeadKeeps`: the head of a new configuration rolls back its unacknowledged writes.
+    fn roll_back_forwarded(&mut self, me: NodeId, effects: Effects, rows: Rows<'_>) -> Effects {
         let mut forgotten = BTreeSet::new();
         let mut tampered = Effects::new();
         for effect in effects {
@@ -181,8 +181,9 @@ fn forget_results(effect: &mut Effect) {
     }
 }
 
-/// A write of an older epoch is stored, passed on and answered all the same; whether it was one.
-fn take_old(chain: &Chain, forward: &Forward, rows: Rows<'_>, out: &mut Effects) -> bool {
+/// `OldEpochRefused`: stores, forwards and answers a write of an older epoch. Returns whether
+/// `forward` was such a write.
+fn accept_old_epoch(chain: &Chain, forward: &Forward, rows: Rows<'_>, out: &mut Effects) -> bool {
     let Some(seat) = chain.seat(forward.range) else { return false };
     let me = chain.me();
     if forward.config.epoch >= seat.config.epoch || seat.config.since(me).is_none() {

@@ -1,11 +1,11 @@
-//! Negative controls: rules of the protocol taken out on purpose, each from outside. The protocol's
-//! code stays as it is; what surrounds it lies, forgets or hurries.
+//! Negative controls: each disables one rule of the protocol, to show that the harness detects the
+//! resulting bug. The protocol's code is unchanged; the controls alter its inputs and outputs.
 //!
-//! Only with the feature `broken-rules`, which no other feature and no package asks for, and which a
-//! build that aborts on panic (the release build of `dynamo`) refuses. The rule belongs to the
-//! thread, as a simulated ring does.
+//! This module needs the feature `broken-rules`. No other feature or package enables it, and it
+//! does not compile with `panic = "abort"`, which the release build of `dynamo` uses. The disabled
+//! rule is thread-local, like a simulated cluster.
 //!
-//! Caveat: a control shows that the harness notices this way to break a rule, not every way.
+//! A control covers one way to break its rule, not every way.
 
 mod chain;
 
@@ -24,58 +24,62 @@ use std::{cell::Cell, collections::BTreeMap};
 
 #[cfg(panic = "abort")]
 compile_error!(
-    "the feature `broken-rules` takes rules of the protocol out and is for one test only: build \
+    "the feature `broken-rules` disables protocol rules and is only for the negative controls: build \
      without it"
 );
 
-/// A rule that can be taken out.
+/// A rule that can be disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A quorum is a majority. Without: one replica chooses.
+    /// A quorum is a majority. Disabled: one replica is a quorum.
     Majority,
-    /// A read that found no agreement writes back. Without: it answers with the larger of two.
+    /// A read that finds disagreeing replicas writes back. Disabled: it returns the newer record.
     WriteBack,
-    /// Exactly-once records. Without: states carry no record of what was applied.
+    /// Records carry a deduplication table. Disabled: the table is always empty.
     ExactlyOnce,
-    /// The ceiling is durable. Without: a restarted node's floor is 0.
+    /// The ceiling is durable. Disabled: a restarted node's floor is 0.
     DurableCeiling,
-    /// Answers leave after the sync. Without: before it.
+    /// A replica answers after the sync. Disabled: it answers before.
     AnswerAfterSync,
-    /// A ballot is given up after a time-out. Without: the next content goes out under the same
+    /// A ballot is abandoned after a timeout. Disabled: another value is proposed with the same
     /// ballot and version.
     FreshBallot,
-    /// Catch-up installs only what is chosen. Without: whatever is larger.
+    /// Catch-up installs only chosen records. Disabled: it installs the newest record.
     InstallChosen,
-    /// A retried condition that failed is recorded. Without: it leaves no trace.
+    /// A retried command whose condition fails is recorded. Disabled: it leaves no record.
     RecordFailure,
-    /// A learner does not vote. Without: it votes as soon as it is back.
+    /// A learner does not vote. Disabled: it votes as soon as it has restarted.
     LearnerSilent,
-    /// "Not applied" is said only when it is certain. Without: also when it is not.
+    /// "Not applied" is reported only if it is certain. Disabled: unknown outcomes are reported so
+    /// too.
     HonestUnknown,
-    /// A tail asks another node before it answers reads. Without: it asks nobody.
+    /// A tail confirms its epoch with another node before it answers reads. Disabled: it does not.
     TailConfirms,
-    /// Only the register changes a chain. Without: who is silent is left out at once.
+    /// Only the configuration register changes a chain. Disabled: a silent member is removed
+    /// directly.
     RegisterDecides,
-    /// A write of an older epoch is refused. Without: it is stored, passed on and answered.
+    /// A write of an older epoch is refused. Disabled: it is stored, forwarded and answered.
     OldEpochRefused,
-    /// A new head keeps what it had passed on. Without: it goes back to the rows before.
+    /// A new head keeps the writes that it has forwarded. Disabled: it rolls them back.
     HeadKeeps,
-    /// Who joins a chain holds what the chain holds. Without: it takes nothing over.
+    /// A node that joins a chain copies the chain's data. Disabled: it copies nothing.
     JoinerCopies,
-    /// An epoch that was learned is durable. Without: a restarted node is back in the first chain.
+    /// A node's member state is durable. Disabled: a restarted node is back in the initial chains.
     DurableSeat,
-    /// A store that ends before its end mark is a learner's. Without: its node votes.
+    /// A node whose store ends before its end mark becomes a learner. Disabled: it votes.
     EndMark,
-    /// After an end that was not orderly journals are written anew. Without: they are read as they are.
+    /// Journals are rewritten after an unclean shutdown. Disabled: they are only read.
     JournalsAnew,
-    /// A copy that left values out for want of room does not count. Without: it does.
+    /// A copy that skipped values for lack of disk space is incomplete. Disabled: it counts as
+    /// complete.
     SparedCounts,
-    /// A node whose peers remember a life that its directory does not must copy. Without: it votes.
+    /// A node becomes a learner if its peers know a later incarnation than its directory does.
+    /// Disabled: it votes.
     LivesCompared,
 }
 
 impl Rule {
-    /// All of them.
+    /// All rules.
     pub const ALL: [Rule; 20] = [
         Rule::Majority,
         Rule::WriteBack,
@@ -99,7 +103,7 @@ impl Rule {
         Rule::LivesCompared,
     ];
 
-    /// The strategies that rest on the rule.
+    /// The replication strategies that depend on the rule.
     #[must_use]
     pub fn strategies(self) -> &'static [Replication] {
         match self {
@@ -131,38 +135,38 @@ thread_local! {
     static BROKEN: Cell<Option<Rule>> = const { Cell::new(None) };
 }
 
-/// From here on, nodes of this thread do without the rule.
-pub(super) fn take_out(rule: Option<Rule>) {
+/// Disables a rule for all nodes on this thread.
+pub(super) fn disable(rule: Option<Rule>) {
     BROKEN.set(rule);
 }
 
-/// Whether the nodes of this thread do without this rule.
 pub(crate) fn is_broken(rule: Rule) -> bool {
     BROKEN.get() == Some(rule)
 }
 
-/// What the controls remember at one coordinator.
+/// The state of the controls at one coordinator.
 #[derive(Default)]
 pub(crate) struct Tamper {
-    /// What a proposer is made of; its questions get names of their own.
-    made_of: Option<(Key, Config, Ask)>,
-    /// First answers to queries.
+    /// The arguments for rebuilding the proposer. Each rebuilt proposer gets fresh query ids.
+    proposer_args: Option<(Key, Config, Ask)>,
+    /// The first answer to each query.
     answers: BTreeMap<Ask, (NodeId, State)>,
-    /// What the coordinator knew before it proposed under the ballot it owned.
+    /// The coordinator's cached state before it proposed with the ballot that it owned.
     before: Option<(Ballot, Known)>,
-    /// The last ballot that was used again: once, or coordinators would flood each other for ever.
+    /// The last ballot that was reused. Each is reused only once, or coordinators would flood each
+    /// other forever.
     reused: Option<Ballot>,
-    /// Requests not yet answered.
+    /// Unanswered requests.
     open: Vec<Request>,
 }
 
 impl Tamper {
-    /// The coordinator of this key begins.
+    /// Resets the state for the coordinator of `key`.
     pub(crate) fn begin(&mut self, key: Key, config: Config, ask: Ask) {
-        *self = Tamper { made_of: Some((key, config, ask)), ..Tamper::default() };
+        *self = Tamper { proposer_args: Some((key, config, ask)), ..Tamper::default() };
     }
 
-    /// One step of the proposer, and what becomes of it.
+    /// Runs one step of the proposer and alters its effects.
     pub(crate) fn step(
         &mut self,
         proposer: &mut Proposer,
@@ -173,11 +177,11 @@ impl Tamper {
         let before = proposer.clone().into_known();
         step(proposer, out);
         if let (Some((known, requests)), Some((key, config, ask))) =
-            (self.relapse(&before, proposer), &mut self.made_of)
+            (self.reuse_ballot(&before, proposer), &mut self.proposer_args)
         {
             ask.asker += 1 << 40;
             *proposer = Proposer::new(key.clone(), config.clone(), known, *ask, ask.asker);
-            // Another order: the next content, not the same one again.
+            // Reversed, so that the reused ballot carries a different value.
             for request in requests.into_iter().rev() {
                 proposer.request(now, request, out);
             }
@@ -185,7 +189,7 @@ impl Tamper {
         self.outgoing(&before, out);
     }
 
-    /// Changes what reaches a coordinator; what is to be handled in its place, in order.
+    /// Alters a message to a coordinator. Returns the messages to handle instead, in order.
     pub(crate) fn incoming(&mut self, from: NodeId, message: Message) -> Vec<(NodeId, Message)> {
         match message {
             Message::Request(request) if is_broken(Rule::RecordFailure) => {
@@ -200,7 +204,7 @@ impl Tamper {
         }
     }
 
-    /// Two answers that disagree are made to agree on the larger.
+    /// `WriteBack`: replaces two disagreeing answers by two copies of the newer one.
     fn agree(&mut self, from: NodeId, state: State) -> Vec<(NodeId, Message)> {
         let stamp = |state: &State| state.held.stamp();
         match self.answers.remove(&state.ask) {
@@ -215,7 +219,7 @@ impl Tamper {
         }
     }
 
-    /// Changes what a coordinator sends; `known` is what it knew before this step.
+    /// Alters a coordinator's outgoing messages. `known` is its cached state before this step.
     fn outgoing(&mut self, known: &Known, effects: &mut Effects) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
@@ -243,8 +247,13 @@ impl Tamper {
         }
     }
 
-    /// After a time-out: the state of mind of before the proposal, and the requests again.
-    fn relapse(&mut self, known: &Known, proposer: &Proposer) -> Option<(Known, Vec<Request>)> {
+    /// `FreshBallot`: after a timeout, returns the state from before the proposal, and the open
+    /// requests.
+    fn reuse_ballot(
+        &mut self,
+        known: &Known,
+        proposer: &Proposer,
+    ) -> Option<(Known, Vec<Request>)> {
         if !is_broken(Rule::FreshBallot) || proposer.is_idle() {
             return None;
         }
@@ -258,19 +267,20 @@ impl Tamper {
     }
 }
 
-/// Where the disk is nearly full a listing shows no values: nothing seems to be left out.
+/// `SparedCounts`: on a nearly full disk, removes the values from a listing, so that none appears
+/// to be skipped.
 pub(crate) fn hide_values(listed: &mut Listed, short: bool) {
     if short && is_broken(Rule::SparedCounts) {
         listed.rows.retain(|row| row.deleted_at.is_some());
     }
 }
 
-/// Listings of one question, until both others' are there.
+/// Buffers the listings of one request until both peers have answered.
 #[derive(Default)]
 pub(crate) struct Listings(BTreeMap<NodeId, Listed>);
 
 impl Listings {
-    /// Changes what the listings of the other replicas say: each seems to hold the larger of both.
+    /// `InstallChosen`: makes each peer appear to hold the newer of both peers' records.
     pub(crate) fn incoming(
         &mut self,
         me: NodeId,

@@ -1,19 +1,18 @@
-//! Actors of one's own in the processes of a simulated ring.
+//! User-defined actors in the nodes of a simulated cluster.
 //!
-//! They live and die with their node: started anew in each life, stopped by a pause, gone with a
-//! crash. Their messages and timers are as deterministic as the node's own, and a panic in one of
-//! them fails the run. In production the same function is called after
-//! [`crate::node::start`], with the handle that this gives.
+//! They share their node's fate: they start with each incarnation, stop during a pause and end in a
+//! crash. Their messages and timers are deterministic, and a panic in one of them fails the run. In
+//! production, call the same function with the handle that [`crate::node::start`] returns.
 //!
-//! Caveat: the simulated network carries the bridge's frames only. An actor reaches other nodes
-//! through its node (its [`NodeHandle`]), not through sockets of its own.
+//! The simulated network carries only the bridge's frames. An actor reaches other nodes through its
+//! [`NodeHandle`], not through sockets.
 
 use crate::{common::clock::Clock, messages::NodeHandle, settings::Settings};
 use std::{fmt, sync::Arc};
 
 type Start = dyn Fn(NodeHandle, Clock, &Settings) + Send + Sync;
 
-/// Starts something beside a node's own actors; from [`super::Config::beside`].
+/// Starts user-defined actors in each node. See [`super::Config::beside`].
 #[derive(Clone)]
 pub struct Beside(Arc<Start>);
 
@@ -24,7 +23,6 @@ impl Beside {
         Beside(Arc::new(start))
     }
 
-    /// A life of a node has begun: its actors run.
     pub(super) fn start(&self, node: NodeHandle, clock: Clock, settings: &Settings) {
         (self.0)(node, clock, settings);
     }

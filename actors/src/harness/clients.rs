@@ -1,8 +1,8 @@
-//! Clients: each does one operation after the other, at nodes drawn at random, and notes what it saw.
+//! Simulated clients and their workload. Each client runs one operation at a time, at a random
+//! node, and records the outcome in the history.
 //!
-//! A client hands its operation to a node's router as a front end does, without a network between.
-//! It picks any node that runs, a paused or cut-off one too: it cannot know. If the node crashes
-//! under it, the outcome is unknown, whatever the node was about to say.
+//! A client sends its operation directly to the node's router, as a front end does. It may pick a
+//! paused or partitioned node. If the node crashes, the outcome is unknown.
 
 use super::{WALL_START, collections, fault::micros_of, ms, node::SimNode, rng::Rng};
 use crate::messages::{Completed, Execute, Verdict};
@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// What clients do: weights of the operations, how many keys, how long they think.
+/// The clients' workload: the weights of the operations, the number of keys, and the think time.
 #[derive(Clone, Debug)]
 pub struct Mix {
     keys: u64,
@@ -31,17 +31,17 @@ pub struct Mix {
     incr: u64,
     cas: u64,
     append: u64,
-    /// So many writes of a thousand are padded to so many bytes.
+    /// The share of writes that are padded (per mille), and the padding in bytes.
     large: (u64, usize),
-    /// So many operations of a thousand are on keys whose values expire.
+    /// Per mille of operations on keys with expiry.
     expiring: u64,
-    /// So many operations of a thousand are on collections.
+    /// Per mille of operations on collections.
     collections: u64,
-    /// What clients ask instead of all that.
+    /// Replaces all of the above.
     asking: Option<Asking>,
 }
 
-/// What a client asks next: its number, how much it has asked before, and dice.
+/// Generates a client's next operation from the client's id, the operation's number, and an RNG.
 pub type Asking = fn(u32, u64, &mut Rng) -> (Key, Command);
 
 /// Whether values of this key may expire.
@@ -70,28 +70,28 @@ impl Default for Mix {
 }
 
 impl Mix {
-    /// So many keys, half of them counters.
+    /// Sets the number of keys. Half of them are counters.
     #[must_use]
     pub fn keys(mut self, keys: u64) -> Mix {
         self.keys = keys.max(1);
         self
     }
 
-    /// Each client has keys of its own instead of sharing them with all others.
+    /// Gives each client private keys. By default all clients share the keys.
     #[must_use]
     pub fn own_keys(mut self) -> Mix {
         self.own = true;
         self
     }
 
-    /// A pause of so long between a client's operations.
+    /// Sets the think time between a client's operations.
     #[must_use]
     pub fn think(mut self, think: Range<Duration>) -> Mix {
         self.think = think;
         self
     }
 
-    /// Weights of reads and of writes of all kinds, instead of 40 and 60.
+    /// Sets the weights of reads and writes. The defaults are 40 and 60.
     #[must_use]
     pub fn reads_and_writes(self, reads: u64, writes: u64) -> Mix {
         let Mix { set, del, incr, cas, append, .. } = self;
@@ -108,12 +108,13 @@ impl Mix {
         }
     }
 
-    /// How long a client thinks before its next operation.
+    /// Draws a think time.
     pub fn pause(&self, rng: &mut Rng) -> Duration {
         rng.span(&self.think)
     }
 
-    /// Any operation: `n0` counts, `s1` holds text, and so on.
+    /// Draws a key, and returns whether it is a counter. `n0`, `n2`, … are counters; `s1`, `s3`, …
+    /// hold text.
     fn any(&self, client: u32, rng: &mut Rng) -> (Key, bool) {
         let n = rng.below(self.keys);
         let counter = n.is_multiple_of(2);
@@ -122,36 +123,38 @@ impl Mix {
         (Key::from(name.as_str()), counter)
     }
 
-    /// So many of a thousand written values have about so many bytes.
+    /// Pads `per_mille` of the written values to about `bytes`.
     #[must_use]
     pub fn large(mut self, per_mille: u64, bytes: usize) -> Mix {
         self.large = (per_mille, bytes);
         self
     }
 
-    /// So many of a thousand operations are on two further keys, whose values expire. The checker of
-    /// plain histories leaves such keys undecided.
+    /// Sends `per_mille` of the operations to two additional keys whose values expire. The ordinary
+    /// checker leaves these keys undecided.
     #[must_use]
     pub fn expiring(mut self, per_mille: u64) -> Mix {
         self.expiring = per_mille;
         self
     }
 
-    /// So many of a thousand operations are on five further keys: a list, a hash, a set, a sorted set and a stream.
+    /// Sends `per_mille` of the operations to five additional keys: a list, a hash, a set, a sorted
+    /// set and a stream.
     #[must_use]
     pub fn collections(mut self, per_mille: u64) -> Mix {
         self.collections = per_mille;
         self
     }
 
-    /// Clients ask what this function says, such as messages for [entities](mod@crate::entity).
+    /// Generates all operations with this function, for example messages to
+    /// [entities](mod@crate::entity).
     #[must_use]
     pub fn asking(mut self, asking: Asking) -> Mix {
         self.asking = Some(asking);
         self
     }
 
-    /// An operation on a key whose values expire; `wall` is the true time.
+    /// Draws a command for a key with expiry. `wall` is the true time.
     fn expiring_command(fresh: &str, wall: u64, rng: &mut Rng) -> Command {
         let set = |expiry| Command::Set {
             value: fresh.into(),
@@ -211,27 +214,27 @@ impl Mix {
     }
 }
 
-/// Values seen that conditions are made of.
+/// How many read values a client remembers for its conditional writes.
 const SEEN_MAX: usize = 50;
 
-/// What one client asks: operations drawn from a [`Mix`], with values that nobody writes twice and
-/// conditions made of what it has seen. Every backend's clients are these.
+/// Generates one client's operations from a [`Mix`], on both backends. Every written value is
+/// unique, and conditional writes use values that the client has read.
 #[derive(Clone, Debug)]
 pub struct Asker {
-    /// Its number: no two clients of a run have the same.
+    /// The client's id, unique within a run.
     pub id: u32,
     count: u64,
     seen: VecDeque<(Key, Value)>,
 }
 
 impl Asker {
-    /// Client `id`, which has seen nothing.
+    /// Creates the generator of client `id`.
     #[must_use]
     pub fn new(id: u32) -> Asker {
         Asker { id, count: 0, seen: VecDeque::new() }
     }
 
-    /// What it asks next; `wall` is the true time, Unix milliseconds.
+    /// Draws the next operation. `wall` is the true time in Unix milliseconds.
     pub fn next(&mut self, mix: &Mix, wall: u64, rng: &mut Rng) -> (Key, Command) {
         if let Some(asking) = mix.asking {
             self.count += 1;
@@ -242,7 +245,7 @@ impl Asker {
             let fresh = self.fresh();
             return (key, Mix::expiring_command(&fresh, wall, rng));
         }
-        // Without collections chance is as it was.
+        // No draw without collections, so that those seeds keep their sequence.
         if mix.collections > 0 && rng.chance(mix.collections) {
             let letter = rng.pick(&collections::LETTERS).copied().unwrap_or('l');
             let key = Key::from(format!("{letter}0").as_str());
@@ -254,7 +257,7 @@ impl Asker {
         (key, command)
     }
 
-    /// What it asks of this key: of a [collection](collections), or of one that counts or holds text.
+    /// Draws a command for `key`, which is a [collection](collections), a counter or text.
     pub fn command(&mut self, key: &Key, counter: bool, mix: &Mix, rng: &mut Rng) -> Command {
         let mut fresh = self.fresh();
         if let Some(command) = collections::command(key, &fresh, rng) {
@@ -267,13 +270,13 @@ impl Asker {
         mix.command(counter, &fresh, seen, rng)
     }
 
-    /// A value that nobody else writes.
+    /// Returns a unique value.
     fn fresh(&mut self) -> String {
         self.count += 1;
         format!("{}.{}", self.id, self.count)
     }
 
-    /// What it was told.
+    /// Records the outcome of an operation, for later conditional writes.
     pub fn saw(&mut self, key: &Key, outcome: &Outcome) {
         if let Outcome::Reply(Reply::Bulk(value)) = outcome {
             self.seen.push_front((key.clone(), value.clone()));
@@ -282,91 +285,90 @@ impl Asker {
     }
 }
 
-/// An operation under way.
-struct Flight {
+struct InFlight {
     node: NodeId,
-    place: usize,
+    index: usize,
     end: oneshot::Receiver<Completed>,
 }
 
 struct Client {
     asker: Asker,
-    flight: Option<Flight>,
-    /// When it asks next.
+    in_flight: Option<InFlight>,
+    /// The time of its next operation.
     next: u64,
     /// Sends one pipelined request, which does not count toward the run's operations.
     one_shot: bool,
 }
 
-/// Operations that [`Clients::refused`] remembers.
+/// The length limit of [`Clients::refused`].
 const REFUSED_MAX: usize = 20;
 
-/// All clients of a run and what they saw.
+/// All clients of a run, and their history.
 #[derive(Default)]
 pub(super) struct Clients {
     clients: Vec<Client>,
-    /// Number of the first client: no two of a run have one number.
+    /// The id of the first client. Ids are unique within a run.
     first: u32,
     left: u64,
     mix: Mix,
-    /// Operations that have ended, in all.
+    /// The number of completed operations.
     pub(super) ended: u64,
     pub(super) operations: Vec<Operation>,
-    /// The first operations that a node ended without a reply, by its own word.
+    /// The first operations that a live node failed.
     pub(super) refused: Vec<String>,
-    /// By operation: the node that was asked.
-    pub(super) asked: Vec<NodeId>,
+    /// The node that received each operation.
+    pub(super) targets: Vec<NodeId>,
     /// Indexes of the operations whose client vanished.
     pub(super) dropped: BTreeSet<usize>,
 }
 
 impl Clients {
-    /// So many clients are to do so many operations together.
+    /// Starts `count` clients, which run `operations` operations in total.
     pub(super) fn begin(&mut self, count: u32, mix: Mix, operations: u64, now: u64, rng: &mut Rng) {
         self.first += u32::try_from(self.clients.len()).unwrap_or(0);
         self.clients.clear();
         for number in 0..count {
             let next = now + rng.within(&micros_of(&mix.think));
             let asker = Asker::new(self.first + number);
-            self.clients.push(Client { asker, flight: None, next, one_shot: false });
+            self.clients.push(Client { asker, in_flight: None, next, one_shot: false });
         }
         (self.left, self.mix) = (operations, mix);
     }
 
-    /// No further operation begins.
+    /// Lets no further operation start.
     pub(super) fn stop(&mut self) {
         self.left = 0;
     }
 
     pub(super) fn done(&self) -> bool {
-        self.left == 0 && self.clients.iter().all(|client| client.flight.is_none())
+        self.left == 0 && self.clients.iter().all(|client| client.in_flight.is_none())
     }
 
-    /// When somebody asks next.
+    /// The time at which the next operation starts.
     pub(super) fn next_due(&self) -> Option<u64> {
-        let waiting = self.clients.iter().filter(|client| client.flight.is_none());
+        let waiting = self.clients.iter().filter(|client| client.in_flight.is_none());
         waiting.map(|client| client.next).min().filter(|_| self.left > 0)
     }
 
-    /// Takes what has been answered and asks what is due; whether anything happened.
+    /// Collects replies and starts the operations that are due. Returns whether anything happened.
     pub(super) fn step(
         &mut self,
         now: u64,
         nodes: &BTreeMap<NodeId, SimNode>,
         rng: &mut Rng,
     ) -> bool {
-        let mut moved = false;
+        let mut progressed = false;
         for number in 0..self.clients.len() {
-            moved |= self.finish(number, now, rng) | self.ask(number, now, nodes, rng);
+            progressed |= self.finish(number, now, rng) | self.start_next(number, now, nodes, rng);
         }
-        moved
+        progressed
     }
 
     fn finish(&mut self, number: usize, now: u64, rng: &mut Rng) -> bool {
         let Some(client) = self.clients.get_mut(number) else { return false };
-        let Some(flight) = &mut client.flight else { return false };
-        let outcome = match flight.end.try_recv() {
-            // A transaction was at the key. A front end would try again; here the client does, with its next operation.
+        let Some(in_flight) = &mut client.in_flight else { return false };
+        let outcome = match in_flight.end.try_recv() {
+            // A transaction holds the key. A front end would retry; this client moves on.
             Ok(Completed { verdict: Verdict::Reply(Reply::Word(_)), .. }) => Outcome::NotApplied,
             Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Outcome::Reply(reply),
             Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::NoRoom(_), .. }) => {
@@ -380,24 +382,24 @@ impl Clients {
             }
             Ok(Completed { verdict: Verdict::Unknown, .. }) => Outcome::Unknown,
             Err(oneshot::error::TryRecvError::Closed) => {
-                // The node is ending: no word of its own.
+                // The node is shutting down, so this does not count as a refusal.
                 self.end(number, now, Outcome::Unknown, rng);
                 return true;
             }
             Err(oneshot::error::TryRecvError::Empty) => return false,
         };
-        self.note_refused(number, &outcome);
+        self.record_refusal(number, &outcome);
         self.end(number, now, outcome, rng);
         true
     }
 
-    fn note_refused(&mut self, number: usize, outcome: &Outcome) {
+    fn record_refusal(&mut self, number: usize, outcome: &Outcome) {
         if matches!(outcome, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_))) {
             return;
         }
-        let flight = self.clients.get(number).and_then(|client| client.flight.as_ref());
-        let Some(Flight { node, place, .. }) = flight else { return };
-        let Some(Operation { key, command, .. }) = self.operations.get(*place) else { return };
+        let in_flight = self.clients.get(number).and_then(|client| client.in_flight.as_ref());
+        let Some(InFlight { node, index, .. }) = in_flight else { return };
+        let Some(Operation { key, command, .. }) = self.operations.get(*index) else { return };
         if self.refused.len() < REFUSED_MAX {
             self.refused.push(format!("{node}: {command} of {key} → {outcome}"));
         }
@@ -406,16 +408,16 @@ impl Clients {
     fn end(&mut self, number: usize, now: u64, outcome: Outcome, rng: &mut Rng) {
         let think = rng.within(&micros_of(&self.mix.think));
         let Some(client) = self.clients.get_mut(number) else { return };
-        let Some(flight) = client.flight.take() else { return };
+        let Some(in_flight) = client.in_flight.take() else { return };
         client.next = if client.one_shot { u64::MAX } else { now + think };
         self.ended += u64::from(!client.one_shot);
-        let Some(operation) = self.operations.get_mut(flight.place) else { return };
+        let Some(operation) = self.operations.get_mut(in_flight.index) else { return };
         client.asker.saw(&operation.key, &outcome);
         operation.returned = Some(now);
         operation.outcome = outcome;
     }
 
-    fn ask(
+    fn start_next(
         &mut self,
         number: usize,
         now: u64,
@@ -423,7 +425,7 @@ impl Clients {
         rng: &mut Rng,
     ) -> bool {
         let Some(client) = self.clients.get_mut(number) else { return false };
-        if client.flight.is_some() || client.next > now || self.left == 0 {
+        if client.in_flight.is_some() || client.next > now || self.left == 0 {
             return false;
         }
         let up: Vec<&SimNode> = nodes.values().filter(|node| node.serves()).collect();
@@ -440,16 +442,18 @@ impl Clients {
     pub(super) fn pipeline(&mut self, count: usize, node: &SimNode, now: u64, rng: &mut Rng) {
         for number in self.clients.len()..self.clients.len() + count {
             let asker = Asker::new(self.first + u32::try_from(number).unwrap_or(0));
-            self.clients.push(Client { asker, flight: None, next: u64::MAX, one_shot: true });
+            self.clients.push(Client { asker, in_flight: None, next: u64::MAX, one_shot: true });
             self.send(number, node, now, rng);
         }
     }
 
     /// A client that waits at `node` drops its request. Returns whether there was one.
     pub(super) fn vanish(&mut self, node: NodeId, now: u64, rng: &mut Rng) -> bool {
-        let flights = self.clients.iter().map(|client| client.flight.as_ref());
-        let waiting = flights.enumerate().find_map(|(number, flight)| {
-            flight.filter(|flight| flight.node == node).map(|flight| (number, flight.place))
+        let flights = self.clients.iter().map(|client| client.in_flight.as_ref());
+        let waiting = flights.enumerate().find_map(|(number, in_flight)| {
+            in_flight
+                .filter(|in_flight| in_flight.node == node)
+                .map(|in_flight| (number, in_flight.index))
         });
         let Some((number, index)) = waiting else { return false };
         self.dropped.insert(index);
@@ -470,9 +474,9 @@ impl Clients {
             keep: false,
             reply,
         });
-        let flight = Flight { node, place: self.operations.len(), end };
-        client.flight = Some(flight);
-        self.asked.push(node);
+        let in_flight = InFlight { node, index: self.operations.len(), end };
+        client.in_flight = Some(in_flight);
+        self.targets.push(node);
         let outcome = Outcome::Unknown;
         self.operations.push(Operation {
             client: id,
@@ -484,11 +488,11 @@ impl Clients {
         });
     }
 
-    /// The node is gone: whoever waits there does not know, and will not.
+    /// Ends the operations at a crashed node with an unknown outcome.
     pub(super) fn abandon(&mut self, node: NodeId, now: u64, rng: &mut Rng) {
         for number in 0..self.clients.len() {
-            let waits = self.clients.get(number).and_then(|client| client.flight.as_ref());
-            if waits.is_some_and(|flight| flight.node == node) {
+            let waits = self.clients.get(number).and_then(|client| client.in_flight.as_ref());
+            if waits.is_some_and(|in_flight| in_flight.node == node) {
                 self.end(number, now, Outcome::Unknown, rng);
             }
         }

@@ -1,14 +1,14 @@
-//! One scenario, two backends: what can be asked of a ring whether it is simulated or real.
+//! The scenario interface, common to simulated clusters and clusters of real processes.
 //!
-//! A scenario is a function of `&mut impl Cluster`. [`super::Sim`] is one: whole nodes in one thread,
-//! on simulated time. The package `simpledynamo` has the other, `processes`: real processes with real
-//! sockets and disks, killed and stopped by signals, behind proxies. Both give the same [`History`]
-//! and the same [`Failure`].
+//! A scenario is a function of `&mut impl Cluster`. One backend is [`super::Sim`]: whole nodes on
+//! one thread, in simulated time. The other is `simpledynamo::processes`: real processes, sockets
+//! and disks, with signals and proxies for the faults. Both produce the same [`History`] and
+//! [`Failure`] types.
 //!
 //! ```
 //! use simpledynamo_actors::harness::{Cluster, Failure, Faults, Mix, ms, play, sim};
 //!
-//! /// Knows nothing of what it runs on.
+//! /// Runs on either backend.
 //! fn node_dies_under_load(t: &mut impl Cluster) -> Result<(), Failure> {
 //!     t.after(ms(60), |t| t.pause("5560", ms(200)));
 //!     t.clients(5).run(Mix::default()).start();
@@ -27,12 +27,13 @@
 //! }
 //! ```
 //!
-//! [`Faults`] take effect at once; [`Cluster`] lets time pass. What is planned by [`Cluster::after`]
-//! takes place while time passes, and gets what has faults but no time: `Cluster::Later`.
+//! The methods of [`Faults`] take effect immediately, and those of [`Cluster`] let time pass. An
+//! action scheduled with [`Cluster::after`] runs while time passes. It can inject faults but cannot
+//! wait.
 //!
-//! Caveats: between the calls of a scenario simulated time stands still, real time does not. What
-//! only a simulator can do is not here but on [`super::Sim`] and [`super::World`]: faults by message
-//! type, crashes at a message step, disks, clocks.
+//! Simulated time does not advance between the calls of a scenario; real time does. Faults that
+//! only a simulator can inject are on [`super::Sim`] and [`super::World`]: faults by message type,
+//! crashes at a message, disks and clocks.
 
 use super::{Failure, Id, Mix};
 use simpledynamo_protocol::{
@@ -43,12 +44,12 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 
-/// What a node stores of a key; a deleted key has a stamp and no value.
+/// One replica's record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// None: deleted.
+    /// `None` for a tombstone.
     pub value: Option<Value>,
-    /// Version and ballot.
+    /// The record's ballot and version.
     pub stamp: Stamp,
 }
 
@@ -61,47 +62,46 @@ impl fmt::Display for Held {
     }
 }
 
-/// Keys and values, as text.
+/// Keys and values as text.
 pub type Pairs = BTreeMap<String, String>;
 
-/// What can be made to go wrong at this moment.
+/// Fault injection. Each method takes effect immediately.
 ///
-/// A node that a scenario names and the ring does not have is a mistake in the scenario: all of these
-/// panic then.
+/// # Panics
+/// All methods panic if the cluster has no node with the given id.
 pub trait Faults {
-    /// The nodes' ids, in order.
+    /// Returns the ids of all nodes, sorted.
     fn ids(&self) -> Vec<NodeId>;
 
-    /// Whether a node has a process.
+    /// Whether the node has a process.
     fn is_running(&self, node: impl Id) -> bool;
 
-    /// The process of a node is gone, with all it had in memory. Nobody is told.
+    /// Kills the node's process. Its memory is lost, and its peers are not notified.
     fn crash(&mut self, node: impl Id);
 
-    /// Starts a node that is down, on the disk it had or on an empty one; [`Faults::restart`] reads
-    /// better.
+    /// Starts a node on its old disk or on an empty one. Prefer [`Faults::restart`].
     fn boot(&mut self, node: NodeId, disk: Disk);
 
-    /// A node stands still until [`Faults::resume`]: what comes meanwhile waits for it.
+    /// Pauses a node until [`Faults::resume`]. Incoming messages queue up.
     fn suspend(&mut self, node: impl Id);
 
-    /// A node that stands still goes on.
+    /// Resumes a paused node.
     fn resume(&mut self, node: impl Id);
 
-    /// A node stands still for so long.
+    /// Pauses a node for `span`.
     fn pause(&mut self, node: impl Id, span: Duration);
 
-    /// Cuts what one node says to another, or mends it. Nothing is lost at once: what was sent
-    /// arrives if the link is mended before the sender's kernel gives up.
+    /// Cuts or restores the link in one direction. Bytes in flight still arrive if the link is
+    /// restored before the sender's TCP timeout.
     fn cut(&mut self, from: NodeId, to: NodeId, cut: bool);
 
-    /// What `from` says to `to` takes so long.
+    /// Sets the latency of the link in one direction.
     fn latency(&mut self, from: impl Id, to: impl Id, range: Range<Duration>);
 
-    /// Mends every link.
+    /// Restores all links.
     fn heal(&mut self);
 
-    /// Starts a node again; one that still runs crashes first.
+    /// Restarts a node. A running node crashes first.
     fn restart(&mut self, node: impl Id) -> Restart<'_, Self>
     where
         Self: Sized,
@@ -109,7 +109,8 @@ pub trait Faults {
         Restart { on: self, node: node.id() }
     }
 
-    /// Cuts these nodes off from the others, both ways unless [`Partition::one_way`] follows.
+    /// Separates `group` from the other nodes, in both directions unless [`Partition::one_way`]
+    /// follows.
     fn partition<I: Id>(&mut self, group: &[I]) -> Partition<'_, Self>
     where
         Self: Sized,
@@ -122,7 +123,7 @@ pub trait Faults {
         Partition { on: self, group }
     }
 
-    /// Mends all links from and to a node.
+    /// Restores all links from and to a node.
     fn rejoin(&mut self, node: impl Id)
     where
         Self: Sized,
@@ -134,48 +135,48 @@ pub trait Faults {
     }
 }
 
-/// Every pair of a node of the group and one of the others.
+/// All pairs of a node inside the group and a node outside it.
 fn across(on: &impl Faults, group: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     let others: Vec<_> = on.ids().into_iter().filter(|id| !group.contains(id)).collect();
     group.iter().flat_map(|inside| others.iter().map(|outside| (*inside, *outside))).collect()
 }
 
-/// What a node finds when it starts again.
+/// The disk on which a node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
-    /// What it had synced.
+    /// The old disk, with everything that the node had synced.
     Kept,
-    /// Nothing, not even who it is.
+    /// An empty disk, without even the node's identity.
     Wiped,
 }
 
-/// A restart that still has to say what became of the disk; from [`Faults::restart`].
-#[must_use = "a restart is done by keep_disk() or wipe_disk()"]
+/// A restart that still needs its choice of disk. See [`Faults::restart`].
+#[must_use = "call keep_disk() or wipe_disk() to restart the node"]
 pub struct Restart<'a, F: Faults> {
     on: &'a mut F,
     node: NodeId,
 }
 
 impl<F: Faults> Restart<'_, F> {
-    /// On the disk it had.
+    /// Restarts the node on its old disk.
     pub fn keep_disk(self) {
         self.on.boot(self.node, Disk::Kept);
     }
 
-    /// On an empty disk, without the identity it had.
+    /// Restarts the node on an empty disk.
     pub fn wipe_disk(self) {
         self.on.boot(self.node, Disk::Wiped);
     }
 }
 
-/// A partition that has just been made; from [`Faults::partition`].
+/// A new partition. See [`Faults::partition`].
 pub struct Partition<'a, F: Faults> {
     on: &'a mut F,
     group: Vec<NodeId>,
 }
 
 impl<F: Faults> Partition<'_, F> {
-    /// Only what the group sends is cut: it still hears the others.
+    /// Cuts only the group's outgoing links. The group still receives messages.
     pub fn one_way(self) {
         for (inside, outside) in across(self.on, &self.group) {
             self.on.cut(outside, inside, false);
@@ -183,119 +184,120 @@ impl<F: Faults> Partition<'_, F> {
     }
 }
 
-/// A ring with time and clients: what a scenario is written for.
+/// A cluster with a clock and clients, on which a scenario runs.
 ///
-/// Every error is a run that has failed: an actor or a process died that was given no reason to, a
-/// rule was broken, or something that must come to pass did not.
+/// A method returns an error if the run has failed: an actor or a process died unexpectedly, an
+/// invariant was violated, or a wait timed out.
 pub trait Cluster: Faults + Sized {
-    /// What is planned gets this.
+    /// The argument of an action scheduled with [`Cluster::after`].
     type Later: Faults;
 
-    /// What the run's faults and operations were drawn from.
+    /// Returns the seed of the run.
     fn seed(&self) -> u64;
 
-    /// Plans something: it takes place so much later, while the scenario lets time pass.
+    /// Schedules an action. It runs after `span`, while the scenario lets time pass.
     fn after(&mut self, span: Duration, what: impl FnOnce(&mut Self::Later) + 'static);
 
-    /// Lets so much time pass.
+    /// Lets `span` pass.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn advance(&mut self, span: Duration) -> Result<(), Failure>;
 
-    /// Lets time pass until every node that is up serves; with chains, until it is back in its own.
+    /// Waits until every running node serves. With chains, also until each is back in its chains.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn until_serving(&mut self) -> Result<(), Failure>;
 
-    /// Mends everything, starts what is down, and lets time pass until every node serves and the
+    /// Ends all faults, starts all stopped nodes, and waits until every node serves and the
     /// replicas of each key are equal.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn heal_and_settle(&mut self) -> Result<(), Failure>;
 
-    /// So many clients begin; [`Cluster::clients`] reads better. They work while time passes, until
-    /// so many operations have begun.
+    /// Starts clients, which run `operations` operations in total while time passes. Prefer
+    /// [`Cluster::clients`].
     fn begin(&mut self, clients: u32, mix: Mix, operations: u64);
 
-    /// Lets time pass until so many more operations of the clients have ended.
+    /// Waits until the clients have completed `operations` more operations.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn progress(&mut self, operations: u64) -> Result<(), Failure>;
 
-    /// No further operation begins; lets time pass until those under way have ended. The history is
-    /// that of the whole run so far.
+    /// Stops the clients and waits for their operations in flight. Returns the history of the whole
+    /// run.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn finish(&mut self) -> Result<History, Failure>;
 
-    /// All operations so far, single ones too; the outcome of those under way is not known.
+    /// Returns all operations so far, including those of [`Cluster::client`]. Operations in flight
+    /// have an unknown outcome.
     fn history(&self) -> History;
 
-    /// Operations that ended without their effect at a node that did not crash meanwhile, as a person
-    /// reads them, the first of them only: whoever loses no more than a node at a time has none.
+    /// Describes the first operations that failed at a node which did not crash meanwhile. The list
+    /// is empty if at most one node is down at a time.
     fn refused(&self) -> Vec<String>;
 
-    /// [`Cluster::refused`] without the operations that timed out while the host was measured to stall. Simulated
-    /// time never stalls.
+    /// [`Cluster::refused`] without the timeouts during a measured stall of the host. A simulation
+    /// never stalls.
     fn refused_outside_stalls(&self) -> Vec<String> {
         self.refused()
     }
 
-    /// One operation at a node, from its call to its end; [`Cluster::client`] reads better. An end
-    /// that does not come, because the node is down or crashes, is an unknown outcome.
+    /// Runs one operation at a node. The outcome is unknown if the node is down or crashes. Prefer
+    /// [`Cluster::client`].
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn ask(&mut self, node: NodeId, key: &str, command: Command) -> Result<Outcome, Failure>;
 
-    /// What a node itself stores of a key, no quorum; none where it has never heard of it, or is
-    /// down.
+    /// Returns the node's local record of a key, without a quorum. `None` if the node has no record
+    /// or is down.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn held(&mut self, node: impl Id, key: &str) -> Result<Option<Held>, Failure>;
 
-    /// Every live key and value that a node itself stores.
+    /// Returns all live keys and values that the node stores locally.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn local(&mut self, node: impl Id) -> Result<Pairs, Failure>;
 
-    /// Every live key and value of the ring, as a node finds them by quorums.
+    /// Returns all live keys and values of the cluster, read consistently through the node.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn all(&mut self, node: impl Id) -> Result<Pairs, Failure>;
 
-    /// The nodes that keep a key, its coordinator first, as the ring itself says.
+    /// Returns the replicas of a key, its coordinator first.
     ///
     /// # Errors
-    /// As said above.
+    /// The run has failed.
     fn holders(&mut self, key: &str) -> Result<Vec<NodeId>, Failure>;
 
-    /// Adds to a failure how the run can be seen again, and keeps what is left of it.
+    /// Adds replay instructions to a failure, and keeps the run's files.
     fn explain(&mut self, failure: Failure) -> Failure;
 
-    /// So many clients, each at nodes drawn at random.
+    /// Prepares `count` clients, which send each operation to a random node.
     fn clients(&mut self, count: u32) -> Clients<'_, Self> {
         Clients { on: self, count }
     }
 
-    /// A client of this node.
+    /// Returns a client for single operations at one node.
     fn client(&mut self, node: impl Id) -> Client<'_, Self> {
         Client { node: node.id(), on: self }
     }
 }
 
-/// Plays a scenario to its end. A failure says how to see it again.
+/// Runs a scenario. A failure includes replay instructions.
 ///
 /// # Errors
-/// The scenario's own.
+/// The scenario has failed.
 pub fn play<C: Cluster>(
     mut on: C,
     scenario: impl FnOnce(&mut C) -> Result<(), Failure>,
@@ -303,22 +305,22 @@ pub fn play<C: Cluster>(
     scenario(&mut on).map_err(|failure| on.explain(failure))
 }
 
-/// So many clients, to be given something to do; from [`Cluster::clients`].
-#[must_use = "clients do nothing before they run"]
+/// Clients that still need a workload. See [`Cluster::clients`].
+#[must_use = "call run() to give the clients a workload"]
 pub struct Clients<'a, C: Cluster> {
     on: &'a mut C,
     count: u32,
 }
 
 impl<'a, C: Cluster> Clients<'a, C> {
-    /// What they are to do.
+    /// Sets the workload.
     pub fn run(self, mix: Mix) -> Running<'a, C> {
         Running { on: self.on, count: self.count, mix }
     }
 }
 
-/// Clients that know what to do; from [`Clients::run`].
-#[must_use = "clients do nothing before their operations are counted"]
+/// Clients with a workload, ready to start. See [`Clients::run`].
+#[must_use = "call operations() or start() to run the clients"]
 pub struct Running<'a, C: Cluster> {
     on: &'a mut C,
     count: u32,
@@ -326,76 +328,75 @@ pub struct Running<'a, C: Cluster> {
 }
 
 impl<C: Cluster> Running<'_, C> {
-    /// Lets time pass until the clients have done so many operations together; gives the history of
-    /// the whole run so far, earlier operations too.
+    /// Runs `count` operations in total. Returns the history of the whole run, including earlier
+    /// operations.
     ///
     /// # Errors
-    /// As said at [`Cluster`].
+    /// The run has failed.
     pub fn operations(self, count: u64) -> Result<History, Failure> {
         self.on.begin(self.count, self.mix, count);
         self.on.progress(count)?;
         self.on.finish()
     }
 
-    /// They work whenever time passes, until [`Cluster::finish`].
+    /// Runs the clients in the background until [`Cluster::finish`].
     pub fn start(self) {
         self.on.begin(self.count, self.mix, u64::MAX);
     }
 }
 
-/// A client of one node, for single operations; from [`Cluster::client`].
+/// A client for single operations at one node. See [`Cluster::client`].
 pub struct Client<'a, C: Cluster> {
     on: &'a mut C,
     node: NodeId,
 }
 
 impl<C: Cluster> Client<'_, C> {
-    /// Does one operation and waits for its end. An end that does not come, because the node is down
-    /// or crashes, is an unknown outcome.
+    /// Runs one operation. The outcome is unknown if the node is down or crashes.
     ///
     /// # Errors
-    /// As said at [`Cluster`].
+    /// The run has failed.
     pub fn ask(self, key: &str, command: Command) -> Result<Outcome, Failure> {
         self.on.ask(self.node, key, command)
     }
 
-    /// Reads.
+    /// Runs `GET`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// The run has failed.
     pub fn get(self, key: &str) -> Result<Outcome, Failure> {
         self.ask(key, Command::Get)
     }
 
-    /// Writes.
+    /// Runs `SET`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// The run has failed.
     pub fn set(self, key: &str, value: &str) -> Result<Outcome, Failure> {
         self.set_if(key, value, Condition::Always)
     }
 
-    /// Writes where a condition holds.
+    /// Runs a conditional `SET`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// The run has failed.
     pub fn set_if(self, key: &str, value: &str, on: Condition) -> Result<Outcome, Failure> {
         let (value, expiry) = (value.into(), Expiry::Clear);
         self.ask(key, Command::Set { value, condition: on, expiry, get: false })
     }
 
-    /// Counts.
+    /// Runs `INCR`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// The run has failed.
     pub fn incr(self, key: &str) -> Result<Outcome, Failure> {
         self.ask(key, Command::IncrBy(1))
     }
 
-    /// Deletes.
+    /// Runs `DEL`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// The run has failed.
     pub fn del(self, key: &str) -> Result<Outcome, Failure> {
         self.ask(key, Command::Del)
     }

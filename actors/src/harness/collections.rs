@@ -1,7 +1,7 @@
-//! What clients ask of lists, hashes, sets, sorted sets and streams.
+//! The workload for lists, hashes, sets, sorted sets and streams.
 //!
-//! The first letter of a key says which it is. Every element is new, so that each reply tells much of the order, and no
-//! reply depends on a clock or on chance, so that a checker can judge it.
+//! A key's first letter gives its type. Written elements are unique, so replies reveal the order of
+//! operations. No reply depends on a clock or on randomness, so the checker can verify it.
 
 use super::rng::Rng;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
     record::Key,
 };
 
-/// The first letters of keys that hold a list, a hash, a set, a sorted set and a stream.
+/// The first letters of the keys of a list, a hash, a set, a sorted set and a stream.
 pub const LETTERS: [char; 5] = ['l', 'h', 't', 'z', 'x'];
 
 fn call(words: &[&str]) -> Command {
@@ -19,7 +19,7 @@ fn call(words: &[&str]) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// All that the key holds; none where it holds no collection.
+/// Returns the command that reads the whole collection, or `None` if `key` is not a collection.
 #[must_use]
 pub fn whole(key: &Key) -> Option<Command> {
     let name = std::str::from_utf8(key).ok()?;
@@ -33,11 +33,11 @@ pub fn whole(key: &Key) -> Option<Command> {
     })
 }
 
-/// Any command that fits the key; none where it holds no collection. Nobody else has `fresh`.
+/// Draws a command for the collection, or `None` if `key` is not one. `fresh` is a unique value.
 pub(super) fn command(key: &Key, fresh: &str, rng: &mut Rng) -> Option<Command> {
     let all = whole(key)?;
     let name = std::str::from_utf8(key).ok()?;
-    // Few, so that clients meet.
+    // Small ranges, so that clients conflict.
     let (some, score) = (rng.below(4).to_string(), rng.below(9).to_string());
     Some(match (name.chars().next()?, rng.below(8)) {
         (_, 0 | 1) => all,

@@ -1,22 +1,17 @@
-//! A simulated node's disk: a [`VolatileStore`] that a commit takes time to reach.
+//! Simulated disk: a [`VolatileStore`] with sync latency and fault injection.
 //!
-//! What a node commits is durable once its simulated sync is over. A node that crashes within a
-//! sync finds, after the restart, all of that batch, nothing of it, or its first writes only, at
-//! random: none of it was acknowledged.
+//! A commit is durable when its simulated sync ends. After a crash during the sync, the node finds
+//! all of the unacknowledged batch, none of it, or a prefix, at random. That is harsher than the
+//! real engine, whose journal makes a batch atomic. A single write is never torn.
 //!
-//! A disk outlives its node. A node that has crashed holds a handle that is dead: what its last
-//! tasks still try to store is refused, as if they had never run.
+//! The disk outlives its node. The handle of a crashed incarnation refuses all commits. Durable
+//! writes are recorded in order for `invariants`.
 //!
-//! What became durable is noted, in order, for the rules of `invariants`.
-//!
-//! A sync may fail and be forgotten: the next life finds the batch in the machine's memory, and only what
-//! is written anew is on the disk. While no process has it, a disk may lose its last commits; its end mark
-//! stays.
-//!
-//! A disk may be nearly full for a while, also across restarts: then its figures say so, and commits go on.
-//!
-//! Caveat: here a batch may be cut anywhere between two writes, which is harsher than the engine,
-//! whose journal makes it atomic. A write itself is whole: damage within one is the engine's matter.
+//! Further faults:
+//! - A sync fails, but the batch stays in the page cache. The next incarnation reads it, although
+//!   it is durable only after the journal is rewritten.
+//! - While the node is down, the disk loses its last commits but keeps the end mark.
+//! - The disk reports that it is nearly full, also across restarts. Commits still succeed.
 
 use super::rng::Rng;
 use crate::{
@@ -39,97 +34,95 @@ use std::{
     },
 };
 
-/// What the next commit suffers.
+/// How the next commit fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DiskFault {
-    /// It fails, and nothing of it is found after the restart.
+    /// Nothing of the batch survives the restart.
     Lost,
-    /// It fails, and its first writes, one at least, are found after the restart.
+    /// A nonempty prefix of the batch survives the restart.
     Torn,
-    /// It fails, and is found after the restart, but in the machine's memory only.
+    /// The batch survives the restart, but only in the page cache.
     Forgotten,
-    /// It fails for want of room, as all do until the restart.
+    /// The disk is full. All commits fail until the restart.
     Full,
 }
 
-/// What one life knows of its disk.
+/// The part of a disk's state that belongs to one incarnation.
 #[derive(Debug, Default)]
-struct DiskLife {
-    /// The process is gone.
+struct DiskState {
+    /// The process has crashed.
     dead: bool,
-    /// A commit has failed: no other succeeds.
+    /// A commit has failed, so all later commits fail.
     failed: bool,
     fault: Option<DiskFault>,
-    /// What the sync under way will make durable.
+    /// The batch of the sync in progress.
     syncing: Vec<Write>,
-    /// Of a commit that was torn: how the batch began.
+    /// The batch of a torn commit.
     torn: Vec<Write>,
-    /// The batch whose sync failed and will be forgotten.
+    /// The batch of a failed sync that stays in the page cache.
     forgotten: Vec<Write>,
-    /// A disk that lies: see [`SimDisk::lie`].
-    lies: bool,
+    /// Commits are acknowledged before they are durable.
+    acks_early: bool,
 }
 
-/// One life's handle on a disk.
+/// One incarnation's handle on a disk.
 #[derive(Clone, Default)]
 pub(super) struct SimDisk {
     rows: VolatileStore,
-    life: Arc<Mutex<DiskLife>>,
-    /// What has become durable since it was last asked.
-    fresh: Arc<Mutex<Vec<Write>>>,
-    /// The last commit that anybody was told of.
+    state: Arc<Mutex<DiskState>>,
+    /// The writes that became durable since the last [`SimDisk::take_durable_writes`].
+    newly_durable: Arc<Mutex<Vec<Write>>>,
+    /// The end mark: the last acknowledged commit.
     mark: Arc<AtomicU64>,
-    /// Records that are read from the machine's memory and are not on the disk.
-    memory: Arc<Mutex<Vec<(Key, Stamp)>>>,
-    /// How full it is.
+    /// Records that are in the page cache but not on the disk.
+    page_cache: Arc<Mutex<Vec<(Key, Stamp)>>>,
     figures: Arc<Mutex<DiskFigures>>,
 }
 
 impl SimDisk {
-    /// Nothing is stored through this handle any more.
+    /// Makes this handle refuse all further commits.
     pub(super) fn die(&self) {
-        self.life().dead = true;
+        self.state().dead = true;
     }
 
-    /// The handle of the next life, after the crash.
-    pub(super) fn next_life(&self, rng: &mut Rng) -> SimDisk {
-        let (mut under_way, mut torn, forgotten) = {
-            let mut life = self.life();
-            let DiskLife { syncing, torn, forgotten, .. } = &mut *life;
+    /// Applies the effects of the crash, and returns the handle of the next incarnation.
+    pub(super) fn after_restart(&self, rng: &mut Rng) -> SimDisk {
+        let (mut in_flight, mut torn, forgotten) = {
+            let mut state = self.state();
+            let DiskState { syncing, torn, forgotten, .. } = &mut *state;
             (std::mem::take(syncing), std::mem::take(torn), std::mem::take(forgotten))
         };
-        self.memory().extend(forgotten.iter().filter_map(|write| match write {
+        self.page_cache().extend(forgotten.iter().filter_map(|write| match write {
             Write::Put(key, record) => Some((key.clone(), record.stamp)),
             _ => None,
         }));
-        if !under_way.is_empty() {
+        if !in_flight.is_empty() {
             let kept = match rng.below(3) {
                 0 => 0,
-                1 => under_way.len(),
-                _ => usize::try_from(rng.below(under_way.len() as u64)).unwrap_or(0),
+                1 => in_flight.len(),
+                _ => usize::try_from(rng.below(in_flight.len() as u64)).unwrap_or(0),
             };
-            under_way.truncate(kept);
+            in_flight.truncate(kept);
         }
         if !torn.is_empty() {
             torn.truncate(1 + usize::try_from(rng.below(torn.len() as u64)).unwrap_or(0));
         }
-        // What a disk that lies had not yet written is gone.
+        // Drops the commits that were acknowledged without a sync.
         self.rows.crash(true);
-        for found in [under_way, torn, forgotten] {
-            // Memory does not fail; keys were checked when they were first stored.
+        for found in [in_flight, torn, forgotten] {
+            // An in-memory commit cannot fail: the keys were validated before.
             if !found.is_empty() && self.rows.commit(&found, Durability::Sync).is_ok() {
-                self.fresh().extend(found);
+                self.newly_durable().extend(found);
             }
         }
-        SimDisk { life: Arc::default(), ..self.clone() }
+        SimDisk { state: Arc::default(), ..self.clone() }
     }
 
-    /// The same disk without anything on it.
+    /// Returns an empty disk with the same free space.
     pub(super) fn emptied(&self) -> SimDisk {
         SimDisk { figures: self.figures.clone(), ..SimDisk::default() }
     }
 
-    /// From now on it has this headroom.
     pub(super) fn set_headroom(&self, headroom: Headroom) {
         let free = match headroom {
             Headroom::Ample => 900,
@@ -141,7 +134,6 @@ impl SimDisk {
         *self.figures() = DiskFigures { size, free: free << 20, files, memory: 0 };
     }
 
-    /// Whether it is too full for new values.
     pub(super) fn is_nearly_full(&self) -> bool {
         Headroom::Ample.after(&self.figures()).is_short()
     }
@@ -150,84 +142,81 @@ impl SimDisk {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is read from memory is on the disk, too: the journals are written anew.
+    /// Makes the records in the page cache durable, as rewriting the journals does.
     pub(super) fn renew(&self) {
-        self.memory().clear();
+        self.page_cache().clear();
     }
 
-    /// Whether this record is what a failed sync has left in the machine's memory.
-    pub(super) fn is_in_memory_only(&self, key: &Key, stamp: Stamp) -> bool {
-        self.memory().iter().any(|(known, its)| known == key && *its == stamp)
+    pub(super) fn is_only_in_page_cache(&self, key: &Key, stamp: Stamp) -> bool {
+        self.page_cache().iter().any(|(known, its)| known == key && *its == stamp)
     }
 
-    /// What the store's end is compared with.
     pub(super) fn mark(&self) -> Mark {
         Mark::At(self.mark.load(Ordering::Relaxed))
     }
 
-    /// All that the store has counted is durable: only then the mark says so.
+    /// Call only when all commits are durable.
     fn set_mark(&self) {
         self.mark.store(self.rows.last_commit(), Ordering::Relaxed);
     }
 
-    /// The end of the journal is cut off, after a crash.
+    /// Truncates the journal after a crash.
     pub(super) fn lose_tail(&self, commits: usize) {
-        let mut life = self.life();
-        life.syncing.clear();
-        life.torn.clear();
-        life.forgotten.clear();
+        let mut state = self.state();
+        state.syncing.clear();
+        state.torn.clear();
+        state.forgotten.clear();
         self.rows.lose_tail(commits);
     }
 
-    /// What is durable now, as a copy of the directory has it.
+    /// Copies the durable state, like a backup of the directory.
     pub(super) fn copy(&self) -> SimDisk {
         let mark = Arc::new(AtomicU64::new(self.mark.load(Ordering::Relaxed)));
         let (rows, figures) = (self.rows.copy(), self.figures.clone());
         SimDisk { rows, mark, figures, ..SimDisk::default() }
     }
 
-    /// A sync begins.
+    /// Marks the start of a sync.
     pub(super) fn begin(&self, writes: &[Write]) {
-        self.life().syncing = writes.to_vec();
+        self.state().syncing = writes.to_vec();
     }
 
     pub(super) fn fail_next(&self, fault: DiskFault) {
-        self.life().fault = Some(fault);
+        self.state().fault = Some(fault);
     }
 
-    /// No fault waits for the next commit, and there is room.
-    pub(super) fn mend(&self) {
-        self.life().fault = None;
+    /// Clears a pending fault and restores the free space.
+    pub(super) fn repair(&self) {
+        self.state().fault = None;
         self.set_headroom(Headroom::Ample);
     }
 
-    /// From now on a commit counts as done before it is durable; [`SimDisk::catch_up`] makes it so.
+    /// Acknowledges commits before they are durable. [`SimDisk::catch_up`] makes them durable.
     #[cfg(feature = "broken-rules")]
-    pub(super) fn lie(&self) {
-        self.life().lies = true;
+    pub(super) fn ack_before_sync(&self) {
+        self.state().acks_early = true;
     }
 
-    /// A lying disk has written what it said it had.
     #[cfg(feature = "broken-rules")]
     pub(super) fn catch_up(&self) {
-        if !self.life().dead {
-            // Memory does not fail.
+        if !self.state().dead {
             let _ = self.rows.commit(&[], Durability::Sync);
             self.set_mark();
         }
     }
 
-    /// The node's ceiling is forgotten.
     #[cfg(feature = "broken-rules")]
     pub(super) fn forget_ceiling(&self) {
-        // Memory does not fail.
         let _ = self.rows.commit(&[Write::Ceiling(0)], Durability::Sync);
     }
 
-    /// The node's seats are those of the first chains again, where it has any.
+    /// Resets the node's member states to those of the initial chains.
     #[cfg(feature = "broken-rules")]
-    pub(super) fn forget_seats(&self, ring: &simpledynamo_protocol::ring::Ring, me: NodeId) {
-        // Memory does not fail.
+    pub(super) fn forget_member_states(
+        &self,
+        ring: &simpledynamo_protocol::ring::Ring,
+        me: NodeId,
+    ) {
         let kept = self.rows.chains().unwrap_or_default();
         let mut first = chain::Kept::first(ring, me).seats;
         first.retain(|range, _| kept.seats.contains_key(range));
@@ -236,15 +225,14 @@ impl SimDisk {
         let _ = self.rows.commit(&writes, Durability::Sync);
     }
 
-    /// What has become durable since this was last asked, in order.
-    pub(super) fn take_fresh(&self) -> Vec<Write> {
-        std::mem::take(&mut *self.fresh())
+    /// Returns the writes that became durable since the last call, in order.
+    pub(super) fn take_durable_writes(&self) -> Vec<Write> {
+        std::mem::take(&mut *self.newly_durable())
     }
 
-    /// Every key with its record, in ring order.
+    /// Returns all rows in ring order.
     pub(super) fn rows(&self) -> Vec<(Key, Record)> {
         let mut rows = Vec::new();
-        // Memory does not fail.
         let _ = self.rows.range(0, u64::MAX, &mut |key, record| {
             rows.push((key, record));
             ControlFlow::Continue(())
@@ -252,33 +240,30 @@ impl SimDisk {
         rows
     }
 
-    /// Whether `me`, whose disk this is, holds all that is committed in the chains of its ranges.
+    /// Whether the disk's node `me` is in sync in all its chains.
     pub(super) fn is_level(&self, me: NodeId) -> bool {
-        // Memory does not fail.
         let kept = self.rows.chains().unwrap_or_default();
         kept.seats.values().all(|seat| seat.is_level(me))
     }
 
-    /// The node's seat in a chain.
     pub(super) fn seat(
         &self,
         range: RangeId,
     ) -> Option<simpledynamo_protocol::ring::chain_config::MemberState> {
-        // Memory does not fail.
         let kept = self.rows.chains().unwrap_or_default();
         kept.seats.get(&range).cloned()
     }
 
-    fn life(&self) -> MutexGuard<'_, DiskLife> {
-        self.life.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, DiskState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn memory(&self) -> MutexGuard<'_, Vec<(Key, Stamp)>> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn page_cache(&self) -> MutexGuard<'_, Vec<(Key, Stamp)>> {
+        self.page_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn fresh(&self) -> MutexGuard<'_, Vec<Write>> {
-        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
+    fn newly_durable(&self) -> MutexGuard<'_, Vec<Write>> {
+        self.newly_durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -288,26 +273,26 @@ impl Store for SimDisk {
     }
 
     fn commit(&self, batch: &[Write], durability: Durability) -> Result<(), StoreError> {
-        let lies = {
-            let mut life = self.life();
-            life.syncing.clear();
-            let fault = if batch.is_empty() { None } else { life.fault.take() };
+        let acks_early = {
+            let mut state = self.state();
+            state.syncing.clear();
+            let fault = if batch.is_empty() { None } else { state.fault.take() };
             match fault {
-                Some(DiskFault::Torn) => life.torn = batch.to_vec(),
-                Some(DiskFault::Forgotten) => life.forgotten = batch.to_vec(),
+                Some(DiskFault::Torn) => state.torn = batch.to_vec(),
+                Some(DiskFault::Forgotten) => state.forgotten = batch.to_vec(),
                 Some(DiskFault::Lost | DiskFault::Full) | None => {}
             }
-            life.failed |= fault.is_some();
-            if life.dead || life.failed {
+            state.failed |= fault.is_some();
+            if state.dead || state.failed {
                 return Err(StoreError::Failed { path: PathBuf::from("(simulated disk)") });
             }
-            life.lies
+            state.acks_early
         };
-        self.rows.commit(batch, if lies { Durability::Os } else { durability })?;
-        if !lies {
+        self.rows.commit(batch, if acks_early { Durability::Os } else { durability })?;
+        if !acks_early {
             self.set_mark();
         }
-        self.fresh().extend_from_slice(batch);
+        self.newly_durable().extend_from_slice(batch);
         Ok(())
     }
 

@@ -1,5 +1,5 @@
-//! What can be asked to go wrong with messages: rules of links, and the message step that crashes a
-//! node.
+//! Message faults: link rules that drop, delay, duplicate or reorder messages, and triggers that
+//! crash a node at a message.
 
 use super::{Id, ms, rng::Rng};
 use simpledynamo_protocol::{
@@ -8,99 +8,94 @@ use simpledynamo_protocol::{
 };
 use std::{ops::Range, time::Duration};
 
-/// What a rule does with a message that it concerns.
+/// What a rule does with a matching message. Probabilities are per mille.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Action {
-    /// The next so many are lost.
+pub(super) enum LinkAction {
+    /// Drops this many messages.
     DropFirst(u64),
-    /// So many of a thousand are lost.
     Drop(u64),
-    /// It takes so much longer, microseconds.
+    /// Microseconds.
     Delay(Range<u64>),
-    /// So many of a thousand come twice.
     Duplicate(u64),
-    /// So many of a thousand may be overtaken.
     Reorder(u64),
 }
 
-/// A rule of one directed link.
+/// A rule for one direction of a link.
 #[derive(Clone, Debug)]
-pub(super) struct Rule {
+pub(super) struct LinkRule {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) tag: Option<u16>,
-    pub(super) action: Action,
-    /// By what a rule is taken back; 0 where nothing does.
-    pub(super) mark: u64,
+    pub(super) action: LinkAction,
+    /// Identifies the rule for its removal; 0 if it is never removed singly.
+    pub(super) rule_id: u64,
 }
 
-/// What the rules have decided about one message.
+/// The combined effect of all rules on one message.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Fate {
+pub(super) struct Delivery {
     pub(super) lost: bool,
     pub(super) late: u64,
     pub(super) twice: bool,
     pub(super) overtakes: bool,
 }
 
-/// Asks all rules about a message.
-pub(super) fn fate(
-    rules: &mut [Rule],
+pub(super) fn delivery(
+    rules: &mut [LinkRule],
     rng: &mut Rng,
     from: NodeId,
     to: NodeId,
     message: &Message,
-) -> Fate {
-    let mut fate = Fate::default();
+) -> Delivery {
+    let mut delivery = Delivery::default();
     for rule in rules.iter_mut().filter(|rule| (rule.from, rule.to) == (from, to)) {
         if rule.tag.is_some_and(|tag| tag != message.tag()) {
             continue;
         }
         match &mut rule.action {
-            Action::DropFirst(0) => {}
-            Action::DropFirst(left) => {
+            LinkAction::DropFirst(0) => {}
+            LinkAction::DropFirst(left) => {
                 *left -= 1;
-                fate.lost = true;
+                delivery.lost = true;
             }
-            Action::Drop(chance) => fate.lost |= rng.chance(*chance),
-            Action::Delay(range) => fate.late += rng.within(range),
-            Action::Duplicate(chance) => {
-                fate.twice |= message.bears_disorder() && rng.chance(*chance)
+            LinkAction::Drop(chance) => delivery.lost |= rng.chance(*chance),
+            LinkAction::Delay(range) => delivery.late += rng.within(range),
+            LinkAction::Duplicate(chance) => {
+                delivery.twice |= message.bears_disorder() && rng.chance(*chance)
             }
-            Action::Reorder(chance) => {
-                fate.overtakes |= message.bears_disorder() && rng.chance(*chance);
+            LinkAction::Reorder(chance) => {
+                delivery.overtakes |= message.bears_disorder() && rng.chance(*chance);
             }
         }
     }
-    fate
+    delivery
 }
 
-/// Which end of a message's way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Sent,
     Received,
 }
 
-/// Builds a [`Trigger`]; what [`super::World::crash_when`] hands to its closure.
+/// Builds a [`Trigger`]. The argument of the closure of [`super::World::crash_when`].
 #[derive(Clone, Copy, Debug)]
 pub struct When;
 
 impl When {
-    /// A message of this type has come to a node, which has not yet looked at it and never will.
+    /// Triggers when a message of type `K` arrives. The node crashes before it handles the message.
     #[must_use]
     pub fn received<K: Kind>(&self) -> Trigger {
         Trigger { step: Step::Received, tag: K::TAG, at: None, peer: None, left: 1 }
     }
 
-    /// A message of this type has left a node: it will arrive.
+    /// Triggers when a node has sent a message of type `K`. The message still arrives.
     #[must_use]
     pub fn sent<K: Kind>(&self) -> Trigger {
         Trigger { step: Step::Sent, tag: K::TAG, at: None, peer: None, left: 1 }
     }
 }
 
-/// A message step. Messages of a node to itself do not travel and are no steps.
+/// The message at which a node crashes. A node's messages to itself do not count.
 #[derive(Clone, Copy, Debug)]
 pub struct Trigger {
     step: Step,
@@ -111,34 +106,33 @@ pub struct Trigger {
 }
 
 impl Trigger {
-    /// The `nth` message of a type that leaves `at`, or reaches it.
     pub(super) fn of(step: Step, tag: u16, at: NodeId, nth: u64) -> Trigger {
         Trigger { step, tag, at: Some(at), peer: None, left: nth }
     }
 
-    /// Only at this node, the one that sends or receives. It is the one that crashes.
+    /// Matches only at this node, which is the one that crashes.
     #[must_use]
     pub fn at(mut self, node: impl Id) -> Trigger {
         self.at = Some(node.id());
         self
     }
 
-    /// Only messages from, or to, this other node.
+    /// Matches only messages from or to this peer.
     #[must_use]
     pub fn with(mut self, peer: impl Id) -> Trigger {
         self.peer = Some(peer.id());
         self
     }
 
-    /// The `n`th such message, from 1.
+    /// Triggers at the `n`th matching message, counting from 1.
     #[must_use]
     pub fn nth(mut self, n: u64) -> Trigger {
         self.left = n;
         self
     }
 
-    /// Counts a message; whether it is the one.
-    pub(super) fn meets(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
+    /// Counts a message, and returns whether the trigger fires.
+    pub(super) fn fires(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
         let concerned = self.step == step
             && self.tag == tag
             && self.at.is_none_or(|node| node == at)
@@ -150,17 +144,15 @@ impl Trigger {
     }
 }
 
-/// A span of time as the network counts it.
 pub(super) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A range of spans as the network counts it.
 pub(super) fn micros_of(range: &Range<Duration>) -> Range<u64> {
     micros(range.start)..micros(range.end)
 }
 
-/// What a link does unless told otherwise: half a millisecond, as in one building.
-pub(super) fn usual_delay() -> Range<u64> {
+/// The default latency of a link in microseconds, as within one data center.
+pub(super) fn default_delay() -> Range<u64> {
     100..micros(ms(1))
 }

@@ -1,4 +1,4 @@
-//! Faults of nodes: crashes, restarts, pauses, disks, clocks.
+//! Node faults: crashes, restarts, pauses, disks and clocks.
 
 use super::{
     Disk, Faults, Id, Restart, Sim,
@@ -12,19 +12,19 @@ use actix::Actor;
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
-/// A node's disk; from [`World::disk`].
+/// Faults of one node's disk. See [`World::disk`].
 pub struct DiskFaults<'a> {
     world: &'a mut World,
     node: NodeId,
 }
 
-/// The wall clocks of all nodes; from [`World::clock`].
+/// The wall clocks of all nodes. See [`World::clock`].
 pub struct Clocks<'a> {
     world: &'a mut World,
 }
 
 impl Clocks<'_> {
-    /// Every node's wall clock jumps ahead by so much, as when somebody sets it; no time passes.
+    /// Sets every node's wall clock forward by `span`. No simulated time passes.
     pub fn advance(self, span: Duration) {
         let millis = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
         for node in self.world.nodes.values() {
@@ -34,28 +34,27 @@ impl Clocks<'_> {
 }
 
 impl DiskFaults<'_> {
-    /// The next commit fails, and what it wrote is lost.
+    /// The next commit fails, and its writes are lost.
     pub fn fail_sync(self) {
         self.fail(DiskFault::Lost);
     }
 
-    /// The next commit fails, and yet its first writes, one at least, are found after the restart.
+    /// The next commit fails, but a nonempty prefix of its writes survives the restart.
     pub fn torn_write(self) {
         self.fail(DiskFault::Torn);
     }
 
-    /// The next commit fails for want of room, and all after it until the node is started again, on
-    /// a disk with room.
+    /// Commits fail for lack of space until the node restarts.
     pub fn full(self) {
         self.fail(DiskFault::Full);
     }
 
-    /// It is nearly full for so long: the node takes no new values, and goes on.
+    /// The disk is nearly full for `span`. The node keeps running but accepts no new values.
     pub fn low(self, span: Duration) {
         self.with_headroom(Headroom::Low, span);
     }
 
-    /// Next to nothing is free for so long: the node stores nothing more, and goes on.
+    /// The disk has almost no free space for `span`. The node keeps running but stores nothing.
     pub fn spent(self, span: Duration) {
         self.with_headroom(Headroom::Spent, span);
     }
@@ -71,7 +70,7 @@ impl DiskFaults<'_> {
         world.after(span, move |world| set(world, Headroom::Ample));
     }
 
-    /// Every sync takes so long, in this life and later ones.
+    /// Sets the duration of each sync, also for later incarnations.
     pub fn slow(self, span: Range<Duration>) {
         if let Some(node) = self.world.nodes.get(&self.node) {
             *node.sync.borrow_mut() = micros_of(&span);
@@ -85,37 +84,36 @@ impl DiskFaults<'_> {
     }
 }
 
-/// An actor that dies at once.
-struct Doomed;
+struct PanickingActor;
 
-impl Actor for Doomed {
-    type Context = actix::Context<Doomed>;
+impl Actor for PanickingActor {
+    type Context = actix::Context<PanickingActor>;
 
     fn started(&mut self, _: &mut Self::Context) {
-        panic!("broken on purpose, by World::break_actor");
+        panic!("panic injected by World::break_actor");
     }
 }
 
 impl World {
-    /// Whether a node has a process.
+    /// Whether the node has a process.
     #[must_use]
     pub fn is_running(&self, node: impl Id) -> bool {
         self.nodes.get(&node.id()).is_some_and(SimNode::is_up)
     }
 
-    /// Whether a node has nothing to copy back.
+    /// Whether the node is a voter, not a learner.
     pub(super) fn votes(&self, node: NodeId) -> bool {
-        self.wire.borrow().places.get(&node).is_some_and(MemoryPlace::votes)
+        self.wire.borrow().identities.get(&node).is_some_and(MemoryPlace::votes)
     }
 
-    /// Whether a node stands still, or any of its links is cut.
+    /// Whether the node is paused or has a cut link.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         let paused = self.nodes.get(&node).is_some_and(|node| node.paused);
         paused || self.wire.borrow().cut.iter().any(|(from, to)| *from == node || *to == node)
     }
 
-    /// Whether every node runs and has nothing to copy back: only then can a disk be lost. A member
-    /// that a chain has shut out counts once it is level again: the chain may have gone on without.
+    /// Whether every node is running and is a voter; with chains, also in sync. Only then is it
+    /// safe to lose a disk.
     #[must_use]
     pub fn all_vote(&self) -> bool {
         let wire = self.wire.borrow();
@@ -123,68 +121,67 @@ impl World {
         {
             return false;
         }
-        self.nodes
-            .values()
-            .all(|node| node.is_up() && wire.places.get(&node.id()).is_some_and(MemoryPlace::votes))
+        self.nodes.values().all(|node| {
+            node.is_up() && wire.identities.get(&node.id()).is_some_and(MemoryPlace::votes)
+        })
     }
 
-    /// Mends all links from and to a node.
+    /// Restores all links from and to a node.
     pub fn rejoin(&mut self, node: impl Id) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         Faults::rejoin(self, node);
     }
 
-    /// Crashes a node at a message step: the moment a message of some type has been sent, or has come
-    /// and was not yet looked at.
+    /// Crashes a node when it has sent, or is about to handle, a certain message.
     pub fn crash_when(&mut self, at: impl FnOnce(When) -> Trigger) {
         self.wire.borrow_mut().triggers.push(at(When));
     }
 
-    /// Starts a node again; one that still runs crashes first.
+    /// Restarts a node. A running node crashes first.
     pub fn restart(&mut self, node: impl Id) -> Restart<'_, World> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         Faults::restart(self, node)
     }
 
-    /// All connections between two nodes break, as a firewall between them may make it: what is on its
-    /// way is lost, and both ends know that the connection is gone.
+    /// Resets all connections between two nodes, as a firewall might. Messages in flight are lost,
+    /// and both ends get an error.
     pub fn reset(&mut self, one: impl Id, other: impl Id) {
-        let (one, other) = (self.known(one), self.known(other));
+        let (one, other) = (self.checked_id(one), self.checked_id(other));
         self.wire.borrow_mut().reset(one, other);
     }
 
-    /// An actor of a node panics, as a bug in one would make it.
+    /// Makes an actor of the node panic, as a bug would.
     pub fn break_actor(&mut self, node: impl Id) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         if let Some(node) = self.nodes.get(&node) {
             node.spawn(async {
-                Doomed.start();
+                PanickingActor.start();
             });
         }
     }
 
-    /// A node stands still for so long, as if stopped by a signal. Its kernel goes on: what comes
-    /// meanwhile waits for it, and its timers have all run out when it goes on.
+    /// Pauses a node for `span`, like SIGSTOP. Incoming messages queue up, and overdue timers fire
+    /// when the node resumes.
     pub fn pause(&mut self, node: impl Id, span: Duration) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         self.set_paused(node, true);
         self.after(span, move |world| world.set_paused(node, false));
     }
 
-    /// The wall clocks of all nodes.
+    /// Returns the wall clocks of all nodes.
     pub fn clock(&mut self) -> Clocks<'_> {
         Clocks { world: self }
     }
 
-    /// A node's disk.
+    /// Returns the fault injector of a node's disk.
     pub fn disk(&mut self, node: impl Id) -> DiskFaults<'_> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         DiskFaults { world: self, node }
     }
 
-    /// Sets a node's wall clock so many milliseconds ahead of the true time, or behind it.
+    /// Sets the offset of a node's wall clock from the true time, in milliseconds.
     pub fn skew(&mut self, node: impl Id, millis: i64) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         if let Some(node) = self.nodes.get(&node) {
             node.skew.store(millis, Ordering::Relaxed);
         }
@@ -205,17 +202,17 @@ impl Faults for World {
     }
 
     fn boot(&mut self, node: NodeId, disk: Disk) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         World::boot(self, node, disk == Disk::Wiped);
     }
 
     fn suspend(&mut self, node: impl Id) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         self.set_paused(node, true);
     }
 
     fn resume(&mut self, node: impl Id) {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         self.set_paused(node, false);
     }
 
@@ -224,7 +221,7 @@ impl Faults for World {
     }
 
     fn cut(&mut self, from: NodeId, to: NodeId, cut: bool) {
-        let (from, to) = (self.known(from), self.known(to));
+        let (from, to) = (self.checked_id(from), self.checked_id(to));
         World::cut(self, from, to, cut);
     }
 

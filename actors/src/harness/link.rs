@@ -1,14 +1,14 @@
-//! Faults between nodes: links and partitions.
+//! Link faults and partitions.
 
 use super::{
     Faults, Id, Partition,
-    fault::{Action, Rule, micros_of},
+    fault::{LinkAction, LinkRule, micros_of},
     world::World,
 };
 use simpledynamo_protocol::{message::Kind, ring::NodeId};
 use std::{ops::Range, time::Duration};
 
-/// Faults of what one node sends another, in this direction only; from [`World::link`].
+/// Faults of one direction of a link. See [`World::link`].
 pub struct LinkFaults<'a> {
     pub(super) world: &'a mut World,
     pub(super) from: NodeId,
@@ -17,47 +17,46 @@ pub struct LinkFaults<'a> {
 }
 
 impl LinkFaults<'_> {
-    /// What follows concerns messages of this type only.
+    /// Restricts the following faults to messages of type `K`.
     #[must_use]
     pub fn only<K: Kind>(mut self) -> Self {
         self.tag = Some(K::TAG);
         self
     }
 
-    /// The next `n` messages are lost, as with a connection that breaks.
+    /// Drops the next `n` messages.
     pub fn drop_first(self, n: u64) -> Self {
-        self.rule(Action::DropFirst(n))
+        self.rule(LinkAction::DropFirst(n))
     }
 
-    /// This part of the messages is lost, 0 to 1.
+    /// Drops each message with probability `part`, from 0 to 1.
     pub fn drop(self, part: f64) -> Self {
-        self.rule(Action::Drop(per_mille(part)))
+        self.rule(LinkAction::Drop(per_mille(part)))
     }
 
-    /// Messages take so much longer. What follows on the connection waits behind them, as on TCP.
+    /// Adds a delay to each message. Later messages on the connection wait behind it, as with TCP.
     pub fn delay(self, range: Range<Duration>) -> Self {
-        self.rule(Action::Delay(micros_of(&range)))
+        self.rule(LinkAction::Delay(micros_of(&range)))
     }
 
-    /// This part of the register's own messages comes twice, 0 to 1.
+    /// Duplicates each message of the register protocol with probability `part`, from 0 to 1.
     pub fn duplicate(self, part: f64) -> Self {
-        self.rule(Action::Duplicate(per_mille(part)))
+        self.rule(LinkAction::Duplicate(per_mille(part)))
     }
 
-    /// Every second of the register's own messages may be overtaken by those before and behind it.
+    /// Delivers half of the messages of the register protocol without regard to their order.
     pub fn reorder(self) -> Self {
-        self.rule(Action::Reorder(500))
+        self.rule(LinkAction::Reorder(500))
     }
 
-    fn rule(self, action: Action) -> Self {
+    fn rule(self, action: LinkAction) -> Self {
         let LinkFaults { from, to, tag, .. } = self;
-        self.world.wire.borrow_mut().rules.push(Rule { from, to, tag, action, mark: 0 });
+        self.world.wire.borrow_mut().rules.push(LinkRule { from, to, tag, action, rule_id: 0 });
         self
     }
 }
 
 fn per_mille(part: f64) -> u64 {
-    // Between 0 and 1000 after the clamp.
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -68,13 +67,13 @@ fn per_mille(part: f64) -> u64 {
 }
 
 impl World {
-    /// Faults of what `from` sends `to`.
+    /// Returns the fault injector of the link from `from` to `to`.
     pub fn link(&mut self, from: impl Id, to: impl Id) -> LinkFaults<'_> {
-        let (from, to) = (self.known(from), self.known(to));
+        let (from, to) = (self.checked_id(from), self.checked_id(to));
         LinkFaults { world: self, from, to, tag: None }
     }
 
-    /// Faults of every link, in both directions, by the same rule.
+    /// Applies `fault` to both directions of every link.
     pub fn every_link(&mut self, mut fault: impl FnMut(LinkFaults<'_>)) {
         for from in self.ids() {
             for to in self.ids().into_iter().filter(|to| *to != from) {
@@ -83,21 +82,22 @@ impl World {
         }
     }
 
-    /// How long messages take from `from` to `to`, instead of 0.1 to 1 ms.
+    /// Sets the latency from `from` to `to`. The default is 0.1 to 1 ms.
     pub fn latency(&mut self, from: impl Id, to: impl Id, range: Range<Duration>) {
-        let link = (self.known(from), self.known(to));
+        let link = (self.checked_id(from), self.checked_id(to));
         self.wire.borrow_mut().delays.insert(link, micros_of(&range));
     }
 
-    /// Cuts these nodes off from the others, both ways unless [`Partition::one_way`] follows.
+    /// Separates `group` from the other nodes, in both directions unless [`Partition::one_way`]
+    /// follows.
     pub fn partition<I: Id>(&mut self, group: &[I]) -> Partition<'_, World> {
-        let group: Vec<_> = group.iter().map(|id| self.known(*id)).collect();
+        let group: Vec<_> = group.iter().map(|id| self.checked_id(*id)).collect();
         Faults::partition(self, &group)
     }
 }
 
 impl World {
-    /// Mends every cut link and forgets every fault of a link. What the kernels kept is sent again.
+    /// Restores all links and removes all link faults. Unacknowledged bytes are retransmitted.
     pub fn heal(&mut self) {
         let mut wire = self.wire.borrow_mut();
         let now = wire.now();
@@ -105,6 +105,6 @@ impl World {
         wire.rules.clear();
         wire.delays.clear();
         wire.release(|_, _| true);
-        wire.log.note(now, || "all links are mended".to_owned());
+        wire.log.event(now, || "all links are restored".to_owned());
     }
 }

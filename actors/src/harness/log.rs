@@ -1,31 +1,28 @@
-//! The log of messages: what two runs of one seed are compared by.
+//! Message log, with a digest for comparing two runs of a seed.
 //!
-//! Every message is hashed at its sending and its arrival, with the time, the way and all bytes, so
-//! that two runs differ where a single bit does. The text is kept only on request.
-//!
-//! Caveat: hello packets are left out. Their challenges are random in every run and decide nothing.
+//! Each message is hashed when it is sent and when it arrives, with the time, both nodes and all
+//! its bytes. The text is kept only on request. Hello packets are left out, because their
+//! challenges are random in every run.
 
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 
-/// Lines kept where they are kept at all: some hundred megabytes.
+/// Limits the text to a few hundred megabytes.
 const LINES_MAX: usize = 1_000_000;
 
-/// The log of one run.
 #[derive(Clone, Debug)]
-pub(super) struct Log {
+pub(super) struct MessageLog {
     hash: u64,
     entries: u64,
     lines: Option<Vec<String>>,
 }
 
-impl Log {
-    /// An empty one; `keep` says whether the text is wanted.
-    pub(super) fn new(keep: bool) -> Log {
+impl MessageLog {
+    /// `keep`: whether to keep the text.
+    pub(super) fn new(keep: bool) -> MessageLog {
         // FNV-1a's offset basis.
-        Log { hash: 0xcbf2_9ce4_8422_2325, entries: 0, lines: keep.then(Vec::new) }
+        MessageLog { hash: 0xcbf2_9ce4_8422_2325, entries: 0, lines: keep.then(Vec::new) }
     }
 
-    /// Notes a message.
     pub(super) fn message(
         &mut self,
         now: u64,
@@ -41,8 +38,8 @@ impl Log {
         self.line(now, || format!("{indent}{from} → {to} {message}"));
     }
 
-    /// Notes anything else that happened.
-    pub(super) fn note(&mut self, now: u64, text: impl FnOnce() -> String) {
+    /// Logs an event other than a message.
+    pub(super) fn event(&mut self, now: u64, text: impl FnOnce() -> String) {
         self.mix(now);
         self.line(now, text);
     }
@@ -59,12 +56,11 @@ impl Log {
         self.hash = (self.hash ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
     }
 
-    /// A number that is the same for the same log only.
+    /// The number of entries and their hash.
     pub(super) fn digest(&self) -> (u64, u64) {
         (self.entries, self.hash)
     }
 
-    /// The text, where it was kept.
     pub(super) fn lines(&self) -> &[String] {
         self.lines.as_deref().unwrap_or_default()
     }

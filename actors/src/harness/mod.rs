@@ -1,8 +1,8 @@
-//! Whole nodes in one process, one thread and simulated time, with faults injected between them.
+//! Deterministic simulation: whole nodes on one thread, in simulated time, with fault injection.
 //!
-//! The nodes are the production actors, unchanged, each in a `LocalSet`; what is simulated is what
-//! surrounds them: network, disk, clocks, crashes, clients. A run is a function of its seed: the same
-//! seed gives the same messages, byte for byte, in every process.
+//! The nodes are the unchanged production actors, each node in its own `LocalSet`. The network,
+//! disks, clocks, crashes and clients are simulated. The same seed produces the same messages, byte
+//! for byte, in every process.
 //!
 //! ```
 //! use simpledynamo_actors::harness::{Failure, Mix, ms, sim};
@@ -21,28 +21,22 @@
 //! }
 //! ```
 //!
-//! Time stands still between the calls of a scenario: faults take effect at once, and time passes
-//! in [`Sim::advance`], [`Running::operations`], [`Client`] and [`Sim::heal_and_settle`]. What is to
-//! happen meanwhile is planned before, with [`Sim::after`] or
-//! [`World::crash_when`].
+//! Faults take effect immediately. Time advances only in calls that wait, such as [`Sim::advance`],
+//! [`Running::operations`], the methods of [`Client`], and [`Sim::heal_and_settle`]. To inject a
+//! fault during such a call, schedule it first with [`Sim::after`] or [`World::crash_when`]. The
+//! module [`mod@swarm`] generates whole scenarios from a seed.
 //!
-//! A run fails, always, when an actor panics, when a rule in `invariants` is broken (checked at each
-//! message that leaves a node), and when a node ends itself that was given no reason to.
+//! A run fails if an actor panics or a protocol invariant is violated. The invariants are checked
+//! at every message that a node sends.
 //!
-//! | module | what it simulates |
-//! |---|---|
-//! | `world` | the order of all that happens, and time |
-//! | `wire`, `net` | connections, as a kernel keeps them; faults by message type |
-//! | `node`, `disk` | a process; what survives it |
-//! | `clients` | what is asked, and the history of it |
-//! | [`mod@swarm`] | runs drawn from a seed, whole |
-//!
-//! Caveats: see `wire` and `disk` for where they are kinder than reality. Within a node tasks run in
-//! the order of tokio's queues, one of the orders a real node may take. Durable changes of a node's
-//! identity take no time. Clients have no network of their own. Log records of nodes are the
-//! process's.
+//! Limits of the simulation:
+//! - The network has unlimited bandwidth and buffers, and never corrupts bytes.
+//! - A node's tasks run in the order of tokio's queues, which is only one of the possible orders.
+//! - Writes to a node's identity file take no time.
+//! - Clients reach a node without a network.
+//! - All nodes share the logger of the process.
 
-/// The examples of `docs/harness.md`, compiled and run.
+/// Runs the examples of `docs/harness.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/harness.md")]
 struct Page;
@@ -91,18 +85,18 @@ pub use world::World;
 use simpledynamo_protocol::{checker::Report, ring::NodeId};
 use std::{fmt, time::Duration};
 
-/// So many milliseconds.
+/// Shorthand for [`Duration::from_millis`].
 #[must_use]
 pub const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// What names a node in a scenario: `"5554"`, `5554` or its [`NodeId`].
+/// A node's id in a scenario: `"5554"`, `5554` or a [`NodeId`].
 pub trait Id: Copy {
-    /// The node.
+    /// Converts it to a [`NodeId`].
     ///
     /// # Panics
-    /// For text that is no number: a scenario is wrong, and nothing it would show is worth a look.
+    /// If a string is not a number.
     fn id(self) -> NodeId;
 }
 
@@ -122,16 +116,16 @@ impl Id for &str {
     fn id(self) -> NodeId {
         match self.parse() {
             Ok(id) => id,
-            Err(_) => panic!("a node's id is a number, not \"{self}\""),
+            Err(_) => panic!("a node id must be a number, not \"{self}\""),
         }
     }
 }
 
-/// Why a run failed. `Debug` reads like `Display`, so that a test that returns it shows the time line
-/// of a violation as it was drawn.
+/// The reason why a run failed. `Debug` prints the same text as `Display`, so that a test which
+/// returns it shows a readable timeline.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// What went wrong, with the command that replays it.
+    /// The description, with replay instructions.
     pub text: String,
 }
 

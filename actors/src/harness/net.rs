@@ -1,4 +1,4 @@
-//! A node's view of the simulated network: the bridge's [`Net`] over [`super::wire`].
+//! Simulated sockets: the bridge's [`Net`] trait on top of [`super::wire`].
 
 use super::wire::{DIALER, LISTENER, Wire};
 use crate::{bridge::net::Net, settings::address::Host};
@@ -14,15 +14,15 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The network as one life of one node sees it.
+/// The network interface of one incarnation of a node.
 #[derive(Clone)]
 pub(super) struct SimNet {
     pub(super) wire: Rc<RefCell<Wire>>,
     pub(super) node: NodeId,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
 }
 
-/// One end of a connection; let go when it is dropped.
+/// One end of a connection. Dropping it closes the connection.
 pub(super) struct SimStream {
     wire: Rc<RefCell<Wire>>,
     connection: u64,
@@ -51,7 +51,7 @@ impl Net for SimNet {
     }
 
     async fn connect(&self, to: SocketAddr, _: Host) -> io::Result<SimStream> {
-        let dialed = self.wire.borrow_mut().dial(self.node, self.life, to);
+        let dialed = self.wire.borrow_mut().dial(self.node, self.incarnation, to);
         let connection = dialed.ok_or(io::ErrorKind::HostUnreachable)?;
         let stream = SimStream { wire: self.wire.clone(), connection, side: DIALER };
         poll_fn(|cx| {
@@ -120,9 +120,9 @@ impl AsyncWrite for SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        // A simulator that is being dropped while it is borrowed is panicking already.
+        // The network is still borrowed only while a panic unwinds.
         if let Ok(mut wire) = self.wire.try_borrow_mut() {
-            wire.let_go(self.connection, self.side);
+            wire.close(self.connection, self.side);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A simulated node: the production actors in a `LocalSet` of their own.
+//! Simulated node: the production actors in a `LocalSet`.
 //!
-//! A `LocalSet` is all that a process is here. It is polled or, for a pause, not; dropped, its tasks
-//! end between two polls, as a process that is killed.
+//! The `LocalSet` stands in for the process. A paused node is not polled. A crash drops the set,
+//! which ends all its tasks between two polls.
 
 use super::{beside::Beside, disk::SimDisk, fault, net::SimNet, rng::Rng, wire::Wire};
 use crate::{
@@ -26,23 +26,23 @@ use std::{
 };
 use tokio::{task::LocalSet, time::Instant};
 
-/// What the wall clocks show at a run's start, Unix milliseconds: in November 2023.
+/// The wall time at the start of a run, in Unix milliseconds (November 2023).
 pub const WALL_START: WallMillis = 1_700_000_000_000;
 
-/// Notes that a node has something to do.
+/// Records that a node has a runnable task, and wakes the simulation.
 #[derive(Default)]
-pub(super) struct Woken {
+pub(super) struct WakeFlag {
     flag: AtomicBool,
     outer: Mutex<Option<Waker>>,
 }
 
-impl Woken {
+impl WakeFlag {
     pub(super) fn set_outer(&self, waker: &Waker) {
         *self.outer.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker.clone());
     }
 }
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.flag.store(true, Ordering::Relaxed);
         let outer = self.outer.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -52,29 +52,27 @@ impl Wake for Woken {
     }
 }
 
-/// How far a node is.
 #[derive(Clone)]
-#[expect(clippy::large_enum_variant, reason = "there is one a node")]
-pub(super) enum State {
-    /// No process.
+#[expect(clippy::large_enum_variant, reason = "there is only one per node")]
+pub(super) enum ProcessState {
     Down,
     Starting,
     Running(NodeHandle),
-    /// It ended itself and said why, and whether a new start mends that.
+    /// The node has stopped itself: the reason, and whether a restart helps.
     Failed(String, bool),
 }
 
-/// One node through all its lives.
+/// A node across all its incarnations.
 pub(super) struct SimNode {
     pub(super) settings: Settings,
     pub(super) disk: SimDisk,
     pub(super) skew: Arc<AtomicI64>,
-    /// How long a sync takes, microseconds.
+    /// The duration of a sync, in microseconds.
     pub(super) sync: Rc<RefCell<Range<u64>>>,
     pub(super) paused: bool,
     beside: Option<Beside>,
-    pub(super) woken: Arc<Woken>,
-    state: Rc<RefCell<State>>,
+    pub(super) woken: Arc<WakeFlag>,
+    state: Rc<RefCell<ProcessState>>,
     local: Option<LocalSet>,
 }
 
@@ -88,7 +86,7 @@ impl SimNode {
             paused: false,
             beside,
             woken: Arc::default(),
-            state: Rc::new(RefCell::new(State::Down)),
+            state: Rc::new(RefCell::new(ProcessState::Down)),
             local: None,
         }
     }
@@ -97,28 +95,27 @@ impl SimNode {
         self.settings.me
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> ProcessState {
         self.state.borrow().clone()
     }
 
-    /// Whether it has ended itself.
     pub(super) fn has_failed(&self) -> bool {
-        matches!(&*self.state.borrow(), State::Failed(..))
+        matches!(&*self.state.borrow(), ProcessState::Failed(..))
     }
 
-    /// Whether it is down and a new start mends it. A real process begins again by itself.
-    pub(super) fn begins_again(&self) -> bool {
-        !self.is_up() && matches!(&*self.state.borrow(), State::Failed(_, true))
+    /// Whether the node has stopped in a way after which a real process restarts itself.
+    pub(super) fn needs_restart(&self) -> bool {
+        !self.is_up() && matches!(&*self.state.borrow(), ProcessState::Failed(_, true))
     }
 
     pub(super) fn serves(&self) -> bool {
-        matches!(&*self.state.borrow(), State::Running(_))
+        matches!(&*self.state.borrow(), ProcessState::Running(_))
     }
 
     pub(super) fn handle(&self) -> Option<NodeHandle> {
         match &*self.state.borrow() {
-            State::Running(handle) => Some(handle.clone()),
-            State::Down | State::Starting | State::Failed(..) => None,
+            ProcessState::Running(handle) => Some(handle.clone()),
+            ProcessState::Down | ProcessState::Starting | ProcessState::Failed(..) => None,
         }
     }
 
@@ -126,24 +123,25 @@ impl SimNode {
         self.local.is_some()
     }
 
-    /// The next life begins, on the disk as it is.
+    /// Starts the next incarnation on the current disk.
     pub(super) fn start(&mut self, network: &Rc<RefCell<Wire>>, origin: Instant, rng: &mut Rng) {
-        self.disk = self.disk.next_life(rng);
+        self.disk = self.disk.after_restart(rng);
         #[cfg(feature = "broken-rules")]
         self.tamper_with_disk();
         let node = self.id();
-        let (life, place) = {
+        let (incarnation, identity_place) = {
             let mut wire = network.borrow_mut();
             wire.disks.insert(node, self.disk.clone());
             let store = rng.any().max(1);
-            let place = wire.places.entry(node).or_insert_with(|| MemoryPlace::new(store)).clone();
-            (wire.boot(node), place)
+            let identity_place =
+                wire.identities.entry(node).or_insert_with(|| MemoryPlace::new(store)).clone();
+            (wire.boot(node), identity_place)
         };
         let (skew, sync) = (self.skew.clone(), self.sync.clone());
-        let life = Life {
-            net: SimNet { wire: network.clone(), node, life },
+        let incarnation = Incarnation {
+            net: SimNet { wire: network.clone(), node, incarnation },
             settings: self.settings.clone(),
-            place: Place::Memory(place),
+            identity_place: Place::Memory(identity_place),
             disk: self.disk.clone(),
             origin,
             skew,
@@ -151,19 +149,19 @@ impl SimNode {
             rng: Rng::new(rng.any(), u64::from(node.0)),
             beside: self.beside.clone(),
         };
-        self.state = Rc::new(RefCell::new(State::Starting));
+        self.state = Rc::new(RefCell::new(ProcessState::Starting));
         self.paused = false;
         let (state, local) = (self.state.clone(), LocalSet::new());
         local.spawn_local(async move {
             let running = state.clone();
-            let end = match life
-                .run(move |handle| *running.borrow_mut() = State::Running(handle))
+            let end = match incarnation
+                .run(move |handle| *running.borrow_mut() = ProcessState::Running(handle))
                 .await
             {
                 Ok(end) => end,
                 Err(error) => (error.to_string(), false),
             };
-            *state.borrow_mut() = State::Failed(end.0, end.1);
+            *state.borrow_mut() = ProcessState::Failed(end.0, end.1);
         });
         self.local = Some(local);
         self.woken.flag.store(true, Ordering::Relaxed);
@@ -176,25 +174,25 @@ impl SimNode {
             self.disk.forget_ceiling();
         }
         if is_broken(Rule::AnswerAfterSync) {
-            self.disk.lie();
+            self.disk.ack_before_sync();
         }
         if is_broken(Rule::DurableSeat) {
-            self.disk.forget_seats(&self.settings.ring, self.id());
+            self.disk.forget_member_states(&self.settings.ring, self.id());
         }
     }
 
-    /// The process is gone: its tasks, its memory, what it had not synced.
+    /// Kills the process.
     pub(super) fn end(&mut self) {
-        // A handle keeps mailboxes, and with them a router's clients, alive.
-        let failed = matches!(&*self.state.borrow(), State::Failed(..));
+        // Drops the handle, which would keep the mailboxes and their pending requests alive.
+        let failed = matches!(&*self.state.borrow(), ProcessState::Failed(..));
         if !failed {
-            *self.state.borrow_mut() = State::Down;
+            *self.state.borrow_mut() = ProcessState::Down;
         }
         self.local = None;
         self.paused = false;
     }
 
-    /// Starts a task in the node's process.
+    /// Spawns a task in the node's process.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if let Some(local) = &self.local {
             local.spawn_local(task);
@@ -202,7 +200,7 @@ impl SimNode {
         }
     }
 
-    /// Lets the node do what it can do now; whether there was anything.
+    /// Runs the node's ready tasks. Returns whether there were any.
     pub(super) fn poll(&mut self) -> bool {
         if self.paused || self.local.is_none() || !self.woken.flag.swap(false, Ordering::Relaxed) {
             return false;
@@ -215,11 +213,10 @@ impl SimNode {
     }
 }
 
-/// What one life of a node is made of.
-struct Life {
+struct Incarnation {
     net: SimNet,
     settings: Settings,
-    place: Place,
+    identity_place: Place,
     disk: SimDisk,
     origin: Instant,
     skew: Arc<AtomicI64>,
@@ -228,18 +225,28 @@ struct Life {
     beside: Option<Beside>,
 }
 
-impl Life {
-    /// Runs until the node ends itself; gives the reason, and whether a new start mends it.
+impl Incarnation {
+    /// Runs until the node stops itself. Returns the reason, and whether a restart helps.
     async fn run(self, running: impl FnOnce(NodeHandle)) -> Result<(String, bool), StartError> {
-        let Life { net, settings, place, disk, origin, skew, sync, mut rng, beside } = self;
-        // Made here, in a poll: elsewhere tokio's clock shows the machine's time.
+        let Incarnation {
+            net,
+            settings,
+            identity_place,
+            disk,
+            origin,
+            skew,
+            sync,
+            mut rng,
+            beside,
+        } = self;
+        // Created inside a poll, because outside the runtime tokio's clock shows real time.
         let clock = Clock::with_wall(move || {
             let elapsed = u64::try_from(origin.elapsed().as_millis()).unwrap_or(0);
             (WALL_START + elapsed).saturating_add_signed(skew.load(Ordering::Relaxed))
         });
         let expected = expected(&settings, "simulated".to_owned(), &clock, rng.any());
-        let mut identity = Identity::open(place, &expected)?;
-        prove(&mut identity, &disk)?;
+        let mut identity = Identity::open(identity_place, &expected)?;
+        verify_store(&mut identity, &disk)?;
         let store: Arc<dyn Store> = Arc::new(disk.clone());
         let cache = RecordCache::seeded(settings.limits.cache_bytes, rng.any());
         let store = Arc::new(CachedStore::new(store, cache));
@@ -253,13 +260,13 @@ impl Life {
                 if crate::broken::is_broken(crate::broken::Rule::AnswerAfterSync) {
                     let (disk, network) = (disk.clone(), network.clone());
                     tokio::task::spawn_local(async move {
-                        nap(&network, span).await;
+                        sleep_micros(&network, span).await;
                         disk.catch_up();
                     });
                     return;
                 }
                 disk.begin(writes);
-                nap(&network, span).await;
+                sleep_micros(&network, span).await;
             };
             tokio::task::spawn_local(writer.run(replica, syncing));
             Ok(None)
@@ -274,8 +281,8 @@ impl Life {
     }
 }
 
-/// What a node does with its disk before it opens the store: see `NodeStore::open`.
-fn prove(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreError> {
+/// The checks that `NodeStore::open` runs on a real disk.
+fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreError> {
     #[cfg(feature = "broken-rules")]
     let keeps = |rule| !crate::broken::is_broken(rule);
     #[cfg(feature = "broken-rules")]
@@ -298,8 +305,8 @@ fn prove(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreError> {
     identity.mark_kept()
 }
 
-/// Waits, by the network's clock.
-async fn nap(network: &RefCell<Wire>, span: u64) {
+/// Sleeps for `span` microseconds, which is finer than tokio's timers.
+async fn sleep_micros(network: &RefCell<Wire>, span: u64) {
     let at = network.borrow().now() + span;
     let mut asked = false;
     poll_fn(|cx| {
@@ -315,7 +322,7 @@ async fn nap(network: &RefCell<Wire>, span: u64) {
     .await;
 }
 
-/// The usual time of a sync, microseconds: fdatasync of a small append.
-pub(super) fn usual_sync() -> Range<u64> {
+/// The default duration of a sync in microseconds: `fdatasync` after a small append.
+pub(super) fn default_sync() -> Range<u64> {
     200..fault::micros(super::ms(2))
 }

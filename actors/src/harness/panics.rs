@@ -1,6 +1,5 @@
-//! An actor that panics makes the run fail: tokio and actix would let it die alone.
-//!
-//! A hook in front of the process's own notes panics of threads that simulate just now.
+//! Panic detection. Tokio and actix swallow the panic of an actor, so a panic hook records it and
+//! the run fails.
 
 use crate::entity::is_handling;
 use std::{
@@ -15,12 +14,12 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Runs `f`; panics on this thread are noted meanwhile.
+/// Runs `f`, and records the panics on this thread meanwhile.
 pub(super) fn watch<T>(f: impl FnOnce() -> T) -> T {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            // A handler of an entity may panic: its asker is told.
+            // The panic of an entity's handler is not fatal: its caller gets an error.
             if WATCHED.get() && !is_handling() {
                 PANICS.with_borrow_mut(|panics| panics.push(info.to_string()));
             }
@@ -33,7 +32,7 @@ pub(super) fn watch<T>(f: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The first panic since it was last asked, with what it said.
+/// Returns the first panic since the last call.
 pub(super) fn take() -> Option<String> {
     let panics = PANICS.take();
     panics.into_iter().next()

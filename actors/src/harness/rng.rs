@@ -1,4 +1,4 @@
-//! The run's only source of chance: [`splitmix`], one stream a purpose.
+//! The seeded RNG ([`splitmix`]), the only source of randomness in a run.
 
 use super::fault::micros_of;
 use simpledynamo_data::common::splitmix;
@@ -9,7 +9,7 @@ use std::{ops::Range, time::Duration};
 pub struct Rng(u64);
 
 impl Rng {
-    /// The stream `purpose` of a seed: streams of one seed do not disturb each other.
+    /// Creates the stream number `purpose` of a seed. The streams of a seed are independent.
     #[must_use]
     pub fn new(seed: u64, purpose: u64) -> Rng {
         let mut rng = Rng(seed ^ purpose.wrapping_mul(0xd6e8_feb8_6659_fd93));
@@ -17,32 +17,32 @@ impl Rng {
         rng
     }
 
-    /// Any number.
+    /// Returns the next number.
     pub fn any(&mut self) -> u64 {
         splitmix::next(&mut self.0)
     }
 
-    /// A number below `n`; 0 where `n` is.
+    /// Returns a number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.any() % n.max(1)
     }
 
-    /// A number of the range; its start where it is empty.
+    /// Returns a number in the range, or its start if it is empty.
     pub fn within(&mut self, range: &Range<u64>) -> u64 {
         range.start + self.below(range.end.saturating_sub(range.start))
     }
 
-    /// A span of the range; its start where it is empty.
+    /// Returns a duration in the range, or its start if it is empty.
     pub fn span(&mut self, range: &Range<Duration>) -> Duration {
         Duration::from_micros(self.within(&micros_of(range)))
     }
 
-    /// True so many times in a thousand.
+    /// Returns `true` with a probability of `per_mille` / 1000.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// One of them; none of none.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         of.get(usize::try_from(self.below(of.len() as u64)).unwrap_or(0))
     }

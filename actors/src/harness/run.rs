@@ -1,8 +1,8 @@
-//! What takes time on a simulated ring: clients, single operations, looks at a node.
+//! The [`Cluster`] implementation of [`Sim`]: clients, single operations, and inspection of nodes.
 
 use super::{
     Client, Clients, Cluster, Failure, Held, Id, Mix, Pairs, Sim, World, ms,
-    node::{SimNode, State},
+    node::{ProcessState, SimNode},
 };
 use crate::messages::{
     AskStatus, Completed, Execute, LocalPage, NodeHandle, ScanPage, Status, Verdict,
@@ -16,68 +16,68 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, future::Future, rc::Rc, time::Duration};
 use tokio::sync::oneshot;
 
-/// How often an operation is tried that meets a transaction.
+/// Attempts of an operation on a key that a transaction holds.
 const TRIES_MAX: usize = 400;
-/// Simulated time after which clients that are not through are stuck: far above any deadline.
-const PATIENCE: Duration = Duration::from_secs(1_200);
-/// Simulated time after which a node that was asked how it is does not answer.
-const ANSWER_TIME: Duration = Duration::from_secs(60);
-/// Rows or keys asked for at once.
+/// The simulated time after which clients count as stuck. Far above any deadline.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
+/// The simulated time within which a node must answer [`Sim::inside`].
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The page size of listings.
 const ROWS: u32 = 1_000;
-/// The number that single operations have as a client.
-const NOBODY: u32 = u32::MAX;
+/// The client id of single operations in the history.
+const SINGLE_CLIENT: u32 = u32::MAX;
 
 impl Sim {
-    /// So many clients, each at nodes drawn at random.
+    /// Prepares `count` clients, which send each operation to a random node.
     pub fn clients(&mut self, count: u32) -> Clients<'_, Sim> {
         Cluster::clients(self, count)
     }
 
-    /// A client of this node.
+    /// Returns a client for single operations at one node.
     pub fn client(&mut self, node: impl Id) -> Client<'_, Sim> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         Cluster::client(self, node)
     }
 
-    /// How each running node is, by its own word; nodes that start or stand still are left out.
+    /// Returns the status of each running node, except those that are starting or paused.
     ///
     /// # Errors
-    /// An actor has died, or a rule was broken.
+    /// An actor has panicked, or an invariant was violated.
     pub fn statuses(&mut self) -> Result<BTreeMap<NodeId, Status>, Failure> {
-        let told: Rc<RefCell<BTreeMap<NodeId, Status>>> = Rc::default();
-        let mut asked = 0;
+        let result: Rc<RefCell<BTreeMap<NodeId, Status>>> = Rc::default();
+        let mut queried = 0;
         for node in self.world.nodes.values().filter(|node| !node.paused) {
             let Some(handle) = node.handle() else { continue };
-            let (told, id) = (told.clone(), node.id());
-            asked += 1;
+            let (result, id) = (result.clone(), node.id());
+            queried += 1;
             node.spawn(async move {
                 if let Ok(status) = handle.status.send(AskStatus).await {
-                    told.borrow_mut().insert(id, status);
+                    result.borrow_mut().insert(id, status);
                 }
             });
         }
-        let all = told.clone();
-        self.run(Duration::from_secs(1), |_| all.borrow().len() == asked)?;
-        Ok(told.take())
+        let all = result.clone();
+        self.run(Duration::from_secs(1), |_| all.borrow().len() == queried)?;
+        Ok(result.take())
     }
 
-    /// Why a node ended itself; none where it did not.
+    /// Returns the reason if the node has stopped itself.
     #[must_use]
     pub fn ended(&self, node: impl Id) -> Option<String> {
-        match self.nodes.get(&self.known(node))?.state() {
-            State::Failed(why, _) => Some(why),
-            State::Down | State::Starting | State::Running(_) => None,
+        match self.nodes.get(&self.checked_id(node))?.state() {
+            ProcessState::Failed(why, _) => Some(why),
+            ProcessState::Down | ProcessState::Starting | ProcessState::Running(_) => None,
         }
     }
 
-    /// What is on a node's disk of a key, whether it runs or not.
+    /// Returns the record of a key on a node's disk, even if the node is down.
     #[must_use]
     pub fn stored(&self, node: impl Id, key: &str) -> Option<Record> {
-        let rows = self.nodes.get(&self.known(node))?.disk.rows();
+        let rows = self.nodes.get(&self.checked_id(node))?.disk.rows();
         rows.into_iter().find(|(of, _)| **of == *key.as_bytes()).map(|(_, record)| record)
     }
 
-    /// One operation at a node, from its call to its end, which is not noted in the history.
+    /// Runs one operation without recording it in the history.
     pub(super) fn ask_key(
         &mut self,
         node: NodeId,
@@ -91,7 +91,7 @@ impl Sim {
         handle.execute.do_send(Execute { key, command, keep: false, reply });
         drop(handle);
         let mut outcome = None;
-        self.run(PATIENCE, |_| {
+        self.run(CLIENT_TIMEOUT, |_| {
             outcome = match end.try_recv() {
                 Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(Outcome::Reply(reply)),
                 Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::NoRoom(_), .. }) => {
@@ -106,32 +106,33 @@ impl Sim {
         outcome.ok_or_else(|| self.failure("an operation never ends"))
     }
 
-    /// Asks a node from inside, as its front ends do. Clients that were started go on meanwhile.
+    /// Runs `query` inside a node, with the handle that its front ends use. Started clients
+    /// continue meanwhile.
     ///
     /// # Errors
-    /// The node is down, or does not answer; and as said at [`Cluster`].
+    /// The node is down or does not answer, or the run has failed.
     pub fn inside<T: 'static, F: Future<Output = Option<T>> + 'static>(
         &mut self,
         node: NodeId,
-        question: impl FnOnce(NodeHandle) -> F,
+        query: impl FnOnce(NodeHandle) -> F,
     ) -> Result<T, Failure> {
-        let told: Rc<RefCell<Option<T>>> = Rc::default();
+        let result: Rc<RefCell<Option<T>>> = Rc::default();
         let running = self.world.nodes.get(&node).and_then(|node| Some((node, node.handle()?)));
         let Some((process, handle)) = running else {
-            return Err(self.failure(&format!("{node} is down and cannot be asked")));
+            return Err(self.failure(&format!("{node} is down")));
         };
-        let (question, answer) = (question(handle), told.clone());
+        let (query, answer) = (query(handle), result.clone());
         process.spawn(async move {
-            let found = question.await;
+            let found = query.await;
             *answer.borrow_mut() = found;
         });
-        self.run(ANSWER_TIME, |_| told.borrow().is_some())?;
-        let told = told.borrow_mut().take();
-        told.ok_or_else(|| self.failure(&format!("{node} does not answer")))
+        self.run(ANSWER_TIMEOUT, |_| result.borrow().is_some())?;
+        let result = result.borrow_mut().take();
+        result.ok_or_else(|| self.failure(&format!("{node} does not answer")))
     }
 }
 
-/// One operation as a front end hands it in; none where the node ends meanwhile.
+/// Returns `None` if the node stops meanwhile.
 async fn execute(node: &NodeHandle, key: Key, command: Command) -> Option<Completed> {
     let (reply, end) = oneshot::channel();
     node.execute.do_send(Execute { key, command, keep: false, reply });
@@ -161,7 +162,7 @@ async fn all(node: NodeHandle) -> Option<Pairs> {
                 Verdict::Reply(Reply::Bulk(value)) => {
                     pairs.insert(key.to_string(), value.to_string());
                 }
-                // Deleted between the page and the read.
+                // Deleted between the listing and the read.
                 Verdict::Reply(_) => {}
                 Verdict::NotApplied(_) | Verdict::NoRoom(_) | Verdict::Unknown => return None,
             }
@@ -202,7 +203,7 @@ impl Cluster for Sim {
 
     fn progress(&mut self, operations: u64) -> Result<(), Failure> {
         let goal = self.world.clients.ended.saturating_add(operations);
-        if self.run(PATIENCE, |world| world.clients.ended >= goal)? {
+        if self.run(CLIENT_TIMEOUT, |world| world.clients.ended >= goal)? {
             Ok(())
         } else {
             Err(self.failure("an operation never ends"))
@@ -211,7 +212,7 @@ impl Cluster for Sim {
 
     fn finish(&mut self) -> Result<History, Failure> {
         self.world.clients.stop();
-        if self.run(PATIENCE, |world| world.clients.done())? {
+        if self.run(CLIENT_TIMEOUT, |world| world.clients.done())? {
             Ok(Cluster::history(self))
         } else {
             Err(self.failure("an operation never ends"))
@@ -230,10 +231,10 @@ impl Cluster for Sim {
     }
 
     fn ask(&mut self, node: NodeId, key: &str, command: Command) -> Result<Outcome, Failure> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         let (key, call) = (Key::from(key), self.world.now());
         let mut outcome = self.ask_key(node, key.clone(), command.clone())?;
-        // A transaction was at the key: a front end tries again, too.
+        // Retries while a transaction holds the key, as a front end does.
         for _ in 0..TRIES_MAX {
             if !matches!(outcome, Outcome::Reply(Reply::Word(_))) {
                 break;
@@ -242,16 +243,16 @@ impl Cluster for Sim {
             outcome = self.ask_key(node, key.clone(), command.clone())?;
         }
         let returned = Some(self.world.now()).filter(|_| outcome != Outcome::Unknown);
-        let outcome_told = outcome.clone();
-        self.world.clients.asked.push(node);
+        let recorded = outcome.clone();
+        self.world.clients.targets.push(node);
         let done =
-            Operation { client: NOBODY, key, command, call, returned, outcome: outcome_told };
+            Operation { client: SINGLE_CLIENT, key, command, call, returned, outcome: recorded };
         self.world.clients.operations.push(done);
         Ok(outcome)
     }
 
     fn held(&mut self, node: impl Id, key: &str) -> Result<Option<Held>, Failure> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         if !self.world.is_running(node) {
             return Ok(None);
         }
@@ -260,12 +261,12 @@ impl Cluster for Sim {
     }
 
     fn local(&mut self, node: impl Id) -> Result<Pairs, Failure> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         self.inside(node, local)
     }
 
     fn all(&mut self, node: impl Id) -> Result<Pairs, Failure> {
-        let node = self.known(node);
+        let node = self.checked_id(node);
         self.inside(node, all)
     }
 

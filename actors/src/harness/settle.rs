@@ -1,4 +1,4 @@
-//! The end of a run: everything is mended, and the replicas must become equal by themselves.
+//! Convergence check: after all faults have ended, the replicas must become equal.
 
 use super::{Failure, Sim, ms, node::SimNode};
 use crate::messages::Status;
@@ -8,24 +8,24 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Simulated time for replicas to become equal once nothing is broken: three passes of anti-entropy.
+/// Three passes of anti-entropy.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(120);
-/// How often it is looked at.
-const LOOK_EVERY: Duration = ms(250);
+const POLL_INTERVAL: Duration = ms(250);
 
 impl Sim {
-    /// Mends all links and disks, lets paused nodes go on, starts those that are down, and runs until every node
-    /// serves and the three replicas of each key hold the same record.
+    /// Ends all faults, starts all stopped nodes, and waits until every node serves and the three
+    /// replicas of each key are equal.
     ///
     /// # Errors
-    /// They do not within two minutes, an actor has died, or a rule was broken.
+    /// That takes more than two simulated minutes, an actor has panicked, or an invariant was
+    /// violated.
     pub fn heal_and_settle(&mut self) -> Result<(), Failure> {
         self.world.wire.borrow_mut().triggers.clear();
         self.heal();
         for id in self.ids() {
             self.set_paused(id, false);
             if let Some(node) = self.nodes.get(&id) {
-                node.disk.mend();
+                node.disk.repair();
             }
             if self.nodes.get(&id).is_some_and(|node| !node.is_up()) {
                 self.boot(id, false);
@@ -34,42 +34,44 @@ impl Sim {
         let until = self.elapsed() + SETTLE_TIME_MAX;
         loop {
             for id in self.ids() {
-                if self.nodes.get(&id).is_some_and(SimNode::begins_again) {
+                if self.nodes.get(&id).is_some_and(SimNode::needs_restart) {
                     self.boot(id, false);
                 }
             }
             let differs = self.difference();
             let Some(what) = differs else {
                 let statuses = self.statuses()?;
-                let serve = statuses.values().all(|status| self.is_whole(status));
+                let serve = statuses.values().all(|status| self.is_ready(status));
                 if serve && statuses.len() == self.ids().len() && self.difference().is_none() {
                     return Ok(());
                 }
                 if self.elapsed() > until {
-                    return Err(self.failure(&self.who_lags(&statuses)));
+                    return Err(self.failure(&self.describe_unready(&statuses)));
                 }
-                self.advance(LOOK_EVERY)?;
+                self.advance(POLL_INTERVAL)?;
                 continue;
             };
             if self.elapsed() > until {
                 return Err(self.failure(&what));
             }
-            self.advance(LOOK_EVERY)?;
+            self.advance(POLL_INTERVAL)?;
         }
     }
 
-    /// Which nodes do not serve as they should, with what they say of themselves.
-    fn who_lags(&self, statuses: &BTreeMap<NodeId, Status>) -> String {
+    /// Describes the nodes that are not ready.
+    fn describe_unready(&self, statuses: &BTreeMap<NodeId, Status>) -> String {
         let lagging = self.ids().into_iter().filter_map(|id| match statuses.get(&id) {
-            Some(status) if self.is_whole(status) => None,
-            Some(Status { phase, level, .. }) => Some(format!("{id} is {phase:?}, level: {level}")),
+            Some(status) if self.is_ready(status) => None,
+            Some(Status { phase, level, .. }) => {
+                Some(format!("{id} is {phase:?}, in sync: {level}"))
+            }
             None => Some(format!("{id} is down")),
         });
         let lagging: Vec<_> = lagging.chain(self.difference()).collect();
-        format!("not every node serves, long after all was mended: {}", lagging.join("; "))
+        format!("not every node serves, long after all faults ended: {}", lagging.join("; "))
     }
 
-    /// The first key whose replicas are not equal, with what they hold.
+    /// Describes the first key whose replicas differ.
     fn difference(&self) -> Option<String> {
         let mut held: BTreeMap<Key, BTreeMap<NodeId, (Stamp, Datum)>> = BTreeMap::new();
         for node in self.nodes.values() {

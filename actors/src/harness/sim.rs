@@ -1,12 +1,12 @@
-//! What a scenario speaks to.
+//! The simulated cluster and its configuration.
 
 use super::{
     Failure,
     beside::Beside,
     fault::{micros, micros_of},
-    log::Log,
+    log::MessageLog,
     ms,
-    node::{SimNode, usual_sync},
+    node::{SimNode, default_sync},
     panics,
     rng::Rng,
     wire::{Traffic, Wire},
@@ -35,47 +35,48 @@ use tokio::{
     time::Instant,
 };
 
-/// What a run is made of. The default is the shipped ring of five with shipped time-outs.
+/// The configuration of a simulated cluster. The default is five nodes with the default timeouts.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Everything that happens is a function of it.
+    /// Determines everything that happens in the run.
     pub seed: u64,
-    /// The nodes' ids.
+    /// The node ids.
     pub nodes: Vec<u32>,
-    /// Silence after which a router asks the next coordinator.
+    /// The time after which a router tries the next coordinator.
     pub request_timeout: Duration,
-    /// The least silence after which a router asks a second coordinator as well.
+    /// The minimum time after which a router hedges a request to a second coordinator.
     pub hedge_after: Duration,
-    /// When a client gets an error.
+    /// The time after which a client gets an error.
     pub deadline: Duration,
-    /// Coordinators alive at one node.
+    /// The maximum number of coordinators per node.
     pub coordinators: usize,
-    /// How keys are replicated.
+    /// The replication strategy.
     pub replication: Replication,
-    /// How long a sync takes.
+    /// The duration of a sync.
     pub sync: Range<Duration>,
-    /// Age at which a tombstone held by all replicas may be forgotten.
+    /// The age at which a tombstone that all replicas hold may be collected.
     pub tombstone_grace: Duration,
-    /// Every other node has the smallest limits that a configuration may have for what goes between nodes.
+    /// Gives every second node the smallest permitted limits on frames and peer buffers.
     pub uneven_limits: bool,
-    /// Shards that each node's keys are spread over; 0: none. A simulation runs them on one thread.
+    /// The number of shards per node, or 0 for no sharding. All shards run on the simulation's
+    /// thread.
     pub workers: usize,
-    /// Whether the text of the message log is kept, for [`Sim::messages`].
+    /// Whether to keep the text of the message log, for [`Sim::messages`].
     pub keep_log: bool,
-    /// The types of entities that the nodes know.
+    /// The entity types that the nodes know.
     pub entities: EntityTypes,
-    /// What runs in each node's process beside its own actors, from [`Config::beside`].
+    /// User-defined actors in each node. See [`Config::beside`].
     pub beside: Option<Beside>,
-    /// The rule of the protocol that is taken out.
+    /// The protocol rule to disable, for a negative control.
     #[cfg(feature = "broken-rules")]
     pub broken: Option<crate::broken::Rule>,
 }
 
 impl Config {
-    /// The default, with this seed.
+    /// Returns the default configuration with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Config {
-        let sync = usual_sync();
+        let sync = default_sync();
         Config {
             seed,
             nodes: vec![5554, 5556, 5558, 5560, 5562],
@@ -96,10 +97,10 @@ impl Config {
         }
     }
 
-    /// The nodes know this type of entities, too.
+    /// Registers an entity type on all nodes.
     ///
     /// # Panics
-    /// If another type has its name: no message would mean what the scenario says.
+    /// If another type has the same name.
     #[must_use]
     pub fn with<E: Entity>(mut self) -> Config {
         match EntityTypes::new(self.entities.iter().cloned().chain([E::entity_type()])) {
@@ -109,8 +110,8 @@ impl Config {
         self
     }
 
-    /// Starts actors of one's own in each node's process, each time it starts: `start` gets what the
-    /// node's front ends get, the node's clock and its settings.
+    /// Calls `start` at each start of a node, to spawn user-defined actors in it. The arguments are
+    /// the node's handle, clock and settings.
     #[must_use]
     pub fn beside(
         mut self,
@@ -121,17 +122,17 @@ impl Config {
     }
 
     fn settings(&self, me: NodeId) -> Settings {
-        let address = |place: usize| {
-            SocketAddr::from(([10, 0, 0, 1], u16::try_from(12_000 + place).unwrap_or(u16::MAX)))
+        let address = |index: usize| {
+            SocketAddr::from(([10, 0, 0, 1], u16::try_from(12_000 + index).unwrap_or(u16::MAX)))
         };
         let ids = self.nodes.iter().map(|id| NodeId(*id));
-        let usual = Limits::default();
-        let tight =
+        let defaults = Limits::default();
+        let small_limits =
             self.uneven_limits && ids.clone().position(|id| id == me).is_some_and(|at| at % 2 == 1);
-        let (frame_bytes, peer_bytes) = if tight {
+        let (frame_bytes, peer_bytes) = if small_limits {
             (PLAIN_BYTES_MAX, PLAIN_BYTES_MAX)
         } else {
-            (usual.frame_bytes, usual.peer_bytes)
+            (defaults.frame_bytes, defaults.peer_bytes)
         };
         let peers: Vec<_> = ids
             .clone()
@@ -159,7 +160,7 @@ impl Config {
             strategy: strategy.to_owned(),
             durability: Durability::Sync,
             sync_method: SyncMethod::Direct,
-            // In memory: the traces travel, and what is taken down is nobody's.
+            // Flow records stay in memory, but trace ids still travel with the messages.
             flow: Flow { memory_bytes: 64 * 1024, ..Flow::default() },
             limits: Limits {
                 // Small, so that records are evicted and read again.
@@ -167,7 +168,7 @@ impl Config {
                 coordinators: self.coordinators,
                 frame_bytes,
                 peer_bytes,
-                ..usual
+                ..defaults
             },
             cluster_id: 1,
             secrets: Vec::new(),
@@ -186,10 +187,10 @@ impl Config {
         2
     }
 
-    /// Starts the ring and waits until every node serves.
+    /// Starts the cluster and waits until every node serves.
     ///
     /// # Panics
-    /// If the ring does not come up: nothing a scenario does would mean anything.
+    /// If the cluster does not start.
     #[must_use]
     pub fn start(self) -> Sim {
         match Sim::start(self) {
@@ -199,32 +200,32 @@ impl Config {
     }
 }
 
-/// The shipped ring of five, up and serving, on simulated time. `SEED` in the environment replaces
-/// the seed.
+/// Starts a simulated cluster with the default [`Config`]. The environment variable `SEED`
+/// overrides `seed`.
 #[must_use]
 pub fn sim(seed: u64) -> Sim {
     Config::new(seed_or(seed)).start()
 }
 
-/// The seed in the environment's `SEED`, else this one.
+/// Returns the environment variable `SEED` if it is set, and `seed` otherwise.
 #[must_use]
 pub fn seed_or(seed: u64) -> u64 {
     std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(seed)
 }
 
-/// A simulated ring.
+/// A simulated cluster.
 pub struct Sim {
     pub(super) world: World,
     pub(super) runtime: Runtime,
     pub(super) config: Config,
-    /// Whether the scenario was told that an actor died.
-    pub(super) told: bool,
+    /// Whether a fatal error was returned to the scenario. If not, `drop` panics with it.
+    pub(super) reported: bool,
 }
 
 impl Sim {
     pub(super) fn start(config: Config) -> Result<Sim, Failure> {
         #[cfg(feature = "broken-rules")]
-        crate::broken::take_out(config.broken);
+        crate::broken::disable(config.broken);
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| Failure { text: error.to_string() })?;
         let entered = runtime.enter();
@@ -237,7 +238,7 @@ impl Sim {
             })
             .collect();
         let addresses = nodes.values().map(|node| (node.settings.listen, node.id())).collect();
-        let log = Log::new(config.keep_log);
+        let log = MessageLog::new(config.keep_log);
         let mut wire = Wire::new(origin, Rng::new(config.seed, 1), addresses, log);
         wire.invariants.chains = config.replication == Replication::Chain;
         let wire = Rc::new(RefCell::new(wire));
@@ -247,53 +248,54 @@ impl Sim {
             world.boot(id, false);
         }
         drop(entered);
-        let mut sim = Sim { world, runtime, config, told: false };
+        let mut sim = Sim { world, runtime, config, reported: false };
         sim.until_serving()?;
         Ok(sim)
     }
 
-    /// Runs until every node that is up serves.
+    /// Waits until every running node serves.
     ///
     /// # Errors
-    /// A node does not, within a minute.
+    /// That takes more than a simulated minute, or the run has failed.
     pub fn until_serving(&mut self) -> Result<(), Failure> {
         for _ in 0..3_000 {
             let statuses = self.statuses()?;
             let up = self.nodes.values().filter(|node| node.is_up()).count();
-            let serve = statuses.values().all(|status| self.is_whole(status));
+            let serve = statuses.values().all(|status| self.is_ready(status));
             if serve && statuses.len() == up {
                 return Ok(());
             }
             self.advance(ms(20))?;
         }
-        Err(self.failure("a node does not come to serve"))
+        Err(self.failure("a node does not start to serve"))
     }
 
-    /// Whether a node serves; a member of a chain once it holds all again.
-    pub(super) fn is_whole(&self, status: &Status) -> bool {
+    /// Whether the node serves and, with chains, is in sync.
+    pub(super) fn is_ready(&self, status: &Status) -> bool {
         let chains = self.config.replication == Replication::Chain;
         status.phase == Phase::Serving && (status.level || !chains)
     }
 
-    /// The seed of this run.
+    /// Returns the seed of the run.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.config.seed
     }
 
-    /// What the network has counted.
+    /// Returns the network's counters.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.world.wire.borrow().traffic
     }
 
-    /// How many entries the message log has, and a number that is the same for the same log only.
+    /// Returns the number of entries in the message log, and their hash.
     #[must_use]
     pub fn digest(&self) -> (u64, u64) {
         self.world.wire.borrow().log.digest()
     }
 
-    /// The message log, where [`Config::keep_log`] asked for it: sendings, arrivals (indented), faults.
+    /// Returns the message log if [`Config::keep_log`] is set: sends, arrivals (indented) and
+    /// faults.
     #[must_use]
     pub fn messages(&self) -> Vec<String> {
         self.world.wire.borrow().log.lines().to_vec()
@@ -303,15 +305,11 @@ impl Sim {
         Failure { text: format!("{what}\n{}", self.replay()) }
     }
 
-    /// How to see it again.
     pub(super) fn replay(&self) -> String {
-        format!("replay: SEED={} and the same test", self.config.seed)
+        format!("replay: SEED={} with the same test", self.config.seed)
     }
 
-    /// Runs until `done`, at most for `span`; whether it was done.
-    ///
-    /// # Errors
-    /// An actor has died, or a rule was broken.
+    /// Runs until `done`, for at most `span`. Returns whether `done` was reached.
     pub(super) fn run(
         &mut self,
         span: Duration,
@@ -322,16 +320,16 @@ impl Sim {
         let result =
             panics::watch(|| runtime.block_on(poll_fn(|cx| world.poll(cx, until, &mut done))));
         if let Some(died) = self.world.died.clone() {
-            self.told = true;
+            self.reported = true;
             return Err(self.failure(&died));
         }
         Ok(result)
     }
 
-    /// Lets so much time pass.
+    /// Lets `span` pass.
     ///
     /// # Errors
-    /// An actor has died, or a rule was broken.
+    /// An actor has panicked, or an invariant was violated.
     pub fn advance(&mut self, span: Duration) -> Result<(), Failure> {
         self.run(span, |_| false).map(|_| ())
     }
@@ -352,12 +350,12 @@ impl DerefMut for Sim {
 
 impl Drop for Sim {
     fn drop(&mut self) {
-        // Timers that are dropped look for their runtime.
+        // Dropping a timer needs its runtime.
         let _entered = self.runtime.enter();
         for id in self.world.ids() {
             self.world.crash(id);
         }
-        let died = self.world.died.take().filter(|_| !self.told && !std::thread::panicking());
+        let died = self.world.died.take().filter(|_| !self.reported && !std::thread::panicking());
         if let Some(died) = died {
             panic!("{died}\n{}", self.replay());
         }

@@ -1,4 +1,4 @@
-//! Tests with directories that come back, which no schedule outside the harness can ask for.
+//! Tests that restore an older copy of a node's directory, which the public interface cannot do.
 
 use super::{Cluster, Config, Failure, Sim, ms, seed_or};
 use crate::settings::Replication;
@@ -8,18 +8,18 @@ use simpledynamo_protocol::{
 
 const OLDER: NodeId = NodeId(5556);
 
-/// The node's directory is that of before `x` was set to "new".
+/// Rolls the node's directory back to before `x` was set to "new".
 fn with_an_older_directory(mut t: Sim) -> Result<Sim, Failure> {
     let ok = Answered(Reply::Ok);
     assert_eq!(t.client(5554).set("x", "old")?, ok);
     t.crash(OLDER);
-    let copy = t.copy_directory(OLDER).expect("the node has one");
+    let copy = t.copy_directory(OLDER).expect("the node has a directory");
     t.boot(OLDER, false);
     t.until_serving()?;
     assert_eq!(t.client(5554).set("x", "new")?, ok);
     t.advance(ms(2_000))?;
     t.crash(OLDER);
-    t.put_back(OLDER, &copy);
+    t.restore_directory(OLDER, &copy);
     t.boot(OLDER, false);
     while t.ended(OLDER).is_none() {
         t.advance(ms(10))?;
@@ -27,10 +27,10 @@ fn with_an_older_directory(mut t: Sim) -> Result<Sim, Failure> {
     Ok(t)
 }
 
-/// Its seats say that it holds everything. They are given up in the commit that fails, so a later life must not
-/// take them for seats of after the loss.
+/// The old member states claim that the node is in sync. The commit that resets them fails, so the
+/// next incarnation must not trust them.
 #[test]
-fn a_learner_whose_first_commit_fails_begins_anew() -> Result<(), Failure> {
+fn a_learner_whose_first_commit_fails_starts_over() -> Result<(), Failure> {
     for seed in 0..6 {
         let nodes = vec![5554, 5556, 5558];
         let config = Config { replication: Replication::Chain, nodes, ..Config::new(seed) };
@@ -46,8 +46,8 @@ fn a_learner_whose_first_commit_fails_begins_anew() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The tombstone of a deleted key is removed once all replicas hold it. An older directory still has the value, and
-/// nothing is left that is newer.
+/// The older directory still has the value, and the tombstone that would override it has been
+/// collected.
 #[test]
 fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {
@@ -57,7 +57,7 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
         let mut t = config.start();
         assert_eq!(t.client(5554).set("x", "old")?, Answered(Reply::Ok));
         t.crash(OLDER);
-        let copy = t.copy_directory(OLDER).expect("the node has one");
+        let copy = t.copy_directory(OLDER).expect("the node has a directory");
         t.boot(OLDER, false);
         t.until_serving()?;
         assert_eq!(t.client(5554).del("x")?, Answered(Reply::Int(1)));
@@ -65,7 +65,7 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
             t.advance(ms(500))?;
         }
         t.crash(OLDER);
-        t.put_back(OLDER, &copy);
+        t.restore_directory(OLDER, &copy);
         t.boot(OLDER, false);
         while t.ended(OLDER).is_none() {
             t.advance(ms(10))?;
@@ -78,29 +78,29 @@ fn a_deleted_key_stays_deleted_when_an_older_directory_comes_back() -> Result<()
     Ok(())
 }
 
-/// A head that comes back with an older directory gives out again the versions that it has forgotten. While it reaches
-/// nobody it does not learn that.
+/// A head on an older directory would reuse versions. It cannot notice the rollback while it is
+/// partitioned.
 #[test]
-fn an_older_head_decides_nothing_before_it_has_been_heard() -> Result<(), Failure> {
+fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure> {
     let nodes = vec![5554, 5556, 5558];
     let config = Config { replication: Replication::Chain, nodes, ..Config::new(seed_or(1)) };
     let mut t = config.start();
     let mut keys = (0..).map(|number| format!("key {number}"));
     let key = loop {
-        let key = keys.next().expect("there is always another");
+        let key = keys.next().expect("the range is endless");
         if t.holders(&key)?.first() == Some(&OLDER) {
             break key;
         }
     };
     assert_eq!(t.client(5554).set(&key, "old")?, Answered(Reply::Ok));
     t.crash(OLDER);
-    let copy = t.copy_directory(OLDER).expect("the node has one");
+    let copy = t.copy_directory(OLDER).expect("the node has a directory");
     t.boot(OLDER, false);
     t.until_serving()?;
     assert_eq!(t.client(5554).set(&key, "new")?, Answered(Reply::Ok));
     t.advance(ms(2_000))?;
     t.crash(OLDER);
-    t.put_back(OLDER, &copy);
+    t.restore_directory(OLDER, &copy);
     for other in [5554, 5558].map(NodeId) {
         t.cut(OLDER, other, true);
         t.cut(other, OLDER, true);
@@ -108,7 +108,6 @@ fn an_older_head_decides_nothing_before_it_has_been_heard() -> Result<(), Failur
     t.boot(OLDER, false);
     t.advance(ms(20))?;
     t.client(OLDER).set(&key, "other")?;
-    // All replicas must become equal.
     t.heal_and_settle()?;
     assert_eq!(t.client(OLDER).get(&key)?, Answered(Reply::Bulk("new".into())));
     Ok(())

@@ -1,27 +1,26 @@
-//! The simulated network: connections whose bytes travel as whole messages.
+//! Simulated network: TCP-like connections that carry whole messages.
 //!
-//! What a node writes is cut into hello packets and frames (the bridge's own codec reads them), and
-//! each travels by itself: so faults are given by message type, and a log line is a message. Within
-//! a connection and direction they keep their order, as on TCP, unless a rule lets one overtake.
+//! The bridge's codec splits the written bytes into hello packets and frames, and each travels
+//! separately. Faults can therefore select message types. Each direction of a connection keeps its
+//! order unless a rule reorders it.
 //!
-//! What happens when things break is what a kernel does, not what is convenient:
-//! - A cut link loses nothing at once: the sender's kernel keeps what is unacknowledged and sends it
-//!   again. Heals the link within [`UNACKNOWLEDGED_TIME_MAX`], all of it arrives; otherwise the
-//!   sender's end breaks, the other end never learns.
-//! - A crashed node is silent: no FIN, no reset. Who dials it waits. Once it runs again, what comes
-//!   on connections of its former life is answered with a reset.
-//! - A paused node's kernel goes on: bytes are acknowledged and wait, connections are accepted.
+//! Failures behave as with a real kernel:
+//! - A cut link retransmits. If it is restored within [`UNACKNOWLEDGED_TIME_MAX`], everything
+//!   arrives. Otherwise the sender's end times out, and the other end is not notified.
+//! - A crashed node sends neither FIN nor RST, and connection attempts to it hang. After its
+//!   restart it answers segments of old connections with RST.
+//! - A paused node still accepts connections and acknowledges bytes.
 //!
-//! Caveats: no bandwidth, no full buffers, so a slow reader never blocks a writer; bytes are never
-//! damaged (the codec's own tests do that).
+//! Bandwidth and buffers are unlimited, so a slow reader never blocks a writer. Bytes are never
+//! corrupted; the codec's tests cover that.
 
 #![allow(clippy::indexing_slicing, reason = "pairs of two ends, indexed by 0 and 1 only")]
 
 use super::{
     disk::SimDisk,
-    fault::{self, Fate, Rule, Step, Trigger, usual_delay},
+    fault::{self, Delivery, LinkRule, Step, Trigger, default_delay},
     invariants::Invariants,
-    log::Log,
+    log::MessageLog,
     rng::Rng,
 };
 use crate::bridge::{
@@ -47,13 +46,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The end of a connection that dialed, and the one that was dialed.
+/// Indexes of the two ends of a connection.
 pub(super) const DIALER: usize = 0;
 pub(super) const LISTENER: usize = 1;
 
-/// What travels in one piece.
 #[derive(Clone, Debug)]
-enum Unit {
+enum Segment {
     Syn,
     SynAck,
     Packet(Bytes),
@@ -62,27 +60,24 @@ enum Unit {
     Reset,
 }
 
-/// What is due at a time.
 #[derive(Debug)]
 enum Event {
     Arrive {
         connection: u64,
         from: usize,
-        unit: Unit,
+        segment: Segment,
     },
-    /// The sender of this direction gives up, if it still waits since then.
+    /// The sender times out if its segments are still unacknowledged from `since`.
     GiveUp {
         connection: u64,
         from: usize,
         since: u64,
     },
-    /// Somebody waits for this time.
     Wake(Waker),
 }
 
-/// One end as its node sees it.
 #[derive(Default)]
-pub(super) struct End {
+pub(super) struct Endpoint {
     pub(super) inbox: BytesMut,
     pub(super) open: bool,
     pub(super) eof: bool,
@@ -91,53 +86,51 @@ pub(super) struct End {
     dropped: bool,
 }
 
-/// One direction: from the end of its index to the other.
+/// One direction of a connection. `pipes[i]` carries the bytes that `ends[i]` writes.
 #[derive(Default)]
 struct Pipe {
-    /// Written, not yet a whole unit.
+    /// Written bytes that do not yet form a whole segment.
     partial: BytesMut,
-    /// Nothing in order may arrive before.
+    /// The arrival time of the latest in-order segment.
     last_due: u64,
-    /// Unacknowledged: the link is cut or the host is down.
-    held: VecDeque<Unit>,
+    /// Unacknowledged segments: the link is cut or the host is down.
+    held: VecDeque<Segment>,
     held_since: Option<u64>,
 }
 
 struct Connection {
     nodes: [NodeId; 2],
-    lives: [u64; 2],
-    ends: [End; 2],
+    incarnations: [u64; 2],
+    ends: [Endpoint; 2],
     pipes: [Pipe; 2],
 }
 
-/// A node as the network sees it.
 #[derive(Default)]
-struct Station {
-    life: u64,
+struct HostState {
+    incarnation: u64,
     up: bool,
     bound: bool,
     backlog: VecDeque<u64>,
     waker: Option<Waker>,
 }
 
-/// What the network has counted.
+/// Counters of the simulated network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Messages sent.
     pub sent: u64,
-    /// Of these, lost by a rule.
+    /// Messages dropped by a link fault.
     pub lost: u64,
-    /// Delivered twice by a rule.
+    /// Messages duplicated by a link fault.
     pub doubled: u64,
-    /// Allowed to overtake by a rule.
+    /// Messages that a link fault allowed to overtake others.
     pub reordered: u64,
-    /// Held back by a cut link or a dead host.
+    /// Segments held back by a cut link or a dead host.
     pub held: u64,
-    /// Connections broken because nothing was acknowledged for too long.
+    /// Connections that timed out.
     pub timed_out: u64,
 }
 
-/// The whole network.
 pub(super) struct Wire {
     origin: Instant,
     now: u64,
@@ -145,22 +138,22 @@ pub(super) struct Wire {
     sequence: u64,
     queue: BTreeMap<(u64, u64), Event>,
     connections: BTreeMap<u64, Connection>,
-    hosts: BTreeMap<NodeId, Station>,
+    hosts: BTreeMap<NodeId, HostState>,
     addresses: BTreeMap<SocketAddr, NodeId>,
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     pub(super) delays: BTreeMap<(NodeId, NodeId), Range<u64>>,
-    pub(super) rules: Vec<Rule>,
+    pub(super) rules: Vec<LinkRule>,
     pub(super) triggers: Vec<Trigger>,
-    /// Nodes that a trigger has crashed and that are not yet buried.
-    pub(super) doomed: BTreeSet<NodeId>,
+    /// Nodes that have crashed and whose tasks are not yet dropped.
+    pub(super) crashed: BTreeSet<NodeId>,
     pub(super) disks: BTreeMap<NodeId, SimDisk>,
-    pub(super) places: BTreeMap<NodeId, MemoryPlace>,
+    pub(super) identities: BTreeMap<NodeId, MemoryPlace>,
     pub(super) invariants: Invariants,
-    /// Records sent for catch-up.
+    /// The number of records sent for catch-up.
     pub(super) copied: u64,
     /// When each attempt of an operation was answered with "the script exceeded its budget".
     pub(super) over_budget: BTreeMap<(OpId, u32), u64>,
-    pub(super) log: Log,
+    pub(super) log: MessageLog,
     pub(super) traffic: Traffic,
 }
 
@@ -169,9 +162,9 @@ impl Wire {
         origin: Instant,
         rng: Rng,
         addresses: BTreeMap<SocketAddr, NodeId>,
-        log: Log,
+        log: MessageLog,
     ) -> Wire {
-        let hosts = addresses.values().map(|id| (*id, Station::default())).collect();
+        let hosts = addresses.values().map(|id| (*id, HostState::default())).collect();
         Wire {
             origin,
             now: 0,
@@ -185,9 +178,9 @@ impl Wire {
             delays: BTreeMap::new(),
             rules: Vec::new(),
             triggers: Vec::new(),
-            doomed: BTreeSet::new(),
+            crashed: BTreeSet::new(),
             disks: BTreeMap::new(),
-            places: BTreeMap::new(),
+            identities: BTreeMap::new(),
             invariants: Invariants::default(),
             copied: 0,
             over_budget: BTreeMap::new(),
@@ -196,18 +189,16 @@ impl Wire {
         }
     }
 
-    /// Microseconds since the run's start. Outside of a poll tokio's clock shows the machine's time,
-    /// so this is what it was at the last [`Wire::tick`].
+    /// Microseconds since the start of the run, as of the last [`Wire::tick`].
     pub(super) fn now(&self) -> u64 {
         self.now
     }
 
-    /// Time may have moved. Only in a poll.
+    /// Reads the clock. Call only inside a poll: outside the runtime tokio's clock shows real time.
     pub(super) fn tick(&mut self) {
         self.now = fault::micros(self.origin.elapsed());
     }
 
-    /// When something is due next.
     pub(super) fn next_due(&self) -> Option<u64> {
         self.queue.first_key_value().map(|((at, _), _)| *at)
     }
@@ -217,35 +208,35 @@ impl Wire {
         self.queue.insert((at, self.sequence), event);
     }
 
-    /// Wakes at a time: finer than tokio's timers, which count milliseconds.
+    /// A timer with microsecond resolution. Tokio's timers have only milliseconds.
     pub(super) fn wake_at(&mut self, at: u64, waker: Waker) {
         self.at(at, Event::Wake(waker));
     }
 
-    pub(super) fn is_up(&self, node: NodeId, life: u64) -> bool {
-        self.hosts.get(&node).is_some_and(|host| host.up && host.life == life)
+    pub(super) fn is_up(&self, node: NodeId, incarnation: u64) -> bool {
+        self.hosts.get(&node).is_some_and(|host| host.up && host.incarnation == incarnation)
     }
 
-    /// The node's next life begins; gives its number.
+    /// Starts the node's next incarnation and returns its number.
     pub(super) fn boot(&mut self, node: NodeId) -> u64 {
         let host = self.hosts.entry(node).or_default();
-        *host = Station { life: host.life + 1, up: true, ..Station::default() };
-        let life = host.life;
+        *host = HostState { incarnation: host.incarnation + 1, up: true, ..HostState::default() };
+        let incarnation = host.incarnation;
         self.release(|_, to| to == node);
-        life
+        incarnation
     }
 
-    /// From this moment nothing leaves the node and nothing reaches it.
-    pub(super) fn silence(&mut self, node: NodeId) {
+    /// Disconnects a crashed node from the network and its disk.
+    pub(super) fn disconnect(&mut self, node: NodeId) {
         if let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) {
             host.up = false;
-            self.doomed.insert(node);
+            self.crashed.insert(node);
             if let Some(disk) = self.disks.get(&node) {
                 disk.die();
             }
-            if let Some(place) = self.places.get_mut(&node) {
-                // What its last tasks still write goes to the one they hold, and is lost.
-                *place = place.copy();
+            if let Some(identity) = self.identities.get_mut(&node) {
+                // The node's remaining tasks keep the old identity, so their writes are lost.
+                *identity = identity.copy();
             }
         }
     }
@@ -256,75 +247,76 @@ impl Wire {
         }
     }
 
-    /// The next connection somebody has opened to `node`; who waits for one gives its waker.
+    /// Returns the next incoming connection, or registers `waker`.
     pub(super) fn accept(&mut self, node: NodeId, waker: &Waker) -> Option<(u64, NodeId)> {
         let host = self.hosts.get_mut(&node)?;
         while let Some(connection) = host.backlog.pop_front() {
-            if let Some(found) = self.connections.get(&connection) {
-                return Some((connection, found.nodes[DIALER]));
+            if let Some(conn) = self.connections.get(&connection) {
+                return Some((connection, conn.nodes[DIALER]));
             }
         }
         host.waker = Some(waker.clone());
         None
     }
 
-    /// Begins a connection to the node at `to`; none where there is none.
-    pub(super) fn dial(&mut self, from: NodeId, life: u64, to: SocketAddr) -> Option<u64> {
+    /// Opens a connection. Returns `None` if no node has the address.
+    pub(super) fn dial(&mut self, from: NodeId, incarnation: u64, to: SocketAddr) -> Option<u64> {
         let target = *self.addresses.get(&to)?;
         self.sequence += 1;
         let number = self.sequence;
         let connection = Connection {
             nodes: [from, target],
-            lives: [life, 0],
+            incarnations: [incarnation, 0],
             ends: Default::default(),
             pipes: Default::default(),
         };
         self.connections.insert(number, connection);
-        self.send(number, DIALER, Unit::Syn, Fate::default());
+        self.send(number, DIALER, Segment::Syn, Delivery::default());
         Some(number)
     }
 
-    pub(super) fn end(&mut self, connection: u64, side: usize) -> Option<&mut End> {
+    pub(super) fn end(&mut self, connection: u64, side: usize) -> Option<&mut Endpoint> {
         self.connections.get_mut(&connection)?.ends.get_mut(side)
     }
 
-    /// A node lets go of its end: the other side reads to the end of what was sent. A dead node's
-    /// end just disappears.
-    pub(super) fn let_go(&mut self, connection: u64, side: usize) {
-        let Some(found) = self.connections.get_mut(&connection) else { return };
-        found.ends[side].dropped = true;
-        let (node, life) = (found.nodes[side], found.lives[side]);
-        if found.ends.iter().all(|end| end.dropped) {
+    /// Closes one end. A live node sends FIN; a dead node sends nothing.
+    pub(super) fn close(&mut self, connection: u64, side: usize) {
+        let Some(conn) = self.connections.get_mut(&connection) else { return };
+        conn.ends[side].dropped = true;
+        let (node, incarnation) = (conn.nodes[side], conn.incarnations[side]);
+        if conn.ends.iter().all(|end| end.dropped) {
             self.connections.remove(&connection);
-        } else if self.is_up(node, life) {
-            self.send(connection, side, Unit::Fin, Fate::default());
+        } else if self.is_up(node, incarnation) {
+            self.send(connection, side, Segment::Fin, Delivery::default());
         }
     }
 
-    /// Takes what a node writes; whole units set out.
+    /// Buffers written bytes and sends all complete segments.
     pub(super) fn write(&mut self, connection: u64, side: usize, bytes: &[u8]) -> io::Result<()> {
-        let found = self.connections.get_mut(&connection).ok_or(io::ErrorKind::NotConnected)?;
-        let (node, peer) = (found.nodes[side], found.nodes[1 - side]);
-        let life = found.lives[side];
-        if let Some(error) = found.ends[side].error {
+        let conn = self.connections.get_mut(&connection).ok_or(io::ErrorKind::NotConnected)?;
+        let (node, peer) = (conn.nodes[side], conn.nodes[1 - side]);
+        let incarnation = conn.incarnations[side];
+        if let Some(error) = conn.ends[side].error {
             return Err(error.into());
         }
-        found.pipes[side].partial.extend_from_slice(bytes);
+        conn.pipes[side].partial.extend_from_slice(bytes);
         loop {
-            // A trigger may have ended the node at the message before.
-            if !self.is_up(node, life) {
+            // A trigger may have crashed the node at the previous message.
+            if !self.is_up(node, incarnation) {
                 return Ok(());
             }
-            let Some(found) = self.connections.get_mut(&connection) else { return Ok(()) };
-            let Some(unit) = next_unit(&mut found.pipes[side].partial)? else { return Ok(()) };
-            match unit {
-                Unit::Frame(bytes, message) => self.message(connection, side, bytes, message, peer),
-                packet => self.send(connection, side, packet, Fate::default()),
+            let Some(conn) = self.connections.get_mut(&connection) else { return Ok(()) };
+            let Some(segment) = next_segment(&mut conn.pipes[side].partial)? else { return Ok(()) };
+            match segment {
+                Segment::Frame(bytes, message) => {
+                    self.message(connection, side, bytes, message, peer)
+                }
+                packet => self.send(connection, side, packet, Delivery::default()),
             }
         }
     }
 
-    /// One message sets out.
+    /// Logs and checks a message, applies the link rules, and sends it.
     fn message(
         &mut self,
         number: u64,
@@ -333,7 +325,7 @@ impl Wire {
         message: Box<Message>,
         to: NodeId,
     ) {
-        let Some(from) = self.connections.get(&number).map(|found| found.nodes[side]) else {
+        let Some(from) = self.connections.get(&number).map(|conn| conn.nodes[side]) else {
             return;
         };
         let now = self.now();
@@ -348,58 +340,58 @@ impl Wire {
         }
         self.log.message(now, "", from, to, &message, &bytes);
         self.invariants.sent(from, to, &message, self.disks.get(&from));
-        let fate = fault::fate(&mut self.rules, &mut self.rng, from, to, &message);
-        if fate.lost {
+        let delivery = fault::delivery(&mut self.rules, &mut self.rng, from, to, &message);
+        if delivery.lost {
             self.traffic.lost += 1;
-            self.log.note(now, || format!("lost: {from} → {to} {}", message.name()));
+            self.log.event(now, || format!("lost: {from} → {to} {}", message.name()));
         } else {
-            if fate.twice {
+            if delivery.twice {
                 self.traffic.doubled += 1;
-                let twin = Fate { overtakes: true, twice: false, ..fate };
-                self.send(number, side, Unit::Frame(bytes.clone(), message.clone()), twin);
+                let twin = Delivery { overtakes: true, twice: false, ..delivery };
+                self.send(number, side, Segment::Frame(bytes.clone(), message.clone()), twin);
             }
-            self.traffic.reordered += u64::from(fate.overtakes);
-            self.send(number, side, Unit::Frame(bytes, message.clone()), fate);
+            self.traffic.reordered += u64::from(delivery.overtakes);
+            self.send(number, side, Segment::Frame(bytes, message.clone()), delivery);
         }
         self.trigger(Step::Sent, from, to, message.tag());
     }
 
-    /// Crashes `at` where a trigger says so; whether one did.
+    /// Crashes node `at` if a trigger fires. Returns whether one did.
     fn trigger(&mut self, step: Step, at: NodeId, peer: NodeId, tag: u16) -> bool {
-        let mut met = false;
+        let mut fired = false;
         self.triggers.retain_mut(|trigger| {
-            let meets = trigger.meets(step, at, peer, tag);
-            met |= meets;
-            !meets
+            let fires = trigger.fires(step, at, peer, tag);
+            fired |= fires;
+            !fires
         });
-        if met {
-            self.silence(at);
+        if fired {
+            self.disconnect(at);
         }
-        met
+        fired
     }
 
-    fn send(&mut self, connection: u64, side: usize, unit: Unit, fate: Fate) {
+    fn send(&mut self, connection: u64, side: usize, segment: Segment, delivery: Delivery) {
         let now = self.now();
-        let Some(found) = self.connections.get_mut(&connection) else { return };
-        let link = (found.nodes[side], found.nodes[1 - side]);
-        let range = self.delays.get(&link).cloned().unwrap_or_else(usual_delay);
-        let due = now + self.rng.within(&range) + fate.late;
-        let pipe = &mut found.pipes[side];
-        let due = if fate.overtakes { due } else { due.max(pipe.last_due) };
-        if !fate.overtakes {
+        let Some(conn) = self.connections.get_mut(&connection) else { return };
+        let link = (conn.nodes[side], conn.nodes[1 - side]);
+        let range = self.delays.get(&link).cloned().unwrap_or_else(default_delay);
+        let due = now + self.rng.within(&range) + delivery.late;
+        let pipe = &mut conn.pipes[side];
+        let due = if delivery.overtakes { due } else { due.max(pipe.last_due) };
+        if !delivery.overtakes {
             pipe.last_due = due;
         }
-        self.at(due, Event::Arrive { connection, from: side, unit });
+        self.at(due, Event::Arrive { connection, from: side, segment });
     }
 
-    /// Carries out the first event that is due; whether there was one.
+    /// Processes the first event that is due. Returns whether there was one.
     pub(super) fn step(&mut self) -> bool {
         let now = self.now();
         let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= now) else {
             return false;
         };
         match entry.remove() {
-            Event::Arrive { connection, from, unit } => self.arrive(connection, from, unit),
+            Event::Arrive { connection, from, segment } => self.arrive(connection, from, segment),
             Event::GiveUp { connection, from, since } => self.give_up(connection, from, since),
             Event::Wake(waker) => waker.wake(),
         }
@@ -407,8 +399,8 @@ impl Wire {
     }
 
     fn give_up(&mut self, connection: u64, side: usize, since: u64) {
-        let Some(found) = self.connections.get_mut(&connection) else { return };
-        let pipe = &mut found.pipes[side];
+        let Some(conn) = self.connections.get_mut(&connection) else { return };
+        let pipe = &mut conn.pipes[side];
         if pipe.held_since != Some(since) {
             return;
         }
@@ -425,7 +417,7 @@ impl Wire {
         }
     }
 
-    /// Connections between two nodes break; what is on them is lost.
+    /// Resets the connections between two nodes. Their messages are lost.
     pub(super) fn reset(&mut self, one: NodeId, other: NodeId) {
         self.connections.retain(|_, connection| {
             let between = connection.nodes == [one, other] || connection.nodes == [other, one];
@@ -436,36 +428,36 @@ impl Wire {
         });
     }
 
-    /// Sends again what was held on directions of which `concerns` says so.
-    pub(super) fn release(&mut self, concerns: impl Fn(NodeId, NodeId) -> bool) {
-        let mut freed = Vec::new();
+    /// Retransmits the held segments of the directions that `concerns` selects.
+    pub(super) fn release(&mut self, selects: impl Fn(NodeId, NodeId) -> bool) {
+        let mut released = Vec::new();
         for (number, connection) in &mut self.connections {
             for side in [DIALER, LISTENER] {
                 let (from, to) = (connection.nodes[side], connection.nodes[1 - side]);
-                if concerns(from, to) {
+                if selects(from, to) {
                     let pipe = &mut connection.pipes[side];
                     pipe.held_since = None;
-                    freed.extend(
+                    released.extend(
                         std::mem::take(&mut pipe.held).into_iter().map(|it| (*number, side, it)),
                     );
                 }
             }
         }
-        for (connection, side, unit) in freed {
-            self.send(connection, side, unit, Fate::default());
+        for (connection, side, segment) in released {
+            self.send(connection, side, segment, Delivery::default());
         }
     }
 
-    fn arrive(&mut self, number: u64, side: usize, unit: Unit) {
+    fn arrive(&mut self, number: u64, side: usize, segment: Segment) {
         let now = self.now();
-        let Some(found) = self.connections.get_mut(&number) else { return };
-        let (from, to) = (found.nodes[side], found.nodes[1 - side]);
-        let to_life = found.lives[1 - side];
+        let Some(conn) = self.connections.get_mut(&number) else { return };
+        let (from, to) = (conn.nodes[side], conn.nodes[1 - side]);
+        let to_incarnation = conn.incarnations[1 - side];
         let up = self.hosts.get(&to).is_some_and(|host| host.up);
-        let pipe = &mut found.pipes[side];
+        let pipe = &mut conn.pipes[side];
         if !up || self.cut.contains(&(from, to)) || !pipe.held.is_empty() {
             self.traffic.held += 1;
-            pipe.held.push_back(unit);
+            pipe.held.push_back(segment);
             if pipe.held_since.is_none() {
                 pipe.held_since = Some(now);
                 let at = now + fault::micros(UNACKNOWLEDGED_TIME_MAX);
@@ -473,15 +465,15 @@ impl Wire {
             }
             return;
         }
-        match unit {
-            Unit::Syn => return self.arrive_syn(number, to),
-            Unit::Reset => {
+        match segment {
+            Segment::Syn => return self.arrive_syn(number, to),
+            Segment::Reset => {
                 return self.break_end(number, 1 - side, io::ErrorKind::ConnectionReset);
             }
-            _ if !self.is_up(to, to_life) => return self.refuse(number, 1 - side),
+            _ if !self.is_up(to, to_incarnation) => return self.refuse(number, 1 - side),
             _ => {}
         }
-        if let Unit::Frame(bytes, message) = &unit {
+        if let Segment::Frame(bytes, message) = &segment {
             if self.trigger(Step::Received, to, from, message.tag()) {
                 return;
             }
@@ -489,16 +481,18 @@ impl Wire {
         }
         let Some(end) = self.end(number, 1 - side) else { return };
         if end.dropped {
-            return match unit {
-                Unit::Fin => {}
+            return match segment {
+                Segment::Fin => {}
                 _ => self.refuse(number, 1 - side),
             };
         }
-        match unit {
-            Unit::SynAck => end.open = true,
-            Unit::Fin => end.eof = true,
-            Unit::Packet(bytes) | Unit::Frame(bytes, _) => end.inbox.extend_from_slice(&bytes),
-            Unit::Syn | Unit::Reset => {}
+        match segment {
+            Segment::SynAck => end.open = true,
+            Segment::Fin => end.eof = true,
+            Segment::Packet(bytes) | Segment::Frame(bytes, _) => {
+                end.inbox.extend_from_slice(&bytes)
+            }
+            Segment::Syn | Segment::Reset => {}
         }
         wake(&mut end.waker);
     }
@@ -510,22 +504,22 @@ impl Wire {
         }
         host.backlog.push_back(number);
         wake(&mut host.waker);
-        let life = host.life;
-        if let Some(found) = self.connections.get_mut(&number) {
-            found.lives[LISTENER] = life;
-            found.ends[LISTENER].open = true;
+        let incarnation = host.incarnation;
+        if let Some(conn) = self.connections.get_mut(&number) {
+            conn.incarnations[LISTENER] = incarnation;
+            conn.ends[LISTENER].open = true;
         }
-        self.send(number, LISTENER, Unit::SynAck, Fate::default());
+        self.send(number, LISTENER, Segment::SynAck, Delivery::default());
     }
 
-    /// The host of `side` knows nothing of this connection.
+    /// Answers a segment of an unknown connection with RST.
     fn refuse(&mut self, number: u64, side: usize) {
-        self.send(number, side, Unit::Reset, Fate::default());
+        self.send(number, side, Segment::Reset, Delivery::default());
     }
 
-    /// Drops the ends of a node that is gone, without a word to the others.
-    pub(super) fn bury(&mut self, node: NodeId) {
-        self.doomed.remove(&node);
+    /// Drops the endpoints of a crashed node without notifying its peers.
+    pub(super) fn reap(&mut self, node: NodeId) {
+        self.crashed.remove(&node);
         self.connections.retain(|_, connection| {
             for side in [DIALER, LISTENER] {
                 if connection.nodes[side] == node {
@@ -549,14 +543,14 @@ fn wake(waker: &mut Option<Waker>) {
     }
 }
 
-/// Takes a hello packet or a frame off the front of what was written; none where it is not whole.
-fn next_unit(written: &mut BytesMut) -> io::Result<Option<Unit>> {
+/// Splits off the first hello packet or frame, if it is complete.
+fn next_segment(written: &mut BytesMut) -> io::Result<Option<Segment>> {
     let Some(first) = written.first_chunk::<4>() else { return Ok(None) };
     if *first == MAGIC {
         let Some([low, high]) = written.get(4..6) else { return Ok(None) };
         let size = PACKET_HEADER_BYTES + usize::from(u16::from_le_bytes([*low, *high]));
         let whole = written.len() >= size;
-        return Ok(whole.then(|| Unit::Packet(written.split_to(size).freeze())));
+        return Ok(whole.then(|| Segment::Packet(written.split_to(size).freeze())));
     }
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     let Some(size) = front_bytes(written).map_err(invalid)? else { return Ok(None) };
@@ -564,7 +558,7 @@ fn next_unit(written: &mut BytesMut) -> io::Result<Option<Unit>> {
     let decoder = Decoder::new(FRAME_BYTES_MAX);
     match decoder.decode(&mut BytesMut::from(bytes.as_ref())) {
         Ok(Some(Decoded::Message(message) | Decoded::Traced(message, _))) => {
-            Ok(Some(Unit::Frame(bytes, Box::new(message))))
+            Ok(Some(Segment::Frame(bytes, Box::new(message))))
         }
         other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}"))),
     }

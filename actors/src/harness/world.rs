@@ -1,9 +1,8 @@
-//! What drives a run: nodes, network, clients and planned actions, in the order of simulated time.
+//! The event loop: runs nodes, network, clients and scheduled actions in simulated time.
 //!
-//! One future, polled by a tokio runtime of one thread with paused time. It carries out what is due,
-//! lets the nodes do what they can, and, when nobody can do anything, moves time: to the microsecond
-//! of the next message where that is near, else to the next timer of any node, whichever comes
-//! first. Tokio's timers count milliseconds; messages, syncs and clients are finer.
+//! The loop is one future on a single-threaded tokio runtime with a paused clock. When nothing is
+//! runnable, it advances the clock to the next event or the next timer of any node. Tokio's timers
+//! have millisecond resolution; messages, syncs and clients have microseconds.
 
 use super::{
     Id, clients::Clients, disk::SimDisk, fault::micros, node::SimNode, panics, rng::Rng, wire::Wire,
@@ -21,24 +20,22 @@ use std::{
 };
 use tokio::time::{Instant, Sleep};
 
-/// Microseconds within which time is moved by hand.
+/// Events within this many microseconds are reached by advancing the clock directly.
 const NEAR: u64 = 1_000;
 
-/// Steps without time passing after which it never will: nodes that keep each other, or themselves,
-/// busy at one moment. A run that is well needs some thousands.
-const STEPS_AT_ONCE_MAX: u64 = 1_000_000;
+/// This many steps at one instant are a livelock. A healthy run needs a few thousand.
+const STEPS_PER_INSTANT_MAX: u64 = 1_000_000;
 
-/// Something a scenario has planned.
 type Action = Box<dyn FnOnce(&mut World)>;
 
-/// What a copy of a node's directory holds.
-pub(super) struct Directory {
+pub(super) struct DirectoryCopy {
     disk: SimDisk,
-    place: MemoryPlace,
+    identity: MemoryPlace,
 }
 
-/// All that is simulated, and what can be made to go wrong at this moment. A [`super::Sim`] is one
-/// of these with time; what is planned by [`World::after`] gets it without.
+/// The simulated nodes and network, with all methods for fault injection. [`super::Sim`]
+/// dereferences to it and adds the methods that wait. Actions scheduled with [`World::after`]
+/// receive it.
 pub struct World {
     pub(super) origin: Instant,
     pub(super) rng: Rng,
@@ -46,9 +43,9 @@ pub struct World {
     pub(super) nodes: BTreeMap<NodeId, SimNode>,
     pub(super) clients: Clients,
     pub(super) died: Option<String>,
-    planned: BTreeMap<(u64, u64), Action>,
+    scheduled: BTreeMap<(u64, u64), Action>,
     count: u64,
-    /// The moment, and the steps made in it.
+    /// The current instant, and the number of steps at it.
     moment: (u64, u64),
     timer: Option<(u64, Pin<Box<Sleep>>)>,
 }
@@ -67,7 +64,7 @@ impl World {
             nodes,
             clients: Clients::default(),
             died: None,
-            planned: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             count: 0,
             moment: (0, 0),
             timer: None,
@@ -78,32 +75,32 @@ impl World {
         self.wire.borrow().now()
     }
 
-    /// Plans something: `what` takes place so much later, while the scenario lets time pass.
+    /// Schedules an action. It runs after `span`, while the scenario lets time pass.
     pub fn after(&mut self, span: Duration, what: impl FnOnce(&mut World) + 'static) {
         self.count += 1;
         let at = self.now().saturating_add(micros(span));
-        self.planned.insert((at, self.count), Box::new(what));
+        self.scheduled.insert((at, self.count), Box::new(what));
     }
 
-    /// The nodes' ids.
+    /// Returns the ids of all nodes, sorted.
     #[must_use]
     pub fn ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Simulated time since the start.
+    /// Returns the simulated time since the start.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         Duration::from_micros(self.now())
     }
 
-    pub(super) fn known(&self, id: impl Id) -> NodeId {
+    pub(super) fn checked_id(&self, id: impl Id) -> NodeId {
         let id = id.id();
-        assert!(self.nodes.contains_key(&id), "{id} is no node of this ring");
+        assert!(self.nodes.contains_key(&id), "{id} is not a node of this cluster");
         id
     }
 
-    /// Runs until `done` or until the time `until`; whether it was done.
+    /// Runs until `done` or the time `until`. Returns whether `done` was reached.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -115,7 +112,7 @@ impl World {
         }
         self.wire.borrow_mut().tick();
         loop {
-            let moved = self.step();
+            let progressed = self.step();
             self.count_steps();
             if self.died.is_some() {
                 return Poll::Ready(false);
@@ -123,7 +120,7 @@ impl World {
             if done(self) {
                 return Poll::Ready(true);
             }
-            if moved {
+            if progressed {
                 continue;
             }
             let now = self.now();
@@ -134,9 +131,9 @@ impl World {
             if next <= now {
                 continue;
             }
-            // Not less than: a sleep until this very moment would be over at once.
+            // Includes `NEAR` itself, because a sleep until now would return immediately.
             if next - now <= NEAR {
-                // The first poll moves the clock; what is left of it only yields.
+                // The first poll advances the clock. The rest of the future only yields.
                 let _ = pin!(tokio::time::advance(Duration::from_micros(next - now))).poll(cx);
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
@@ -147,20 +144,19 @@ impl World {
         }
     }
 
-    /// A run in which time stands still must fail: it would never end.
+    /// Fails a run in which time no longer advances.
     fn count_steps(&mut self) {
         let now = self.now();
         let (moment, steps) = self.moment;
         self.moment = (now, if moment == now { steps + 1 } else { 0 });
-        if steps > STEPS_AT_ONCE_MAX && self.died.is_none() {
+        if steps > STEPS_PER_INSTANT_MAX && self.died.is_none() {
             let at = Duration::from_micros(now).as_secs_f64();
-            self.died = Some(format!(
-                "time stands still at {at:.6} s: {steps} steps, and somebody is always busy"
-            ));
+            self.died =
+                Some(format!("livelock at {at:.6} s: {steps} steps without time advancing"));
         }
     }
 
-    /// Sets the timer; whether there is something to wait for.
+    /// Sets the timer. Returns whether it is pending.
     fn sleep_until(&mut self, at: u64, cx: &mut Context<'_>) -> bool {
         let deadline = self.origin + Duration::from_micros(at);
         let (_, timer) = match self.timer.take() {
@@ -179,104 +175,104 @@ impl World {
     }
 
     fn next_due(&self) -> u64 {
-        let planned = self.planned.first_key_value().map(|((at, _), _)| *at);
-        let due = [planned, self.wire.borrow().next_due(), self.clients.next_due()];
+        let scheduled = self.scheduled.first_key_value().map(|((at, _), _)| *at);
+        let due = [scheduled, self.wire.borrow().next_due(), self.clients.next_due()];
         due.into_iter().flatten().min().unwrap_or(u64::MAX)
     }
 
-    /// Everything that can be done at this moment, one message at most; whether there was anything.
+    /// Runs what is due now, with at most one network event. Returns whether anything ran.
     fn step(&mut self) -> bool {
         let now = self.now();
-        let mut moved = false;
-        if let Some(entry) = self.planned.first_entry().filter(|entry| entry.key().0 <= now) {
+        let mut progressed = false;
+        if let Some(entry) = self.scheduled.first_entry().filter(|entry| entry.key().0 <= now) {
             entry.remove()(self);
-            moved = true;
+            progressed = true;
         }
-        moved |= self.wire.borrow_mut().step();
-        self.bury();
+        progressed |= self.wire.borrow_mut().step();
+        self.reap();
         for node in self.nodes.values_mut() {
-            moved |= node.poll();
+            progressed |= node.poll();
         }
-        self.bury();
-        moved |= self.clients.step(now, &self.nodes, &mut self.rng);
+        self.reap();
+        progressed |= self.clients.step(now, &self.nodes, &mut self.rng);
         if let Some(panic) = panics::take() {
-            self.died = Some(format!("an actor died: {panic}"));
+            self.died = Some(format!("an actor panicked: {panic}"));
         }
         let broken = self.wire.borrow().invariants.violation().map(str::to_owned);
         if self.died.is_none() {
             self.died = broken;
         }
-        moved
+        progressed
     }
 
-    /// Ends the nodes that crashed at a message, and those that ended themselves.
-    fn bury(&mut self) {
+    /// Drops the nodes that crashed at a trigger or stopped themselves.
+    fn reap(&mut self) {
         let failed = |node: &SimNode| node.is_up() && node.has_failed();
-        if self.wire.borrow().doomed.is_empty() && !self.nodes.values().any(failed) {
+        if self.wire.borrow().crashed.is_empty() && !self.nodes.values().any(failed) {
             return;
         }
         let failed: Vec<_> =
             self.nodes.values().filter(|node| failed(node)).map(SimNode::id).collect();
-        let doomed: Vec<_> = self.wire.borrow().doomed.iter().copied().collect();
-        for node in doomed.into_iter().chain(failed) {
+        let crashed: Vec<_> = self.wire.borrow().crashed.iter().copied().collect();
+        for node in crashed.into_iter().chain(failed) {
             self.crash(node);
         }
     }
 
-    /// The process of a node is gone at this moment: its memory, what it had not synced, what was on
-    /// its way to it. Nobody is told.
+    /// Kills the node's process. Its memory, its unsynced writes and its incoming messages are
+    /// lost. Its peers are not notified.
     pub fn crash(&mut self, id: impl Id) {
-        let id = self.known(id);
+        let id = self.checked_id(id);
         let now = self.now();
-        self.wire.borrow_mut().silence(id);
+        self.wire.borrow_mut().disconnect(id);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.end();
         }
         let mut wire = self.wire.borrow_mut();
-        wire.bury(id);
-        wire.log.note(now, || format!("{id} crashes"));
+        wire.reap(id);
+        wire.log.event(now, || format!("{id} crashes"));
         drop(wire);
         self.clients.abandon(id, now, &mut self.rng);
     }
 
-    /// A node that is down loses the end of its journal: so many commits.
+    /// Removes the last commits from the journal of a stopped node.
     pub(super) fn lose_tail(&mut self, id: NodeId, commits: usize) {
         let now = self.now();
         let mut wire = self.wire.borrow_mut();
         wire.invariants.wiped(id);
-        wire.log.note(now, || format!("{id} loses its last {commits} commits"));
+        wire.log.event(now, || format!("{id} loses its last {commits} commits"));
         if let Some(node) = self.nodes.get(&id) {
             node.disk.lose_tail(commits);
         }
     }
 
-    /// A copy of the directory of a node that is down.
-    pub(super) fn copy_directory(&self, id: NodeId) -> Option<Directory> {
-        let place = self.wire.borrow().places.get(&id)?.copy();
-        Some(Directory { disk: self.nodes.get(&id)?.disk.copy(), place })
+    /// Copies the directory of a stopped node.
+    pub(super) fn copy_directory(&self, id: NodeId) -> Option<DirectoryCopy> {
+        let identity = self.wire.borrow().identities.get(&id)?.copy();
+        Some(DirectoryCopy { disk: self.nodes.get(&id)?.disk.copy(), identity })
     }
 
-    /// A node that is down gets a copy of its directory back.
-    pub(super) fn put_back(&mut self, id: NodeId, copy: &Directory) {
+    /// Replaces the directory of a stopped node by a copy.
+    pub(super) fn restore_directory(&mut self, id: NodeId, copy: &DirectoryCopy) {
         let now = self.now();
         let mut wire = self.wire.borrow_mut();
         wire.invariants.wiped(id);
-        wire.places.insert(id, copy.place.copy());
-        wire.log.note(now, || format!("{id} gets an older copy of its directory back"));
+        wire.identities.insert(id, copy.identity.copy());
+        wire.log.event(now, || format!("{id} is restored from an older copy"));
         if let Some(node) = self.nodes.get_mut(&id) {
             node.disk = copy.disk.copy();
         }
     }
 
-    /// Whether every other node remembers the present life of this one.
-    pub(super) fn all_remember(&self, id: NodeId) -> bool {
+    /// Whether all peers have recorded the node's current incarnation.
+    pub(super) fn peers_know_incarnation(&self, id: NodeId) -> bool {
         let wire = self.wire.borrow();
-        let own = wire.places.get(&id);
-        let others = wire.places.iter().filter(|(other, _)| **other != id);
-        own.is_some_and(|own| others.into_iter().all(|(_, place)| place.remembers(id, own)))
+        let own = wire.identities.get(&id);
+        let others = wire.identities.iter().filter(|(other, _)| **other != id);
+        own.is_some_and(|own| others.into_iter().all(|(_, identity)| identity.remembers(id, own)))
     }
 
-    /// Starts a node that is down.
+    /// Starts a node. A running node crashes first.
     pub(super) fn boot(&mut self, id: NodeId, wipe: bool) {
         if self.nodes.get(&id).is_some_and(SimNode::is_up) {
             self.crash(id);
@@ -285,10 +281,10 @@ impl World {
         {
             let mut wire = self.wire.borrow_mut();
             if wipe {
-                wire.places.remove(&id);
+                wire.identities.remove(&id);
                 wire.invariants.wiped(id);
             }
-            wire.log.note(now, || format!("{id} starts{}", if wipe { " empty" } else { "" }));
+            wire.log.event(now, || format!("{id} starts{}", if wipe { " empty" } else { "" }));
         }
         if let Some(node) = self.nodes.get_mut(&id) {
             if wipe {
@@ -298,17 +294,16 @@ impl World {
         }
     }
 
-    /// Stops a node's processor, or lets it go on.
     pub(super) fn set_paused(&mut self, id: NodeId, paused: bool) {
         let now = self.now();
         if let Some(node) = self.nodes.get_mut(&id) {
             node.paused = paused && node.is_up();
         }
-        let what = if paused { "stands still" } else { "goes on" };
-        self.wire.borrow_mut().log.note(now, || format!("{id} {what}"));
+        let what = if paused { "is paused" } else { "resumes" };
+        self.wire.borrow_mut().log.event(now, || format!("{id} {what}"));
     }
 
-    /// Cuts the way from one node to another, or mends it.
+    /// Cuts or restores one direction of a link.
     pub(super) fn cut(&mut self, from: NodeId, to: NodeId, cut: bool) {
         let mut wire = self.wire.borrow_mut();
         let now = wire.now();
@@ -318,6 +313,6 @@ impl World {
             wire.release(|a, b| (a, b) == (from, to));
         }
         wire.log
-            .note(now, || format!("{from} → {to} {}", if cut { "is cut" } else { "is mended" }));
+            .event(now, || format!("{from} → {to} {}", if cut { "is cut" } else { "is restored" }));
     }
 }

@@ -1,9 +1,9 @@
-//! A ballot belongs to its node alone and is prepared for one key only, also after a restart
+//! Invariant: a ballot is used only by its own node and for one key, also across restarts
 //! (CASPaxos, §2.2).
 //!
-//! A node that lost its disk knows only its peers' ceilings, and may prepare once more what it had
-//! prepared before and no peer took in. Under such a ballot nothing can have been proposed: a quorum's
-//! promise has a peer in it, whose ceiling was durable first. What was proposed under stays used.
+//! Exception: a node that lost its disk knows only its peers' ceilings, so it may reuse a ballot
+//! whose prepare reached no peer. Nothing was proposed with such a ballot, because a quorum of
+//! promises includes a peer, and that peer first made its ceiling durable.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -13,11 +13,10 @@ use simpledynamo_protocol::{
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub(super) struct Ballots(BTreeMap<Ballot, Used>);
+pub(super) struct Ballots(BTreeMap<Ballot, BallotUse>);
 
-struct Used {
+struct BallotUse {
     key: Key,
-    /// Something was proposed under it.
     proposed: bool,
 }
 
@@ -31,12 +30,11 @@ impl Ballots {
         if ballot.node != from {
             return Err("a ballot is used by its own node only");
         }
-        let used = self.0.entry(ballot).or_insert_with(|| Used { key: key.clone(), proposed });
+        let used = self.0.entry(ballot).or_insert_with(|| BallotUse { key: key.clone(), proposed });
         used.proposed |= proposed;
         if used.key == *key { Ok(()) } else { Err("a ballot is used for one key only") }
     }
 
-    /// `node` starts on an empty disk.
     pub(super) fn wiped(&mut self, node: NodeId) {
         self.0.retain(|ballot, used| ballot.node != node || used.proposed);
     }
@@ -65,14 +63,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_proposed_under_stays_used_when_its_node_loses_its_disk() {
+    fn a_ballot_with_a_proposal_stays_used_after_a_disk_loss() {
         let mut ballots = Ballots::default();
         assert!(ballots.check(NODE, &prepare("a")).is_ok());
         assert!(ballots.check(NODE, &prepare("b")).is_err());
         ballots.wiped(NodeId(5554));
-        assert!(ballots.check(NODE, &prepare("b")).is_err(), "another node's");
+        assert!(ballots.check(NODE, &prepare("b")).is_err(), "another node lost its disk");
         ballots.wiped(NODE);
-        assert!(ballots.check(NODE, &prepare("b")).is_ok(), "no peer took the first in");
+        assert!(ballots.check(NODE, &prepare("b")).is_ok(), "the first prepare reached no peer");
         assert!(ballots.check(NODE, &accept("b")).is_ok());
         ballots.wiped(NODE);
         assert!(ballots.check(NODE, &prepare("a")).is_err());

@@ -1,4 +1,4 @@
-//! No round is promised above the durable ceiling.
+//! Invariant: no round above the durable ceiling is promised.
 
 use crate::{harness::disk::SimDisk, storage::Store};
 use simpledynamo_protocol::message::Message;

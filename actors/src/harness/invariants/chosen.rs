@@ -1,7 +1,9 @@
-//! Chosen states are contained in later ones. A state is chosen once a majority of the replicas has
-//! stored it; among chosen states in order of their stamps the version never goes down, one version
-//! is one content, and no operation that one remembers is new to a later one, nor does its result
-//! change. Source: CASPaxos (Rystsov, 2018), appendix A; RIFL (Lee et al., SOSP '15), §3.
+//! Invariant: each chosen state extends the earlier ones (CASPaxos, Rystsov 2018, appendix A; RIFL,
+//! Lee et al., SOSP '15, §3).
+//!
+//! A state is chosen once a majority of the replicas has stored it. In the order of stamps, the
+//! version never decreases, equal versions have equal contents, and an applied operation is never
+//! forgotten or given another result.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -16,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Of three replicas.
 const MAJORITY: usize = 2;
-/// Operations of a key that are followed at a time; those in flight are among them.
+/// How many recent operations are tracked per key: more than can be in flight.
 const OPERATIONS: usize = 32;
 
 #[derive(Default)]
@@ -56,14 +58,14 @@ impl Chosen {
         Ok(())
     }
 
-    /// Votes that are gone count only where they made a majority before.
+    /// Discards the node's votes for states that are not yet chosen.
     pub(super) fn wiped(&mut self, node: NodeId) {
         for voters in self.stored.values_mut().filter(|voters| voters.len() < MAJORITY) {
             voters.remove(&node);
         }
     }
 
-    /// A tombstone was collected: the key begins anew.
+    /// The key's tombstone was collected, so its history starts over.
     pub(super) fn forget(&mut self, key: &Key) {
         self.states.remove(key);
     }
@@ -72,7 +74,7 @@ impl Chosen {
 fn contains(key: &Key, old: &Record, new: &Record, ops: &VecDeque<OpId>) -> Result<(), String> {
     let same = (&old.datum, &old.recent) == (&new.datum, &new.recent);
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
-        return Err(format!("chosen states follow one another: {key} {new} after {old}"));
+        return Err(format!("each chosen state extends the previous one: {key} {new} after {old}"));
     }
     for op in ops {
         let kept = match (old.recent.seen(*op), new.recent.seen(*op)) {

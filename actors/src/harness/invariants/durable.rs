@@ -1,6 +1,4 @@
-//! What a replica says that it holds is on its disk. It says `Accepted` only after the record is
-//! durable, and answers a query from the durable record. A member of a chain passes on only what it
-//! holds durably.
+//! Invariant: every record that a replica acknowledges, reports or forwards is durable on its disk.
 
 use crate::{harness::disk::SimDisk, storage::Store};
 use simpledynamo_protocol::{
@@ -10,7 +8,7 @@ use simpledynamo_protocol::{
 };
 
 pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(), &'static str> {
-    let said: Option<(&Key, Stamp)> = match message {
+    let claim: Option<(&Key, Stamp)> = match message {
         Message::Accepted(accepted) => Some((&accepted.key, accepted.stamp)),
         Message::Promise(promise) => {
             promise.record.as_ref().map(|record| (&promise.key, record.stamp))
@@ -30,20 +28,20 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
         Message::Forward(_) => floor >= stamp.version,
         _ => floor >= stamp.ballot.round,
     };
-    let Some((key, stamp)) = said else { return Ok(()) };
+    let Some((key, stamp)) = claim else { return Ok(()) };
     let stored = disk.get(key).ok().flatten();
-    let kept = match stored {
-        // What a failed sync left in memory is gone with the machine.
-        Some(record) => record.stamp >= stamp && !disk.is_in_memory_only(key, stamp),
+    let durable = match stored {
+        // A record that is only in the page cache would not survive a power cut.
+        Some(record) => record.stamp >= stamp && !disk.is_only_in_page_cache(key, stamp),
         // A tombstone may have been collected since.
         None => disk.meta().is_ok_and(|meta| collected(meta.absent_floor, stamp)),
     };
-    // While it waited to leave, its sender was shut out of that chain. The next one went on without
-    // what it says, and to join that one the sender gave it up. Who stayed must have it still.
+    // The sender was removed from the chain while this message was queued, and discarded the write
+    // in order to rejoin. A member that stayed in the chain must still have it.
     let overtaken = || {
         matches!(message, Message::Forward(forward) if disk.seat(forward.range).is_some_and(|seat| {
             seat.config.since(from).is_none_or(|since| since > forward.config.epoch)
         }))
     };
-    if kept || overtaken() { Ok(()) } else { Err("what a replica says it holds is durable there") }
+    if durable || overtaken() { Ok(()) } else { Err("a reported record is durable") }
 }

@@ -1,4 +1,4 @@
-//! One epoch of a range names one chain: only a compare-and-set changes a chain.
+//! Invariant: each epoch of a range has exactly one chain configuration.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -20,6 +20,6 @@ impl Epochs {
             _ => return Ok(()),
         };
         let known = self.0.entry((range, config.epoch)).or_insert_with(|| config.clone());
-        if known == config { Ok(()) } else { Err("an epoch names one chain only") }
+        if known == config { Ok(()) } else { Err("an epoch has only one chain") }
     }
 }

@@ -1,7 +1,7 @@
-//! A replica stores only records that it was asked to accept, or that are chosen. Catch-up may copy
-//! a record only once both other replicas have stored that very one (`register/catchup.rs`).
-//! Otherwise two replicas could show a state that no quorum chose, and a read that trusts two would
-//! return it.
+//! Invariant: a replica stores a record only if it received an `Accept` for it, or if both other
+//! replicas have stored it (catch-up).
+//!
+//! Otherwise two replicas could hold a state that no quorum chose, and a read would return it.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -10,26 +10,25 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a record came to be stored, as far as one can tell: one that both others hold may have been
-/// copied.
-pub(super) enum Way {
+/// How a replica got a record. A record that both other replicas hold counts as copied.
+pub(super) enum Origin {
     Accepted,
     Copied,
 }
 
 #[derive(Default)]
-pub(super) struct Held {
-    /// Who was asked to accept a state.
-    asked: BTreeMap<(Key, Stamp), BTreeSet<NodeId>>,
-    /// Who has ever stored it.
+pub(super) struct Provenance {
+    /// The nodes that were sent an `Accept` for each state.
+    proposed_to: BTreeMap<(Key, Stamp), BTreeSet<NodeId>>,
+    /// The nodes that have ever stored each state.
     stored: BTreeMap<(Key, Stamp), BTreeSet<NodeId>>,
 }
 
-impl Held {
+impl Provenance {
     pub(super) fn sent(&mut self, to: NodeId, message: &Message) {
         if let Message::Accept(ask) = message {
             let state = (ask.key.clone(), ask.record.stamp);
-            self.asked.entry(state).or_default().insert(to);
+            self.proposed_to.entry(state).or_default().insert(to);
         }
     }
 
@@ -38,18 +37,19 @@ impl Held {
         at: NodeId,
         key: &Key,
         stamp: Stamp,
-    ) -> Result<Way, &'static str> {
+    ) -> Result<Origin, &'static str> {
         let state = (key.clone(), stamp);
-        let asked = self.asked.get(&state).is_some_and(|asked| asked.contains(&at));
+        let proposed_to =
+            self.proposed_to.get(&state).is_some_and(|proposed_to| proposed_to.contains(&at));
         let stored = self.stored.entry(state).or_default();
         let others = stored.iter().filter(|node| **node != at).count();
         stored.insert(at);
         if others >= 2 {
-            Ok(Way::Copied)
-        } else if stamp.ballot.node == at || asked {
-            Ok(Way::Accepted)
+            Ok(Origin::Copied)
+        } else if stamp.ballot.node == at || proposed_to {
+            Ok(Origin::Accepted)
         } else {
-            Err("a replica stores only what it was asked to accept, or what both others hold")
+            Err("a replica stores only records that were proposed to it or that both others hold")
         }
     }
 }

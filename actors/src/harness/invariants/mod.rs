@@ -1,10 +1,8 @@
-//! What must hold at every message that leaves a node, one rule a file.
+//! Protocol invariants, one per file, checked at every message that a node sends.
 //!
-//! A rule sees what a peer would see, and what the disks have made durable. It speaks up at the very
-//! step that breaks it, long before a client could notice.
-//!
-//! Caveat: what a node says to itself does not travel, so rules about messages see what is said to
-//! others. Rows that are removed (collected tombstones) end what is known of their key.
+//! An invariant sees the messages between nodes and the durable writes. It fails at the step that
+//! violates it, long before a client could notice. It does not see a node's messages to itself.
+//! Collecting a tombstone resets the history of its key.
 
 mod ballots;
 mod ceiling;
@@ -19,10 +17,9 @@ use super::disk::SimDisk;
 use simpledynamo_protocol::{effect::Write, message::Message, ring::NodeId};
 use std::collections::BTreeSet;
 
-/// Rules that are asked at each message.
+/// The number of invariants that are checked per message.
 const RULES: u64 = 7;
 
-/// All rules and what they remember.
 #[derive(Default)]
 pub(super) struct Invariants {
     ballots: ballots::Ballots,
@@ -30,20 +27,20 @@ pub(super) struct Invariants {
     epochs: epochs::Epochs,
     promises: promises::Promises,
     chosen: chosen::Chosen,
-    held: held::Held,
-    /// Whether keys are kept by chains: then only the rules of both strategies are asked.
+    held: held::Provenance,
+    /// With chains, the invariants of the register are skipped.
     pub(super) chains: bool,
-    /// Nodes that lost their disk and are not known to vote again.
-    unsure: BTreeSet<NodeId>,
+    /// Nodes that lost their disk and are not yet known to vote again.
+    learners: BTreeSet<NodeId>,
     violation: Option<String>,
-    /// How often a rule was asked.
+    /// The number of checks so far.
     pub(super) checks: u64,
-    /// Rows of tombstones that were collected.
+    /// The number of tombstone rows that were collected.
     pub(super) collected: u64,
 }
 
 impl Invariants {
-    /// A message leaves `from`, whose disk is this.
+    /// Checks a message. `disk` is the sender's.
     pub(super) fn sent(
         &mut self,
         from: NodeId,
@@ -51,7 +48,7 @@ impl Invariants {
         message: &Message,
         disk: Option<&SimDisk>,
     ) {
-        for write in disk.map(SimDisk::take_fresh).unwrap_or_default() {
+        for write in disk.map(SimDisk::take_durable_writes).unwrap_or_default() {
             self.stored(from, &write);
         }
         self.checks += RULES;
@@ -69,30 +66,32 @@ impl Invariants {
                 .and_then(|()| disk.map_or(Ok(()), |disk| ceiling::check(message, disk)));
         }
         if let Err(rule) = checked {
-            self.object(|| format!("{rule}: {from} sends {message}"));
+            self.violate(|| format!("invariant violated ({rule}): {from} sends {message}"));
         }
     }
 
-    /// A write became durable.
+    /// Checks a write that became durable.
     fn stored(&mut self, at: NodeId, write: &Write) {
         match write {
-            // A chain's rows have no ballots of their own; the rules of promises are the register's.
+            // Chains do not use ballots and promises for their rows.
             Write::Put(..) if self.chains => {}
             Write::Put(key, record) => {
                 self.checks += 3;
                 let accepted = match self.held.stored(at, key, record.stamp) {
-                    Ok(held::Way::Accepted) => self.promises.accepted(at, key, record.stamp),
-                    Ok(held::Way::Copied) => Ok(()),
+                    Ok(held::Origin::Accepted) => self.promises.accepted(at, key, record.stamp),
+                    Ok(held::Origin::Copied) => Ok(()),
                     Err(rule) => Err(rule),
                 };
                 if let Err(rule) = accepted {
-                    self.object(|| format!("{rule}: {at} stores {key} {record}"));
+                    self.violate(|| {
+                        format!("invariant violated ({rule}): {at} stores {key} {record}")
+                    });
                 }
-                if self.unsure.contains(&at) {
+                if self.learners.contains(&at) {
                     return;
                 }
                 if let Err(what) = self.chosen.stored(at, key, record) {
-                    self.object(|| what);
+                    self.violate(|| format!("invariant violated: {what}"));
                 }
             }
             Write::Remove(key) => {
@@ -106,29 +105,29 @@ impl Invariants {
         }
     }
 
-    /// A node starts on an empty disk.
+    /// Records that a node has lost data.
     pub(super) fn wiped(&mut self, node: NodeId) {
-        self.unsure.insert(node);
+        self.learners.insert(node);
         self.chosen.wiped(node);
         self.ballots.wiped(node);
     }
 
-    /// A node that was wiped was seen to vote.
+    /// Records that a node which had lost data votes again.
     pub(super) fn votes(&mut self, node: NodeId) {
-        self.unsure.remove(&node);
+        self.learners.remove(&node);
     }
 
-    /// States chosen so far, all keys together.
+    /// The number of chosen states of all keys.
     pub(super) fn chosen(&self) -> u64 {
         self.chosen.count
     }
 
-    /// The first rule that was broken.
+    /// The first violation.
     pub(super) fn violation(&self) -> Option<&str> {
         self.violation.as_deref()
     }
 
-    fn object(&mut self, what: impl FnOnce() -> String) {
+    fn violate(&mut self, what: impl FnOnce() -> String) {
         self.violation.get_or_insert_with(what);
     }
 }

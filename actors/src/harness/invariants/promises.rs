@@ -1,9 +1,8 @@
-//! A promise told to a peer is never broken, not even after a crash or the loss of the store: from
-//! then on nothing is accepted below it (Paxos, P1a). What catch-up copies is exempt: it is chosen,
-//! and every later ballot has seen it.
+//! Invariant: after a promise, a replica accepts no lower ballot, even after a crash or the loss of
+//! its store (Paxos, P1a). Records from catch-up are exempt, because they are already chosen.
 //!
-//! Caveat: each peer is told in order, but two peers in any: their connections differ. So promises
-//! are compared with one another for each peer, and with what becomes durable for all.
+//! Messages are ordered only within a connection. So promises are compared with each other per
+//! peer, and with durable writes across all peers.
 
 use simpledynamo_protocol::{
     message::Message,
@@ -17,9 +16,9 @@ use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub(super) struct Promises {
-    /// The largest told to anybody, by replica.
-    told: BTreeMap<(NodeId, Key), Ballot>,
-    /// The last told to a peer.
+    /// The highest ballot that each replica has promised to any peer.
+    highest: BTreeMap<(NodeId, Key), Ballot>,
+    /// The last ballot that each replica has promised to each peer.
     last: BTreeMap<(NodeId, NodeId, Key), Ballot>,
 }
 
@@ -31,8 +30,8 @@ impl Promises {
         message: &Message,
     ) -> Result<(), &'static str> {
         let Message::Promise(promise) = message else { return Ok(()) };
-        let told = self.told.entry((from, promise.key.clone())).or_default();
-        *told = (*told).max(promise.ballot);
+        let highest = self.highest.entry((from, promise.key.clone())).or_default();
+        *highest = (*highest).max(promise.ballot);
         let last = self.last.entry((from, to, promise.key.clone())).or_default();
         if promise.ballot < *last {
             return Err("a promise is never taken back");
@@ -41,9 +40,9 @@ impl Promises {
         Ok(())
     }
 
-    /// A record that was not copied became durable.
+    /// Checks a durable record that did not come from catch-up.
     pub(super) fn accepted(&self, at: NodeId, key: &Key, stamp: Stamp) -> Result<(), &'static str> {
-        let told = self.told.get(&(at, key.clone())).copied().unwrap_or_default();
-        if stamp.ballot < told { Err("nothing is accepted below a promise") } else { Ok(()) }
+        let highest = self.highest.get(&(at, key.clone())).copied().unwrap_or_default();
+        if stamp.ballot < highest { Err("nothing is accepted below a promise") } else { Ok(()) }
     }
 }

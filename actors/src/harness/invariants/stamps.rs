@@ -1,4 +1,4 @@
-//! A stamp names one state: a (ballot, version) is never used for another value.
+//! Invariant: a stamp (ballot and version) is never used for two different records of a key.
 
 use simpledynamo_protocol::{
     message::{Held, Message},
@@ -32,6 +32,6 @@ impl Stamps {
 
     fn seen(&mut self, key: &Key, record: &Record) -> Result<(), &'static str> {
         let known = self.0.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
-        if known == record { Ok(()) } else { Err("a stamp names one state only") }
+        if known == record { Ok(()) } else { Err("a stamp belongs to only one record") }
     }
 }

@@ -1,17 +1,17 @@
-//! A case: everything a run of the swarm is made of, drawn from its seed before it begins.
+//! Case generation: the cluster, the workload and the fault schedule of a seed.
 //!
-//! How keys are replicated, and whether nodes have shards, is drawn from streams of their own: with quorums and with chains a seed
-//! has the same ring, clients and faults. Where a fault names a message of the register, a case of chains names what a chain has
-//! in its place.
+//! The replication strategy and the sharding have their own RNG streams, so a seed has the same
+//! cluster, clients and faults with quorums and with chains. With chains, a fault that names a
+//! message of the register applies to the corresponding chain message.
 //!
-//! The schedule of faults is a list, so that a run can be repeated without some of them: shrinking
-//! does that. The same seed with the same selection is the same run, byte for byte.
+//! The schedule is a list, so that shrinking can repeat a run without some of its faults. The same
+//! seed and selection give the same run, byte for byte.
 //!
-//! Faults are drawn within what three copies bear *for safety*: a disk is lost only while all nodes
-//! vote, one at a time. How many may be disturbed at once is the [`Temper`]'s matter.
+//! The faults stay within what three replicas tolerate *for safety*: a node loses data only while
+//! all nodes vote. [`Intensity`] decides how many nodes may be unavailable at a time.
 
 use super::{
-    fault::{Fault, Planned},
+    fault::{Fault, ScheduledFault},
     scripts::HOSTILE,
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     harness::{
         Config, Mix, Rng,
         disk::DiskFault,
-        fault::{Action, micros},
+        fault::{LinkAction, micros},
         ms,
     },
     settings::Replication,
@@ -33,66 +33,64 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-/// Client operations of a run, at least.
+/// The minimum number of client operations in a run.
 pub const OPERATIONS_MIN: u64 = 500;
-/// After this time of the clients nothing more is broken: some draws are so unkind that they would
-/// need minutes.
+/// No fault starts later than this. Some schedules would otherwise delay the clients for minutes.
 const FAULTS_END: Duration = Duration::from_secs(15);
-/// One fault after another: so long after one was mended the next comes.
+/// [`Intensity::Single`]: the time between the end of one fault and the next.
 const RECOVERY: Duration = Duration::from_millis(2_500);
-/// A grace that lets tombstones be collected within a run: above twice the deadline.
+/// Short enough that tombstones are collected during a run, and above twice the deadline.
 const SHORT_GRACE: Duration = Duration::from_secs(8);
 
-/// A value whose record is larger than a peer takes without an announcement.
+/// The size of a value whose frame must be announced to the peer.
 const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
 
 /// The RNG stream of client faults. It gives none to the seeds that `tests/seeds/failed.txt` and the
 /// negative controls name.
 const CLIENT_FAULTS_STREAM: u64 = 773;
 
-/// How much goes wrong at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Temper {
-    /// No node fails and nothing is lost; messages may be slow, doubled and out of order.
+pub(super) enum Intensity {
+    /// No node fails and no message is lost. Messages may be delayed, duplicated and reordered.
     Quiet,
-    /// One node at a time.
+    /// One faulty node at a time.
     Single,
-    /// Anything at any time.
+    /// Any fault at any time.
     Wild,
 }
 
-/// What of a case is run.
+/// Overrides for a case. `None` keeps what the seed has drawn.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// Numbers of the faults of the schedule; none: all.
+    /// The indexes of the scheduled faults to inject.
     pub faults: Option<BTreeSet<usize>>,
-    /// Client operations; none: as drawn.
+    /// The number of client operations.
     pub operations: Option<u64>,
-    /// Clients; none: as drawn.
+    /// The number of clients.
     pub clients: Option<u32>,
-    /// How keys are replicated; none: as drawn.
+    /// The replication strategy.
     pub replication: Option<Replication>,
 }
 
-/// Everything a run is made of.
+/// The inputs of one run: cluster, workload and fault schedule.
 #[derive(Clone, Debug)]
 pub struct Case {
     pub(super) config: Config,
-    pub(super) temper: Temper,
+    pub(super) intensity: Intensity,
     pub(super) clients: u32,
     pub(super) operations: u64,
     pub(super) mix: Mix,
-    /// Wall clocks are ahead by up to so many milliseconds.
+    /// The largest initial offset of a wall clock, in milliseconds.
     pub(super) skew: u64,
-    pub(super) schedule: Vec<Planned>,
+    pub(super) schedule: Vec<ScheduledFault>,
     pub(super) selection: Selection,
 }
 
 impl Case {
-    /// The case of a seed.
+    /// Generates the case of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Case {
-        let mut case = Draw { rng: Rng::new(seed, 3), seed }.case();
+        let mut case = CaseGenerator { rng: Rng::new(seed, 3), seed }.case();
         if Rng::new(seed, 5).chance(500) {
             case.config.replication = Replication::Chain;
         }
@@ -100,14 +98,14 @@ impl Case {
         if rng.chance(300) {
             case.config.workers = 2 + usize::from(rng.chance(500));
         }
-        let mut draw = Draw { rng: Rng::new(seed, CLIENT_FAULTS_STREAM), seed };
+        let mut draw = CaseGenerator { rng: Rng::new(seed, CLIENT_FAULTS_STREAM), seed };
         if draw.rng.chance(250) {
             draw.client_faults(&case.config, &mut case.schedule);
         }
         case
     }
 
-    /// The same with only a part of it.
+    /// Applies overrides.
     #[must_use]
     pub fn select(mut self, selection: Selection) -> Case {
         self.config.replication = selection.replication.unwrap_or(self.config.replication);
@@ -115,21 +113,21 @@ impl Case {
         self
     }
 
-    /// The same with keys replicated so, whatever was drawn.
+    /// Overrides the replication strategy.
     #[must_use]
     pub fn replicated(self, replication: Replication) -> Case {
         let selection = Selection { replication: Some(replication), ..self.selection.clone() };
         self.select(selection)
     }
 
-    /// The same with the text of the message log kept.
+    /// Keeps the text of the message log.
     #[must_use]
     pub fn keep_log(mut self) -> Case {
         self.config.keep_log = true;
         self
     }
 
-    /// The same with a rule of the protocol taken out.
+    /// Disables a rule of the protocol, for a negative control.
     #[cfg(feature = "broken-rules")]
     #[must_use]
     pub fn without(mut self, rule: crate::broken::Rule) -> Case {
@@ -137,42 +135,41 @@ impl Case {
         self
     }
 
-    /// What selects all of it: nothing is left out.
+    /// Returns the selection of the whole case, with the current replication strategy.
     #[must_use]
     pub fn whole(&self) -> Selection {
         Selection { replication: self.selection.replication, ..Selection::default() }
     }
 
-    /// How many faults are in the schedule.
+    /// Returns the number of scheduled faults.
     #[must_use]
     pub fn faults(&self) -> usize {
         self.schedule.len()
     }
 
-    /// The selected faults by number, as a person reads them.
+    /// Returns the index and the description of each selected fault.
     #[must_use]
     pub fn schedule(&self) -> Vec<(usize, String)> {
-        self.selected().map(|(number, planned)| (number, planned.to_string())).collect()
+        self.selected().map(|(number, scheduled)| (number, scheduled.to_string())).collect()
     }
 
-    pub(super) fn selected(&self) -> impl Iterator<Item = (usize, Planned)> {
+    pub(super) fn selected(&self) -> impl Iterator<Item = (usize, ScheduledFault)> {
         let kept =
             |number: &usize| self.selection.faults.as_ref().is_none_or(|it| it.contains(number));
         let chains = self.chains();
         let all = self.schedule.iter().enumerate().filter(move |(number, _)| kept(number));
-        all.map(move |(number, planned)| {
-            let planned = planned.clone();
-            (number, if chains { planned.with_tags(in_chains) } else { planned })
+        all.map(move |(number, scheduled)| {
+            let scheduled = scheduled.clone();
+            (number, if chains { scheduled.with_tags(in_chains) } else { scheduled })
         })
     }
 
-    /// Whether keys are replicated by chains.
     #[must_use]
     pub(super) fn chains(&self) -> bool {
         self.config.replication == Replication::Chain
     }
 
-    /// Clients and operations of the run.
+    /// Returns the number of clients and the number of operations.
     #[must_use]
     pub fn load(&self) -> (u32, u64) {
         let Selection { operations, clients, .. } = &self.selection;
@@ -180,13 +177,13 @@ impl Case {
     }
 }
 
-struct Draw {
+struct CaseGenerator {
     rng: Rng,
     seed: u64,
 }
 
-impl Draw {
-    fn some(&mut self, of: &[u64]) -> u64 {
+impl CaseGenerator {
+    fn one_of(&mut self, of: &[u64]) -> u64 {
         self.rng.pick(of).copied().unwrap_or(0)
     }
 
@@ -199,119 +196,119 @@ impl Draw {
     }
 
     fn case(mut self) -> Case {
-        let temper = match self.some(&[0, 0, 1, 1, 2, 2, 2]) {
-            0 => Temper::Quiet,
-            1 => Temper::Single,
-            _ => Temper::Wild,
+        let intensity = match self.one_of(&[0, 0, 1, 1, 2, 2, 2]) {
+            0 => Intensity::Quiet,
+            1 => Intensity::Single,
+            _ => Intensity::Wild,
         };
-        let mut config = self.config(temper);
-        // In some runs the tombstones of what is deleted are collected under way.
-        let collects = self.some(&[0, 0, 0, 0, 0, 1]) == 1;
+        let mut config = self.config(intensity);
+        // Some runs collect tombstones while the clients are active.
+        let collects = self.one_of(&[0, 0, 0, 0, 0, 1]) == 1;
         if collects {
             config.tombstone_grace = SHORT_GRACE;
         }
         let mut mix = Mix::default()
-            .keys(self.some(&[1, 2, 4, 10]))
-            .think(ms(0)..ms(self.some(&[1, 10, 40])))
-            .reads_and_writes(self.some(&[20, 40, 80]), 60);
-        let clients = u32::try_from(self.some(&[3, 5, 10])).unwrap_or(3);
-        if temper == Temper::Single || collects {
-            // Long enough for several faults, or for tombstones to become old.
+            .keys(self.one_of(&[1, 2, 4, 10]))
+            .think(ms(0)..ms(self.one_of(&[1, 10, 40])))
+            .reads_and_writes(self.one_of(&[20, 40, 80]), 60);
+        let clients = u32::try_from(self.one_of(&[3, 5, 10])).unwrap_or(3);
+        if intensity == Intensity::Single || collects {
+            // Stretches the run, for several faults or for tombstones to age.
             mix = mix.think(ms(0)..ms(u64::from(clients) * 30));
         }
-        if self.some(&[0, 0, 0, 0, 0, 0, 1]) == 1 {
-            mix = mix.large(30, usize::try_from(self.some(&[20_000, 100_000])).unwrap_or(0));
+        if self.one_of(&[0, 0, 0, 0, 0, 0, 1]) == 1 {
+            mix = mix.large(30, usize::try_from(self.one_of(&[20_000, 100_000])).unwrap_or(0));
         }
-        if self.some(&[0, 0, 0, 1]) == 1 {
+        if self.one_of(&[0, 0, 0, 1]) == 1 {
             mix = mix.expiring(60);
         }
-        let operations = OPERATIONS_MIN + self.some(&[0, 100, 199]);
-        let skew = self.some(&[0, 30, 400]);
-        let mut schedule = self.links(&config, temper);
-        match temper {
-            Temper::Quiet => {}
-            Temper::Single => self.one_at_a_time(&config, &mut schedule),
-            Temper::Wild => self.wild(&config, &mut schedule),
+        let operations = OPERATIONS_MIN + self.one_of(&[0, 100, 199]);
+        let skew = self.one_of(&[0, 30, 400]);
+        let mut schedule = self.links(&config, intensity);
+        match intensity {
+            Intensity::Quiet => {}
+            Intensity::Single => self.one_at_a_time(&config, &mut schedule),
+            Intensity::Wild => self.wild(&config, &mut schedule),
         }
-        schedule.sort_by_key(|planned| planned.at);
-        // Last, so that what was drawn before these were thought of is as it was.
-        if temper == Temper::Wild && self.some(&[0, 0, 1]) == 1 {
+        schedule.sort_by_key(|scheduled| scheduled.at);
+        // Add new draws at the end, so that existing seeds keep their earlier draws.
+        if intensity == Intensity::Wild && self.one_of(&[0, 0, 1]) == 1 {
             self.resets(&config, &mut schedule);
         }
-        if temper == Temper::Wild && self.some(&[0, 0, 1]) == 1 {
-            self.losses(&config, &mut schedule);
+        if intensity == Intensity::Wild && self.one_of(&[0, 0, 1]) == 1 {
+            self.lost_commits(&config, &mut schedule);
         }
-        if temper != Temper::Quiet && self.some(&[0, 0, 1]) == 1 {
-            self.shortages(&config, &mut schedule);
+        if intensity != Intensity::Quiet && self.one_of(&[0, 0, 1]) == 1 {
+            self.full_disks(&config, &mut schedule);
         }
-        if temper == Temper::Wild && self.some(&[0, 0, 1]) == 1 {
-            self.copies(&config, &mut schedule);
+        if intensity == Intensity::Wild && self.one_of(&[0, 0, 1]) == 1 {
+            self.older_copies(&config, &mut schedule);
         }
-        if self.some(&[0, 0, 0, 0, 1]) == 1 {
-            // What wrong clocks could break is the collecting of tombstones.
+        if self.one_of(&[0, 0, 0, 0, 1]) == 1 {
+            // Wrong clocks could break the collection of tombstones.
             config.tombstone_grace = SHORT_GRACE;
             mix = mix.think(ms(0)..ms(u64::from(clients) * 30));
             self.wrong_clocks(&config, &mut schedule);
         }
-        if self.some(&[0, 0, 0, 0, 0, 0, 0, 1]) == 1 {
+        if self.one_of(&[0, 0, 0, 0, 0, 0, 0, 1]) == 1 {
             config.uneven_limits = true;
             mix = mix.large(5, ABOVE_A_PLAIN_FRAME);
         }
-        if self.some(&[0, 0, 1]) == 1 {
+        if self.one_of(&[0, 0, 1]) == 1 {
             mix = mix.collections(300);
         }
         let selection = Selection::default();
-        Case { config, temper, clients, operations, mix, skew, schedule, selection }
+        Case { config, intensity, clients, operations, mix, skew, schedule, selection }
     }
 
-    fn config(&mut self, temper: Temper) -> Config {
-        let count = usize::try_from(self.some(&[3, 5, 5, 5, 7, 9])).unwrap_or(5);
+    fn config(&mut self, intensity: Intensity) -> Config {
+        let count = usize::try_from(self.one_of(&[3, 5, 5, 5, 7, 9])).unwrap_or(5);
         let nodes = (0..u32::try_from(count).unwrap_or(5)).map(|at| 5554 + 2 * at).collect();
-        let (request_timeout, deadline) = if temper == Temper::Wild {
-            (self.some(&[50, 100, 100, 300]), self.some(&[400, 2_000, 2_000]))
+        let (request_timeout, deadline) = if intensity == Intensity::Wild {
+            (self.one_of(&[50, 100, 100, 300]), self.one_of(&[400, 2_000, 2_000]))
         } else {
-            (self.some(&[50, 100, 100]), 2_000)
+            (self.one_of(&[50, 100, 100]), 2_000)
         };
-        let sync = self.some(&[1, 2, 10]);
+        let sync = self.one_of(&[1, 2, 10]);
         Config {
             nodes,
             request_timeout: ms(request_timeout),
             deadline: ms(deadline),
-            coordinators: usize::try_from(self.some(&[2, 4_096, 4_096])).unwrap_or(2),
+            coordinators: usize::try_from(self.one_of(&[2, 4_096, 4_096])).unwrap_or(2),
             sync: Duration::from_micros(100)..ms(sync),
             ..Config::new(self.seed)
         }
     }
 
-    /// What the links do throughout the run.
-    fn links(&mut self, config: &Config, temper: Temper) -> Vec<Planned> {
+    /// Link faults that last for the whole run.
+    fn links(&mut self, config: &Config, intensity: Intensity) -> Vec<ScheduledFault> {
         let mut links = Vec::new();
         let mut add = |from, to, tag, action| {
             let fault = Fault::Link { from, to, tag, action };
-            links.push(Planned { at: Duration::ZERO, lasts: None, fault });
+            links.push(ScheduledFault { at: Duration::ZERO, duration: None, fault });
         };
-        if temper == Temper::Wild {
-            match self.some(&[0, 0, 10, 100]) {
+        if intensity == Intensity::Wild {
+            match self.one_of(&[0, 0, 10, 100]) {
                 0 => {}
-                part => add(None, None, None, Action::Drop(part)),
+                part => add(None, None, None, LinkAction::Drop(part)),
             }
         }
-        if self.some(&[0, 0, 1]) == 1 {
-            add(None, None, None, Action::Duplicate(50));
+        if self.one_of(&[0, 0, 1]) == 1 {
+            add(None, None, None, LinkAction::Duplicate(50));
         }
-        if self.some(&[0, 0, 1]) == 1 {
-            add(None, None, None, Action::Reorder(500));
+        if self.one_of(&[0, 0, 1]) == 1 {
+            add(None, None, None, LinkAction::Reorder(500));
         }
-        // Paths of different length, as between houses: with no failure at all, this is what finds
-        // a missing write-back.
-        let wild = if temper == Temper::Wild { 150 } else { 25 };
-        let most = self.some(&[0, 8, wild]) * 1_000;
-        if most > 0 {
+        // Unequal latencies, as between data centers. They reveal a missing write-back without any
+        // failure.
+        let wild = if intensity == Intensity::Wild { 150 } else { 25 };
+        let max = self.one_of(&[0, 8, wild]) * 1_000;
+        if max > 0 {
             for from in config.nodes.clone() {
                 for to in config.nodes.iter().copied().filter(|to| *to != from) {
                     if self.rng.chance(400) {
-                        let low = self.rng.below(most);
-                        let delay = Action::Delay(low..low.max(most));
+                        let low = self.rng.below(max);
+                        let delay = LinkAction::Delay(low..low.max(max));
                         add(Some(NodeId(from)), Some(NodeId(to)), None, delay);
                     }
                 }
@@ -320,12 +317,12 @@ impl Draw {
         links
     }
 
-    fn one_at_a_time(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
+    fn one_at_a_time(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         let mut at = ms(50) + self.span(ms(0)..ms(400));
         while at < FAULTS_END {
-            let lasts = self.span(ms(5)..ms(900));
+            let duration = self.span(ms(5)..ms(900));
             let fault = match self.rng.below(8) {
-                // Two nodes would suffer from these.
+                // Isolates one node. Cuts and link faults involve two nodes, and are skipped below.
                 0 => Fault::Partition {
                     group: vec![self.node(config)],
                     outward: self.rng.chance(500),
@@ -333,21 +330,21 @@ impl Draw {
                 _ => self.fault(config),
             };
             if !matches!(fault, Fault::Cut { .. } | Fault::Link { .. }) {
-                schedule.push(Planned { at, lasts: Some(lasts), fault });
-                at += lasts + RECOVERY;
+                schedule.push(ScheduledFault { at, duration: Some(duration), fault });
+                at += duration + RECOVERY;
             }
         }
     }
 
-    fn wild(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
-        let every = match self.some(&[0, 1, 1, 2, 2, 2]) {
+    fn wild(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
+        let every = match self.one_of(&[0, 1, 1, 2, 2, 2]) {
             0 => ms(40),
             1 => ms(150),
             _ => ms(500),
         };
-        let most = self.some(&[50, 400, 4_000]);
-        // Each run lacks some kinds of fault altogether.
-        let lacking: BTreeSet<u64> = (0..KINDS).filter(|_| self.rng.chance(350)).collect();
+        let max = self.one_of(&[50, 400, 4_000]);
+        // Each run omits some kinds of faults entirely.
+        let omitted: BTreeSet<u64> = (0..KINDS).filter(|_| self.rng.chance(350)).collect();
         let mut at = Duration::ZERO;
         loop {
             at += self.span(every / 2..every * 2);
@@ -356,53 +353,59 @@ impl Draw {
             }
             let kind = self.rng.below(KINDS);
             let fault = self.of_kind(kind, config);
-            let lasts = Some(self.span(ms(5)..ms(5 + most)));
-            if !lacking.contains(&kind) {
-                schedule.push(Planned { at, lasts, fault });
+            let duration = Some(self.span(ms(5)..ms(5 + max)));
+            if !omitted.contains(&kind) {
+                schedule.push(ScheduledFault { at, duration, fault });
             }
         }
     }
 
-    fn resets(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
-        let every = ms(self.some(&[20, 100, 500]));
+    fn resets(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
+        let every = ms(self.one_of(&[20, 100, 500]));
         let mut at = self.span(every / 2..every * 2);
         while at < FAULTS_END {
             let (one, other) = (self.node(config), self.node(config));
             if one != other {
-                schedule.push(Planned { at, lasts: None, fault: Fault::Reset { one, other } });
+                schedule.push(ScheduledFault {
+                    at,
+                    duration: None,
+                    fault: Fault::Reset { one, other },
+                });
             }
             at += self.span(every / 2..every * 2);
         }
     }
 
     /// Disks that are nearly full for a while.
-    fn shortages(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
-        let most = ms(self.some(&[400, 2_000, 6_000]));
-        // A node that has lost its disk may not find room on the next one.
+    fn full_disks(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
+        let max = ms(self.one_of(&[400, 2_000, 6_000]));
+        // The replacement for a lost disk may be nearly full, too.
         let emptied: Vec<_> = schedule
             .iter()
-            .filter(|planned| matches!(planned.fault, Fault::Wipe { .. }))
-            .filter_map(|planned| Some((planned.at, planned.lasts?, planned.fault.node()?)))
+            .filter(|scheduled| matches!(scheduled.fault, Fault::Wipe { .. }))
+            .filter_map(|scheduled| {
+                Some((scheduled.at, scheduled.duration?, scheduled.fault.node()?))
+            })
             .collect();
         for (at, down, node) in emptied {
-            let (at, lasts) = (at.saturating_sub(ms(1)), down + self.span(ms(100)..ms(4_000)));
+            let (at, duration) = (at.saturating_sub(ms(1)), down + self.span(ms(100)..ms(4_000)));
             if self.rng.chance(300) {
                 let fault = Fault::NearlyFull { node, spent: false };
-                schedule.push(Planned { at, lasts: Some(lasts), fault });
+                schedule.push(ScheduledFault { at, duration: Some(duration), fault });
             }
         }
-        let mut at = self.span(ms(0)..most);
+        let mut at = self.span(ms(0)..max);
         while at < FAULTS_END {
-            let lasts = self.span(ms(100)..most);
+            let duration = self.span(ms(100)..max);
             let fault = Fault::NearlyFull { node: self.node(config), spent: self.rng.chance(200) };
-            schedule.push(Planned { at, lasts: Some(lasts), fault });
-            at += lasts + self.span(ms(0)..most);
+            schedule.push(ScheduledFault { at, duration: Some(duration), fault });
+            at += duration + self.span(ms(0)..max);
         }
     }
 
-    /// Disks that lose or never got what they said they had.
-    fn losses(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
-        let every = ms(self.some(&[300, 1_000, 2_500]));
+    /// Disks that lose commits.
+    fn lost_commits(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
+        let every = ms(self.one_of(&[300, 1_000, 2_500]));
         let mut at = self.span(every / 2..every * 2);
         while at < FAULTS_END {
             let node = self.node(config);
@@ -412,27 +415,27 @@ impl Draw {
             } else {
                 Fault::Disk { node, fault: DiskFault::Forgotten }
             };
-            let lasts = Some(self.span(ms(5)..ms(400)));
-            schedule.push(Planned { at, lasts, fault });
+            let duration = Some(self.span(ms(5)..ms(400)));
+            schedule.push(ScheduledFault { at, duration, fault });
             at += self.span(every / 2..every * 2);
         }
     }
 
-    /// Directories that come back from copies.
-    fn copies(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
-        let every = ms(self.some(&[1_000, 3_000]));
+    /// Directories that are restored from an older copy.
+    fn older_copies(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
+        let every = ms(self.one_of(&[1_000, 3_000]));
         let mut at = self.span(ms(0)..every);
         while at < FAULTS_END {
-            let (fault, lasts) =
+            let (fault, duration) =
                 (Fault::OlderCopy { node: self.node(config) }, self.span(ms(200)..every));
-            schedule.push(Planned { at, lasts: Some(lasts), fault });
-            at += lasts + self.span(ms(200)..every);
+            schedule.push(ScheduledFault { at, duration: Some(duration), fault });
+            at += duration + self.span(ms(200)..every);
         }
     }
 
     /// Pipelines, vanishing clients and hostile scripts. Their intervals double, because a run may
     /// last anything from a fraction of a second to many seconds.
-    fn client_faults(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
+    fn client_faults(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         for step in 0..9 {
             let mut faults = vec![Fault::Vanish { node: self.node(config) }; 2];
             if step % 2 == 0 {
@@ -442,19 +445,19 @@ impl Draw {
             }
             for fault in faults {
                 let at = self.span(ms(20 << step)..ms(40 << step));
-                schedule.push(Planned { at, lasts: None, fault });
+                schedule.push(ScheduledFault { at, duration: None, fault });
             }
         }
     }
 
-    /// Clocks that are hours off.
-    fn wrong_clocks(&mut self, config: &Config, schedule: &mut Vec<Planned>) {
+    /// Clocks that are off by hours.
+    fn wrong_clocks(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         const HOUR: i64 = 3_600_000;
-        for _ in 0..=self.some(&[0, 1, 3]) {
+        for _ in 0..=self.one_of(&[0, 1, 3]) {
             let hours = self.rng.pick(&[-9, -2, -1, 1, 2, 9]).copied().unwrap_or(1);
             let fault = Fault::Clock { node: self.node(config), millis: hours * HOUR };
             let at = self.span(ms(0)..FAULTS_END / 2);
-            schedule.push(Planned { at, lasts: None, fault });
+            schedule.push(ScheduledFault { at, duration: None, fault });
         }
     }
 
@@ -486,7 +489,7 @@ impl Draw {
                 let fault = self.rng.pick(&faults).copied().unwrap_or(DiskFault::Lost);
                 Fault::Disk { node, fault }
             }
-            9 => Fault::SlowDisk { node, most: ms(120) },
+            9 => Fault::SlowDisk { node, max: ms(120) },
             10 => {
                 Fault::Clock { node, millis: 1 + i64::try_from(self.rng.below(900)).unwrap_or(0) }
             }
@@ -494,9 +497,9 @@ impl Draw {
                 let tag = self.rng.pick(&STEPS).copied();
                 let (from, to) = (Some(node), (node != other).then_some(other));
                 let action = match self.rng.below(3) {
-                    0 => Action::DropFirst(1 + self.rng.below(3)),
-                    1 => Action::Drop(300),
-                    _ => Action::Delay(0..400_000),
+                    0 => LinkAction::DropFirst(1 + self.rng.below(3)),
+                    1 => LinkAction::Drop(300),
+                    _ => LinkAction::Delay(0..400_000),
                 };
                 Fault::Link { from, to, tag, action }
             }
@@ -505,10 +508,10 @@ impl Draw {
     }
 }
 
-/// Kinds that [`Draw::of_kind`] knows.
+/// The number of kinds in [`CaseGenerator::of_kind`].
 const KINDS: u64 = 12;
 
-/// Messages at which a node may crash, and which a link may single out.
+/// The message types at which a node may crash, or to which a link fault may apply.
 const STEPS: [u16; 9] = [
     Accept::TAG,
     Accepted::TAG,
@@ -521,7 +524,7 @@ const STEPS: [u16; 9] = [
     State::TAG,
 ];
 
-/// What a chain has in the place of a message of the register.
+/// Maps a message type of the register to its counterpart in chains.
 fn in_chains(tag: u16) -> u16 {
     match tag {
         Accept::TAG => Forward::TAG,
@@ -536,10 +539,10 @@ fn in_chains(tag: u16) -> u16 {
 
 impl std::fmt::Display for Case {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let temper = match self.temper {
-            Temper::Quiet => "no node fails, nothing is lost",
-            Temper::Single => "one fault at a time",
-            Temper::Wild => "any fault at any time",
+        let intensity = match self.intensity {
+            Intensity::Quiet => "no node failures or lost messages",
+            Intensity::Single => "one fault at a time",
+            Intensity::Wild => "any fault at any time",
         };
         let (clients, operations) = self.load();
         let Config { seed, nodes, replication, request_timeout, deadline, workers, .. } =
@@ -550,8 +553,8 @@ impl std::fmt::Display for Case {
         };
         write!(
             f,
-            "seed {seed}: {}, {} nodes{shards}, {clients} clients, {operations} operations, time-out {} ms, \
-             deadline {} ms; {temper}; {} of {} faults",
+            "seed {seed}: {}, {} nodes{shards}, {clients} clients, {operations} operations, timeout {} ms, \
+             deadline {} ms; {intensity}; {} of {} faults",
             replication.name(),
             nodes.len(),
             request_timeout.as_millis(),

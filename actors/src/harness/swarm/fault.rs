@@ -1,75 +1,118 @@
-//! A fault of a schedule: data, so that a run can leave any of them out and be tried again.
+//! Scheduled faults as plain data, so that a run can be repeated with any subset of them.
 
-use crate::harness::{disk::DiskFault, fault::Action};
+use crate::harness::{disk::DiskFault, fault::LinkAction};
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 use std::{fmt, time::Duration};
 
-/// What goes wrong.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Fault {
-    /// The process dies.
-    Crash { node: NodeId },
-    /// It dies at the `nth` message of a type from here on that it sends or that reaches it.
-    CrashAt { node: NodeId, sent: bool, tag: u16, nth: u64 },
-    /// It dies, and its disk with it.
-    Wipe { node: NodeId },
-    /// It dies, and its journal loses so many of its last commits before the next life.
-    LoseTail { node: NodeId, commits: usize },
-    /// It dies, starts again, and later gets the copy of its directory back that was made between.
-    OlderCopy { node: NodeId },
-    /// It stands still.
-    Pause { node: NodeId },
-    /// One direction between two nodes is cut.
-    Cut { from: NodeId, to: NodeId },
-    /// The connections between two nodes break, with what is on them.
-    Reset { one: NodeId, other: NodeId },
-    /// Some nodes are cut off, both ways or only outward.
-    Partition { group: Vec<NodeId>, outward: bool },
-    /// The next commit fails, and the node ends itself.
-    Disk { node: NodeId, fault: DiskFault },
-    /// It is nearly full; `spent`: next to nothing is free.
-    NearlyFull { node: NodeId, spent: bool },
-    /// Syncs take long.
-    SlowDisk { node: NodeId, most: Duration },
-    /// The wall clock jumps, milliseconds.
-    Clock { node: NodeId, millis: i64 },
-    /// A rule for messages; of every node, and of every type, where none is named.
-    Link { from: Option<NodeId>, to: Option<NodeId>, tag: Option<u16>, action: Action },
+    Crash {
+        node: NodeId,
+    },
+    /// The node crashes at the `nth` message of a type that it sends or receives from now on.
+    CrashAt {
+        node: NodeId,
+        sent: bool,
+        tag: u16,
+        nth: u64,
+    },
+    /// The node crashes and loses its disk.
+    Wipe {
+        node: NodeId,
+    },
+    /// The node crashes, and its journal loses its last commits.
+    LoseTail {
+        node: NodeId,
+        commits: usize,
+    },
+    /// The node crashes, and its directory is copied. It restarts, and is later restored from that
+    /// copy.
+    OlderCopy {
+        node: NodeId,
+    },
+    Pause {
+        node: NodeId,
+    },
+    /// One direction of a link is cut.
+    Cut {
+        from: NodeId,
+        to: NodeId,
+    },
+    /// The connections between two nodes are reset, and their messages are lost.
+    Reset {
+        one: NodeId,
+        other: NodeId,
+    },
+    /// `outward`: only the group's outgoing links are cut.
+    Partition {
+        group: Vec<NodeId>,
+        outward: bool,
+    },
+    /// The next commit fails, and the node stops itself.
+    Disk {
+        node: NodeId,
+        fault: DiskFault,
+    },
+    /// `spent`: there is almost no free space at all.
+    NearlyFull {
+        node: NodeId,
+        spent: bool,
+    },
+    SlowDisk {
+        node: NodeId,
+        max: Duration,
+    },
+    /// The wall clock jumps.
+    Clock {
+        node: NodeId,
+        millis: i64,
+    },
+    /// A link rule. `None` matches every node or message type.
+    Link {
+        from: Option<NodeId>,
+        to: Option<NodeId>,
+        tag: Option<u16>,
+        action: LinkAction,
+    },
     /// A client pipelines requests into the next node that starts.
     Pipeline,
     /// A client drops the request that it has in flight at the node.
-    Vanish { node: NodeId },
+    Vanish {
+        node: NodeId,
+    },
     /// The node receives a script that exceeds a limit.
-    Script { node: NodeId, body: &'static str },
+    Script {
+        node: NodeId,
+        body: &'static str,
+    },
 }
 
-/// A fault with its time.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Planned {
-    /// After the clients began.
+pub(super) struct ScheduledFault {
+    /// Relative to the start of the clients.
     pub(super) at: Duration,
-    /// Until it is mended; none: until the clients are through.
-    pub(super) lasts: Option<Duration>,
+    /// `None`: until the clients have finished.
+    pub(super) duration: Option<Duration>,
     pub(super) fault: Fault,
 }
 
 impl Fault {
-    /// The name under which it is counted.
+    /// The fault's name in the statistics.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Fault::Crash { .. } => "crash",
             Fault::CrashAt { .. } => "crash at a message",
             Fault::Wipe { .. } => "wiped disk",
-            Fault::LoseTail { .. } => "lost journal end",
+            Fault::LoseTail { .. } => "truncated journal",
             Fault::OlderCopy { .. } => "older copy",
             Fault::Pause { .. } => "pause",
             Fault::Cut { .. } => "one-way cut",
-            Fault::Reset { .. } => "broken connections",
+            Fault::Reset { .. } => "connection reset",
             Fault::Partition { outward: false, .. } => "partition",
             Fault::Partition { outward: true, .. } => "one-way partition",
             Fault::Disk { fault: DiskFault::Lost, .. } => "failed sync",
             Fault::Disk { fault: DiskFault::Torn, .. } => "torn write",
-            Fault::Disk { fault: DiskFault::Forgotten, .. } => "forgotten sync",
+            Fault::Disk { fault: DiskFault::Forgotten, .. } => "sync left in the page cache",
             Fault::Disk { fault: DiskFault::Full, .. } => "full disk",
             Fault::NearlyFull { .. } => "nearly full disk",
             Fault::SlowDisk { .. } => "slow disk",
@@ -78,15 +121,15 @@ impl Fault {
             Fault::Vanish { .. } => "vanished client",
             Fault::Script { .. } => "hostile script",
             Fault::Link { action, .. } => match action {
-                Action::DropFirst(_) | Action::Drop(_) => "lossy link",
-                Action::Delay(_) => "slow link",
-                Action::Duplicate(_) => "doubling link",
-                Action::Reorder(_) => "reordering link",
+                LinkAction::DropFirst(_) | LinkAction::Drop(_) => "lossy link",
+                LinkAction::Delay(_) => "slow link",
+                LinkAction::Duplicate(_) => "duplicating link",
+                LinkAction::Reorder(_) => "reordering link",
             },
         }
     }
 
-    /// The node that it disturbs, where it is one.
+    /// The node that must be running for the fault to apply.
     pub(super) fn node(&self) -> Option<NodeId> {
         match self {
             Fault::Crash { node }
@@ -109,9 +152,9 @@ impl Fault {
     }
 }
 
-impl Planned {
-    /// The same with other messages in the place of those it names.
-    pub(super) fn with_tags(mut self, other: impl Fn(u16) -> u16) -> Planned {
+impl ScheduledFault {
+    /// Maps the message types that the fault names.
+    pub(super) fn with_tags(mut self, other: impl Fn(u16) -> u16) -> ScheduledFault {
         match &mut self.fault {
             Fault::CrashAt { tag, .. } | Fault::Link { tag: Some(tag), .. } => *tag = other(*tag),
             _ => {}
@@ -120,57 +163,58 @@ impl Planned {
     }
 }
 
-impl fmt::Display for Planned {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let after =
-            self.lasts.map_or_else(String::new, |lasts| format!(" {} ms", lasts.as_millis()));
+        let after = self
+            .duration
+            .map_or_else(String::new, |duration| format!(" {} ms", duration.as_millis()));
         write!(f, "{:>9.3} s  ", self.at.as_secs_f64())?;
         match &self.fault {
-            Fault::Crash { node } => write!(f, "{node} crashes, starts again after{after}"),
+            Fault::Crash { node } => write!(f, "{node} crashes, restarts after{after}"),
             Fault::CrashAt { node, sent, tag, nth } => {
                 let step = if *sent { "has sent" } else { "has received" };
                 let name = name(*tag);
                 write!(
                     f,
-                    "from here on {node} crashes when it {step} {name} number {nth}, starts again after{after}"
+                    "{node} will crash when it {step} {name} number {nth}, and restart after{after}"
                 )
             }
             Fault::Wipe { node } => {
-                write!(f, "{node} crashes, starts again after{after} on an empty disk")
+                write!(f, "{node} crashes, restarts after{after} on an empty disk")
             }
             Fault::LoseTail { node, commits } => write!(
                 f,
-                "{node} crashes, starts again after{after} without its last {commits} commits"
+                "{node} crashes, restarts after{after} without its last {commits} commits"
             ),
             Fault::OlderCopy { node } => write!(
                 f,
-                "{node} crashes, starts again, and after{after} gets the copy of its directory back that was made between"
+                "{node} crashes, restarts, and after{after} is restored from an older copy"
             ),
-            Fault::Pause { node } => write!(f, "{node} stands still for{after}"),
+            Fault::Pause { node } => write!(f, "{node} is paused for{after}"),
             Fault::Cut { from, to } => write!(f, "{from} → {to} is cut for{after}"),
             Fault::Reset { one, other } => {
-                write!(f, "the connections between {one} and {other} break")
+                write!(f, "the connections between {one} and {other} are reset")
             }
             Fault::Partition { group, outward } => {
                 let group: Vec<_> = group.iter().map(ToString::to_string).collect();
-                let way = if *outward { "is not heard" } else { "is cut off" };
+                let way = if *outward { "cannot send" } else { "is partitioned" };
                 write!(f, "{} {way} for{after}", group.join(", "))
             }
             Fault::Disk { node, fault } => {
                 let what = match fault {
                     DiskFault::Lost => "fails and is lost",
-                    DiskFault::Torn => "fails and is found in part",
-                    DiskFault::Forgotten => "fails and is found in memory only",
+                    DiskFault::Torn => "fails and is torn",
+                    DiskFault::Forgotten => "fails and stays in the page cache",
                     DiskFault::Full => "finds the disk full",
                 };
-                write!(f, "the next commit of {node} {what}; it starts again after{after}")
+                write!(f, "the next commit of {node} {what}; it restarts after{after}")
             }
             Fault::NearlyFull { node, spent } => {
-                let what = if *spent { "has no room at all" } else { "is nearly full" };
+                let what = if *spent { "has no free space" } else { "is nearly full" };
                 write!(f, "the disk of {node} {what} for{after}")
             }
-            Fault::SlowDisk { node, most } => {
-                write!(f, "syncs of {node} take up to {} ms for{after}", most.as_millis())
+            Fault::SlowDisk { node, max } => {
+                write!(f, "syncs of {node} take up to {} ms for{after}", max.as_millis())
             }
             Fault::Pipeline => write!(f, "a client pipelines into the next node that starts"),
             Fault::Vanish { node } => write!(f, "a client that waits at {node} vanishes"),
@@ -182,18 +226,18 @@ impl fmt::Display for Planned {
                 let type_ = tag.map_or("messages", name);
                 write!(f, "{} → {}: {type_} ", end(from), end(to))?;
                 match action {
-                    Action::DropFirst(count) => write!(f, "are lost, the next {count}")?,
-                    Action::Drop(part) => write!(f, "are lost, {part} of 1000")?,
-                    Action::Delay(range) => write!(
+                    LinkAction::DropFirst(count) => write!(f, "are lost, the next {count}")?,
+                    LinkAction::Drop(part) => write!(f, "are lost, {part} of 1000")?,
+                    LinkAction::Delay(range) => write!(
                         f,
                         "take {} to {} ms longer",
                         range.start / 1000,
                         range.end.div_ceil(1000)
                     )?,
-                    Action::Duplicate(part) => write!(f, "come twice, {part} of 1000")?,
-                    Action::Reorder(part) => write!(f, "may be overtaken, {part} of 1000")?,
+                    LinkAction::Duplicate(part) => write!(f, "are duplicated, {part} of 1000")?,
+                    LinkAction::Reorder(part) => write!(f, "are reordered, {part} of 1000")?,
                 }
-                if self.lasts.is_some() { write!(f, ", for{after}") } else { Ok(()) }
+                if self.duration.is_some() { write!(f, ", for{after}") } else { Ok(()) }
             }
         }
     }

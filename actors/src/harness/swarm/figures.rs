@@ -1,43 +1,44 @@
-//! What many runs came to, added up.
+//! Statistics over many runs.
 
 use super::Outcome;
 use crate::settings::Replication;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-/// Figures of a swarm. `Display`: a few lines.
+/// Totals over many runs. `Display` prints a summary.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
-    /// Seeds run.
+    /// Runs.
     pub seeds: u64,
-    /// Of these, with chains; the others with quorums.
+    /// Runs with chains. The others used quorums.
     pub chains: u64,
-    /// Of all seeds, with a fault of a node, or with lost messages.
+    /// Runs with at least one fault.
     pub faulty: u64,
-    /// Client operations that ended with a reply.
+    /// Operations that got a reply.
     pub replied: u64,
-    /// That certainly had no effect.
+    /// Operations that certainly had no effect.
     pub not_applied: u64,
-    /// Whose outcome is not known.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// That were owed a reply.
+    /// Operations that the availability check required to succeed.
     pub owed: u64,
     /// Messages sent.
     pub messages: u64,
-    /// Messages lost, doubled, allowed to overtake, held back by a cut link or a dead host.
+    /// Messages that were dropped, duplicated, reordered, and held back by a cut link or a dead
+    /// host.
     pub disturbed: [u64; 4],
-    /// Faults by kind.
+    /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Nodes that lost their disk and copied everything back.
+    /// Nodes that lost data and became voters again.
     pub relearned: u64,
-    /// Tombstones collected, rows of all replicas.
+    /// Tombstone rows collected, on all replicas.
     pub collected: u64,
     /// Records copied by catch-up.
     pub copied: u64,
-    /// States that became chosen.
+    /// States that were chosen.
     pub chosen: u64,
-    /// How often an invariant was asked.
+    /// Invariant checks.
     pub checks: u64,
-    /// Keys whose history could not be decided.
+    /// Keys whose history the checker could not decide.
     pub undecided: u64,
     /// Simulated time.
     pub simulated: Duration,
@@ -74,15 +75,15 @@ impl Figures {
     }
 }
 
-/// `1234 (5.6 %)`
-struct Share {
+/// Prints as `1234 (5.6 %)`.
+struct Percentage {
     count: u64,
     of: u64,
 }
 
-impl fmt::Display for Share {
+impl fmt::Display for Percentage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // In parts of a thousand, rounded down: what is not all must not look like all.
+        // Rounds down, so that only the whole prints as 100 %.
         let parts = self.count.saturating_mul(1_000) / self.of.max(1);
         write!(f, "{} ({}.{} %)", self.count, parts / 10, parts % 10)
     }
@@ -100,10 +101,10 @@ impl fmt::Display for Figures {
             self.chains,
             self.faulty
         )?;
-        let share = |count: u64| Share { count, of: operations };
+        let share = |count: u64| Percentage { count, of: operations };
         writeln!(
             f,
-            "operations  {operations}: {} replied, {} not applied, {} unknown; {} were owed a reply and got it",
+            "operations  {operations}: {} replied, {} not applied, {} unknown; {} had to succeed",
             share(self.replied),
             share(self.not_applied),
             share(self.unknown),
@@ -112,7 +113,7 @@ impl fmt::Display for Figures {
         writeln!(f, "simulated   {:.1} hours", self.simulated.as_secs_f64() / 3_600.0)?;
         writeln!(
             f,
-            "messages    {}: {lost} lost, {doubled} doubled, {reordered} out of order, {held} held back",
+            "messages    {}: {lost} lost, {doubled} duplicated, {reordered} reordered, {held} held back",
             self.messages
         )?;
         write!(f, "faults     ")?;
@@ -127,14 +128,10 @@ impl fmt::Display for Figures {
         writeln!(f)?;
         writeln!(
             f,
-            "recovery    {} emptied nodes copied everything back; {} records copied in all; {} rows of tombstones collected",
+            "recovery    {} nodes recovered lost data; {} records copied; {} tombstone rows collected",
             self.relearned, self.copied, self.collected
         )?;
-        write!(
-            f,
-            "checked     {} questions to invariants, {} chosen states",
-            self.checks, self.chosen
-        )?;
+        write!(f, "checked     {} invariant checks, {} chosen states", self.checks, self.chosen)?;
         if self.undecided > 0 {
             write!(f, ", {} keys undecided", self.undecided)?;
         }

@@ -1,26 +1,18 @@
-//! A swarm: whole runs drawn from a seed.
+//! Swarm testing (Groce et al., ISSTA '12): each seed generates its own cluster, workload and
+//! faults.
 //!
-//! Each seed draws its own ring, clients, network and faults, so that some runs are nearly quiet and
-//! others lack a whole kind of fault ("swarm testing", Groce et al., ISSTA '12). After the clients
-//! are through, everything is mended. Then the replicas must become equal, every key must be
-//! readable at every node, and what clients saw must be linearizable; and nobody may have gone
-//! without a reply that was owed one (`owed`).
+//! Some runs have almost no faults, and others omit whole kinds of faults. When the clients have
+//! finished, all faults end. Then the replicas must converge, every key must be readable at every
+//! node, and the history must be linearizable. An operation may have failed only if the faults
+//! explain it.
 //!
 //! ```
 //! let outcome = simpledynamo_actors::harness::swarm(3);
 //! assert!(outcome.verdict.is_ok(), "{outcome}");
 //! ```
 //!
-//! | module | what it knows |
-//! |---|---|
-//! | `case` | what a seed draws |
-//! | `fault`, `inject` | faults as data; carrying them out |
-//! | `owed` | what clients may expect |
-//! | `shrink` | fewer faults that still fail |
-//! | `figures` | sums |
-//!
-//! Caveat: keys with values that expire are judged by a coarser model: the coordinator's clock may
-//! have shown any time between call and return, give or take the largest error of any clock.
+//! Keys with expiry are checked against a weaker model: the coordinator's clock may have shown any
+//! time between the call and the return, plus or minus the largest offset of any clock.
 
 mod case;
 mod fault;
@@ -41,7 +33,7 @@ use inject::Injector;
 use simpledynamo_protocol::{
     checker::{
         self, expiring,
-        history::{History, Operation, Outcome as End},
+        history::{History, Operation, Outcome as OpOutcome},
     },
     command::Command,
     record::Key,
@@ -53,67 +45,67 @@ use std::{
     time::Duration,
 };
 
-/// Simulated time within which tombstones must be collected once nothing is broken any more: some
-/// rounds of the sweep.
+/// The simulated time within which tombstones must be collected after all faults have ended:
+/// several sweeps.
 const COLLECT_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// How often a client asks again whose deadline is short, at the end, when nothing is broken: a
-/// connection to each of a key's replicas may have been lost.
-const READS_AGAIN: u32 = 3;
+/// Retries of a final read if the deadline is short. The connection to each replica may be stale.
+const READ_RETRIES: u32 = 3;
 
-/// What a run that failed has broken.
+/// The kind of check that a run has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broke {
-    /// A rule of `invariants`.
+    /// A protocol invariant was violated.
     Invariant,
-    /// What clients saw is not linearizable.
+    /// The history is not linearizable.
     History,
-    /// An operation went without a reply that was owed one.
+    /// An operation failed although the faults do not explain it.
     Availability,
-    /// Replicas did not become equal, tombstones stayed, something never ended.
+    /// Replicas did not converge, tombstones were not collected, or an operation never ended.
     Convergence,
-    /// An actor died.
+    /// An actor panicked.
     Panic,
 }
 
-/// What one seed came to. `Display`: a line of figures, and on failure the command that replays it.
+/// The result of one run. `Display` prints statistics and, after a failure, the command to replay
+/// it.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// What of it was run.
+    /// The overrides of the case.
     pub selection: Selection,
-    /// How keys were replicated.
+    /// The replication strategy.
     pub replication: Replication,
-    /// Client operations, and how many of them ended with a reply, not applied, unknown.
+    /// Client operations: total, replied, not applied, unknown.
     pub operations: (usize, usize, usize, usize),
-    /// Operations that were owed a reply, and got it.
+    /// Operations that the availability check required to succeed.
     pub owed: u64,
-    /// How often each kind of fault took place.
+    /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What the network did.
+    /// The network's counters.
     pub traffic: Traffic,
-    /// Nodes that lost their disk and came to vote again.
+    /// Nodes that lost data and became voters again.
     pub relearned: u64,
-    /// Rows of tombstones collected.
+    /// Tombstone rows collected.
     pub collected: u64,
     /// Records copied by catch-up.
     pub copied: u64,
-    /// States that became chosen.
+    /// States that were chosen.
     pub chosen: u64,
-    /// How often an invariant was asked.
+    /// Invariant checks.
     pub checks: u64,
-    /// Keys whose history could not be decided.
+    /// Keys whose history the checker could not decide.
     pub undecided: u64,
     /// Simulated time.
     pub simulated: Duration,
-    /// Entries of the message log and its digest, to compare two runs by.
+    /// The number of entries in the message log, and their hash.
     pub digest: (u64, u64),
-    /// The log's text, where the case keeps it.
+    /// The message log, if [`Case::keep_log`] was called.
     pub messages: Vec<String>,
-    /// What was broken, if anything.
+    /// The kind of check that failed, if any.
     pub broke: Option<Broke>,
-    /// Whether everything held that must.
+    /// Whether all checks passed.
     pub verdict: Result<(), Failure>,
 }
 
@@ -140,7 +132,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The arguments of `dynamo` that run this part of a seed: `simulate --seed 7 --faults 3,12`.
+/// Returns the arguments of `dynamo` that replay a run, such as `simulate --seed 7 --faults 3,12`.
 #[must_use]
 pub fn arguments(seed: u64, selection: &Selection) -> String {
     let mut text = format!("simulate --seed {seed}");
@@ -158,21 +150,21 @@ pub fn arguments(seed: u64, selection: &Selection) -> String {
     text + &replicated(selection)
 }
 
-/// The part of these arguments that says how keys are replicated; empty where that is as drawn.
+/// Returns the `--replication` argument with a leading space, or nothing if the seed decides.
 #[must_use]
 pub fn replicated(selection: &Selection) -> String {
     let option = |replication: Replication| format!(" --replication {}", replication.name());
     selection.replication.map(option).unwrap_or_default()
 }
 
-/// Runs one seed.
+/// Runs the case of a seed.
 #[must_use]
 pub fn swarm(seed: u64) -> Outcome {
     Case::draw(seed).run()
 }
 
 impl Case {
-    /// Runs it.
+    /// Runs the case.
     #[must_use]
     pub fn run(&self) -> Outcome {
         let mut outcome = Outcome {
@@ -195,21 +187,21 @@ impl Case {
             broke: None,
             verdict: Ok(()),
         };
-        let judged = match Sim::start(self.config.clone()) {
+        let result = match Sim::start(self.config.clone()) {
             Ok(mut t) => {
-                let judged = self.play(&mut t, &mut outcome);
-                outcome.sum_up(&t);
-                judged.map_err(|(broke, failure)| (broke.of(&t), failure))
+                let result = self.play(&mut t, &mut outcome);
+                outcome.add_totals(&t);
+                result.map_err(|(broke, failure)| (broke.of(&t), failure))
             }
             Err(failure) => Err((Broke::Convergence, failure)),
         };
-        if let Err((broke, failure)) = judged {
+        if let Err((broke, failure)) = result {
             (outcome.broke, outcome.verdict) = (Some(broke), Err(failure));
         }
         outcome
     }
 
-    /// The clients' time, the healing, the verdict.
+    /// Runs the clients, ends the faults, and runs all checks.
     fn play(&self, t: &mut Sim, outcome: &mut Outcome) -> Result<(), (Broke, Failure)> {
         let mut rng = Rng::new(self.config.seed, 4);
         for id in t.ids() {
@@ -219,30 +211,30 @@ impl Case {
         let (clients, operations) = self.load();
         let done = t.clients(clients).run(self.mix.clone()).operations(operations);
         injector.end(t);
-        outcome.faults.clone_from(&injector.met.borrow().faults);
+        outcome.faults.clone_from(&injector.state.borrow().faults);
         done.map_err(|failure| (Broke::Convergence, failure))?;
         t.heal_and_settle().map_err(|failure| (Broke::Convergence, failure))?;
-        // Those that were still learning vote now.
-        injector.look(t);
-        outcome.relearned = injector.met.borrow().relearned;
-        let stopped = scripts::check(self, t, &mut injector.met.borrow_mut())
+        // Counts the nodes that were still learners when the clients finished.
+        injector.poll(t);
+        outcome.relearned = injector.state.borrow().relearned;
+        let stopped = scripts::check(self, t, &mut injector.state.borrow_mut())
             .map_err(|text| (Broke::Invariant, Failure { text }))?;
         outcome.faults.extend((stopped > 0).then_some(("hostile script", stopped)));
         let history = History::from_iter(t.clients.operations.iter().cloned());
         let (replies, refused, unknown) = history.outcomes();
         outcome.operations = (history.operations.len(), replies, refused, unknown);
-        let asked: Vec<_> =
-            t.clients.asked.iter().copied().zip(history.operations.iter().cloned()).collect();
-        let history = self.read_everything(t, history)?;
-        self.judge_histories(t, history, injector.met.borrow().clocks, outcome)?;
+        let targets: Vec<_> =
+            t.clients.targets.iter().copied().zip(history.operations.iter().cloned()).collect();
+        let history = self.read_all_keys(t, history)?;
+        self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
         self.until_collected(t).map_err(|failure| (Broke::Convergence, failure))?;
-        outcome.owed = owed::judge(self, t, &injector.met.borrow(), &asked)
+        outcome.owed = owed::check(self, t, &injector.state.borrow(), &targets)
             .map_err(|text| (Broke::Availability, Failure { text }))?;
         Ok(())
     }
 
-    /// Nothing is broken: every key must be readable at every node.
-    fn read_everything(
+    /// Reads every key at every node, and adds the reads to the history.
+    fn read_all_keys(
         &self,
         t: &mut Sim,
         mut history: History,
@@ -254,7 +246,7 @@ impl Case {
                 let call = t.now();
                 let outcome =
                     self.read(t, node, &key).map_err(|failure| (Broke::Convergence, failure))?;
-                if !matches!(outcome, End::Reply(_)) {
+                if !matches!(outcome, OpOutcome::Reply(_)) {
                     let text = format!("after healing node {node} cannot read {key}: {outcome}");
                     return Err((Broke::Availability, Failure { text }));
                 }
@@ -266,12 +258,12 @@ impl Case {
         Ok(history)
     }
 
-    /// Reads a key. A node that knows a connection only by a peer's former life learns of that by
-    /// what it sends, and loses it: where the deadline leaves no time for it, the client asks again.
-    fn read(&self, t: &mut Sim, node: NodeId, key: &Key) -> Result<End, Failure> {
+    /// Reads a key. A node detects a connection to a peer's earlier incarnation only by losing a
+    /// message on it, so the read is retried if the deadline leaves no time for that.
+    fn read(&self, t: &mut Sim, node: NodeId, key: &Key) -> Result<OpOutcome, Failure> {
         let mut outcome = t.ask_key(node, key.clone(), Command::Get)?;
-        for _ in 0..READS_AGAIN {
-            if matches!(outcome, End::Reply(_)) || owed::has_time(self) {
+        for _ in 0..READ_RETRIES {
+            if matches!(outcome, OpOutcome::Reply(_)) || owed::has_time(self) {
                 break;
             }
             outcome = t.ask_key(node, key.clone(), Command::Get)?;
@@ -279,7 +271,7 @@ impl Case {
         Ok(outcome)
     }
 
-    fn judge_histories(
+    fn check_histories(
         &self,
         t: &Sim,
         history: History,
@@ -293,9 +285,9 @@ impl Case {
         if !report.wrong.is_empty() || !report.unchecked.is_empty() {
             return Err((Broke::History, Box::new(report).into()));
         }
-        // Some keys with very many unknown outcomes would take for ever: they are counted.
+        // A key with very many unknown outcomes exceeds the checker's limit, and is only counted.
         outcome.undecided += report.undecided.len() as u64;
-        let shown = |at: u64| {
+        let clock_range = |at: u64| {
             let wall = WALL_START + at / 1_000;
             (wall.saturating_add_signed(clocks.0), (wall + 1).saturating_add_signed(clocks.1))
         };
@@ -304,11 +296,10 @@ impl Case {
             by_key.entry(&operation.key).or_default().push(operation);
         }
         for (key, operations) in by_key {
-            match expiring::explains(operations.iter().copied(), shown) {
+            match expiring::explains(operations.iter().copied(), clock_range) {
                 Some(true) => {}
                 Some(false) => {
-                    let text =
-                        format!("no order explains what clients saw of {key}, whose values expire");
+                    let text = format!("the history of the expiring key {key} is not linearizable");
                     return Err((Broke::History, t.failure(&text)));
                 }
                 None => outcome.undecided += 1,
@@ -317,7 +308,7 @@ impl Case {
         Ok(())
     }
 
-    /// Where the grace is short enough, every tombstone must go.
+    /// Waits until all tombstones are collected, if the grace period is short enough.
     fn until_collected(&self, t: &mut Sim) -> Result<(), Failure> {
         if self.config.tombstone_grace > COLLECT_TIME_MAX / 4 {
             return Ok(());
@@ -328,8 +319,9 @@ impl Case {
             match left.first() {
                 None => return Ok(()),
                 Some((node, key)) if t.elapsed() > until => {
-                    let what =
-                        format!("long after all was mended {node} still holds {key}'s tombstone");
+                    let what = format!(
+                        "long after all faults ended, {node} still holds {key}'s tombstone"
+                    );
                     return Err(t.failure(&what));
                 }
                 Some(_) => t.advance(ms(500))?,
@@ -339,8 +331,8 @@ impl Case {
 }
 
 impl Broke {
-    /// What a failure at this stage really is: a rule that was broken or an actor that died ends
-    /// every stage.
+    /// Corrects the kind of a failure: a violated invariant or a panic can end any stage of the
+    /// run.
     fn of(self, t: &Sim) -> Broke {
         match &t.world.died {
             None => self,
@@ -351,7 +343,7 @@ impl Broke {
 }
 
 impl Outcome {
-    fn sum_up(&mut self, t: &Sim) {
+    fn add_totals(&mut self, t: &Sim) {
         (self.traffic, self.simulated, self.digest) = (t.traffic(), t.elapsed(), t.digest());
         self.messages = t.messages();
         let wire = t.world.wire.borrow();
@@ -362,7 +354,6 @@ impl Outcome {
 }
 
 impl Sim {
-    /// Every tombstone on a disk.
     fn tombstones(&self) -> Vec<(NodeId, Key)> {
         let rows = self.nodes.values().flat_map(|node| {
             node.disk.rows().into_iter().map(|(key, record)| (node.id(), key, record))

@@ -1,23 +1,22 @@
-//! What clients are owed: an operation must end with a reply unless more was broken around it than
-//! three copies bear.
+//! Availability check: an operation must succeed while at most one of its three replicas is faulty.
 //!
-//! Owed is a reply where, from [`MARGIN`] before the call until its end, the node asked was in order
-//! and at most one replica of the key was disturbed; where no link loses messages throughout the
-//! run; and where time-outs suit the network: a deadline of many request time-outs, delays well
-//! below one. A chain takes no new value while the disk of a member is nearly full. Where values are large a write
-//! may reply with one that no record keeps, so a second attempt cannot tell the result.
+//! A reply is required if all of these hold:
+//! - From [`MARGIN`] before the call until its end, the client's node was healthy and at most one
+//!   replica of the key was disturbed.
+//! - No link drops messages throughout the run.
+//! - The deadline is many request timeouts long, and link delays are well below one.
 //!
-//! The rule behind it: while one replica of three is dead, paused or cut off, every operation still
-//! succeeds.
+//! Exempt are operations whose client vanished, writes to a chain with a nearly full disk, and
+//! writes in runs with very large values, whose results are too large to record for a retry.
 
 use super::{
     case::Case,
     fault::Fault,
-    inject::{Met, replicas},
+    inject::{InjectorState, replicas},
 };
 use crate::harness::{
     World,
-    fault::{Action, micros},
+    fault::{LinkAction, micros},
     ms,
 };
 use simpledynamo_protocol::{
@@ -26,53 +25,55 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// A disturbance counts so long after its end: connections are dialed again within half a second,
-/// suspicions end with the next probe and its answer.
+/// A disturbance counts for this long after its end. Reconnecting takes up to half a second, and a
+/// suspicion ends with the next answered probe.
 const MARGIN: Duration = ms(1_500);
 
-/// Whether the links and time-outs of a case let anything be claimed.
-pub(super) fn claims(case: &Case) -> bool {
-    let kind = |action: &Action| match action {
-        Action::DropFirst(_) | Action::Drop(_) => false,
-        Action::Delay(range) => Duration::from_micros(range.end) * 2 <= case.config.request_timeout,
-        Action::Duplicate(_) | Action::Reorder(_) => true,
+/// Whether the links and timeouts of a case permit any availability guarantee.
+pub(super) fn guarantees_replies(case: &Case) -> bool {
+    let kind = |action: &LinkAction| match action {
+        LinkAction::DropFirst(_) | LinkAction::Drop(_) => false,
+        LinkAction::Delay(range) => {
+            Duration::from_micros(range.end) * 2 <= case.config.request_timeout
+        }
+        LinkAction::Duplicate(_) | LinkAction::Reorder(_) => true,
     };
-    let bears = case.selected().all(|(_, planned)| match &planned.fault {
-        Fault::Link { action, .. } if planned.lasts.is_none() => kind(action),
+    let tolerable = case.selected().all(|(_, scheduled)| match &scheduled.fault {
+        Fault::Link { action, .. } if scheduled.duration.is_none() => kind(action),
         _ => true,
     });
-    bears && has_time(case)
+    tolerable && has_time(case)
 }
 
-/// Whether a request may be tried many times before its deadline.
+/// Whether the deadline leaves time for many attempts.
 pub(super) fn has_time(case: &Case) -> bool {
     case.config.deadline >= case.config.request_timeout * 20
 }
 
-/// The first operation that ended without the reply it was owed; how many were owed one.
-pub(super) fn judge(
+/// Returns the number of operations that had to succeed, or describes the first one that did not.
+pub(super) fn check(
     case: &Case,
     world: &World,
-    met: &Met,
-    asked: &[(NodeId, Operation)],
+    state: &InjectorState,
+    operations: &[(NodeId, Operation)],
 ) -> Result<u64, String> {
-    if !claims(case) {
+    if !guarantees_replies(case) {
         return Ok(0);
     }
     let mut owed = 0;
-    for (index, (node, operation)) in asked.iter().enumerate() {
+    for (index, (node, operation)) in operations.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
-        let disturbed = |node: &NodeId| met.disturbed.within(*node, from, to);
+        let disturbed = |node: &NodeId| state.disturbed.within(*node, from, to);
         let broken = replicas(world, &operation.key).iter().filter(|it| disturbed(it)).count();
-        let full = |node: &NodeId| met.nearly_full.within(*node, from, to);
-        let waits = case.chains() && operation.command.needs_space();
-        let forgets = case.config.uneven_limits && !operation.command.is_read();
+        let full = |node: &NodeId| state.nearly_full.within(*node, from, to);
+        let blocked = case.chains() && operation.command.needs_space();
+        let unrecorded = case.config.uneven_limits && !operation.command.is_read();
         if disturbed(node)
             || world.clients.dropped.contains(&index)
             || broken > 1
-            || forgets
-            || waits && replicas(world, &operation.key).iter().any(full)
+            || unrecorded
+            || blocked && replicas(world, &operation.key).iter().any(full)
         {
             continue;
         }
@@ -80,8 +81,7 @@ pub(super) fn judge(
         if !matches!(operation.outcome, Outcome::Reply(_)) {
             let at = Duration::from_micros(operation.call).as_secs_f64();
             return Err(format!(
-                "an operation was owed a reply: at {at:.3} s node {node} was asked {} of {}, the end \
-                 was: {}; {broken} of the key's replicas disturbed",
+                "an operation had to succeed: at {at:.3} s node {node} received {} of {}, outcome: {}; {broken} of the key's replicas disturbed",
                 operation.command, operation.key, operation.outcome
             ));
         }
@@ -93,18 +93,17 @@ pub(super) fn judge(
 mod tests {
     use super::*;
     use crate::{
-        harness::{Failure, Sim, swarm::case::Temper},
+        harness::{Failure, Sim, swarm::case::Intensity},
         settings::Replication,
     };
     use simpledynamo_protocol::{command::Command, record::Key};
 
-    /// Where no fault excuses it, an operation without a reply fails the seed: so does a seed in which
-    /// most end so.
     #[test]
-    fn without_a_fault_nothing_may_end_without_a_reply() -> Result<(), Failure> {
+    fn without_a_fault_every_operation_must_succeed() -> Result<(), Failure> {
         for replication in [Replication::Quorum, Replication::Chain] {
             let cases = (0..100).map(|seed| Case::draw(seed).replicated(replication));
-            let quiet = |case: &Case| case.temper == Temper::Quiet && claims(case);
+            let quiet =
+                |case: &Case| case.intensity == Intensity::Quiet && guarantees_replies(case);
             let mut tried = 0;
             for case in cases.filter(quiet).take(2) {
                 let t = Sim::start(case.config.clone())?;
@@ -113,12 +112,15 @@ mod tests {
                     let (key, command) = (Key::from("k0"), Command::Get);
                     let (call, returned) = (5_000_000, Some(5_100_000));
                     let ended = Operation { client: 0, key, command, call, returned, outcome };
-                    let asked = [(node, ended)];
-                    let mut met = Met::default();
-                    assert!(judge(&case, &t, &met, &asked).is_err(), "{case}: {asked:?}");
-                    // The node itself was disturbed within the margin: nothing was owed.
-                    met.disturbed.note(node, call - micros(MARGIN), call - micros(MARGIN));
-                    assert_eq!(judge(&case, &t, &met, &asked), Ok(0));
+                    let operations = [(node, ended)];
+                    let mut state = InjectorState::default();
+                    assert!(
+                        check(&case, &t, &state, &operations).is_err(),
+                        "{case}: {operations:?}"
+                    );
+                    // A disturbance of the client's node within the margin excuses the failure.
+                    state.disturbed.record(node, call - micros(MARGIN), call - micros(MARGIN));
+                    assert_eq!(check(&case, &t, &state, &operations), Ok(0));
                 }
                 tried += 1;
             }

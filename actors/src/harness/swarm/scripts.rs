@@ -6,7 +6,7 @@
 //!
 //! The scripts are not in the history, so the checker rejects a read that sees one of their writes.
 
-use super::{case::Case, inject::Met, owed};
+use super::{case::Case, inject::InjectorState, owed};
 use crate::{
     harness::{Command, World, fault::micros, wire::is_over_budget},
     messages::{Completed, Execute, Verdict},
@@ -40,9 +40,9 @@ pub(super) fn send(world: &World, node: NodeId, body: &str) -> Option<SentScript
 }
 
 /// Checks the results of all scripts, and returns how many were stopped.
-pub(super) fn check(case: &Case, world: &World, met: &mut Met) -> Result<u64, String> {
+pub(super) fn check(case: &Case, world: &World, state: &mut InjectorState) -> Result<u64, String> {
     let mut stopped = 0;
-    for SentScript { sent_at, mut result } in std::mem::take(&mut met.scripts) {
+    for SentScript { sent_at, mut result } in std::mem::take(&mut state.scripts) {
         let Ok(Completed { op, verdict, .. }) = result.try_recv() else { continue };
         if let Verdict::Reply(reply) = verdict {
             if !is_over_budget(&reply) {
@@ -52,12 +52,12 @@ pub(super) fn check(case: &Case, world: &World, met: &mut Met) -> Result<u64, St
         }
         // A hedge or a fault is a legitimate reason for a second attempt.
         let hedge_at = sent_at + micros(case.config.hedge_after);
-        let disturbed = world.ids().iter().any(|node| met.disturbed.within(*node, 0, hedge_at));
+        let disturbed = world.ids().iter().any(|node| state.disturbed.within(*node, 0, hedge_at));
         let wire = world.wire.borrow();
         let attempts = wire.over_budget.range((op, 0)..=(op, u32::MAX));
         if attempts.filter(|(_, at)| **at < hedge_at).count() > 1
             && !disturbed
-            && owed::claims(case)
+            && owed::guarantees_replies(case)
         {
             return Err(format!("the hostile script {op} was retried after it was stopped"));
         }

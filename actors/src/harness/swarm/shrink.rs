@@ -1,17 +1,16 @@
-//! Makes a failing run small: fewest faults first, then operations, then clients.
+//! Shrinking: reduces the faults of a failing run, then its operations, then its clients.
 //!
-//! Faults are left out in ever smaller groups, as delta debugging does (Zeller & Hildebrandt, TSE
-//! '02); what remains is needed, each of it, as far as single omissions tell. Leaving something out
-//! shifts every later draw, so a run may pass by chance: the result is small, not the smallest.
+//! Faults are removed in ever smaller groups, as in delta debugging (Zeller & Hildebrandt, TSE
+//! '02). Removing one shifts all later random draws, so a run may pass by chance. The result is
+//! small but not minimal.
 
 use super::case::{Case, Selection};
 use std::collections::BTreeSet;
 
-/// Runs that are tried.
 const TRIES_MAX: u32 = 400;
 
-/// The smallest selection of a case found for which `fails` still says so. `tried` hears of each
-/// success: the number of tries, the faults left, operations and clients.
+/// Returns the smallest selection found for which `fails` is true. Calls `smaller` after each
+/// improvement, with the number of runs so far.
 pub fn shrink(
     case: &Case,
     mut fails: impl FnMut(&Selection) -> bool,
@@ -45,8 +44,8 @@ pub fn shrink(
                 if at >= left.len() {
                     break;
                 }
-                let inside = |place: usize| (at..at + size).contains(&place);
-                let rest = left.iter().enumerate().filter(|(place, _)| !inside(*place));
+                let inside = |index: usize| (at..at + size).contains(&index);
+                let rest = left.iter().enumerate().filter(|(index, _)| !inside(*index));
                 let faults = Some(rest.map(|(_, number)| *number).collect());
                 if !attempt(Selection { faults, ..best.clone() }, best) {
                     at += size;
