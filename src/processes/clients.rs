@@ -1,17 +1,16 @@
-//! Clients of real processes: each does one operation after the other, at nodes drawn at random from
-//! those that are open, and notes what it saw.
+//! Clients of real processes. Each runs one operation at a time, at a random available node, and
+//! records the outcome in the history.
 //!
-//! A connection lost to a node that was killed meanwhile is an unknown outcome, and no more. One
-//! lost to a node that lives, an error, or no answer for [`SILENCE_MAX`] is noted besides, for
-//! `Cluster::refused`, and for `Cluster::refused_outside_stalls` unless the host stalled meanwhile.
+//! A connection to a node that was killed meanwhile only gives an unknown outcome. Any other
+//! failure is also listed in `Cluster::refused`.
 
 use super::{
     stalls::StallDetector,
-    words::{spell, understand},
+    words::{classify, to_args},
 };
 use crate::{
     config::Cluster,
-    local::client::{Client, Reply as Answer},
+    local::client::{Client, Reply as RespReply},
 };
 use simpledynamo_actors::harness::{Asker, Mix, Rng};
 use simpledynamo_protocol::{
@@ -28,30 +27,30 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Longer than a node's deadline and any pause together: an answer that takes longer never comes.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Pause of a client that finds no node open.
+/// The reply timeout: longer than a node's deadline plus any pause.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause of a client that finds no available node.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Operations that are remembered as refused.
+/// The length limit of the lists of refused operations.
 const REFUSED_MAX: usize = 20;
 
-/// A node as clients see it.
+/// A node's state as the clients see it.
 #[derive(Default)]
-pub(super) struct Door {
-    /// Whether it is there for clients: cleared before it is killed, set once it serves.
+pub(super) struct Availability {
+    /// Whether clients may use the node. Set once it serves, and cleared before it is killed.
     pub(super) open: Cell<bool>,
-    /// How often it was killed; raised before it is.
+    /// Incremented before each kill.
     pub(super) kills: Cell<u32>,
-    /// Whether it has a process that does not stand still.
+    /// Whether the node has a process that is not paused.
     pub(super) awake: Cell<bool>,
 }
 
-/// What all clients of a run share; all are on one thread.
-pub(super) struct Noted {
+/// The state that all clients of a run share. All run on one thread.
+pub(super) struct ClientsState {
     pub(super) cluster: Rc<Cluster>,
-    pub(super) doors: Vec<Door>,
+    pub(super) availability: Vec<Availability>,
     start: Instant,
-    /// Operations of the clients that have ended.
+    /// The number of completed operations.
     pub(super) ended: Cell<u64>,
     pub(super) operations: RefCell<Vec<Operation>>,
     pub(super) refused: RefCell<Vec<String>>,
@@ -59,10 +58,10 @@ pub(super) struct Noted {
     pub(super) stalls: Rc<StallDetector>,
 }
 
-impl Noted {
-    pub(super) fn new(cluster: Rc<Cluster>, stalls: Rc<StallDetector>) -> Noted {
-        Noted {
-            doors: cluster.nodes.iter().map(|_| Door::default()).collect(),
+impl ClientsState {
+    pub(super) fn new(cluster: Rc<Cluster>, stalls: Rc<StallDetector>) -> ClientsState {
+        ClientsState {
+            availability: cluster.nodes.iter().map(|_| Availability::default()).collect(),
             cluster,
             start: Instant::now(),
             ended: Cell::new(0),
@@ -78,32 +77,31 @@ impl Noted {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// An operation begins, with an outcome that is not known yet; gives its place.
+    /// Records the start of an operation, and returns its index.
     fn begin(&self, operation: Operation) -> usize {
         let mut operations = self.operations.borrow_mut();
         operations.push(operation);
         operations.len() - 1
     }
 
-    /// An operation has ended.
-    fn end(&self, place: usize, outcome: &Outcome) {
+    fn end(&self, index: usize, outcome: &Outcome) {
         let now = self.now();
-        if let Some(operation) = self.operations.borrow_mut().get_mut(place) {
+        if let Some(operation) = self.operations.borrow_mut().get_mut(index) {
             operation.returned = Some(now).filter(|_| *outcome != Outcome::Unknown);
             operation.outcome = outcome.clone();
         }
     }
 
     pub(super) fn is_awake(&self, node: usize) -> bool {
-        self.doors.get(node).is_some_and(|door| door.awake.get())
+        self.availability.get(node).is_some_and(|state| state.awake.get())
     }
 
     pub(super) fn is_open(&self, node: usize) -> bool {
-        self.doors.get(node).is_some_and(|door| door.open.get())
+        self.availability.get(node).is_some_and(|state| state.open.get())
     }
 
     pub(super) fn kills(&self, node: usize) -> u32 {
-        self.doors.get(node).map_or(0, |door| door.kills.get())
+        self.availability.get(node).map_or(0, |state| state.kills.get())
     }
 
     fn refuse(&self, node: usize, what: &str, stalled: bool) {
@@ -119,81 +117,79 @@ impl Noted {
         }
     }
 
-    /// The nodes that are open.
     fn open(&self) -> Vec<usize> {
-        (0..self.doors.len()).filter(|node| self.is_open(*node)).collect()
+        (0..self.availability.len()).filter(|node| self.is_open(*node)).collect()
     }
 }
 
-/// Connections to nodes, each as old as the life of its node at most.
+/// One connection per node, with the node's kill count when it was opened.
 #[derive(Default)]
 pub(super) struct Connections(BTreeMap<usize, (Client, u32)>);
 
 impl Connections {
-    /// The connection to a node, made anew where there is none to this life of it.
-    async fn to(&mut self, node: usize, noted: &Noted) -> io::Result<&mut Client> {
-        let kills = noted.kills(node);
+    /// Returns the connection to a node, and reconnects if the node was killed since.
+    async fn to(&mut self, node: usize, shared: &ClientsState) -> io::Result<&mut Client> {
+        let kills = shared.kills(node);
         let old = self.0.remove(&node).filter(|(_, of)| *of == kills);
         let client = match old {
             Some((client, _)) => client,
             None => {
-                let password = noted.cluster.password.as_ref().map(|it| it.0.as_str());
-                let described = noted.cluster.nodes.get(node).ok_or(io::ErrorKind::NotFound)?;
-                Client::connect_patiently(described, password, SILENCE_MAX).await?
+                let password = shared.cluster.password.as_ref().map(|it| it.0.as_str());
+                let node_config = shared.cluster.nodes.get(node).ok_or(io::ErrorKind::NotFound)?;
+                Client::connect_patiently(node_config, password, REPLY_TIMEOUT).await?
             }
         };
         Ok(&mut self.0.entry(node).or_insert((client, kills)).0)
     }
 
-    /// Asks a node anything.
+    /// Sends a command that is not part of the history.
     pub(super) async fn call(
         &mut self,
         node: usize,
-        noted: &Noted,
+        shared: &ClientsState,
         words: &[&[u8]],
-    ) -> io::Result<Answer> {
-        let client = self.to(node, noted).await?;
-        let answer = client.call(words, SILENCE_MAX).await;
+    ) -> io::Result<RespReply> {
+        let client = self.to(node, shared).await?;
+        let answer = client.call(words, REPLY_TIMEOUT).await;
         if answer.is_err() {
             self.0.remove(&node);
         }
         answer
     }
 
-    /// One operation at a node, from its call to its end, noted in the history; with the error's text
-    /// where it is one. None: there is no connection, and nothing was asked.
-    pub(super) async fn operate(
+    /// Runs one operation and records it. Returns the outcome and the error text, if any. An `Err`
+    /// means that nothing was sent.
+    pub(super) async fn execute(
         &mut self,
         client: u32,
         node: usize,
-        noted: &Noted,
+        shared: &ClientsState,
         (key, command): (Key, Command),
     ) -> io::Result<(Outcome, Option<String>)> {
-        let words = spell(&key, &command)?;
+        let words = to_args(&key, &command)?;
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        self.to(node, noted).await?;
-        let place = noted.begin(Operation {
+        self.to(node, shared).await?;
+        let index = shared.begin(Operation {
             client,
             key,
             command,
-            call: noted.now(),
+            call: shared.now(),
             returned: None,
             outcome: Outcome::Unknown,
         });
-        let (outcome, error) = understand(self.call(node, noted, &words).await);
-        noted.end(place, &outcome);
+        let (outcome, error) = classify(self.call(node, shared, &words).await);
+        shared.end(index, &outcome);
         Ok((outcome, error))
     }
 }
 
-/// What clients that began together share.
-pub(super) struct Batch {
-    pub(super) noted: Rc<Noted>,
+/// The state of a group of clients that started together.
+pub(super) struct ClientGroup {
+    pub(super) shared: Rc<ClientsState>,
     pub(super) mix: Mix,
-    /// Operations that may still begin.
+    /// Operations that may still start.
     pub(super) left: Cell<u64>,
-    /// Operations under way.
-    pub(super) under_way: Cell<u64>,
+    pub(super) in_flight: Cell<u64>,
 }
 
 fn wall_millis() -> u64 {
@@ -201,47 +197,47 @@ fn wall_millis() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// One client's work, until no operation is left to begin.
-pub(super) async fn work(batch: Rc<Batch>, mut asker: Asker, mut rng: Rng) {
+/// Runs one client until its group has no operations left.
+pub(super) async fn work(group: Rc<ClientGroup>, mut asker: Asker, mut rng: Rng) {
     let mut connections = Connections::default();
     loop {
-        sleep(batch.mix.pause(&mut rng)).await;
-        let Some(left) = batch.left.get().checked_sub(1) else { return };
-        let noted = &batch.noted;
-        let Some(node) = rng.pick(&noted.open()).copied() else {
+        sleep(group.mix.pause(&mut rng)).await;
+        let Some(left) = group.left.get().checked_sub(1) else { return };
+        let shared = &group.shared;
+        let Some(node) = rng.pick(&shared.open()).copied() else {
             sleep(PAUSE).await;
             continue;
         };
-        let kills = noted.kills(node);
-        // A node that is being killed has its door closed by now.
-        let lives = || noted.kills(node) == kills && noted.is_open(node);
+        let kills = shared.kills(node);
+        // A node is marked unavailable before it is killed.
+        let is_alive = || shared.kills(node) == kills && shared.is_open(node);
         let began = Instant::now();
-        let stalled = || noted.stalls.stalled_since(began);
-        if let Err(error) = connections.to(node, noted).await {
-            if lives() {
-                noted.refuse(node, &format!("cannot be reached: {error}"), stalled());
+        let stalled = || shared.stalls.stalled_since(began);
+        if let Err(error) = connections.to(node, shared).await {
+            if is_alive() {
+                shared.refuse(node, &format!("cannot be reached: {error}"), stalled());
             }
             continue;
         }
-        batch.left.set(left);
-        batch.under_way.set(batch.under_way.get() + 1);
-        let (key, command) = asker.next(&batch.mix, wall_millis(), &mut rng);
-        let asked = (key.clone(), command.clone());
-        match connections.operate(asker.id, node, noted, asked).await {
+        group.left.set(left);
+        group.in_flight.set(group.in_flight.get() + 1);
+        let (key, command) = asker.next(&group.mix, wall_millis(), &mut rng);
+        let request = (key.clone(), command.clone());
+        match connections.execute(asker.id, node, shared, request).await {
             Ok((outcome, error)) => {
                 asker.saw(&key, &outcome);
                 let replied =
                     matches!(&outcome, Outcome::Reply(it) if !matches!(it, Reply::Error(_)));
-                if !replied && lives() {
+                if !replied && is_alive() {
                     let why = error.unwrap_or_else(|| outcome.to_string());
                     // A stall explains a missing result, never a wrong one.
                     let stalled = !matches!(outcome, Outcome::Reply(_)) && stalled();
-                    noted.refuse(node, &format!("{command} of {key} → {why}"), stalled);
+                    shared.refuse(node, &format!("{command} of {key} → {why}"), stalled);
                 }
             }
-            Err(error) => noted.refuse(node, &format!("{command} of {key}: {error}"), false),
+            Err(error) => shared.refuse(node, &format!("{command} of {key}: {error}"), false),
         }
-        batch.under_way.set(batch.under_way.get() - 1);
-        noted.ended.set(noted.ended.get() + 1);
+        group.in_flight.set(group.in_flight.get() - 1);
+        shared.ended.set(shared.ended.get() + 1);
     }
 }

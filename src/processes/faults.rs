@@ -1,11 +1,11 @@
-//! What can be made to go wrong with real processes, and what is planned to.
+//! Fault injection for real processes, and scheduled actions.
 //!
-//! A fault that the system refuses (a process that cannot be started, a signal that cannot be sent)
-//! fails the run the next time it lets time pass.
+//! If a fault cannot be injected, for example because a process does not start, the run fails at
+//! its next wait.
 
 use super::{
-    clients::Noted,
-    fleet::{Fleet, PATIENCE},
+    clients::ClientsState,
+    fleet::{Fleet, WAIT_TIMEOUT},
     proxy::Flow,
 };
 use crate::local::{failure::Failure, launch::serves};
@@ -23,18 +23,17 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Something a scenario has planned.
 type Action = Box<dyn FnOnce(&mut Ring)>;
 
-/// Processes and links, with all that can be made to go wrong at this moment; what is planned by
-/// [`simpledynamo_actors::harness::Cluster::after`] gets it.
+/// The processes and links of a cluster, with the methods for fault injection. Actions scheduled
+/// with [`simpledynamo_actors::harness::Cluster::after`] receive it.
 pub struct Ring {
     pub(super) fleet: Fleet,
-    pub(super) noted: Rc<Noted>,
-    planned: BTreeMap<(Instant, u64), Action>,
+    pub(super) shared: Rc<ClientsState>,
+    scheduled: BTreeMap<(Instant, u64), Action>,
     count: u64,
     suspended: BTreeSet<usize>,
-    /// Started, not yet waited for.
+    /// Nodes that were launched since the last step.
     started: Vec<usize>,
     failure: Option<String>,
 }
@@ -42,9 +41,9 @@ pub struct Ring {
 impl Ring {
     pub(super) fn new(fleet: Fleet) -> Ring {
         Ring {
-            noted: Rc::new(Noted::new(Rc::clone(&fleet.cluster), Rc::clone(&fleet.stalls))),
+            shared: Rc::new(ClientsState::new(Rc::clone(&fleet.cluster), Rc::clone(&fleet.stalls))),
             fleet,
-            planned: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             count: 0,
             suspended: BTreeSet::new(),
             started: Vec::new(),
@@ -52,34 +51,29 @@ impl Ring {
         }
     }
 
-    /// Plans something.
     pub(super) fn after(&mut self, span: Duration, what: impl FnOnce(&mut Ring) + 'static) {
         self.count += 1;
-        self.planned.insert((Instant::now() + span, self.count), Box::new(what));
+        self.scheduled.insert((Instant::now() + span, self.count), Box::new(what));
     }
 
-    /// The place of a node in the fleet.
-    ///
-    /// # Panics
-    /// The ring has no such node: the scenario is wrong.
+    /// Returns the node's index in the fleet. Panics if there is no such node.
     pub(super) fn index(&self, node: impl Id) -> usize {
         let id = node.id();
         let found = self.fleet.cluster.nodes.iter().position(|node| node.id == id);
         match found {
             Some(index) => index,
-            None => panic!("{id} is no node of this ring"),
+            None => panic!("{id} is not a node of this cluster"),
         }
     }
 
-    /// Notes whether a node has a process that does not stand still.
-    fn wake(&self, node: usize, awake: bool) {
-        if let Some(door) = self.noted.doors.get(node) {
-            door.awake.set(awake);
+    fn set_awake(&self, node: usize, awake: bool) {
+        if let Some(state) = self.shared.availability.get(node) {
+            state.awake.set(awake);
         }
     }
 
-    /// Links mended, nodes that stand still let go, nodes that are down started.
-    pub(super) fn mend(&mut self) {
+    /// Restores all links, resumes paused nodes, and starts stopped ones.
+    pub(super) fn repair(&mut self) {
         self.heal();
         for node in self.ids() {
             self.resume(node);
@@ -89,41 +83,41 @@ impl Ring {
         }
     }
 
-    /// Carries out what is due. Within a `LocalSet`.
+    /// Runs the actions that are due. Must be called within a `LocalSet`.
     pub(super) fn step(&mut self) -> Result<(), String> {
-        while let Some(entry) = self.planned.first_entry() {
+        while let Some(entry) = self.scheduled.first_entry() {
             if entry.key().0 > Instant::now() {
                 break;
             }
             entry.remove()(self);
         }
         for node in std::mem::take(&mut self.started) {
-            spawn_local(open(Rc::clone(&self.noted), node));
+            spawn_local(open(Rc::clone(&self.shared), node));
         }
-        if let Err(ended) = self.fleet.living() {
-            self.note::<()>(Err(ended));
+        if let Err(ended) = self.fleet.check_alive() {
+            self.keep_error::<()>(Err(ended));
         }
         self.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Keeps the first thing that the system refused.
-    fn note<T>(&mut self, done: Result<T, Failure>) {
+    /// Keeps the first error for the next step.
+    fn keep_error<T>(&mut self, done: Result<T, Failure>) {
         if let Err(failure) = done {
             self.failure.get_or_insert(failure.to_string());
         }
     }
 }
 
-/// Opens a node's door once it serves, unless it is killed before.
-async fn open(noted: Rc<Noted>, node: usize) {
-    let life = noted.kills(node);
-    let Some(described) = noted.cluster.nodes.get(node) else { return };
-    // Err: whoever waits for it says so.
-    if timeout(PATIENCE, serves(&noted.cluster, described)).await.is_ok()
-        && noted.kills(node) == life
-        && let Some(door) = noted.doors.get(node)
+/// Makes a node available to clients once it serves, unless it is killed first.
+async fn open(shared: Rc<ClientsState>, node: usize) {
+    let kills_before = shared.kills(node);
+    let Some(node_config) = shared.cluster.nodes.get(node) else { return };
+    // A timeout is reported by `until_serving`.
+    if timeout(WAIT_TIMEOUT, serves(&shared.cluster, node_config)).await.is_ok()
+        && shared.kills(node) == kills_before
+        && let Some(state) = shared.availability.get(node)
     {
-        door.open.set(true);
+        state.open.set(true);
     }
 }
 
@@ -140,14 +134,14 @@ impl Faults for Ring {
 
     fn crash(&mut self, node: impl Id) {
         let node = self.index(node);
-        if let Some(door) = self.noted.doors.get(node) {
-            door.open.set(false);
-            door.kills.set(door.kills.get() + 1);
+        if let Some(state) = self.shared.availability.get(node) {
+            state.open.set(false);
+            state.kills.set(state.kills.get() + 1);
         }
         self.suspended.remove(&node);
-        self.wake(node, false);
+        self.set_awake(node, false);
         let killed = self.fleet.kill(node);
-        self.note(killed);
+        self.keep_error(killed);
     }
 
     fn boot(&mut self, node: NodeId, disk: Disk) {
@@ -158,26 +152,26 @@ impl Faults for Ring {
         let gone = self.fleet.reap(index);
         let wiped = if disk == Disk::Wiped { self.fleet.wipe(index) } else { Ok(()) };
         let launched = gone.and(wiped).and_then(|()| self.fleet.launch(index));
-        self.note(launched);
-        self.wake(index, true);
+        self.keep_error(launched);
+        self.set_awake(index, true);
         self.started.push(index);
     }
 
     fn suspend(&mut self, node: impl Id) {
         let node = self.index(node);
         if self.fleet.is_running(node) && self.suspended.insert(node) {
-            self.wake(node, false);
+            self.set_awake(node, false);
             let stopped = self.fleet.signal(node, Signal::SIGSTOP);
-            self.note(stopped);
+            self.keep_error(stopped);
         }
     }
 
     fn resume(&mut self, node: impl Id) {
         let node = self.index(node);
         if self.suspended.remove(&node) {
-            self.wake(node, true);
+            self.set_awake(node, true);
             let resumed = self.fleet.signal(node, Signal::SIGCONT);
-            self.note(resumed);
+            self.keep_error(resumed);
         }
     }
 

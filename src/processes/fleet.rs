@@ -1,12 +1,11 @@
-//! The processes of a ring, in a directory of their own, behind proxies.
+//! Node processes of a test cluster, in a temporary directory, connected through proxies.
 //!
-//! Ports are chosen by the system and stay bound, without listening, to the end: no outgoing
-//! connection takes the port of a node that is down, and the node binds it beside (`SO_REUSEADDR`).
-//! Each node has a configuration of its own, in which its peers' addresses are those of its proxies.
+//! Each node has its own configuration, in which the peer addresses are those of its proxies. The
+//! kernel picks the ports. They stay bound without listening, so no outgoing connection can take
+//! the port of a stopped node, and the node binds it too (`SO_REUSEADDR`).
 //!
-//! Processes are children of this one and are ended by their pids. Should this process be killed, or
-//! the thread that started them end, the kernel ends them (`--owner`); a node that is paused at that
-//! moment ends when it goes on.
+//! The nodes are child processes. If this process or the launching thread ends, the kernel
+//! terminates them (`--owner`); a paused node exits when it resumes.
 
 use super::{
     foreign_load,
@@ -39,61 +38,54 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// The shipped ids.
+/// The node ids of the default `cluster.toml`.
 pub(crate) const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
-/// How long a node may take to serve, and to be level again: far above what a healthy one needs on a
-/// busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// How long a node may take to end by itself.
-const STOP_TIME: Duration = Duration::from_secs(5);
-/// How long a node may take to say how it is.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
-/// How often it is looked whether something has come to pass.
-pub(crate) const LOOK: Duration = Duration::from_millis(20);
+/// The timeout of all waits: far more than a healthy node needs on a busy host.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between SIGTERM and SIGKILL in [`Fleet::stop`].
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a ring is made of.
-pub(crate) struct Plan {
-    /// Of the directory's name.
+pub(crate) struct FleetConfig {
+    /// A part of the directory's name.
     pub(crate) name: &'static str,
-    /// The binary `dynamo`.
+    /// The `dynamo` binary.
     pub(crate) program: PathBuf,
-    /// The nodes' ids.
     pub(crate) ids: Vec<u32>,
-    /// What stands in every cluster.toml above the nodes.
+    /// The lines of each `cluster.toml` before the nodes.
     pub(crate) settings: String,
-    /// Decides how late slow links are.
+    /// The seed for link delays.
     pub(crate) seed: u64,
 }
 
-/// Processes and the links between them. Nodes are counted from 0, in the order of the ids given.
+/// The processes and their links. A node's index is its position in the list of ids.
 pub(crate) struct Fleet {
-    /// As clients see it: true addresses.
+    /// The configuration for clients, without proxies.
     pub(crate) cluster: Rc<Cluster>,
-    /// Where everything is.
     pub(crate) dir: PathBuf,
-    /// The host's stalls while the processes run.
     pub(crate) stalls: Rc<StallDetector>,
     program: PathBuf,
     links: Proxies,
     launched: Vec<Option<Launched>>,
-    /// Killed, not yet known to be gone.
+    /// Killed but not yet reaped.
     dying: Vec<Option<Launched>>,
     wiped: u32,
     _ports: Vec<Socket>,
 }
 
 impl Fleet {
-    /// Writes the configurations and starts the proxies; no node yet.
-    pub(crate) fn new(plan: Plan) -> Result<Fleet, Failure> {
-        let dir = directory(plan.name)?;
-        Fleet::within(dir.clone(), plan).inspect_err(|_| {
-            // Err: what remains of it has nothing to tell.
+    /// Writes the configurations and starts the proxies, but no node.
+    pub(crate) fn new(fleet_config: FleetConfig) -> Result<Fleet, Failure> {
+        let dir = directory(fleet_config.name)?;
+        Fleet::within(dir.clone(), fleet_config).inspect_err(|_| {
+            // Best effort: the original error matters more.
             let _ = fs::remove_dir_all(dir);
         })
     }
 
-    fn within(dir: PathBuf, plan: Plan) -> Result<Fleet, Failure> {
-        let Plan { program, ids, settings, seed, .. } = plan;
+    fn within(dir: PathBuf, fleet_config: FleetConfig) -> Result<Fleet, Failure> {
+        let FleetConfig { program, ids, settings, seed, .. } = fleet_config;
         let (mut ports, mut nodes) = (Vec::new(), Vec::new());
         for _ in &ids {
             let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); 3];
@@ -131,24 +123,23 @@ impl Fleet {
         Ok(Fleet { cluster, dir, stalls, program, links, launched, dying, wiped: 0, _ports: ports })
     }
 
-    /// Starts the process of a node.
     pub(crate) fn launch(&mut self, node: usize) -> Result<(), Failure> {
         self.reap(node)?;
-        let (Some(described), Some(place)) =
+        let (Some(node_config), Some(slot)) =
             (self.cluster.nodes.get(node), self.launched.get_mut(node))
         else {
             return Ok(());
         };
         let data_dir = self.dir.join("data");
-        let config = self.dir.join(format!("{}.toml", described.id));
-        let where_it_is = Place { config, data_dir };
-        let launched = launch_program(&self.program, &where_it_is, described, Tie::Owned)?;
+        let config = self.dir.join(format!("{}.toml", node_config.id));
+        let paths = Place { config, data_dir };
+        let launched = launch_program(&self.program, &paths, node_config, Tie::Owned)?;
         foreign_load::add_node(launched.child.id());
-        *place = Some(launched);
+        *slot = Some(launched);
         Ok(())
     }
 
-    /// Waits until the killed process of a node is gone.
+    /// Waits until the node's killed process has exited.
     pub(crate) fn reap(&mut self, node: usize) -> Result<(), Failure> {
         if let Some(mut dying) = self.dying.get_mut(node).and_then(Option::take) {
             dying.child.wait()?;
@@ -156,53 +147,52 @@ impl Fleet {
         Ok(())
     }
 
-    /// Takes the directory of a node that is down away; it stays beside, for whoever looks.
+    /// Renames the directory of a stopped node, so that it restarts empty.
     pub(crate) fn wipe(&mut self, node: usize) -> Result<(), Failure> {
-        let Some(described) = self.cluster.nodes.get(node) else { return Ok(()) };
+        let Some(node_config) = self.cluster.nodes.get(node) else { return Ok(()) };
         let data = self.dir.join("data");
-        let (from, id) = (data.join(described.id.to_string()), described.id);
+        let (from, id) = (data.join(node_config.id.to_string()), node_config.id);
         self.wiped += 1;
         match fs::rename(from, data.join(format!("{id}.wiped-{}", self.wiped))) {
-            // It never ran.
+            // The node has never run.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => Ok(other?),
         }
     }
 
-    /// Whether a node has a process.
     pub(crate) fn is_running(&self, node: usize) -> bool {
         self.launched.get(node).is_some_and(Option::is_some)
     }
 
-    /// Waits until a node serves and has copied what it missed, and nobody suspects anybody.
+    /// Waits until the node serves and is in sync, and no node suspects another.
     pub(crate) async fn ready(&mut self, node: usize) -> Result<(), Failure> {
         let cluster = Rc::clone(&self.cluster);
-        let Some(described) = cluster.nodes.get(node) else { return Ok(()) };
-        let what = format!("node {} is in sync again", described.id);
+        let Some(node_config) = cluster.nodes.get(node) else { return Ok(()) };
+        let what = format!("node {} is in sync again", node_config.id);
         let all = async {
-            serves(&cluster, described).await;
-            while !calm(&cluster, node).await {
-                sleep(LOOK).await;
+            serves(&cluster, node_config).await;
+            while !is_settled(&cluster, node).await {
+                sleep(POLL_INTERVAL).await;
             }
         };
         self.until(&what, all).await
     }
 
-    /// Awaits `work`. Fails if a node exits meanwhile, or after [`PATIENCE`].
+    /// Awaits `work`. Fails if a node exits meanwhile, or after [`WAIT_TIMEOUT`].
     pub(crate) async fn until<T>(
         &mut self,
         what: &str,
         work: impl Future<Output = T>,
     ) -> Result<T, Failure> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         tokio::pin!(work);
         loop {
-            if let Ok(result) = timeout(LOOK, &mut work).await {
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut work).await {
                 return Ok(result);
             }
-            self.living()?;
+            self.check_alive()?;
             if Instant::now() > end {
-                let seconds = PATIENCE.as_secs();
+                let seconds = WAIT_TIMEOUT.as_secs();
                 return Err(Failure::new(format!(
                     "timed out after {seconds} s waiting until {what}"
                 )));
@@ -219,7 +209,7 @@ impl Fleet {
         let what = format!("node {} obeys SIGTERM", launched.node.id);
         let exit = async {
             while matches!(launched.child.try_wait(), Ok(None)) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let result = self.until(&what, exit).await;
@@ -227,18 +217,18 @@ impl Fleet {
         result
     }
 
-    /// That no process has ended by itself.
-    pub(crate) fn living(&mut self) -> Result<(), Failure> {
+    /// Fails if a node has exited unexpectedly.
+    pub(crate) fn check_alive(&mut self) -> Result<(), Failure> {
         for launched in self.launched.iter_mut().flatten() {
             if let Some(status) = launched.child.try_wait()? {
                 let (id, tail) = (launched.node.id, launched.tail());
-                return Err(Failure::new(format!("node {id} {} by itself:{tail}", how(status))));
+                return Err(Failure::new(format!("node {id} {} unexpectedly:{tail}", how(status))));
             }
         }
         Ok(())
     }
 
-    /// `kill -9`; it does not wait until the process is gone.
+    /// Sends SIGKILL without waiting for the exit.
     pub(crate) fn kill(&mut self, node: usize) -> Result<(), Failure> {
         let (Some(launched), Some(dying)) = (self.launched.get_mut(node), self.dying.get_mut(node))
         else {
@@ -253,7 +243,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Sends a signal to a node's process, which is this one's child and has not been reaped.
+    /// Signals a node. Its pid cannot have been reused, because the child has not been reaped.
     pub(crate) fn signal(&self, node: usize, signal: Signal) -> Result<(), Failure> {
         let Some(Some(launched)) = self.launched.get(node) else { return Ok(()) };
         let pid = i32::try_from(launched.child.id()).map_err(io::Error::other)?;
@@ -262,8 +252,7 @@ impl Fleet {
         })
     }
 
-    /// Changes how what `from` says to `to` flows: the bytes it sends where it dialed, and those it
-    /// sends back where it was dialed.
+    /// Changes the flow from `from` to `to`, on the connections that either of them has opened.
     pub(crate) fn flow(&self, from: usize, to: usize, change: impl Fn(&mut Flow)) {
         for link in &self.links.all {
             if (link.from, link.to) == (from, to) {
@@ -274,7 +263,6 @@ impl Fleet {
         }
     }
 
-    /// Changes how everything flows.
     pub(crate) fn flow_all(&self, change: impl Fn(&mut Flow)) {
         for link in &self.links.all {
             link.forward.send_modify(&change);
@@ -282,38 +270,35 @@ impl Fleet {
         }
     }
 
-    /// Late bytes of what `from` says to `to`.
     pub(crate) fn latency(&self, from: usize, to: usize, range: &Range<Duration>) {
-        self.flow(from, to, |flow| flow.late = range.clone());
+        self.flow(from, to, |flow| flow.delay = range.clone());
     }
 
-    /// Ends every process: SIGTERM, and SIGKILL for those still there after [`STOP_TIME`].
+    /// Stops all nodes with SIGTERM, and with SIGKILL after [`STOP_TIMEOUT`].
     pub(crate) async fn stop(&mut self) {
         for node in 0..self.launched.len() {
-            // Err: it has ended already.
+            // An error means that the process has already exited.
             let _ = self.signal(node, Signal::SIGTERM);
             let _ = self.signal(node, Signal::SIGCONT);
         }
-        let end = Instant::now() + STOP_TIME;
+        let end = Instant::now() + STOP_TIMEOUT;
         for launched in self.launched.iter_mut().flatten() {
             while Instant::now() < end && matches!(launched.child.try_wait(), Ok(None)) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         self.kill_all();
     }
 
-    /// Ends every process at once.
     pub(crate) fn kill_all(&mut self) {
         let all = self.launched.iter_mut().chain(&mut self.dying);
         for mut launched in all.filter_map(Option::take) {
-            // Err: it has ended already.
+            // An error means that the process has already exited.
             let _ = launched.child.kill();
             let _ = launched.child.wait();
         }
     }
 
-    /// Removes the directory.
     pub(crate) fn remove(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.dir)
     }
@@ -325,14 +310,14 @@ impl Drop for Fleet {
     }
 }
 
-/// What a node says of itself; none where it does not in time.
+/// Returns the node's status, or `None` if it does not answer in time.
 pub(crate) async fn status_of(cluster: &Cluster, node: usize) -> Option<StatusPage> {
-    let described = cluster.nodes.get(node)?;
-    timeout(ANSWER_TIME, ask::status(described, &cluster.passwords())).await.ok()?.ok()
+    let node_config = cluster.nodes.get(node)?;
+    timeout(ANSWER_TIMEOUT, ask::status(node_config, &cluster.passwords())).await.ok()?.ok()
 }
 
-/// Whether `node` is level and every node trusts every other.
-pub(crate) async fn calm(cluster: &Cluster, node: usize) -> bool {
+/// Whether `node` is in sync and no node suspects another.
+pub(crate) async fn is_settled(cluster: &Cluster, node: usize) -> bool {
     for index in 0..cluster.nodes.len() {
         let Some(page) = status_of(cluster, index).await else { return false };
         let suspects = page.nodes.iter().any(|row| row.standing == "suspected");
@@ -343,7 +328,7 @@ pub(crate) async fn calm(cluster: &Cluster, node: usize) -> bool {
     true
 }
 
-/// A directory that nobody else has.
+/// Creates a unique temporary directory.
 fn directory(name: &str) -> Result<PathBuf, Failure> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -351,11 +336,11 @@ fn directory(name: &str) -> Result<PathBuf, Failure> {
     let dir = std::env::temp_dir().join(name);
     match fs::create_dir(&dir) {
         Ok(()) => Ok(dir),
-        Err(error) => Err(Failure::new(format!("cannot make {}: {error}", dir.display()))),
+        Err(error) => Err(Failure::new(format!("cannot create {}: {error}", dir.display()))),
     }
 }
 
-/// A port that nobody else gets as long as the socket lives.
+/// Reserves a port for the lifetime of the returned socket.
 pub(crate) fn reserve() -> io::Result<(Socket, SocketAddr)> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;

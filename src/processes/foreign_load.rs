@@ -1,7 +1,9 @@
-//! Foreign load: the processor time that other programs take from a test cluster, read from `/proc`.
+//! Foreign load: the processor time that other programs take from a test cluster, read from
+//! `/proc`.
 //!
-//! The scheduler favors threads that sleep, so a sleeping probe hardly notices a host that gives the cluster a sixth of
-//! the time it needs. This module subtracts the time of this process and its nodes from the time of the whole host.
+//! The scheduler favors threads that sleep, so a sleeping probe hardly notices a host that gives
+//! the cluster a sixth of the time it needs. This module instead subtracts the time of this process
+//! and its nodes from the time of the whole host.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +19,7 @@ const PROCESSORS_NEEDED: u64 = 2;
 /// The nodes that this process has started and that still exist.
 static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
-/// From now on the processor time of this process counts as the cluster's own.
+/// Counts the processor time of `pid` as the cluster's own.
 pub(super) fn add_node(pid: u32) {
     NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
 }
@@ -37,14 +39,14 @@ pub(super) struct Ticks {
     processors: u64,
     /// Of all processors, idle time included.
     total: u64,
-    /// Without idle time, and without the time of processes that give way to this one.
+    /// Excludes idle time, and the time of processes with a lower priority than this one.
     busy: u64,
     /// By pid.
     own: BTreeMap<u32, u64>,
 }
 
 impl Ticks {
-    /// None where `/proc` cannot be read.
+    /// Returns `None` if `/proc` cannot be read.
     pub(super) fn now() -> Option<Ticks> {
         let me = std::process::id();
         let (ticks, niceness) = of_process(me)?;

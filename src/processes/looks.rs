@@ -1,12 +1,12 @@
-//! What nodes say of themselves, and what must be so in the end: every node serves, is level and
-//! trusts the others, and each key lies, equal, on exactly the nodes that keep it.
+//! Node inspection and convergence checks: every node serves and is in sync, and each key is equal
+//! on its replicas and absent elsewhere.
 
 use super::{
     Processes,
-    clients::{Connections, Noted},
-    fleet::{LOOK, calm, status_of},
+    clients::{ClientsState, Connections},
+    fleet::{POLL_INTERVAL, is_settled, status_of},
 };
-use crate::{config::Replication, http::StatusPage, local::client::Reply as Answer};
+use crate::{config::Replication, http::StatusPage, local::client::Reply as RespReply};
 use simpledynamo_actors::harness::{Failure, Faults, Held, Pairs};
 use simpledynamo_protocol::{
     record::{
@@ -19,61 +19,60 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 use tokio::time::{Instant, sleep};
 
 impl Processes {
-    /// What a node answers to a question that is no operation.
-    pub(super) fn say(&mut self, node: NodeId, words: &[&[u8]]) -> Result<Answer, Failure> {
+    /// Sends a command that is not part of the history.
+    pub(super) fn query(&mut self, node: NodeId, words: &[&[u8]]) -> Result<RespReply, Failure> {
         let index = self.index(node);
         if !self.is_running(node) {
-            return Err(self.failure(&format!("{node} is down and cannot be asked")));
+            return Err(self.failure(&format!("{node} is down")));
         }
-        let noted = Rc::clone(&self.ring.noted);
+        let shared = Rc::clone(&self.ring.shared);
         let mut connections = std::mem::take(&mut self.connections);
-        let ask = async move { (connections.call(index, &noted, words).await, connections) };
+        let ask = async move { (connections.call(index, &shared, words).await, connections) };
         let began = Instant::now();
-        let (answer, connections) = self.through("a node answers", ask)?;
+        let (answer, connections) = self.wait_for("a node answers", ask)?;
         self.connections = connections;
         let answer =
             answer.map_err(|error| self.failure(&format!("{node} does not answer: {error}")))?;
-        let timed_out = matches!(&answer, Answer::Error(text) if text.starts_with("NOQUORUM"));
-        self.timed_out_in_stall = timed_out && self.ring.noted.stalls.stalled_since(began);
+        let timed_out = matches!(&answer, RespReply::Error(text) if text.starts_with("NOQUORUM"));
+        self.timed_out_in_stall = timed_out && self.ring.shared.stalls.stalled_since(began);
         Ok(answer)
     }
 }
 
-/// Waits until the nodes that are up, and do not stand still, are open for clients and vote; with
-/// chains, until they hold all again, too, as in a simulation: a node that is on its way back into a
-/// chain is one less that may fail.
-pub(super) async fn serving(noted: Rc<Noted>) {
-    let chains = noted.cluster.replication == Replication::Chain;
-    for node in 0..noted.doors.len() {
+/// Waits until every running, unpaused node is available and votes. With chains it must also be in
+/// sync, as in the simulation, because a rejoining node still counts as a failure.
+pub(super) async fn serving(shared: Rc<ClientsState>) {
+    let chains = shared.cluster.replication == Replication::Chain;
+    for node in 0..shared.availability.len() {
         let serves = async || {
-            let page = status_of(&noted.cluster, node).await;
+            let page = status_of(&shared.cluster, node).await;
             let whole = |page: StatusPage| page.phase == "serving" && (page.level || !chains);
-            noted.is_open(node) && page.is_some_and(whole)
+            shared.is_open(node) && page.is_some_and(whole)
         };
-        while noted.is_awake(node) && !serves().await {
-            sleep(LOOK).await;
+        while shared.is_awake(node) && !serves().await {
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Waits until every node has copied what it missed and nobody suspects anybody.
-pub(super) async fn level(noted: Rc<Noted>) {
-    for node in 0..noted.doors.len() {
-        while !calm(&noted.cluster, node).await {
-            sleep(LOOK).await;
+/// Waits until every node is in sync and no node suspects another.
+pub(super) async fn level(shared: Rc<ClientsState>) {
+    for node in 0..shared.availability.len() {
+        while !is_settled(&shared.cluster, node).await {
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Waits until every key of the history, and every other that a node stores, is the same on all the
-/// nodes that keep it and nowhere else; `differs` says what is in the way.
-pub(super) async fn equal(noted: Rc<Noted>, differs: Rc<RefCell<String>>) {
+/// Waits until every key of the history or of any node's store has converged. `differs` receives
+/// the latest difference.
+pub(super) async fn equal(shared: Rc<ClientsState>, differs: Rc<RefCell<String>>) {
     let mut keys: BTreeSet<Key> =
-        noted.operations.borrow().iter().map(|operation| operation.key.clone()).collect();
+        shared.operations.borrow().iter().map(|operation| operation.key.clone()).collect();
     let mut connections = Connections::default();
     let mut lists = Vec::new();
-    for node in 0..noted.doors.len() {
-        let answer = connections.call(node, &noted, &[b"DYNAMO", b"LOCAL"]).await;
+    for node in 0..shared.availability.len() {
+        let answer = connections.call(node, &shared, &[b"DYNAMO", b"LOCAL"]).await;
         let listed = answer.map_err(|error| error.to_string()).and_then(|it| words(&it));
         match listed {
             Ok(words) => {
@@ -84,25 +83,29 @@ pub(super) async fn equal(noted: Rc<Noted>, differs: Rc<RefCell<String>>) {
     }
     keys.extend(lists.into_iter().flat_map(|list: Vec<Vec<u8>>| list).map(Key::from));
     for key in keys {
-        while let Err(what) = one(&noted, &mut connections, &key).await {
+        while let Err(what) = one(&shared, &mut connections, &key).await {
             *differs.borrow_mut() = what;
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// That a key is where it must be, once.
-async fn one(noted: &Noted, connections: &mut Connections, key: &Key) -> Result<(), String> {
-    let keepers = noted.cluster.ring().replicas_of(key);
+/// Checks once that a key is equal on its replicas and absent elsewhere.
+async fn one(
+    shared: &ClientsState,
+    connections: &mut Connections,
+    key: &Key,
+) -> Result<(), String> {
+    let replicas = shared.cluster.ring().replicas_of(key);
     let mut copies = Vec::new();
-    for (index, node) in noted.cluster.nodes.iter().enumerate() {
-        let answer = connections.call(index, noted, &[b"DYNAMO", b"LOCAL", key]).await;
+    for (index, node) in shared.cluster.nodes.iter().enumerate() {
+        let answer = connections.call(index, shared, &[b"DYNAMO", b"LOCAL", key]).await;
         let copy = answer.map_err(|error| error.to_string()).and_then(|answer| held(&answer))?;
-        match (keepers.contains(&node.id), copy) {
+        match (replicas.contains(&node.id), copy) {
             (true, copy) => copies.push((node.id, copy)),
             (false, None) => {}
             (false, Some(copy)) => {
-                return Err(format!("{} holds {key}, which is not its: {copy}", node.id));
+                return Err(format!("{} holds {key}, but is not a replica: {copy}", node.id));
             }
         }
     }
@@ -119,55 +122,56 @@ async fn one(noted: &Noted, connections: &mut Connections, key: &Key) -> Result<
     Err(format!("the replicas of {key} differ: {}", copies.join(", ")))
 }
 
-/// An answer that is not what was asked for.
-fn strange<T>(answer: &Answer) -> Result<T, String> {
-    Err(format!("an answer that was not asked for: {answer:?}"))
+fn unexpected<T>(answer: &RespReply) -> Result<T, String> {
+    Err(format!("unexpected reply: {answer:?}"))
 }
 
-/// Value, version and ballot, as `DYNAMO LOCAL key` gives them.
-pub(super) fn held(answer: &Answer) -> Result<Option<Held>, String> {
+/// Parses the reply to `DYNAMO LOCAL key`: value, version and ballot.
+pub(super) fn held(answer: &RespReply) -> Result<Option<Held>, String> {
     let parts = match answer {
-        Answer::Bulk(None) => return Ok(None),
-        Answer::Array(parts) => parts.as_slice(),
-        _ => return strange(answer),
+        RespReply::Bulk(None) => return Ok(None),
+        RespReply::Array(parts) => parts.as_slice(),
+        _ => return unexpected(answer),
     };
-    let [Answer::Bulk(value), Answer::Integer(version), Answer::Bulk(Some(ballot))] = parts else {
-        return strange(answer);
+    let [RespReply::Bulk(value), RespReply::Integer(version), RespReply::Bulk(Some(ballot))] =
+        parts
+    else {
+        return unexpected(answer);
     };
     let ballot = String::from_utf8_lossy(ballot);
     let ballot = ballot.split_once('.').and_then(|(round, node)| {
         Some(Ballot { round: round.parse().ok()?, node: node.parse().ok()? })
     });
     let (Some(ballot), Ok(version)) = (ballot, u64::try_from(*version)) else {
-        return strange(answer);
+        return unexpected(answer);
     };
     let value = value.as_ref().map(|bytes| Value::from(bytes.as_slice()));
     Ok(Some(Held { value, stamp: Stamp { ballot, version } }))
 }
 
-/// The words of an array.
-fn words(answer: &Answer) -> Result<Vec<Vec<u8>>, String> {
-    let Answer::Array(words) = answer else { return strange(answer) };
-    let word = |word: &Answer| match word {
-        Answer::Bulk(Some(bytes)) => Ok(bytes.clone()),
-        _ => strange(answer),
+/// Parses an array of bulk strings.
+fn words(answer: &RespReply) -> Result<Vec<Vec<u8>>, String> {
+    let RespReply::Array(words) = answer else { return unexpected(answer) };
+    let word = |word: &RespReply| match word {
+        RespReply::Bulk(Some(bytes)) => Ok(bytes.clone()),
+        _ => unexpected(answer),
     };
     words.iter().map(word).collect()
 }
 
-/// Keys and values in turn.
-pub(super) fn pairs(answer: &Answer) -> Result<Pairs, String> {
+/// Parses an array of alternating keys and values.
+pub(super) fn pairs(answer: &RespReply) -> Result<Pairs, String> {
     let words = words(answer)?;
     let text = |bytes: &[u8]| Value::from(bytes).to_string();
     Ok(words.as_chunks().0.iter().map(|[key, value]| (text(key), text(value))).collect())
 }
 
-/// Ids of nodes.
-pub(super) fn ids(answer: &Answer) -> Result<Vec<NodeId>, String> {
-    let Answer::Array(ids) = answer else { return strange(answer) };
-    let id = |id: &Answer| match id {
-        Answer::Integer(id) => u32::try_from(*id).map(NodeId).or_else(|_| strange(answer)),
-        _ => strange(answer),
+/// Parses an array of node ids.
+pub(super) fn ids(answer: &RespReply) -> Result<Vec<NodeId>, String> {
+    let RespReply::Array(ids) = answer else { return unexpected(answer) };
+    let id = |id: &RespReply| match id {
+        RespReply::Integer(id) => u32::try_from(*id).map(NodeId).or_else(|_| unexpected(answer)),
+        _ => unexpected(answer),
     };
     ids.iter().map(id).collect()
 }

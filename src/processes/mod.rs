@@ -1,5 +1,5 @@
-//! The harness's second backend: a ring of real processes of `dynamo`, on real time, sockets and
-//! disks, for the scenarios that [`simpledynamo_actors::harness`] also simulates.
+//! The harness backend for real processes: runs the scenarios of [`simpledynamo_actors::harness`]
+//! on a cluster of `dynamo` nodes with real time, sockets and disks.
 //!
 //! ```no_run
 //! use simpledynamo::processes::processes;
@@ -15,27 +15,15 @@
 //! }
 //! ```
 //!
-//! | module | what it does |
-//! |---|---|
-//! | `fleet` | directory, ports, configurations, processes, signals |
-//! | `proxy` | the bytes of each directed peer link |
-//! | `words` | commands and answers as bytes, and as a history has them |
-//! | `clients` | what is asked, and the history of it |
-//! | `looks` | what nodes say of themselves; what must be so in the end |
-//! | `faults` | crashes, restarts, pauses, links; what is planned |
-//! | `stalls`, `foreign_load` | whether the host was too busy for time-outs to be judged |
+//! A crash is SIGKILL, a pause is SIGSTOP and SIGCONT, and a wiped disk is an empty directory.
+//! Proxies cut and delay the links. A failed run keeps its logs and data, and prints their path.
 //!
-//! `dynamo torture` works on the same fleet, with clients of its own that measure besides.
-//!
-//! A crash is SIGKILL, a pause SIGSTOP and SIGCONT, a wiped disk an empty directory; links are cut and
-//! slowed down by proxies. A run that fails keeps its directory, with logs and data, and says where.
-//!
-//! Caveats: the seed decides what clients ask and where, not how processes and the machine's other
-//! work interleave: a second run of a seed is another run. One ring lives at a time in a test
-//! process, since two would wait for each other's processor and disk: whoever makes a second one
-//! while the first lives, in one thread, waits for ever ([`Config::start_beside_others`] does not
-//! wait). Between the calls of a scenario the
-//! processes go on, its clients and plans do not.
+//! - The seed determines the operations but not their interleaving, so two runs of a seed differ.
+//! - A test process runs one cluster at a time, because two would compete for processor and disk.
+//!   Starting a second one on the same thread deadlocks, except with
+//!   [`Config::start_beside_others`].
+//! - Between the calls of a scenario the nodes keep running, but clients and scheduled actions do
+//!   not.
 
 mod clients;
 mod faults;
@@ -47,9 +35,9 @@ pub(crate) mod stalls;
 pub(crate) mod words;
 
 use crate::common::out;
-use clients::{Batch, Connections, work};
+use clients::{ClientGroup, Connections, work};
 pub use faults::Ring;
-use fleet::{Fleet, IDS, LOOK, PATIENCE, Plan};
+use fleet::{Fleet, FleetConfig, IDS, POLL_INTERVAL, WAIT_TIMEOUT};
 pub use foreign_load::host_is_busy;
 use simpledynamo_actors::harness::{
     Asker, Cluster, Disk, Failure, Faults, Held, Id, Mix, Pairs, Rng, seed_or,
@@ -78,49 +66,49 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The number that single operations have as a client.
-const NOBODY: u32 = u32::MAX;
+/// The client id of single operations in the history.
+const SINGLE_CLIENT: u32 = u32::MAX;
 
-/// How often a wait of [`PATIENCE`] starts while the host stalls.
+/// How often a wait of [`WAIT_TIMEOUT`] is tried while the host stalls.
 const STALLED_WAITS_MAX: usize = 5;
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// What a run is made of. The default is the shipped ring of five with shipped settings.
+/// The configuration of a cluster of processes. The default is five nodes with default settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Decides what clients ask, where, and how late slow links are.
+    /// Determines the operations, their nodes, and the link delays.
     pub seed: u64,
-    /// The nodes' ids.
+    /// The node ids.
     pub nodes: Vec<u32>,
-    /// Lines of `cluster.toml` above the nodes, such as `request_timeout = "50ms"`.
+    /// Lines for `cluster.toml` before the nodes, such as `request_timeout = "50ms"`.
     pub settings: String,
-    /// The binary `dynamo`. None: `DYNAMO` in the environment, or the one that Cargo has built beside
-    /// the running test.
+    /// The `dynamo` binary. The default is the environment variable `DYNAMO`, or else the binary
+    /// that Cargo has built with the running test.
     pub program: Option<PathBuf>,
 }
 
 impl Config {
-    /// The default, with this seed.
+    /// Returns the default configuration with this seed.
     #[must_use]
     pub fn new(seed: u64) -> Config {
         Config { seed, nodes: IDS.to_vec(), settings: String::new(), program: None }
     }
 
-    /// Starts the ring and waits until every node serves.
+    /// Starts the cluster and waits until every node serves.
     ///
     /// # Panics
-    /// If the ring does not come up: nothing a scenario does would mean anything.
+    /// If the cluster does not start.
     #[must_use]
     pub fn start(self) -> Processes {
         self.start_in(Some(ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// [`Config::start`] without waiting until other clusters of this process have ended: for tests that run side by
-    /// side, one for each processor.
+    /// Like [`Config::start`], but does not wait for other clusters of this process to end. For
+    /// tests that run in parallel, one per processor.
     ///
     /// # Panics
-    /// As [`Config::start`].
+    /// If the cluster does not start.
     #[must_use]
     pub fn start_beside_others(self) -> Processes {
         self.start_in(None)
@@ -134,42 +122,38 @@ impl Config {
     }
 }
 
-/// The shipped ring of five, up and serving, as real processes. `SEED` in the environment replaces
-/// the seed.
+/// Starts a cluster with the default [`Config`]. The environment variable `SEED` overrides `seed`.
 #[must_use]
 pub fn processes(seed: u64) -> Processes {
     Config::new(seed_or(seed)).start()
 }
 
-/// The binary of which nodes are made.
+/// Finds the `dynamo` binary.
 fn program(named: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let beside = || {
         let me = std::env::current_exe().ok()?;
-        // A test lies in `deps` beside the binary, an example in `examples`.
+        // Tests and examples are one directory below the binary.
         me.ancestors().skip(1).take(2).map(|dir| dir.join("dynamo")).find(|path| path.is_file())
     };
     let found = named.or_else(|| std::env::var_os("DYNAMO").map(PathBuf::from)).or_else(beside);
     found.filter(|path| path.is_file()).ok_or_else(|| Failure {
-        text: "there is no binary of dynamo: build it with `cargo build`, or name one with \
-               DYNAMO=PATH"
-            .to_owned(),
+        text: "cannot find the dynamo binary: run `cargo build`, or set DYNAMO=PATH".to_owned(),
     })
 }
 
-/// A ring of real processes.
+/// A cluster of real processes.
 pub struct Processes {
     ring: Ring,
     seed: u64,
-    batch: Option<Rc<Batch>>,
-    /// Clients so far.
+    group: Option<Rc<ClientGroup>>,
+    /// The number of clients started so far.
     clients: u32,
     connections: Connections,
     rng: Rng,
     local: LocalSet,
     runtime: Runtime,
-    /// Whether something failed, so that what is left of the run is kept.
+    /// Whether the run has failed, so that its directory is kept.
     failed: Cell<bool>,
-    /// Whether the last single request got no result, during a stall of the host.
     timed_out_in_stall: bool,
     _turn: Option<MutexGuard<'static, ()>>,
 }
@@ -181,12 +165,12 @@ impl Processes {
         let text = |error: &dyn ToString| Failure { text: error.to_string() };
         let runtime =
             Builder::new_current_thread().enable_all().build().map_err(|error| text(&error))?;
-        let plan = Plan { name: "scenario", program, ids: nodes, settings, seed };
+        let plan = FleetConfig { name: "scenario", program, ids: nodes, settings, seed };
         let ring = Ring::new(Fleet::new(plan).map_err(|error| text(&error))?);
         let mut processes = Processes {
             ring,
             seed,
-            batch: None,
+            group: None,
             clients: 0,
             connections: Connections::default(),
             rng: Rng::new(seed, 6),
@@ -203,33 +187,33 @@ impl Processes {
         Ok(processes)
     }
 
-    /// Where configurations, logs and data are.
+    /// Returns the directory with the configurations, logs and data.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.ring.fleet.dir
     }
 
-    /// Whether the last single request, such as one of [`Cluster::client`], got no result while the host stalled. A
-    /// scenario that needed the result cannot go on, and that is no fault of the cluster.
+    /// Whether the last single request, such as one of [`Cluster::client`], timed out while the
+    /// host stalled. Such a failure is not the cluster's fault.
     #[must_use]
     pub fn timed_out_in_stall(&self) -> bool {
         self.timed_out_in_stall
     }
 
-    /// A failure of this run: what is left of it is kept.
+    /// Marks the run as failed, and adds replay instructions to the message.
     fn failure(&self, what: &str) -> Failure {
         self.failed.set(true);
         let (seed, dir) = (self.seed, self.ring.fleet.dir.display());
         Failure {
             text: format!(
-                "{what}\nagain: SEED={seed} and the same test, though processes interleave anew; \
+                "{what}\nreplay: SEED={seed} with the same test (the interleaving will differ); \
                  logs and data are kept in {dir}"
             ),
         }
     }
 
-    /// Lets time pass until `work` has ended, at most for `span`; none where it has not.
-    fn during<T>(
+    /// Drives the cluster until `work` completes. Returns `None` after `span`.
+    fn run_for<T>(
         &mut self,
         span: Duration,
         work: impl Future<Output = T>,
@@ -241,7 +225,7 @@ impl Processes {
             loop {
                 ring.step()?;
                 let left = end.saturating_duration_since(Instant::now());
-                if let Ok(done) = timeout(LOOK.min(left), &mut work).await {
+                if let Ok(done) = timeout(POLL_INTERVAL.min(left), &mut work).await {
                     return Ok(Some(done));
                 }
                 if left.is_zero() {
@@ -253,24 +237,27 @@ impl Processes {
         end.map_err(|what| self.failure(&what))
     }
 
-    /// [`Processes::during`] for [`PATIENCE`], and again if the host stalled meanwhile.
-    fn patiently<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+    /// Like [`Processes::run_for`] for [`WAIT_TIMEOUT`], repeated if the host stalled meanwhile.
+    fn run_patiently<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>, Failure> {
         tokio::pin!(work);
         for _ in 0..STALLED_WAITS_MAX {
             let began = Instant::now();
-            let done = self.during(PATIENCE, &mut work)?;
-            if done.is_some() || !self.ring.noted.stalls.stalled_since(began) {
+            let done = self.run_for(WAIT_TIMEOUT, &mut work)?;
+            if done.is_some() || !self.ring.shared.stalls.stalled_since(began) {
                 return Ok(done);
             }
         }
         Ok(None)
     }
 
-    /// Lets time pass until `work` has ended, which it must.
-    fn through<T>(&mut self, what: &str, work: impl Future<Output = T>) -> Result<T, Failure> {
-        let done = self.patiently(work)?;
+    /// Like [`Processes::run_patiently`], but a timeout fails the run.
+    fn wait_for<T>(&mut self, what: &str, work: impl Future<Output = T>) -> Result<T, Failure> {
+        let done = self.run_patiently(work)?;
         done.ok_or_else(|| {
-            self.failure(&format!("waited {} s in vain until {what}", PATIENCE.as_secs()))
+            self.failure(&format!(
+                "timed out after {} s waiting until {what}",
+                WAIT_TIMEOUT.as_secs()
+            ))
         })
     }
 
@@ -347,92 +334,92 @@ impl Cluster for Processes {
     }
 
     fn advance(&mut self, span: Duration) -> Result<(), Failure> {
-        self.during(span, std::future::pending::<()>()).map(|_| ())
+        self.run_for(span, std::future::pending::<()>()).map(|_| ())
     }
 
     fn until_serving(&mut self) -> Result<(), Failure> {
-        let noted = Rc::clone(&self.ring.noted);
-        self.through("every node that is up serves", looks::serving(noted))
+        let shared = Rc::clone(&self.ring.shared);
+        self.wait_for("every node that is up serves", looks::serving(shared))
     }
 
     fn heal_and_settle(&mut self) -> Result<(), Failure> {
-        self.ring.mend();
-        let noted = Rc::clone(&self.ring.noted);
+        self.ring.repair();
+        let shared = Rc::clone(&self.ring.shared);
         self.until_serving()?;
-        self.through("every node is level again", looks::level(Rc::clone(&noted)))?;
+        self.wait_for("every node is in sync", looks::level(Rc::clone(&shared)))?;
         let last = Rc::default();
-        let equal = looks::equal(noted, Rc::clone(&last));
-        if self.patiently(equal)?.is_none() {
+        let equal = looks::equal(shared, Rc::clone(&last));
+        if self.run_patiently(equal)?.is_none() {
             let differs = last.take();
-            return Err(self.failure(&format!("long after all was mended, {differs}")));
+            return Err(self.failure(&format!("long after all faults ended, {differs}")));
         }
         Ok(())
     }
 
     fn begin(&mut self, clients: u32, mix: Mix, operations: u64) {
-        let batch = Rc::new(Batch {
-            noted: Rc::clone(&self.ring.noted),
+        let group = Rc::new(ClientGroup {
+            shared: Rc::clone(&self.ring.shared),
             mix,
             left: Cell::new(operations),
-            under_way: Cell::new(0),
+            in_flight: Cell::new(0),
         });
         for _ in 0..clients {
             let rng = Rng::new(self.rng.any(), u64::from(self.clients));
-            let client = work(Rc::clone(&batch), Asker::new(self.clients), rng);
+            let client = work(Rc::clone(&group), Asker::new(self.clients), rng);
             self.local.spawn_local(client);
             self.clients += 1;
         }
-        if let Some(before) = self.batch.replace(batch) {
+        if let Some(before) = self.group.replace(group) {
             before.left.set(0);
         }
     }
 
     fn progress(&mut self, operations: u64) -> Result<(), Failure> {
-        let noted = Rc::clone(&self.ring.noted);
-        let goal = noted.ended.get().saturating_add(operations);
+        let shared = Rc::clone(&self.ring.shared);
+        let goal = shared.ended.get().saturating_add(operations);
         let what = format!("{operations} more operations have ended");
         let (mut before, mut reached) = (u64::MAX, false);
-        // Patience is for the next operation, not for all of them.
+        // The timeout applies to each next operation, not to all of them together.
         while !reached {
-            let now = noted.ended.get();
+            let now = shared.ended.get();
             if now == before {
-                return Err(self.failure(&format!("nothing happens any more until {what}")));
+                return Err(self.failure(&format!("no progress while waiting until {what}")));
             }
             before = now;
-            let noted = Rc::clone(&noted);
+            let shared = Rc::clone(&shared);
             let all = async move {
-                while noted.ended.get() < goal {
-                    sleep(LOOK).await;
+                while shared.ended.get() < goal {
+                    sleep(POLL_INTERVAL).await;
                 }
             };
-            reached = self.patiently(all)?.is_some();
+            reached = self.run_patiently(all)?.is_some();
         }
         Ok(())
     }
 
     fn finish(&mut self) -> Result<History, Failure> {
-        if let Some(batch) = self.batch.take() {
-            batch.left.set(0);
+        if let Some(group) = self.group.take() {
+            group.left.set(0);
             let done = async move {
-                while batch.under_way.get() > 0 {
-                    sleep(LOOK).await;
+                while group.in_flight.get() > 0 {
+                    sleep(POLL_INTERVAL).await;
                 }
             };
-            self.through("every operation has ended", done)?;
+            self.wait_for("every operation has ended", done)?;
         }
         Ok(self.history())
     }
 
     fn history(&self) -> History {
-        History::from_iter(self.ring.noted.operations.borrow().iter().cloned())
+        History::from_iter(self.ring.shared.operations.borrow().iter().cloned())
     }
 
     fn refused(&self) -> Vec<String> {
-        self.ring.noted.refused.borrow().clone()
+        self.ring.shared.refused.borrow().clone()
     }
 
     fn refused_outside_stalls(&self) -> Vec<String> {
-        self.ring.noted.refused_outside_stalls.borrow().clone()
+        self.ring.shared.refused_outside_stalls.borrow().clone()
     }
 
     fn ask(&mut self, node: NodeId, key: &str, command: Command) -> Result<Outcome, Failure> {
@@ -440,23 +427,23 @@ impl Cluster for Processes {
         if !self.ring.is_running(node) {
             return Ok(Outcome::Unknown);
         }
-        let (noted, asked) = (Rc::clone(&self.ring.noted), (Key::from(key), command));
+        let (shared, asked) = (Rc::clone(&self.ring.shared), (Key::from(key), command));
         let mut connections = std::mem::take(&mut self.connections);
         let ask = async move {
-            let end = connections.operate(NOBODY, index, &noted, asked).await;
+            let end = connections.execute(SINGLE_CLIENT, index, &shared, asked).await;
             (end, connections)
         };
         let began = Instant::now();
-        let (end, connections) = self.through("an operation has ended", ask)?;
+        let (end, connections) = self.wait_for("an operation has ended", ask)?;
         self.connections = connections;
         let replied = matches!(end, Ok((Outcome::Reply(_), _)));
-        self.timed_out_in_stall = !replied && self.ring.noted.stalls.stalled_since(began);
+        self.timed_out_in_stall = !replied && self.ring.shared.stalls.stalled_since(began);
         match end {
             Ok((outcome, _)) => Ok(outcome),
             Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {
                 Err(self.failure(&error.to_string()))
             }
-            // No connection, nothing asked: the node is dying or not there yet.
+            // No connection: the node is stopping or has not yet started.
             Err(_) => Ok(Outcome::Unknown),
         }
     }
@@ -466,25 +453,24 @@ impl Cluster for Processes {
         if !self.ring.is_running(node) {
             return Ok(None);
         }
-        let answer = self.say(node, &[b"DYNAMO", b"LOCAL", key.as_bytes()])?;
+        let answer = self.query(node, &[b"DYNAMO", b"LOCAL", key.as_bytes()])?;
         looks::held(&answer).map_err(|what| self.failure(&what))
     }
 
     fn local(&mut self, node: impl Id) -> Result<Pairs, Failure> {
-        let answer = self.say(node.id(), &[b"DYNAMO", b"LOCAL"])?;
+        let answer = self.query(node.id(), &[b"DYNAMO", b"LOCAL"])?;
         looks::pairs(&answer).map_err(|what| self.failure(&what))
     }
 
     fn all(&mut self, node: impl Id) -> Result<Pairs, Failure> {
-        let answer = self.say(node.id(), &[b"DYNAMO", b"ALL"])?;
+        let answer = self.query(node.id(), &[b"DYNAMO", b"ALL"])?;
         looks::pairs(&answer).map_err(|what| self.failure(&what))
     }
 
     fn holders(&mut self, key: &str) -> Result<Vec<NodeId>, Failure> {
         let node = self.ids().into_iter().find(|node| self.ring.is_running(*node));
-        let node =
-            node.ok_or_else(|| self.failure("no node is up that could say who keeps a key"))?;
-        let answer = self.say(node, &[b"DYNAMO", b"WHERE", key.as_bytes()])?;
+        let node = node.ok_or_else(|| self.failure("no node is running"))?;
+        let answer = self.query(node, &[b"DYNAMO", b"WHERE", key.as_bytes()])?;
         looks::ids(&answer).map_err(|what| self.failure(&what))
     }
 

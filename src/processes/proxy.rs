@@ -1,14 +1,12 @@
-//! A byte proxy on each directed peer link, so that links can be held, slowed down and cut.
+//! TCP proxies that hold, delay or cut the peer links.
 //!
-//! Node A's configuration gives B's peer address as that of the proxy A → B, which connects to B.
-//! Bytes flow as both directions say ([`Flow`]). A partition of one direction holds the forward
-//! bytes of the one link and the backward bytes (hellos) of the other.
+//! In node A's configuration, B's peer address is that of the proxy A → B. Each direction of a
+//! proxy has its own [`Flow`]. A one-way partition holds the forward bytes of one proxy and the
+//! backward bytes (hellos) of the opposite one. All proxies run on a separate thread, so links work
+//! while the owner is blocked.
 //!
-//! All proxies of a ring run on a thread of their own: links work whatever their owner waits for.
-//!
-//! Caveats: what is held or slowed down is one chunk of [`CHUNK_BYTES`]; more stays in the sockets,
-//! as in a network that loses segments and sends them again. A connection still opens while its
-//! bytes are held, but no hello comes through. Bytes in flight are lost with their connection.
+//! A proxy holds one chunk of [`CHUNK_BYTES`]; further bytes stay in the socket buffers. A held
+//! link still accepts connections, but their handshake does not complete.
 
 use super::fleet::reserve;
 use simpledynamo_actors::harness::Rng;
@@ -33,78 +31,78 @@ use tokio::{
     time::sleep,
 };
 
-/// Bytes in the hands of a proxy, per connection and direction.
+/// Per connection and direction.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Connections that wait for a proxy to accept them.
 const BACKLOG: i32 = 16;
-/// Pause after an accept that failed.
+/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What happens to the bytes of one direction.
+/// The fault state of one direction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {
-    /// They stay where they are until this is over.
+    /// Bytes are not forwarded.
     pub(crate) held: bool,
-    /// Connections are closed, and new ones at once.
+    /// Connections are closed, including new ones.
     pub(crate) cut: bool,
-    /// Each chunk passes so much later, drawn anew for each.
-    pub(crate) late: Range<Duration>,
+    /// The delay of each chunk, drawn anew for each.
+    pub(crate) delay: Range<Duration>,
 }
 
 impl Flow {
-    /// They pass.
     pub(crate) const OPEN: Flow =
-        Flow { held: false, cut: false, late: Duration::ZERO..Duration::ZERO };
-    /// They stay where they are.
+        Flow { held: false, cut: false, delay: Duration::ZERO..Duration::ZERO };
     pub(crate) const HELD: Flow = Flow { held: true, ..Flow::OPEN };
-    /// Connections are closed.
     pub(crate) const CUT: Flow = Flow { cut: true, ..Flow::OPEN };
 }
 
-/// The proxy of one directed link.
+/// The controls of one directed link's proxy.
 pub(crate) struct Proxy {
-    /// Index of the node that dials.
+    /// The index of the node that dials.
     pub(crate) from: usize,
-    /// Index of the node that is dialed.
+    /// The index of the node that is dialed.
     pub(crate) to: usize,
-    /// Where it is dialed instead.
+    /// The proxy's listening address.
     pub(crate) address: SocketAddr,
-    /// Bytes of the dialing node.
+    /// The flow from the dialing node.
     pub(crate) forward: watch::Sender<Flow>,
-    /// Bytes that come back.
+    /// The flow back to the dialing node.
     pub(crate) backward: watch::Sender<Flow>,
 }
 
-/// The proxies of a ring; they end when this is dropped.
+/// All proxies of a cluster. Dropping this stops them.
 pub(crate) struct Proxies {
     pub(crate) all: Vec<Proxy>,
-    /// None once the thread was told to end.
+    /// Dropped to stop the thread.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// A proxy before it runs.
-struct Post {
+/// The part of a proxy that moves to the proxies' thread.
+struct ProxyTask {
     listener: std::net::TcpListener,
     target: SocketAddr,
-    there: watch::Receiver<Flow>,
-    back: watch::Receiver<Flow>,
+    forward_flow: watch::Receiver<Flow>,
+    backward_flow: watch::Receiver<Flow>,
 }
 
 impl Proxies {
-    /// Starts a proxy for each pair of nodes; `peers` are their true addresses. `seed` decides how
-    /// late chunks are.
+    /// Starts a proxy for each ordered pair of nodes. `peers` are the nodes' real addresses.
     pub(crate) fn start(peers: &[SocketAddr], seed: u64) -> io::Result<Proxies> {
-        let (mut all, mut posts) = (Vec::new(), Vec::new());
+        let (mut all, mut tasks) = (Vec::new(), Vec::new());
         for from in 0..peers.len() {
             for (to, target) in peers.iter().enumerate().filter(|(to, _)| *to != from) {
                 let (socket, address) = reserve()?;
                 socket.listen(BACKLOG)?;
                 socket.set_nonblocking(true)?;
-                let (forward, there) = watch::channel(Flow::OPEN);
-                let (backward, back) = watch::channel(Flow::OPEN);
+                let (forward, forward_flow) = watch::channel(Flow::OPEN);
+                let (backward, backward_flow) = watch::channel(Flow::OPEN);
                 all.push(Proxy { from, to, address, forward, backward });
-                posts.push(Post { listener: socket.into(), target: *target, there, back });
+                tasks.push(ProxyTask {
+                    listener: socket.into(),
+                    target: *target,
+                    forward_flow,
+                    backward_flow,
+                });
             }
         }
         let (stop, stopped) = oneshot::channel();
@@ -112,10 +110,10 @@ impl Proxies {
         let proxies = thread::Builder::new().name("proxies".to_owned()).spawn(move || {
             let run = async {
                 let rng = Rc::new(RefCell::new(Rng::new(seed, 5)));
-                for post in posts {
-                    spawn_local(accept(post, Rc::clone(&rng)));
+                for task in tasks {
+                    spawn_local(accept(task, Rc::clone(&rng)));
                 }
-                // Err: the owner is gone, which means the same.
+                // Completes when the sender is dropped.
                 let _ = stopped.await;
             };
             LocalSet::new().block_on(&runtime, run);
@@ -128,39 +126,45 @@ impl Drop for Proxies {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // Err: it panicked, which the panic hook has told.
+            // The panic hook has already reported a panic.
             let _ = thread.join();
         }
     }
 }
 
-async fn accept(post: Post, rng: Rc<RefCell<Rng>>) {
-    let Post { listener, target, there, back } = post;
-    // Err: the runtime is ending.
+async fn accept(task: ProxyTask, rng: Rc<RefCell<Rng>>) {
+    let ProxyTask { listener, target, forward_flow, backward_flow } = task;
+    // Fails only while the runtime shuts down.
     let Ok(listener) = TcpListener::from_std(listener) else { return };
     loop {
         match listener.accept().await {
             Ok((dialer, _)) => {
-                spawn_local(connection(dialer, target, there.clone(), back.clone(), rng.clone()));
+                spawn_local(connection(
+                    dialer,
+                    target,
+                    forward_flow.clone(),
+                    backward_flow.clone(),
+                    rng.clone(),
+                ));
             }
             Err(_) => sleep(ACCEPT_PAUSE).await,
         }
     }
 }
 
-/// One connection until either side, or a cut, ends it.
+/// Proxies one connection until either side closes it or the link is cut.
 async fn connection(
     dialer: TcpStream,
     target: SocketAddr,
-    there: watch::Receiver<Flow>,
-    back: watch::Receiver<Flow>,
+    forward_flow: watch::Receiver<Flow>,
+    backward_flow: watch::Receiver<Flow>,
     rng: Rc<RefCell<Rng>>,
 ) {
     let cut = |mut flow: watch::Receiver<Flow>| async move {
-        // Err: the proxy's owner is gone, and so is the link.
+        // An error means that the proxy was dropped, which also cuts the link.
         let _ = flow.wait_for(|flow| flow.cut).await;
     };
-    let (cut_there, cut_back) = (cut(there.clone()), cut(back.clone()));
+    let (forward_cut, backward_cut) = (cut(forward_flow.clone()), cut(backward_flow.clone()));
     let pass = async {
         let listener = TcpStream::connect(target).await?;
         dialer.set_nodelay(true)?;
@@ -168,20 +172,20 @@ async fn connection(
         let (from_dialer, to_dialer) = dialer.into_split();
         let (from_listener, to_listener) = listener.into_split();
         tokio::try_join!(
-            pump(from_dialer, to_listener, there, &rng),
-            pump(from_listener, to_dialer, back, &rng)
+            pump(from_dialer, to_listener, forward_flow, &rng),
+            pump(from_listener, to_dialer, backward_flow, &rng)
         )
     };
-    // Whatever ends it, both sockets close: that is all a node may see of it.
+    // In every case both sockets close.
     tokio::select! {
         biased;
-        () = cut_there => {}
-        () = cut_back => {}
+        () = forward_cut => {}
+        () = backward_cut => {}
         _ = pass => {}
     }
 }
 
-/// Moves bytes until the source ends, which is an error so that the other direction ends too.
+/// Copies bytes in one direction. EOF is an error, so that it also ends the other direction.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -194,10 +198,10 @@ async fn pump(
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let late = flow.borrow().late.clone();
-        if !late.end.is_zero() {
-            let late = rng.borrow_mut().span(&late);
-            sleep(late).await;
+        let delay = flow.borrow().delay.clone();
+        if !delay.end.is_zero() {
+            let delay = rng.borrow_mut().span(&delay);
+            sleep(delay).await;
         }
         flow.wait_for(|flow| !flow.held).await.map_err(io::Error::other)?;
         to.write_all(chunk.get(..length).unwrap_or_default()).await?;

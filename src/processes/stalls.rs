@@ -1,9 +1,11 @@
-//! Stall detection: measures whether the host gives a test cluster its processor and its disk in time.
+//! Stall detection: measures whether the host gives a test cluster its processor and its disk in
+//! time.
 //!
-//! Time-outs say nothing about the cluster while the host is overloaded. Two probe threads measure that, apart from the
-//! nodes, as lost time. The processor probe loses the share of its sleep that other programs took from the cluster
-//! ([`super::foreign_load`]). The disk probe syncs a small file. Each also loses the time by which it is late. The host
-//! stalls when a probe loses [`LOST_MAX`] within one [`WINDOW`].
+//! Timeouts are meaningless while the host is overloaded. Two probe threads, independent of the
+//! nodes, measure lost time. The processor probe loses the share of its sleep that other programs
+//! took from the cluster ([`super::foreign_load`]). The disk probe syncs a small file. Each also
+//! loses the time by which it is late. The host stalls when a probe loses [`LOST_MAX`] within one
+//! [`WINDOW`].
 
 use super::foreign_load::Ticks;
 use std::{
@@ -22,7 +24,7 @@ const WINDOW: Duration = Duration::from_millis(400);
 const LOST_MAX: Duration = Duration::from_millis(100);
 /// Time that a cluster gets to recover from a stall: the default `deadline`.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// The processor probe's sleep, which is also its allowance: long beside the kernel's clock ticks.
+/// The processor probe's sleep, which is also its allowance. Much longer than a kernel clock tick.
 const SLEEP: Duration = Duration::from_millis(200);
 /// The disk probe's pause between two syncs.
 const SYNC_PAUSE: Duration = Duration::from_millis(50);
@@ -52,7 +54,7 @@ impl StallProbe {
         self.lost + (now - self.step).saturating_sub(self.allowance)
     }
 
-    /// Ends a step in which other programs have `taken` so much time.
+    /// Ends a step. `taken` is the time that other programs took during it.
     fn end_step(&mut self, now: Instant, taken: Duration) {
         self.lost = self.lost(now) + taken;
         self.step = now;
@@ -77,7 +79,7 @@ pub(crate) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Starts the probes. The disk probe writes to a file without a name in `dir`.
+    /// Starts the probes. The disk probe writes to an unlinked file in `dir`.
     pub(crate) fn start(dir: &Path) -> io::Result<StallDetector> {
         let path = dir.join("stall-probe");
         let file = File::create(&path)?;
@@ -93,7 +95,7 @@ impl StallDetector {
         })?;
         let disk = spawn(SYNC_PAUSE + SYNC_ALLOWANCE, move || {
             thread::sleep(SYNC_PAUSE);
-            // Err: a disk that fails does not stall, so it excuses nothing.
+            // A failing disk is not a stall, so errors are ignored.
             let _ = file.write_all_at(b"probe", 0).and_then(|()| file.sync_data());
             Duration::ZERO
         })?;
@@ -107,7 +109,7 @@ impl StallDetector {
         probes.iter().any(|probe| lock(probe).stalled_since(began, Instant::now()))
     }
 
-    /// For how long the processor and the disk have stalled so far.
+    /// The total stall times of the processor and the disk.
     pub(crate) fn totals(&self) -> [Duration; 2] {
         [&self.processor, &self.disk].map(|probe| lock(probe).stalled)
     }
@@ -141,12 +143,13 @@ mod tests {
 
     const STEP: Duration = ms(20);
 
-    /// A probe after `count` steps that were each `late`; with the time of its start and the present time.
-    fn after(count: u32, late: Duration) -> (StallProbe, Instant, Instant) {
+    /// Returns a probe after `count` steps that were each late by `delay`, its start time, and the current
+    /// time.
+    fn after(count: u32, delay: Duration) -> (StallProbe, Instant, Instant) {
         let start = Instant::now();
         let mut probe = StallProbe::new(STEP, start);
-        (1..=count).for_each(|step| probe.end_step(start + (STEP + late) * step, Duration::ZERO));
-        (probe, start, start + (STEP + late) * count)
+        (1..=count).for_each(|step| probe.end_step(start + (STEP + delay) * step, Duration::ZERO));
+        (probe, start, start + (STEP + delay) * count)
     }
 
     #[test]
@@ -158,9 +161,9 @@ mod tests {
 
     #[test]
     fn one_long_delay_or_many_short_ones_are_a_stall() {
-        for (count, late) in [(1, LOST_MAX), (10, ms(20))] {
-            let (probe, start, now) = after(count, late);
-            assert!(probe.stalled_since(start, now), "{count} × {late:?}");
+        for (count, delay) in [(1, LOST_MAX), (10, ms(20))] {
+            let (probe, start, now) = after(count, delay);
+            assert!(probe.stalled_since(start, now), "{count} × {delay:?}");
             assert_eq!(probe.stalled, now - start);
         }
     }
