@@ -1,16 +1,13 @@
-//! `simulate`: whole rings with faults on simulated time, one run a seed, on all cores.
+//! `dynamo simulate`: runs the swarm, one seed per run and one run per core.
 //!
-//! A run is a function of its seed, so everything can be seen again. Runs that may end in a panic of
-//! a release build (shrinking tries many) and runs that are to be compared take place in processes
-//! of their own: this program, called with `--terse`.
-//!
-//! Caveat: a run is single-threaded, so a single seed uses one core.
+//! Shrinking and the determinism check run seeds in child processes (this program with `--terse`),
+//! because a panic aborts a release build.
 
 mod report;
 
 use super::{Failure, Strategy, out};
 use clap::Args;
-use report::{Found, SeedRun, told};
+use report::{FailureKind, SeedRun, failure_report};
 use simpledynamo_actors::harness::swarm::{
     Case, Figures, Outcome, Selection, arguments, replicated, shrink,
 };
@@ -27,109 +24,105 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// Failures after which no further seed is begun.
+/// No further seed starts after this many failures.
 const FAILURES_MAX: usize = 5;
-/// How often the line on the terminal is written anew.
+/// The refresh interval of the progress line on a terminal.
 const PROGRESS: Duration = Duration::from_millis(500);
-/// How often a line is written where there is no terminal.
+/// The interval of progress lines without a terminal.
 const PROGRESS_LINE: Duration = Duration::from_secs(60);
 
-/// The end of the help.
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  dynamo simulate --seeds 2000             fresh seeds; says which, so that they can be run again
-  dynamo simulate --from 1000 --seeds 500  these
-  dynamo simulate --seed 1017 --log        one, with every message
-  dynamo simulate --seed 1017 --shrink     fewest faults with which it still fails
-  dynamo simulate --replication chain      chains only; without it each seed draws its strategy
+  dynamo simulate --seeds 2000             new seeds; prints the command to repeat them
+  dynamo simulate --from 1000 --seeds 500  seeds 1000 to 1499
+  dynamo simulate --seed 1017 --log        one seed, with every message
+  dynamo simulate --seed 1017 --shrink     the fewest faults with which it still fails
+  dynamo simulate --replication chain      chains only; by default each seed picks a strategy
   dynamo simulate --seeds 50 --check-determinism
 
-Exit codes: 0 everything held, 1 something did not, 2 usage.";
+Exit codes: 0 all checks passed, 1 a check failed, 2 usage error.";
 
 thread_local! {
-    /// What this thread runs, for the word about a panic.
+    /// The current run of this thread, for the panic hook.
     static RUNNING: RefCell<Option<(u64, Selection)>> = const { RefCell::new(None) };
 }
 
-/// `simulate`
 #[derive(Args, Clone, Debug)]
 pub(super) struct SimulateArguments {
-    /// How many seeds.
+    /// The number of seeds.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
-    /// The first of them; by default seeds that nobody has tried before.
+    /// The first seed; by default derived from the current time.
     #[arg(long, value_name = "S")]
     from: Option<u64>,
     /// Run this seed only.
     #[arg(long, value_name = "S", conflicts_with_all = ["seeds", "from"])]
     seed: Option<u64>,
-    /// With --seed: only these faults of its schedule, by number; `none` for none.
+    /// With --seed: inject only these faults of its schedule, by index, or `none`.
     #[arg(long, value_name = "N,…", requires = "seed", value_parser = numbers)]
-    faults: Option<Numbers>,
-    /// With --seed: so many client operations.
+    faults: Option<FaultIndexes>,
+    /// With --seed: the number of client operations.
     #[arg(long, value_name = "N", requires = "seed", value_parser = clap::value_parser!(u64).range(1..))]
     operations: Option<u64>,
-    /// With --seed: so many clients.
+    /// With --seed: the number of clients.
     #[arg(long, value_name = "N", requires = "seed", value_parser = clap::value_parser!(u32).range(1..=1000))]
     clients: Option<u32>,
-    /// Keys are kept by quorums, or by chains; by default each seed draws it.
+    /// The replication strategy; by default each seed picks one.
     #[arg(long, value_enum)]
     replication: Option<Strategy>,
-    /// With --seed: print its schedule and every message, sendings and (indented) arrivals.
+    /// With --seed: print the schedule and every message, when sent and (indented) when received.
     #[arg(long, requires = "seed")]
     log: bool,
-    /// Look for the fewest faults, operations and clients with which a failing seed still fails.
+    /// Find the fewest faults, operations and clients with which a failing seed still fails.
     #[arg(long)]
     shrink: bool,
-    /// Run every seed a second time, in another process: both message logs must be the same.
+    /// Run every seed again in another process, and require identical message logs.
     #[arg(long)]
     check_determinism: bool,
-    /// Runs at a time; by default one a core.
+    /// The number of parallel runs; by default one per core.
     #[arg(long, value_name = "J", value_parser = clap::value_parser!(u64).range(1..=1024))]
     jobs: Option<u64>,
-    /// One line a seed, for the process that called this one.
+    /// Print one machine-readable line per seed, for the parent process.
     #[arg(long, hide = true)]
     terse: bool,
 }
 
 impl SimulateArguments {
-    /// What of each seed is run where there are many.
-    fn each(&self) -> Selection {
+    /// The overrides for every seed of a range.
+    fn selection_per_seed(&self) -> Selection {
         Selection { replication: self.replication.map(Into::into), ..Selection::default() }
     }
 }
 
-/// Numbers of faults.
 #[derive(Clone, Debug)]
-struct Numbers(BTreeSet<usize>);
+struct FaultIndexes(BTreeSet<usize>);
 
-fn numbers(text: &str) -> Result<Numbers, String> {
+fn numbers(text: &str) -> Result<FaultIndexes, String> {
     if text == "none" {
-        return Ok(Numbers(BTreeSet::new()));
+        return Ok(FaultIndexes(BTreeSet::new()));
     }
     let number = |part: &str| {
-        part.trim().parse().map_err(|_| format!("\"{part}\" is no number: write 3,7,12 or none"))
+        part.trim().parse().map_err(|_| format!("\"{part}\" is not a number: write 3,7,12 or none"))
     };
-    text.split(',').map(number).collect::<Result<_, _>>().map(Numbers)
+    text.split(',').map(number).collect::<Result<_, _>>().map(FaultIndexes)
 }
 
-/// Runs what the arguments say.
 pub(super) fn run(arguments: &SimulateArguments) -> Result<(), Failure> {
-    name_the_seed_of_a_panic();
+    install_panic_hook();
     match arguments.seed {
-        Some(seed) => one(seed, arguments),
-        None => many(arguments),
+        Some(seed) => run_one(seed, arguments),
+        None => run_many(arguments),
     }
 }
 
-/// A panic must not leave anybody guessing which seed it was.
-fn name_the_seed_of_a_panic() {
+/// Installs a panic hook that prints the seed and the command to replay it.
+fn install_panic_hook() {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         before(info);
         let running = RUNNING.with_borrow(Option::clone);
         if let Some((seed, selection)) = running {
-            out::error(format!("seed {seed}: an actor died, see above"));
+            out::error(format!("seed {seed}: an actor panicked, see above"));
             out::note(format!("replay: {}", command(&arguments(seed, &selection))));
             if cfg!(panic = "abort") {
                 std::process::exit(1);
@@ -138,7 +131,7 @@ fn name_the_seed_of_a_panic() {
     }));
 }
 
-/// A command line that can be pasted.
+/// Prefixes the arguments with this program's name, for pasting into a shell.
 fn command(arguments: &str) -> String {
     let program = std::env::args().next().unwrap_or_else(|| "dynamo".to_owned());
     format!("{} {arguments}", super::quoted(&program))
@@ -151,9 +144,9 @@ fn run_case(case: &Case, seed: u64, selection: &Selection) -> Outcome {
     outcome
 }
 
-// --- one seed -----------------------------------------------------------------------------------
+// --- one seed ---
 
-fn one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
+fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     let selection = Selection {
         faults: arguments.faults.clone().map(|numbers| numbers.0),
         operations: arguments.operations,
@@ -169,7 +162,7 @@ fn one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
         )));
     }
     if arguments.shrink {
-        return shrunk(&case, seed);
+        return shrink_seed(&case, seed);
     }
     let case = if arguments.log { case.keep_log() } else { case };
     if !arguments.terse {
@@ -191,16 +184,16 @@ fn one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     match &outcome.verdict {
         Ok(()) => {
             out::line(&figures)?;
-            Ok(out::line(format!("seed {seed}: everything held"))?)
+            Ok(out::line(format!("seed {seed}: all checks passed"))?)
         }
         Err(_) => {
-            out::line(told(&outcome, &command(&self::arguments(seed, &selection))))?;
+            out::line(failure_report(&outcome, &command(&self::arguments(seed, &selection))))?;
             Err(Failure::new(format!("seed {seed} failed")))
         }
     }
 }
 
-/// Prints what a case is made of.
+/// Prints the case and its schedule.
 fn describe(case: &Case) -> Result<(), Failure> {
     out::line(case)?;
     for (number, fault) in case.schedule() {
@@ -219,32 +212,32 @@ fn terse(outcome: &Outcome) -> Result<(), Failure> {
     if outcome.verdict.is_ok() { Ok(()) } else { Err(Failure::new("failed")) }
 }
 
-/// What this program, in a process of its own, says of runs; the words of a failure are its own.
-fn in_another_process(arguments: &[String]) -> Result<Vec<SeedRun>, Failure> {
+/// Runs this program in a child process and parses its `--terse` output.
+fn run_in_child(arguments: &[String]) -> Result<Vec<SeedRun>, Failure> {
     let program = std::env::current_exe()?;
     let child = Command::new(program).args(arguments).stderr(Stdio::null()).output()?;
     let text = String::from_utf8_lossy(&child.stdout);
     Ok(text.lines().filter_map(|line| line.parse().ok()).collect())
 }
 
-/// The fewest faults with which the case still fails as it does now.
-fn shrunk(case: &Case, seed: u64) -> Result<(), Failure> {
+/// Shrinks a case to the fewest faults that cause the same kind of failure.
+fn shrink_seed(case: &Case, seed: u64) -> Result<(), Failure> {
     let verdict = |selection: &Selection| {
-        let runs = in_another_process(&terse_arguments(seed, selection))?;
-        // Without a line it died.
-        Ok::<_, Failure>(runs.into_iter().next().map_or(Found::Panic, |run| run.found))
+        let runs = run_in_child(&terse_arguments(seed, selection))?;
+        // No output means that the child has panicked.
+        Ok::<_, Failure>(runs.into_iter().next().map_or(FailureKind::Panic, |run| run.kind))
     };
     let whole = case.whole();
-    let found = verdict(&whole)?;
-    if found == Found::Nothing {
-        out::line(format!("seed {seed}: everything held, there is nothing to shrink"))?;
+    let kind = verdict(&whole)?;
+    if kind == FailureKind::Nothing {
+        out::line(format!("seed {seed}: all checks passed, there is nothing to shrink"))?;
         return Ok(());
     }
     let mut broken = None;
     let small = shrink(
         case,
         |selection| match verdict(selection) {
-            Ok(now) => now == found,
+            Ok(now) => now == kind,
             Err(failure) => {
                 broken.get_or_insert(failure);
                 false
@@ -262,73 +255,69 @@ fn shrunk(case: &Case, seed: u64) -> Result<(), Failure> {
     let case = Case::draw(seed).select(small.clone());
     describe(&case)?;
     let replay = command(&arguments(seed, &small));
-    if found == Found::Panic {
-        out::line(format!("an actor died\nreplay: {replay}"))?;
+    if kind == FailureKind::Panic {
+        out::line(format!("an actor panicked\nreplay: {replay}"))?;
     } else {
-        out::line(told(&run_case(&case, seed, &small), &replay))?;
+        out::line(failure_report(&run_case(&case, seed, &small), &replay))?;
     }
     Err(Failure::new(format!("seed {seed} failed")))
 }
 
-// --- many seeds ---------------------------------------------------------------------------------
+// --- many seeds ---
 
-fn many(arguments: &SimulateArguments) -> Result<(), Failure> {
-    let from = arguments.from.unwrap_or_else(fresh);
+fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
+    let from = arguments.from.unwrap_or_else(fresh_seed);
     let jobs = arguments
         .jobs
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, NonZero::get) as u64);
-    let selection = arguments.each();
+    let selection = arguments.selection_per_seed();
     let again = format!("simulate --from {from} --seeds {}", arguments.seeds);
     let again = again + &replicated(&selection);
     if !arguments.terse {
         out::line(format!(
-            "seeds {from} to {}; again: {}",
+            "seeds {from} to {}; repeat with: {}",
             from + arguments.seeds - 1,
             command(&again)
         ))?;
     }
     let started = Instant::now();
-    let ended = run_all(from, jobs, arguments)?;
+    let totals = run_all(from, jobs, arguments)?;
     if arguments.terse {
         return Ok(());
     }
-    out::line(&ended.figures)?;
-    out::line(format!(
-        "wall time   {:.1} s with {jobs} at a time",
-        started.elapsed().as_secs_f64()
-    ))?;
+    out::line(&totals.figures)?;
+    out::line(format!("wall time   {:.1} s with {jobs} jobs", started.elapsed().as_secs_f64()))?;
     if arguments.check_determinism {
         let text = format!("{again} --jobs {jobs} --terse");
         let words: Vec<_> = text.split(' ').map(str::to_owned).collect();
-        compare(&ended.runs, &words)?;
+        compare(&totals.runs, &words)?;
     }
     if arguments.shrink {
-        for seed in &ended.failed {
-            let _ = shrunk(&Case::draw(*seed).select(selection.clone()), *seed);
+        for seed in &totals.failed {
+            let _ = shrink_seed(&Case::draw(*seed).select(selection.clone()), *seed);
         }
     }
-    match ended.failed.as_slice() {
-        [] => Ok(out::line("everything held")?),
+    match totals.failed.as_slice() {
+        [] => Ok(out::line("all checks passed")?),
         [seed] => Err(Failure::new(format!("seed {seed} failed"))),
         seeds => Err(Failure::new(format!("{} seeds failed", seeds.len()))),
     }
 }
 
-/// A seed from the clock: milliseconds, of which the last nine digits are enough to be new.
-fn fresh() -> u64 {
+/// A new seed: the last nine digits of the time in milliseconds.
+fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(0) % 1_000_000_000
 }
 
-/// What many runs came to.
 #[derive(Default)]
-struct Ended {
+struct Totals {
     figures: Figures,
     failed: Vec<u64>,
     runs: Vec<SeedRun>,
 }
 
-fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Ended, Failure> {
+fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Totals, Failure> {
     let (next, stop) = (AtomicU64::new(from), AtomicBool::new(false));
     let end = from.saturating_add(arguments.seeds);
     let (sender, receiver) = mpsc::channel::<Outcome>();
@@ -341,7 +330,7 @@ fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Ended,
                     if seed >= end {
                         return;
                     }
-                    let selection = arguments.each();
+                    let selection = arguments.selection_per_seed();
                     let case = Case::draw(seed).select(selection.clone());
                     let outcome = run_case(&case, seed, &selection);
                     if sender.send(outcome).is_err() {
@@ -351,39 +340,39 @@ fn run_all(from: u64, jobs: u64, arguments: &SimulateArguments) -> Result<Ended,
             });
         }
         drop(sender);
-        let ended = collect(&receiver, arguments, &stop);
+        let totals = collect(&receiver, arguments, &stop);
         stop.store(true, Ordering::Relaxed);
-        ended
+        totals
     })
 }
 
-/// Takes the outcomes as they come; prints what failed at once.
+/// Receives the outcomes, and prints each failure immediately.
 fn collect(
     receiver: &mpsc::Receiver<Outcome>,
     arguments: &SimulateArguments,
     stop: &AtomicBool,
-) -> Result<Ended, Failure> {
-    let mut ended = Ended::default();
+) -> Result<Totals, Failure> {
+    let mut totals = Totals::default();
     let (mut shown, mut lined) = (Instant::now(), Instant::now());
     for outcome in receiver {
-        ended.figures.add(&outcome);
+        totals.figures.add(&outcome);
         if arguments.terse {
             out::line(SeedRun::of(&outcome))?;
             continue;
         }
         if arguments.check_determinism {
-            ended.runs.push(SeedRun::of(&outcome));
+            totals.runs.push(SeedRun::of(&outcome));
         }
         if outcome.verdict.is_err() {
             out::progress("");
             let replay = command(&self::arguments(outcome.seed, &outcome.selection));
-            out::line(told(&outcome, &replay))?;
-            ended.failed.push(outcome.seed);
-            if ended.failed.len() >= FAILURES_MAX {
+            out::line(failure_report(&outcome, &replay))?;
+            totals.failed.push(outcome.seed);
+            if totals.failed.len() >= FAILURES_MAX {
                 stop.store(true, Ordering::Relaxed);
             }
         }
-        let line = || format!("{} of {} seeds", ended.figures.seeds, arguments.seeds);
+        let line = || format!("{} of {} seeds", totals.figures.seeds, arguments.seeds);
         if shown.elapsed() >= PROGRESS {
             shown = Instant::now();
             out::progress(line());
@@ -394,16 +383,16 @@ fn collect(
         }
     }
     out::progress("");
-    Ok(ended)
+    Ok(totals)
 }
 
-/// Runs the same again in another process; every digest must be the same.
+/// Repeats the runs in a child process, and requires equal digests.
 fn compare(here: &[SeedRun], arguments: &[String]) -> Result<(), Failure> {
-    let there = in_another_process(arguments)?;
+    let there = run_in_child(arguments)?;
     for run in here {
         let Some(other) = there.iter().find(|other| other.seed == run.seed) else {
             return Err(Failure::new(format!(
-                "seed {}: the other process ended before it",
+                "seed {}: the second process exited before this seed",
                 run.seed
             )));
         };

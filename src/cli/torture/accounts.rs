@@ -1,13 +1,12 @@
-//! Accounts: transfers between keys of different nodes, and their sum, which is always 0.
+//! Bank workload: transfers between accounts on different nodes, whose sum must always be 0.
 //!
-//! A teller takes an amount from one account, adds it to another and counts the transfer on a key of
-//! its own, in one transaction: by a script, or by `MULTI` and `EXEC`. An auditor reads all accounts
-//! in one transaction. A sum other than 0 shows a transfer that was seen, or took place, in part. A
-//! count that leaps or stands still shows a transfer that took place twice, or was lost after it was
-//! acknowledged.
+//! A teller moves an amount between two accounts and increments its own counter, in one
+//! transaction: a script or `MULTI`. An auditor reads all accounts in one transaction. A nonzero
+//! sum reveals a partial transfer. A wrong counter reveals a transfer that was applied twice, or
+//! acknowledged and lost.
 
-use super::{super::client::Reply as Answer, Shared, load::Worker};
-use crate::processes::words::understand;
+use super::{super::client::Reply as RespReply, TortureState, load::LoadClient};
+use crate::processes::words::classify;
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{
     cell::{Cell, RefCell},
@@ -16,14 +15,12 @@ use std::{
 };
 use tokio::task::{JoinHandle, spawn_local};
 
-/// Few, so that transfers meet.
+/// Few, so that transfers conflict.
 const ACCOUNTS: u64 = 16;
-/// Clients that transfer.
 const TELLERS: u32 = 4;
-/// Clients that read the sum.
 const AUDITORS: u32 = 2;
 pub(super) const CLIENTS: u32 = TELLERS + AUDITORS;
-/// Times the last sum and the last counts are asked for, at one node after another.
+/// Attempts of each final read, at one node after another.
 const READS_MAX: usize = 10;
 
 const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1])
@@ -33,7 +30,7 @@ const SUM: &str = "local sum = 0
 for _, key in ipairs(KEYS) do sum = sum + (redis.call('GET', key) or 0) end
 return sum";
 
-/// What tellers and auditors have seen.
+/// The results of the bank workload.
 #[derive(Default)]
 pub(super) struct Accounts {
     transfers: Cell<u64>,
@@ -42,7 +39,7 @@ pub(super) struct Accounts {
     wrong: RefCell<Vec<String>>,
 }
 
-/// What a teller knows of its own count.
+/// What a teller knows about its counter.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     last: i64,
@@ -51,8 +48,8 @@ struct Tally {
 }
 
 impl Tally {
-    /// Whether `count`, read now, is explained by what the teller was told. A transfer of unknown
-    /// outcome may take place at any later time.
+    /// Whether `count` is consistent with the teller's replies. A transfer with an unknown outcome
+    /// may take effect at any later time.
     fn explains(self, count: i64) -> bool {
         self.last <= count && count <= self.acknowledged + self.unknown
     }
@@ -62,41 +59,41 @@ fn account(number: u64) -> String {
     format!("account:{number}")
 }
 
-pub(super) fn count_of(teller: u32) -> String {
+pub(super) fn counter_key(teller: u32) -> String {
     format!("transfers:{teller}")
 }
 
-/// Tellers and auditors at work until the run ends, and then the last reads.
-pub(super) fn begin(shared: &Rc<Shared>) -> Vec<JoinHandle<()>> {
-    // The judge's own reader has the number after the clients'.
-    let worker = |number: u32| Worker::new(shared.clients + 1 + number, Rc::clone(shared));
-    let tellers = (0..TELLERS).map(|number| spawn_local(transfer(worker(number), number)));
-    let auditors = (0..AUDITORS).map(|number| spawn_local(audit(worker(TELLERS + number))));
+/// Starts the tellers and auditors. Each ends with a final read.
+pub(super) fn begin(shared: &Rc<TortureState>) -> Vec<JoinHandle<()>> {
+    // Id `shared.clients` belongs to the client of the final reads.
+    let client = |number: u32| LoadClient::new(shared.clients + 1 + number, Rc::clone(shared));
+    let tellers = (0..TELLERS).map(|number| spawn_local(transfer(client(number), number)));
+    let auditors = (0..AUDITORS).map(|number| spawn_local(audit(client(TELLERS + number))));
     tellers.chain(auditors).collect()
 }
 
-async fn transfer(mut worker: Worker, teller: u32) {
-    let shared = worker.shared();
+async fn transfer(mut client: LoadClient, teller: u32) {
+    let shared = client.shared();
     let accounts = &shared.accounts;
     let mut tally = Tally::default();
-    while shared.running() && worker.connected().await {
-        let from = worker.below(ACCOUNTS);
-        let to = (from + 1 + worker.below(ACCOUNTS - 1)) % ACCOUNTS;
-        let amount = (1 + worker.below(100)).to_string();
-        let (from, to, count) = (account(from), account(to), count_of(teller));
-        let answer = if worker.below(2) == 0 {
-            worker.ask(&["EVAL", TRANSFER, "3", &from, &to, &count, &amount]).await
+    while shared.running() && client.connected().await {
+        let from = client.below(ACCOUNTS);
+        let to = (from + 1 + client.below(ACCOUNTS - 1)) % ACCOUNTS;
+        let amount = (1 + client.below(100)).to_string();
+        let (from, to, count) = (account(from), account(to), counter_key(teller));
+        let answer = if client.below(2) == 0 {
+            client.request(&["EVAL", TRANSFER, "3", &from, &to, &count, &amount]).await
         } else {
             let steps: [&[&str]; 3] =
                 [&["DECRBY", &from, &amount], &["INCRBY", &to, &amount], &["INCR", &count]];
-            transaction(&mut worker, &steps).await
+            transaction(&mut client, &steps).await
         };
         match answer {
             Outcome::Reply(Reply::Int(count)) => {
                 tally.acknowledged += 1;
                 accounts.transfers.set(accounts.transfers.get() + 1);
                 if count == tally.last || !tally.explains(count) {
-                    accounts.object(format!("teller {teller} counts {count} after {tally:?}"));
+                    accounts.violation(format!("teller {teller} counts {count} after {tally:?}"));
                 }
                 tally.last = count;
             }
@@ -106,30 +103,30 @@ async fn transfer(mut worker: Worker, teller: u32) {
             }
             Outcome::NotApplied | Outcome::Reply(_) => {}
         }
-        worker.wander();
+        client.maybe_move();
     }
-    let read = |worker| last(worker, vec!["GET".to_owned(), count_of(teller)]);
-    match read(&mut worker).await {
+    let read = |client| last(client, vec!["GET".to_owned(), counter_key(teller)]);
+    match read(&mut client).await {
         Some(count) if tally.explains(count) => {}
         Some(count) => {
-            accounts.object(format!("teller {teller} ends with {count} after {tally:?}"))
+            accounts.violation(format!("teller {teller} ends with {count} after {tally:?}"))
         }
-        None => accounts.object(format!("the count of teller {teller} cannot be read")),
+        None => accounts.violation(format!("the count of teller {teller} cannot be read")),
     }
 }
 
-/// `MULTI`, the steps, `EXEC`: the answer to the last step.
-async fn transaction(worker: &mut Worker, steps: &[&[&str]]) -> Outcome {
+/// Runs `steps` between `MULTI` and `EXEC`, and returns the reply to the last one.
+async fn transaction(client: &mut LoadClient, steps: &[&[&str]]) -> Outcome {
     let mut begun = vec![["MULTI"].as_slice()];
     begun.extend(steps);
     for words in begun {
-        // Nothing has taken place before EXEC, whatever the answer.
-        if !matches!(worker.ask(words).await, Outcome::Reply(Reply::Ok | Reply::Status(_))) {
-            worker.hang_up();
+        // Before `EXEC`, a failure certainly has no effect.
+        if !matches!(client.request(words).await, Outcome::Reply(Reply::Ok | Reply::Status(_))) {
+            client.disconnect();
             return Outcome::NotApplied;
         }
     }
-    worker.ask(&["EXEC"]).await
+    client.request(&["EXEC"]).await
 }
 
 fn sum_of_all() -> Vec<String> {
@@ -137,35 +134,35 @@ fn sum_of_all() -> Vec<String> {
     start.into_iter().chain((0..ACCOUNTS).map(account)).collect()
 }
 
-async fn audit(mut worker: Worker) {
-    let shared = worker.shared();
+async fn audit(mut client: LoadClient) {
+    let shared = client.shared();
     let accounts = &shared.accounts;
     let words = sum_of_all();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    while shared.running() && worker.connected().await {
-        if let Outcome::Reply(Reply::Int(sum)) = worker.ask(&words).await {
+    while shared.running() && client.connected().await {
+        if let Outcome::Reply(Reply::Int(sum)) = client.request(&words).await {
             accounts.sums.set(accounts.sums.get() + 1);
             if sum != 0 {
-                accounts.object(format!("the accounts' sum is {sum}"));
+                accounts.violation(format!("the accounts' sum is {sum}"));
             }
         }
-        worker.wander();
+        client.maybe_move();
     }
-    match last(&mut worker, sum_of_all()).await {
+    match last(&mut client, sum_of_all()).await {
         Some(0) => {}
-        Some(sum) => accounts.object(format!("the accounts' last sum is {sum}")),
-        None => accounts.object("the accounts cannot be read at the end".to_owned()),
+        Some(sum) => accounts.violation(format!("the accounts' final sum is {sum}")),
+        None => accounts.violation("the accounts cannot be read at the end".to_owned()),
     }
 }
 
-/// A number that is read once all is over.
-async fn last(worker: &mut Worker, words: Vec<String>) -> Option<i64> {
+/// Reads a number after the run, with retries.
+async fn last(client: &mut LoadClient, words: Vec<String>) -> Option<i64> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     for _ in 0..READS_MAX {
-        if !worker.connected().await {
+        if !client.connected().await {
             return None;
         }
-        match worker.ask(&words).await {
+        match client.request(&words).await {
             Outcome::Reply(Reply::Int(number)) => return Some(number),
             Outcome::Reply(Reply::Nil) => return Some(0),
             Outcome::Reply(Reply::Bulk(text)) => {
@@ -178,19 +175,18 @@ async fn last(worker: &mut Worker, words: Vec<String>) -> Option<i64> {
 }
 
 impl Accounts {
-    fn object(&self, text: String) {
+    fn violation(&self, text: String) {
         self.wrong.borrow_mut().push(text);
     }
 
-    /// How many observations no order of whole transfers explains.
+    /// The number of reads that no serial order of transfers explains.
     pub(super) fn wrong(&self) -> usize {
         self.wrong.borrow().len()
     }
 
-    /// Prints all.
     pub(super) fn print(&self) -> io::Result<()> {
         super::out::line(format!(
-            "accounts      {} transfers, {} unknown; their sum read {} times; {} wrong",
+            "accounts      {} transfers, {} unknown; {} reads of the sum; {} violations",
             self.transfers.get(),
             self.unknown.get(),
             self.sums.get(),
@@ -200,10 +196,10 @@ impl Accounts {
     }
 }
 
-/// What an answer says, where an array stands for its last element.
-pub(super) fn of_last(answer: io::Result<Answer>) -> (Outcome, Option<String>) {
-    understand(answer.map(|answer| match answer {
-        Answer::Array(mut elements) => elements.pop().unwrap_or(Answer::Bulk(None)),
+/// Classifies a reply. An array stands for its last element.
+pub(super) fn classify_last(answer: io::Result<RespReply>) -> (Outcome, Option<String>) {
+    classify(answer.map(|answer| match answer {
+        RespReply::Array(mut elements) => elements.pop().unwrap_or(RespReply::Bulk(None)),
         other => other,
     }))
 }
@@ -213,10 +209,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn count_is_explained_by_what_was_told_only() {
+    fn a_count_must_match_the_replies() {
         let tally = Tally { last: 4, acknowledged: 4, unknown: 1 };
         assert!(tally.explains(4) && tally.explains(5));
         assert!(!tally.explains(3), "an acknowledged transfer was lost");
-        assert!(!tally.explains(6), "a transfer took place twice");
+        assert!(!tally.explains(6), "a transfer was applied twice");
     }
 }

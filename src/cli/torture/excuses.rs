@@ -1,17 +1,19 @@
-//! Which errors the faults explain.
+//! Expected errors: which errors the injected faults explain.
 //!
-//! A disturbed node may fail in any way. Every other node must succeed, with one exception. A slow node that
-//! answers within the time-out keeps its keys, and each step of a transaction at these keys waits for that node.
-//! Transactions at the same keys go one after the other, so their time can run out at any node.
+//! A disturbed node may fail in any way. Every other node must succeed, with two exceptions:
+//! - A slow node that answers within the timeout keeps its keys, and delays each step of a
+//!   transaction on them. Transactions on the same keys run one at a time, so they can time out at
+//!   any node.
+//! - With chains, a nearly full disk blocks writes at every node.
 
 use super::faults::Fault;
 
-/// How the error begins that a transaction gets when other transactions were in its way.
+/// The start of the error for a transaction that conflicted with others.
 const CONTENDED: &str = "BUSY not applied: other transactions ";
-/// What is counted for a transaction whose reply took longer than a command on one key may take.
+/// Counted as an error if a transaction takes longer than a single-key command may.
 pub(super) const LATE_REPLY: &str = "the reply to a transaction came late";
 
-/// The faults of a run in their order, each with its node. A fault ends before the next one begins.
+/// The faults of a run in order, each with its node. Faults never overlap.
 #[derive(Default)]
 pub(super) struct FaultLog {
     chains: bool,
@@ -19,7 +21,7 @@ pub(super) struct FaultLog {
     ended: usize,
 }
 
-/// A moment of the run: the number of faults that had ended.
+/// A point in the run: the number of faults that had ended.
 #[derive(Clone, Copy)]
 pub(super) struct FaultMark(usize);
 
@@ -28,17 +30,15 @@ impl FaultLog {
         FaultLog { chains, ..FaultLog::default() }
     }
 
-    /// A fault begins at a node.
     pub(super) fn begin(&mut self, node: usize, fault: Fault) {
         self.begun.push((node, fault));
     }
 
-    /// The disturbed node is level again.
+    /// The disturbed node is in sync again.
     pub(super) fn end(&mut self) {
         self.ended = self.begun.len();
     }
 
-    /// The present moment.
     pub(super) fn mark(&self) -> FaultMark {
         FaultMark(self.ended)
     }
@@ -47,7 +47,7 @@ impl FaultLog {
         self.begun.get(mark.0..).unwrap_or_default()
     }
 
-    /// Whether the node was disturbed at some time since `mark`.
+    /// Whether the node was disturbed at any time since `mark`.
     pub(super) fn disturbed(&self, node: usize, mark: FaultMark) -> bool {
         self.since(mark).iter().any(|(at, _)| *at == node)
     }
@@ -57,7 +57,7 @@ impl FaultLog {
         self.chains && self.since(mark).iter().any(|(_, fault)| *fault == Fault::Disk)
     }
 
-    /// Whether the faults since `mark` explain this error of a node.
+    /// Whether the faults since `mark` explain this error from `node`.
     pub(super) fn explains(&self, error: &str, node: usize, mark: FaultMark) -> bool {
         let was_slow = self.since(mark).iter().any(|(_, fault)| *fault == Fault::Delay);
         let has_waited = error.starts_with(CONTENDED) || error == LATE_REPLY;
@@ -67,7 +67,7 @@ impl FaultLog {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::faults::Ways, *};
+    use super::{super::faults::Directions, *};
 
     #[test]
     fn fault_explains_only_operations_that_overlap_it() {
@@ -104,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn silent_node_must_not_hold_up_transactions_of_its_peers() {
-        for fault in [Fault::Kill, Fault::Pause, Fault::Partition(Ways::In), Fault::Cut] {
+    fn silent_node_must_not_delay_transactions_of_its_peers() {
+        for fault in [Fault::Kill, Fault::Pause, Fault::Partition(Directions::In), Fault::Cut] {
             let mut log = FaultLog::default();
             log.begin(0, fault);
             for error in [CONTENDED, LATE_REPLY] {

@@ -1,52 +1,49 @@
-//! What a run is measured by, and how it is printed.
+//! Statistics and the printed report.
 //!
-//! A gap is a time without any success; it counts for the fault that began last before its end.
-//! Beside the gap of all keys stands that of the keys whose first coordinator is the disturbed node:
-//! they are the ones that must find another.
+//! A gap is a period without any successful operation. It is attributed to the last fault that
+//! started before its end. A second gap covers only the keys whose first coordinator is the
+//! disturbed node, which must fail over.
 
 use super::{
     super::out,
     SLICE_OPERATIONS,
-    judge::{Judged, SLICES_COMPARED},
+    judge::{CheckTotals, SLICES_COMPARED},
 };
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::Instant;
 
-/// Different error texts that are kept.
+/// The number of distinct error texts that are kept.
 const TEXTS_MAX: usize = 50;
-/// Bytes of an error text that are kept.
 const TEXT_BYTES_MAX: usize = 200;
 
-/// What belongs to one kind of fault.
+/// The statistics of one kind of fault.
 #[derive(Default)]
-struct Row {
+struct FaultStats {
     times: u32,
     gap: Duration,
     own_gap: Duration,
 }
 
-/// Counters of a run.
-pub(super) struct Figures {
+pub(super) struct RunStats {
     success: u64,
     refused: u64,
     unknown: u64,
-    faults: BTreeMap<String, Row>,
-    /// The fault that began last, and its node.
+    faults: BTreeMap<String, FaultStats>,
+    /// The latest fault and its node.
     last: Option<(String, usize)>,
     last_success: Instant,
     last_by_coordinator: Vec<Instant>,
     slowest: Duration,
     slowest_elsewhere: Duration,
-    /// By text: how often it was expected, and how often not.
+    /// The expected and the unexpected occurrences of each error text.
     errors: BTreeMap<String, (u64, u64)>,
 }
 
-impl Figures {
-    /// Nothing has happened yet.
-    pub(super) fn new(nodes: usize) -> Figures {
+impl RunStats {
+    pub(super) fn new(nodes: usize) -> RunStats {
         let now = Instant::now();
-        Figures {
+        RunStats {
             success: 0,
             refused: 0,
             unknown: 0,
@@ -60,18 +57,18 @@ impl Figures {
         }
     }
 
-    /// Clients begin now.
+    /// Resets the statistics when the clients start.
     pub(super) fn begin(&mut self) {
-        *self = Figures::new(self.last_by_coordinator.len());
+        *self = RunStats::new(self.last_by_coordinator.len());
     }
 
-    /// A fault begins.
     pub(super) fn fault(&mut self, name: String, node: usize) {
         self.faults.entry(name.clone()).or_default().times += 1;
         self.last = Some((name, node));
     }
 
-    /// An operation on a key of `coordinator` has ended; `disturbed`: its node was meanwhile.
+    /// Records a completed operation. `disturbed`: whether the client's node was disturbed
+    /// meanwhile.
     pub(super) fn operation(
         &mut self,
         coordinator: usize,
@@ -106,7 +103,7 @@ impl Figures {
         }
     }
 
-    /// A client was told an error. An unexpected error is shown with the fault that began last.
+    /// Records an error. An unexpected one is labeled with the latest fault.
     pub(super) fn error(&mut self, mut text: String, expected: bool) {
         while text.len() > TEXT_BYTES_MAX {
             text.pop();
@@ -121,23 +118,21 @@ impl Figures {
         *(if expected { excused } else { unexpected }) += 1;
     }
 
-    /// Operations that have ended.
     pub(super) fn operations(&self) -> u64 {
         self.success + self.refused + self.unknown
     }
 
-    /// Successes among all, percent.
+    /// The percentage of operations that succeeded.
     pub(super) fn availability(&self) -> f64 {
         100.0 * self.success as f64 / self.operations().max(1) as f64
     }
 
-    /// Errors that no fault explains.
+    /// The number of errors that no fault explains.
     pub(super) fn unexpected(&self) -> u64 {
         self.errors.values().map(|(_, unexpected)| unexpected).sum()
     }
 
-    /// Prints all.
-    pub(super) fn print(&self, ran: Duration, judged: &Judged) -> io::Result<()> {
+    pub(super) fn print(&self, ran: Duration, totals: &CheckTotals) -> io::Result<()> {
         let seconds = ran.as_secs_f64();
         let total = self.operations();
         out::line(format!(
@@ -150,7 +145,7 @@ impl Figures {
         ))?;
         out::line(format!("availability  {:.4} %", self.availability()))?;
         out::line(format!(
-            "slowest       {}; at a node that was not disturbed {}",
+            "slowest       {}; at an undisturbed node {}",
             millis(self.slowest),
             millis(self.slowest_elsewhere)
         ))?;
@@ -168,24 +163,21 @@ impl Figures {
             out::line(format!("  {expected:>20}  {unexpected:>10}  {text}"))?;
         }
         out::line(format!(
-            "history       {} operations on {} keys in {} slices of about {SLICE_OPERATIONS}: {} \
-             wrong, {} undecided, {} without a last read",
-            judged.operations,
-            judged.keys,
-            judged.slices,
-            judged.wrong,
-            judged.undecided,
-            judged.unread
+            "history       {} operations on {} keys in {} slices of about {SLICE_OPERATIONS}: {} not linearizable, {} undecided, {} without a final read",
+            totals.operations,
+            totals.keys,
+            totals.slices,
+            totals.wrong,
+            totals.undecided,
+            totals.unread
         ))
     }
 }
 
-/// Prints for how long the host stalled.
 pub(super) fn print_stalls([processor, disk]: [Duration; 2]) -> io::Result<()> {
     out::line(format!("host stalls   processor {}, disk {}", millis(processor), millis(disk)))
 }
 
-/// Prints how the comparison of the replicas ended.
 pub(super) fn print_compared(compared: usize, different: &[String]) -> io::Result<()> {
     out::line(format!(
         "replicas      {compared} keys of the last {SLICES_COMPARED} slices compared, {} differ",

@@ -4,10 +4,10 @@
 //! The tmpfs is mounted in the user namespace of a helper process, which needs no privileges, and
 //! the node reaches it through `/proc/PID/cwd`. The node must keep its store through all restarts.
 
-use super::{super::Failure, Shared, faults::wait, startup::restart};
+use super::{super::Failure, TortureState, faults::wait, startup::restart};
 use crate::{
     local::client::{Client, Reply},
-    processes::fleet::{Fleet, LOOK, PATIENCE, status_of},
+    processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT, status_of},
 };
 use nix::{fcntl::posix_fallocate, sys::statvfs::statvfs};
 use std::{
@@ -100,7 +100,7 @@ async fn unblock<T: Send + 'static>(
 /// Keeps the disk nearly full for `duration` before and after a restart, which follows SIGTERM if
 /// `graceful` and SIGKILL otherwise.
 pub(super) async fn inject(
-    shared: &Shared,
+    shared: &TortureState,
     fleet: &mut Fleet,
     node: usize,
     duration: Duration,
@@ -117,7 +117,7 @@ pub(super) async fn inject(
                 .await
                 .is_some_and(|page| page.disk_short.is_some() && page.disk_free <= disk.free_bytes)
             {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             wait(shared, duration).await;
         };
@@ -150,7 +150,7 @@ async fn keep_full(disk: &SmallDisk) -> io::Error {
         if let Err(error) = unblock(move || fill(&root, free_bytes)).await {
             return error;
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -167,22 +167,22 @@ fn fill(root: &Path, free_bytes: u64) -> io::Result<()> {
 
 /// Waits until no peer believes that the disk is still full. Returns the node's warning about a
 /// store that was set aside.
-async fn recovered(shared: &Shared, node: usize) -> Option<String> {
+async fn recovered(shared: &TortureState, node: usize) -> Option<String> {
     let mut keys = (0..).map(|number| format!("disk-probe:{number}"));
     let key = keys.find(|key| shared.coordinator(&key.as_str().into()) == node)?;
     for peer in &shared.cluster.nodes {
         let write = async || {
             let mut client = Client::connect(peer, shared.password()).await?;
-            client.call(&[b"SET", key.as_bytes(), b"1"], PATIENCE).await
+            client.call(&[b"SET", key.as_bytes(), b"1"], WAIT_TIMEOUT).await
         };
         while !matches!(write().await, Ok(Reply::Simple(_))) {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     loop {
         match status_of(&shared.cluster, node).await {
             Some(page) => return page.store_damaged,
-            None => sleep(LOOK).await,
+            None => sleep(POLL_INTERVAL).await,
         }
     }
 }

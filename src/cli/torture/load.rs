@@ -1,21 +1,18 @@
-//! Clients that work in closed loops and record what they saw.
+//! Closed-loop clients, which run the harness's workload and record the history.
 //!
-//! Each is a task with one connection. It goes to the next node when it loses its connection or is
-//! told that nothing could be done, and now and then to any node, so that all five have clients
-//! again after a fault. A lost connection, or no answer in time, is an unknown outcome.
-//!
-//! What they ask is the harness's own mix: counters and texts, and every value written blindly is
-//! written once only.
+//! Each client has one connection. It moves to the next node after a failure, and occasionally to a
+//! random node, so that a recovered node gets clients again. A lost connection or a timeout is an
+//! unknown outcome.
 
 use super::{
-    super::client::{Client, Reply as Answer},
-    Shared,
-    accounts::of_last,
+    super::client::{Client, Reply as RespReply},
+    TortureState,
+    accounts::classify_last,
     excuses::{FaultMark, LATE_REPLY},
-    faults::LASTS,
+    faults::FAULT_DURATION,
     slices::key,
 };
-use crate::processes::words::{spell, understand};
+use crate::processes::words::{classify, to_args};
 use simpledynamo_actors::harness::{Asker, Mix, Rng};
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
@@ -25,31 +22,29 @@ use simpledynamo_protocol::{
 use std::{io, rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// How long a client waits for an answer beyond the cluster's deadline.
-const SPARE: Duration = Duration::from_secs(1);
-/// Pause after every node has refused a connection.
+/// How long a client waits for a reply beyond the cluster's deadline.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// The pause after all nodes have refused a connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A client changes its node once in so many operations.
+/// A client moves to a random node after one in this many operations.
 const CHANGE_ONE_IN: u64 = 200;
 
-/// A client.
-pub(super) struct Worker {
+pub(super) struct LoadClient {
     asker: Asker,
     node: usize,
-    shared: Rc<Shared>,
+    shared: Rc<TortureState>,
     connection: Option<Client>,
     rng: Rng,
 }
 
-impl Worker {
-    /// Client `id`, which begins at some node.
-    pub(super) fn new(id: u32, shared: Rc<Shared>) -> Worker {
+impl LoadClient {
+    pub(super) fn new(id: u32, shared: Rc<TortureState>) -> LoadClient {
         let rng = Rng::new(shared.seed, u64::from(id) + 1);
         let node = usize::try_from(id).unwrap_or(0) % shared.cluster.nodes.len();
-        Worker { asker: Asker::new(id), node, shared, connection: None, rng }
+        LoadClient { asker: Asker::new(id), node, shared, connection: None, rng }
     }
 
-    /// Works until it is told to stop.
+    /// Runs operations until the run ends.
     pub(super) async fn work(mut self) {
         let mix = Mix::default();
         while self.shared.running() && self.connected().await {
@@ -59,18 +54,18 @@ impl Worker {
             let command = self.asker.command(&key, counts, &mix, &mut self.rng);
             let operation = match self.lost(&key, &command) {
                 Some(lost) => lost,
-                None => self.perform(key, command).await,
+                None => self.execute(key, command).await,
             };
             self.asker.saw(&operation.key, &operation.outcome);
             let noted = self.shared.slices.borrow_mut().end(slice, operation);
             if let Err(failure) = noted {
                 self.shared.fail(failure);
             }
-            self.wander();
+            self.maybe_move();
         }
     }
 
-    /// A write that is acknowledged and never sent, where a test of the judge wants it so.
+    /// `--lose-one-in`: fakes an acknowledged write that was never sent.
     fn lost(&mut self, key: &Key, command: &Command) -> Option<Operation> {
         let unconditional = matches!(command, Command::Set { condition: Condition::Always, .. });
         let one_in = self.shared.lose_one_in.filter(|_| unconditional)?;
@@ -84,19 +79,18 @@ impl Worker {
         })
     }
 
-    /// Talks to another node from now on.
     pub(super) fn go_to(&mut self, node: usize) {
         self.node = node % self.shared.cluster.nodes.len();
         self.connection = None;
     }
 
-    /// Waits for a connection to a node, its own first; false where the run ends before.
+    /// Connects, to another node if necessary. Returns `false` if the run has failed meanwhile.
     pub(super) async fn connected(&mut self) -> bool {
         let shared = Rc::clone(&self.shared);
 
         let mut refused = 0;
         while self.connection.is_none() {
-            if shared.given_up() {
+            if shared.has_failed() {
                 return false;
             }
             let Some(node) = shared.cluster.nodes.get(self.node) else { return false };
@@ -119,42 +113,41 @@ impl Worker {
         true
     }
 
-    /// Does one operation on the connection there is, and tells the figures.
-    pub(super) async fn perform(&mut self, key: Key, command: Command) -> Operation {
+    /// Runs one operation on the current connection, and updates the statistics.
+    pub(super) async fn execute(&mut self, key: Key, command: Command) -> Operation {
         let shared = Rc::clone(&self.shared);
         let before = shared.faults.borrow().mark();
         let (began, call) = (Instant::now(), shared.now());
-        let answer = match spell(&key, &command) {
+        let answer = match to_args(&key, &command) {
             Ok(words) => {
                 let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-                self.send(&words, self.patience()).await
+                self.send(&words, self.reply_timeout()).await
             }
             Err(error) => Err(error),
         };
         let at = shared.now();
-        let (outcome, error) = understand(answer);
+        let (outcome, error) = classify(answer);
         let disturbed = shared.faults.borrow().disturbed(self.node, before);
         let coordinator = shared.coordinator(&key);
         shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
-        self.note(&outcome, error, !command.is_read(), (before, began));
+        self.handle_error(&outcome, error, !command.is_read(), (before, began));
         let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
 
-    /// How long a reply may take.
-    fn patience(&self) -> Duration {
-        self.shared.cluster.deadline + SPARE
+    fn reply_timeout(&self) -> Duration {
+        self.shared.cluster.deadline + TIMEOUT_MARGIN
     }
 
-    async fn send(&mut self, words: &[&[u8]], patience: Duration) -> io::Result<Answer> {
+    async fn send(&mut self, words: &[&[u8]], reply_timeout: Duration) -> io::Result<RespReply> {
         match &mut self.connection {
-            Some(client) => client.call(words, patience).await,
+            Some(client) => client.call(words, reply_timeout).await,
             None => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
-    /// Tells the figures of an error, and leaves a node that could not say what was done.
-    fn note(
+    /// Counts an error, and leaves a node that gave no result.
+    fn handle_error(
         &mut self,
         outcome: &Outcome,
         error: Option<String>,
@@ -177,32 +170,37 @@ impl Worker {
         self.shared.figures.borrow_mut().error(error, expected);
     }
 
-    /// Asks for anything, as of a transaction; only errors are told to the figures. The client outwaits the
-    /// longest fault, so that a late reply is told from a reply that never comes.
-    pub(super) async fn ask(&mut self, words: &[&str]) -> Outcome {
+    /// Sends a command that is not part of the history; only its errors are counted. The timeout
+    /// exceeds the longest fault, to distinguish a late reply from a missing one.
+    pub(super) async fn request(&mut self, words: &[&str]) -> Outcome {
         let (before, began) = (self.shared.faults.borrow().mark(), Instant::now());
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let (outcome, error) = of_last(self.send(&words, self.patience() + LASTS.end).await);
-        if error.is_none() && began.elapsed() > self.patience() {
+        let (outcome, error) =
+            classify_last(self.send(&words, self.reply_timeout() + FAULT_DURATION.end).await);
+        if error.is_none() && began.elapsed() > self.reply_timeout() {
             self.count(LATE_REPLY.to_owned(), true, (before, began));
         }
-        self.note(&outcome, error, true, (before, began));
+        self.handle_error(&outcome, error, true, (before, began));
         outcome
     }
 
     /// Sends a command for which an error reply is the correct result.
-    pub(super) async fn ask_for_error(&mut self, words: &[&str], timeout: Duration) -> Outcome {
+    pub(super) async fn request_expecting_error(
+        &mut self,
+        words: &[&str],
+        timeout: Duration,
+    ) -> Outcome {
         let start = (self.shared.faults.borrow().mark(), Instant::now());
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let (outcome, error) = understand(self.send(&words, timeout).await);
+        let (outcome, error) = classify(self.send(&words, timeout).await);
         if !matches!(outcome, Outcome::Reply(_)) {
-            self.note(&outcome, error, true, start);
+            self.handle_error(&outcome, error, true, start);
         }
         outcome
     }
 
-    /// Goes to any node, now and then.
-    pub(super) fn wander(&mut self) {
+    /// Occasionally moves to a random node.
+    pub(super) fn maybe_move(&mut self) {
         if self.below(CHANGE_ONE_IN) == 0 {
             self.go_to_any();
         }
@@ -217,8 +215,8 @@ impl Worker {
         self.node
     }
 
-    /// Leaves the connection, with whatever was begun on it.
-    pub(super) fn hang_up(&mut self) {
+    /// Closes the connection, which discards an open transaction.
+    pub(super) fn disconnect(&mut self) {
         self.connection = None;
     }
 
@@ -227,8 +225,7 @@ impl Worker {
         self.rng.below(end)
     }
 
-    /// The run.
-    pub(super) fn shared(&self) -> Rc<Shared> {
+    pub(super) fn shared(&self) -> Rc<TortureState> {
         Rc::clone(&self.shared)
     }
 }

@@ -1,24 +1,14 @@
-//! `torture`: a ring of five of its own under load and faults, and a verdict.
+//! `dynamo torture`: runs five real nodes under load and faults, and checks the results.
 //!
 //! ```text
-//! faults ─ kill, stop ─▸ ring (five processes) ◂─ proxies ◂─ hold, slow down, cut ─ faults
-//!                          ▴
-//!   load (clients) ────────┘ ─ operations ─▸ slices ─ complete ones ─▸ judge (checker)
+//! faults ─ kill, pause ─▸ five processes ◂─ proxies ◂─ hold, delay, cut ─ faults
+//!                           ▴
+//!    load (clients) ────────┘ ─ operations ─▸ slices ─ when complete ─▸ verify (checker)
 //! ```
 //!
-//! | module | its one duty |
-//! |---|---|
-//! | `faults` | which node suffers what, when |
-//! | `excuses` | which errors the faults explain |
-//! | `load` | clients, and what they were told |
-//! | `accounts` | transactions over several keys, and what must always hold between them |
-//! | `slices` | the history, in parts of bounded size |
-//! | `judge` | checker, last reads, equal replicas |
-//! | `figures` | counters, and the printed report |
-//!
-//! Caveats. The seed decides the faults and what clients ask, not how operations, processes and the
-//! machine's other work interleave: a second run of a seed is another run. Clients, proxies and nodes
-//! share this machine, so its times are upper bounds. Clocks and disks are left alone.
+//! The seed determines the faults and the operations but not their interleaving, so two runs of a
+//! seed differ. Clients, proxies and nodes share one host, so the measured times are upper bounds.
+//! Clocks are not disturbed.
 
 mod accounts;
 mod events;
@@ -37,7 +27,7 @@ use super::{Failure, Strategy, out, up::StopSignals};
 use crate::{
     config::{Cluster, Replication},
     processes::{
-        fleet::{Fleet, IDS, Plan},
+        fleet::{Fleet, FleetConfig, IDS},
         stalls::StallDetector,
     },
 };
@@ -45,11 +35,11 @@ use accounts::Accounts;
 use clap::{Args, ValueEnum};
 use events::ClientEvents;
 use excuses::FaultLog;
-use faults::{Fault, Kind};
-use figures::Figures;
+use faults::{Fault, FaultKind};
+use figures::RunStats;
 use full_disk::SmallDisk;
-use judge::Judged;
-use load::Worker;
+use judge::CheckTotals;
+use load::LoadClient;
 use simpledynamo_protocol::record::Key;
 use slices::{SLICE_OPERATIONS, Slice, Slices, WAITING_MAX};
 use std::{
@@ -66,64 +56,61 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How often the line on the terminal is written anew.
+/// The refresh interval of the progress line.
 const PROGRESS: Duration = Duration::from_millis(500);
 
-/// The end of the help.
 pub(super) const CAVEATS: &str = "\
-An error counts as expected where the node asked was disturbed at some time of the operation. While
-a node is slow, a transaction over several keys may also get BUSY, or a late reply, at any node.
-History is checked in slices of 20,000 operations with fresh keys each, so memory stays bounded; a
-file written with --record can be judged again by `dynamo check`.
+An error is expected if the client's node was disturbed during the operation. While a node is
+slow, a multi-key transaction may also get BUSY or a late reply at any node. With chains, writes
+may fail at any node while a disk is nearly full.
 
-Exit codes: 0 linearizable, replicas equal, no unexpected error (see --excuse-stalls and --busy);
-1 not so, or something failed: the directory with logs, data and faults.txt is then kept and named.";
+The history is checked in slices of 20,000 operations on fresh keys, so memory stays bounded.
+`dynamo check` can check a file from --record again.
 
-/// `torture`
+Exit codes: 0 if the history is linearizable, the replicas are equal and all errors are expected
+(see --excuse-stalls and --busy). Otherwise 1, and the directory with the logs, the data and
+faults.txt is kept.";
+
 #[derive(Args, Debug)]
 pub(super) struct TortureArguments {
-    /// For how long; it goes on until each kind of fault has come once.
+    /// The duration. The run continues until each kind of fault has occurred once.
     #[arg(long, value_name = "N", value_parser = minutes)]
     minutes: Duration,
-    /// How many clients work at a time.
+    /// The number of concurrent clients.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1000))]
     clients: u32,
-    /// How many keys they share at a time.
+    /// The number of keys that the clients share at a time.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     keys: u32,
-    /// Decides faults and operations; by default another each time, and printed.
+    /// The seed for faults and operations; by default a new one, which is printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// How the nodes of a key agree.
+    /// The replication strategy.
     #[arg(long, value_enum, default_value = "quorum")]
     replication: Strategy,
-    /// Threads of each node that its keys are spread over; 0: none.
+    /// The number of shards (worker threads) per node; 0 for no sharding.
     #[arg(long, value_name = "N", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u32).range(0..=64))]
     workers: u32,
-    /// Write every operation to FILE, a line of JSON each.
+    /// Write every operation to FILE, as one line of JSON.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// The kinds of faults; by default all that this host supports.
     #[arg(long, value_enum, value_delimiter = ',')]
-    faults: Vec<Kind>,
-    /// For a machine with other work: errors of nodes that were not disturbed are shown, and do not fail
-    /// the run.
+    faults: Vec<FaultKind>,
+    /// Report unexpected errors without failing the run, for a host with other load.
     #[arg(long)]
     busy: bool,
-    /// For a machine that may be busy: time-outs count as expected while its processor or disk is measured to
-    /// stall.
+    /// Treat timeouts as expected while the host's processor or disk is measured to stall.
     #[arg(long)]
     excuse_stalls: bool,
-    /// For tests of the judge, in debug builds only: one in N writes is acknowledged and never sent,
-    /// as by a ring that loses what it has acknowledged.
+    /// Fake one in N writes as acknowledged without sending it, to test the checker. Debug builds
+    /// only.
     #[cfg(debug_assertions)]
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     lose_one_in: Option<u64>,
 }
 
 impl TortureArguments {
-    /// How seldom a write is lost on purpose; none where it is not a test of the judge.
     fn lose_one_in(&self) -> Option<u64> {
         #[cfg(debug_assertions)]
         return self.lose_one_in;
@@ -134,16 +121,16 @@ impl TortureArguments {
 
 fn minutes(text: &str) -> Result<Duration, String> {
     let number = text.parse::<f64>().ok().filter(|number| (0.0..=100_000.0).contains(number));
-    let wrong = || format!("\"{text}\" is no number of minutes: write one such as 2 or 0.5");
+    let wrong = || format!("\"{text}\" is not a number of minutes, such as 2 or 0.5");
     number.map(|number| Duration::from_secs_f64(60.0 * number)).ok_or_else(wrong)
 }
 
-/// What the tasks of a run share; all are on one thread.
-struct Shared {
+/// The state that the tasks of a run share. All run on one thread.
+struct TortureState {
     seed: u64,
     clients: u32,
     keys: usize,
-    kinds: Vec<Kind>,
+    kinds: Vec<FaultKind>,
     lose_one_in: Option<u64>,
     cluster: Rc<Cluster>,
     ring: simpledynamo_protocol::ring::Ring,
@@ -155,17 +142,16 @@ struct Shared {
     faults: RefCell<FaultLog>,
     stalls: Rc<StallDetector>,
     excuse_stalls: bool,
-    /// What happens at the moment, for the terminal.
-    now_at: RefCell<String>,
+    /// The current fault, for the progress line.
+    current_fault: RefCell<String>,
     checked: Cell<u32>,
     slices: RefCell<Slices>,
-    figures: RefCell<Figures>,
+    figures: RefCell<RunStats>,
     accounts: Accounts,
     events: ClientEvents,
 }
 
-impl Shared {
-    /// Whether clients and faults go on.
+impl TortureState {
     fn running(&self) -> bool {
         !self.stopping.get()
     }
@@ -174,12 +160,12 @@ impl Shared {
         Instant::now() >= self.end.get()
     }
 
-    /// Whether something failed, so that waiting for a node makes no sense.
-    fn given_up(&self) -> bool {
+    /// Whether the run has failed, so that clients should stop reconnecting.
+    fn has_failed(&self) -> bool {
         self.failure.borrow().is_some()
     }
 
-    /// Ends the run because of `failure`; the first is told.
+    /// Ends the run. Only the first failure is reported.
     fn fail(&self, failure: Failure) {
         self.stopping.set(true);
         self.failure.borrow_mut().get_or_insert(failure);
@@ -198,48 +184,45 @@ impl Shared {
         self.figures.borrow_mut().error(text, false);
     }
 
-    /// Whether a stall of the host excuses a time-out of an operation that started at `began`.
+    /// Whether a stall of the host excuses a timeout of an operation that started at `began`.
     fn stall_excuses(&self, began: Instant) -> bool {
         self.excuse_stalls && self.stalls.stalled_since(began)
     }
 
-    /// Index of the first coordinator of a key.
+    /// The index of the key's first coordinator.
     fn coordinator(&self, key: &Key) -> usize {
         let first = self.ring.replicas_of(key).first().copied();
         let is_first = |node: &crate::config::Node| Some(node.id) == first;
         self.cluster.nodes.iter().position(is_first).unwrap_or(0)
     }
 
-    /// A fault begins at a node.
-    fn disturb(&self, node: usize, fault: Fault) -> Result<(), Failure> {
+    fn fault_started(&self, node: usize, fault: Fault) -> Result<(), Failure> {
         self.figures.borrow_mut().fault(fault.to_string(), node);
         self.faults.borrow_mut().begin(node, fault);
-        self.announce(node, &fault.to_string())
+        self.log_fault(node, &fault.to_string())
     }
 
-    /// A node is level again.
-    fn calm(&self, node: usize) -> Result<(), Failure> {
+    fn fault_ended(&self, node: usize) -> Result<(), Failure> {
         self.faults.borrow_mut().end();
-        self.announce(node, "level again")
+        self.log_fault(node, "in sync again")
     }
 
-    fn announce(&self, node: usize, what: &str) -> Result<(), Failure> {
-        let Some(described) = self.cluster.nodes.get(node) else { return Ok(()) };
-        let text = format!("{}: {what}", described.id);
+    fn log_fault(&self, node: usize, what: &str) -> Result<(), Failure> {
+        let Some(node_config) = self.cluster.nodes.get(node) else { return Ok(()) };
+        let text = format!("{}: {what}", node_config.id);
         let file = self.dir.join("faults.txt");
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
         writeln!(file, "{:>12} µs  {text}", self.now())?;
-        self.now_at.replace(text);
+        self.current_fault.replace(text);
         Ok(())
     }
 }
 
-/// Runs all of it.
 pub(super) async fn run(arguments: &TortureArguments) -> Result<(), Failure> {
     LocalSet::new().run_until(supervise(arguments)).await
 }
 
-/// A session from its directory to its end, however it ends.
+/// Sets up the cluster, runs the session, and cleans up however it ends.
 async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
     let mut signals = StopSignals::new()?;
     let clock = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_micros());
@@ -251,16 +234,16 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
     };
     let settings = format!("replication = \"{replication}\"\nworkers = {}\n", arguments.workers);
     let (name, ids) = ("torture", IDS.to_vec());
-    let mut ring = Fleet::new(Plan { name, program, ids, settings, seed })?;
-    let end = match share(arguments, seed, &ring) {
+    let mut fleet = Fleet::new(FleetConfig { name, program, ids, settings, seed })?;
+    let end = match shared_state(arguments, seed, &fleet) {
         Ok((shared, complete)) => {
             let end = tokio::select! {
-                end = session(&shared, &mut ring, arguments, complete) => Some(end),
+                end = session(&shared, &mut fleet, arguments, complete) => Some(end),
                 () = interrupts(&shared, &mut signals) => None,
             };
             match end {
                 Some(end) => {
-                    ring.stop().await;
+                    fleet.stop().await;
                     end
                 }
                 None => Err(Failure::new("stopped by a second signal")),
@@ -268,21 +251,22 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
         }
         Err(failure) => Err(failure),
     };
-    ring.kill_all();
+    fleet.kill_all();
     out::progress("");
     match &end {
-        Ok(()) => ring.remove()?,
+        Ok(()) => fleet.remove()?,
         Err(_) => {
-            out::note(format!("logs, data and faults.txt are kept in {}", ring.dir.display()))
+            out::note(format!("logs, data and faults.txt are kept in {}", fleet.dir.display()))
         }
     }
     end
 }
 
 /// The kinds of faults in this run. A kind that was requested explicitly is never skipped.
-fn kinds(requested: &[Kind], dir: &Path) -> Result<Vec<Kind>, Failure> {
-    let mut kinds = if requested.is_empty() { Kind::value_variants() } else { requested }.to_vec();
-    if kinds.contains(&Kind::Disk)
+fn kinds(requested: &[FaultKind], dir: &Path) -> Result<Vec<FaultKind>, Failure> {
+    let mut kinds =
+        if requested.is_empty() { FaultKind::value_variants() } else { requested }.to_vec();
+    if kinds.contains(&FaultKind::Disk)
         && let Err(error) = SmallDisk::mount(dir, 1 << 20)
     {
         let text = format!("the disk fault needs user namespaces: {error}");
@@ -290,61 +274,63 @@ fn kinds(requested: &[Kind], dir: &Path) -> Result<Vec<Kind>, Failure> {
             return Err(Failure::new(text));
         }
         out::line(format!("skipped       {text}"))?;
-        kinds.retain(|kind| *kind != Kind::Disk);
+        kinds.retain(|kind| *kind != FaultKind::Disk);
     }
     Ok(kinds)
 }
 
-fn share(
+fn shared_state(
     arguments: &TortureArguments,
     seed: u64,
-    ring: &Fleet,
-) -> Result<(Rc<Shared>, mpsc::Receiver<Slice>), Failure> {
+    fleet: &Fleet,
+) -> Result<(Rc<TortureState>, mpsc::Receiver<Slice>), Failure> {
     let (sender, complete) = mpsc::channel(WAITING_MAX);
-    let nodes = ring.cluster.nodes.len();
+    let nodes = fleet.cluster.nodes.len();
     let start = Instant::now();
-    let shared = Shared {
+    let shared = TortureState {
         seed,
         clients: arguments.clients,
         keys: usize::try_from(arguments.keys).unwrap_or(usize::MAX),
-        kinds: kinds(&arguments.faults, &ring.dir)?,
+        kinds: kinds(&arguments.faults, &fleet.dir)?,
         lose_one_in: arguments.lose_one_in(),
-        cluster: Rc::clone(&ring.cluster),
-        ring: ring.cluster.ring(),
-        dir: ring.dir.clone(),
+        cluster: Rc::clone(&fleet.cluster),
+        ring: fleet.cluster.ring(),
+        dir: fleet.dir.clone(),
         start,
         end: Cell::new(start),
         stopping: Cell::new(false),
         failure: RefCell::new(None),
-        faults: RefCell::new(FaultLog::new(ring.cluster.replication == Replication::Chain)),
-        stalls: Rc::clone(&ring.stalls),
+        faults: RefCell::new(FaultLog::new(fleet.cluster.replication == Replication::Chain)),
+        stalls: Rc::clone(&fleet.stalls),
         excuse_stalls: arguments.excuse_stalls,
-        now_at: RefCell::new("starting".to_owned()),
+        current_fault: RefCell::new("starting".to_owned()),
         checked: Cell::new(0),
         slices: RefCell::new(Slices::new(sender, arguments.record.as_deref())?),
-        figures: RefCell::new(Figures::new(nodes)),
+        figures: RefCell::new(RunStats::new(nodes)),
         accounts: Accounts::default(),
         events: ClientEvents::default(),
     };
     Ok((Rc::new(shared), complete))
 }
 
-/// The first signal ends the run early, with its figures; this returns at the second.
-async fn interrupts(shared: &Shared, signals: &mut StopSignals) {
+/// The first signal ends the run early, with its report. Returns at the second signal.
+async fn interrupts(shared: &TortureState, signals: &mut StopSignals) {
     let name = signals.next().await;
     shared.stopping.set(true);
-    out::note(format!("{name}: ending early, the figures follow; once more to stop at once"));
+    out::note(format!(
+        "{name}: stopping early, the report follows; repeat the signal to stop immediately"
+    ));
     signals.next().await;
 }
 
-/// Load and faults until the time is over, then the verdict.
+/// Runs load and faults until the time is over, then prints the report and the verdict.
 async fn session(
-    shared: &Rc<Shared>,
-    ring: &mut Fleet,
+    shared: &Rc<TortureState>,
+    fleet: &mut Fleet,
     arguments: &TortureArguments,
     complete: mpsc::Receiver<Slice>,
 ) -> Result<(), Failure> {
-    startup::start_all(shared, ring).await?;
+    startup::start_all(shared, fleet).await?;
     let nodes = shared.cluster.nodes.len();
     out::line(format!(
         "{nodes} nodes, {} clients, {} keys at a time, seed {}, directory {}",
@@ -356,20 +342,21 @@ async fn session(
     let began = Instant::now();
     shared.end.set(began + arguments.minutes);
     shared.figures.borrow_mut().begin();
-    let clients: Vec<JoinHandle<()>> =
-        (0..shared.clients).map(|id| spawn_local(Worker::new(id, shared.clone()).work())).collect();
+    let clients: Vec<JoinHandle<()>> = (0..shared.clients)
+        .map(|id| spawn_local(LoadClient::new(id, shared.clone()).work()))
+        .collect();
     let mut tellers = accounts::begin(shared);
-    let worker =
-        |number| Worker::new(shared.clients + 1 + accounts::CLIENTS + number, shared.clone());
-    if shared.kinds.contains(&Kind::Vanish) {
-        tellers.push(spawn_local(waiters::run(worker(0), worker(1))));
+    let client =
+        |number| LoadClient::new(shared.clients + 1 + accounts::CLIENTS + number, shared.clone());
+    if shared.kinds.contains(&FaultKind::Vanish) {
+        tellers.push(spawn_local(waiters::run(client(0), client(1))));
     }
-    if shared.kinds.contains(&Kind::Scripts) {
-        tellers.push(spawn_local(scripts::run(worker(2))));
+    if shared.kinds.contains(&FaultKind::Scripts) {
+        tellers.push(spawn_local(scripts::run(client(2))));
     }
     let judge = spawn_local(judge::judge(Rc::clone(shared), complete));
     let progress = spawn_local(progress(Rc::clone(shared), began));
-    if let Err(failure) = faults::conduct(shared, ring).await {
+    if let Err(failure) = faults::run_schedule(shared, fleet).await {
         shared.fail(failure);
     }
     shared.stopping.set(true);
@@ -378,29 +365,29 @@ async fn session(
     }
     let ran = began.elapsed();
     shared.slices.borrow_mut().finish()?;
-    let judged = judge.await.map_err(io::Error::other)??;
+    let totals = judge.await.map_err(io::Error::other)??;
     progress.abort();
     out::progress("");
     shared.slices.borrow_mut().flush()?;
-    shared.figures.borrow().print(ran, &judged)?;
+    shared.figures.borrow().print(ran, &totals)?;
     figures::print_stalls(shared.stalls.totals())?;
     shared.accounts.print()?;
     shared.events.print()?;
-    if let Some(first) = &judged.first {
+    if let Some(first) = &totals.first {
         out::line(first)?;
     }
     if let Some(failure) = shared.failure.borrow_mut().take() {
         return Err(failure);
     }
     for node in 0..nodes {
-        ring.ready(node).await?;
+        fleet.ready(node).await?;
     }
-    let (compared, different) = judge::compare(shared, judged.slices).await?;
+    let (compared, different) = judge::compare(shared, totals.slices).await?;
     figures::print_compared(compared, &different)?;
-    // Nodes that get no processor answer late, too.
+    // On a busy host, undisturbed nodes time out too.
     let unexpected = if arguments.busy { 0 } else { shared.figures.borrow().unexpected() };
     let clients = (shared.accounts.wrong(), shared.events.violations());
-    let wrong = objections(&judged, different.len(), unexpected, clients);
+    let wrong = failed_checks(&totals, different.len(), unexpected, clients);
     if wrong.is_empty() {
         return Ok(out::line("verdict       linearizable, nothing lost, three replicas equal")?);
     }
@@ -408,28 +395,28 @@ async fn session(
     Err(Failure::new(wrong.join(", ")))
 }
 
-/// What speaks against a run; nothing where all is as it must be.
-fn objections(
-    judged: &Judged,
+/// Describes each check that has failed.
+fn failed_checks(
+    totals: &CheckTotals,
     different: usize,
     unexpected: u64,
     (accounts, events): (usize, usize),
 ) -> Vec<String> {
     let found = [
-        (judged.wrong, "keys are not linearizable"),
-        (judged.undecided, "keys are undecided"),
-        (judged.unread, "keys could not be read at the end"),
+        (totals.wrong, "keys are not linearizable"),
+        (totals.undecided, "keys are undecided"),
+        (totals.unread, "keys could not be read at the end"),
         (different, "keys have replicas that differ"),
         (usize::try_from(unexpected).unwrap_or(usize::MAX), "errors are unexpected"),
-        (accounts, "reads of the accounts are explained by no order of whole transfers"),
+        (accounts, "reads of the accounts match no serial order of transfers"),
         (events, "checks of the client faults failed"),
     ];
     let wrong = found.iter().filter(|(count, _)| *count > 0);
     wrong.map(|(count, what)| format!("{count} {what}")).collect()
 }
 
-/// The line on the terminal.
-async fn progress(shared: Rc<Shared>, began: Instant) {
+/// Updates the progress line.
+async fn progress(shared: Rc<TortureState>, began: Instant) {
     loop {
         {
             let figures = shared.figures.borrow();
@@ -440,7 +427,7 @@ async fn progress(shared: Rc<Shared>, began: Instant) {
                 figures.operations(),
                 figures.availability(),
                 shared.checked.get(),
-                shared.now_at.borrow()
+                shared.current_fault.borrow()
             ));
         }
         sleep(PROGRESS).await;
@@ -452,16 +439,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_finding_is_an_objection() {
-        let none = Judged::default;
-        assert_eq!(objections(&none(), 0, 0, (0, 0)), Vec::<String>::new());
-        for judged in [
-            Judged { wrong: 1, ..none() },
-            Judged { undecided: 1, ..none() },
-            Judged { unread: 1, ..none() },
+    fn every_failed_check_is_reported() {
+        let none = CheckTotals::default;
+        assert_eq!(failed_checks(&none(), 0, 0, (0, 0)), Vec::<String>::new());
+        for totals in [
+            CheckTotals { wrong: 1, ..none() },
+            CheckTotals { undecided: 1, ..none() },
+            CheckTotals { unread: 1, ..none() },
         ] {
-            assert_eq!(objections(&judged, 0, 0, (0, 0)).len(), 1);
+            assert_eq!(failed_checks(&totals, 0, 0, (0, 0)).len(), 1);
         }
-        assert_eq!(objections(&none(), 2, 3, (4, 5)).len(), 4);
+        assert_eq!(failed_checks(&none(), 2, 3, (4, 5)).len(), 4);
     }
 }

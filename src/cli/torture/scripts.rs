@@ -3,8 +3,8 @@
 //! Each script writes a key and then exceeds a limit. It must end with an error, and an ordinary
 //! script must not find the write afterwards.
 
-use super::{faults::wait, load::Worker};
-use crate::processes::fleet::PATIENCE;
+use super::{faults::wait, load::LoadClient};
+use crate::processes::fleet::WAIT_TIMEOUT;
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use tokio::time::Instant;
 
@@ -27,32 +27,32 @@ const HOSTILE: [&str; 10] = [
 const PAUSE_FACTOR: u32 = 3;
 
 /// Sends one script at a time until the run ends.
-pub(super) async fn run(mut worker: Worker) {
-    let shared = worker.shared();
-    let first = usize::try_from(worker.below(HOSTILE.len() as u64)).unwrap_or(0);
+pub(super) async fn run(mut client: LoadClient) {
+    let shared = client.shared();
+    let first = usize::try_from(client.below(HOSTILE.len() as u64)).unwrap_or(0);
     let mut rejected = false;
     for (round, body) in HOSTILE.iter().cycle().skip(first).enumerate() {
-        worker.go_to_any();
+        client.go_to_any();
         // In a short run, faults may have interrupted every script so far.
         let retry = !rejected && round < HOSTILE.len() && shared.time_is_over();
-        if !(shared.running() || retry) || !worker.connected().await {
+        if !(shared.running() || retry) || !client.connected().await {
             return;
         }
         let (key, list) = (format!("hostile:{round}"), format!("hostile-list:{round}"));
         let script = format!("redis.call('SET', KEYS[1], 'written') {body}");
         // A script with one key starts at the key's coordinator, any other at the client's node.
-        let eval: &[&str] = match body.contains("KEYS[2]") || worker.below(2) == 0 {
+        let eval: &[&str] = match body.contains("KEYS[2]") || client.below(2) == 0 {
             true => &["EVAL", &script, "2", &key, &list],
             false => &["EVAL", &script, "1", &key],
         };
         let began = Instant::now();
-        let outcome = worker.ask_for_error(eval, PATIENCE).await;
+        let outcome = client.request_expecting_error(eval, WAIT_TIMEOUT).await;
         let pause = began.elapsed() * PAUSE_FACTOR;
-        worker.go_to_any();
-        if !worker.connected().await {
+        client.go_to_any();
+        if !client.connected().await {
             return;
         }
-        let read = worker.ask(&["EVAL", "return redis.call('GET', KEYS[1])", "1", &key]).await;
+        let read = client.request(&["EVAL", "return redis.call('GET', KEYS[1])", "1", &key]).await;
         match check(&outcome, &read) {
             Err(rule) => shared.events.violation(format!("{rule}: {script}")),
             Ok(true) => {

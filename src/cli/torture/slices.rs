@@ -1,9 +1,8 @@
-//! The history in slices, so that a run of any length needs bounded memory.
+//! History slices, which keep the memory of a run of any length bounded.
 //!
-//! Keys live for one slice: after [`SLICE_OPERATIONS`] the clients go over to fresh keys, and the
-//! slice is complete once the last operation on its keys has ended. Each key's history is therefore
-//! known from its first operation to its last, and is judged without any assumption about what came
-//! before. At most [`WAITING_MAX`] slices wait for the checker; a run that makes more ends early.
+//! After [`SLICE_OPERATIONS`] the clients switch to fresh keys, and the slice is complete when the
+//! last operation on its keys has ended. A slice therefore holds the entire history of its keys.
+//! The run fails if more than [`WAITING_MAX`] slices wait for the checker.
 
 use super::super::Failure;
 use simpledynamo_actors::harness::collections::LETTERS;
@@ -16,21 +15,19 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Operations after which the clients go over to fresh keys: some 6 MB.
+/// About 6 MB of history.
 pub(super) const SLICE_OPERATIONS: usize = 20_000;
-/// Complete slices that may wait for the checker.
 pub(super) const WAITING_MAX: usize = 8;
 
 /// All operations on one set of keys.
 pub(super) struct Slice {
-    /// Which.
     pub(super) number: u32,
-    /// Its operations, in the order in which they ended.
+    /// In the order of completion.
     pub(super) operations: Vec<Operation>,
     in_flight: u32,
 }
 
-/// Slices that are being written.
+/// The slices that are still open.
 pub(super) struct Slices {
     current: u32,
     open: BTreeMap<u32, Slice>,
@@ -39,7 +36,7 @@ pub(super) struct Slices {
 }
 
 impl Slices {
-    /// The first slice; complete ones go to `complete`. Every operation is written to `record`.
+    /// Complete slices are sent to `complete`. Every operation is also written to `record`.
     pub(super) fn new(
         complete: mpsc::Sender<Slice>,
         record: Option<&Path>,
@@ -54,7 +51,7 @@ impl Slices {
         Ok(Slices { current: 0, open: BTreeMap::new(), complete: Some(complete), record })
     }
 
-    /// An operation begins: the slice whose keys it is to use.
+    /// Starts an operation, and returns the slice whose keys it must use.
     pub(super) fn begin(&mut self) -> u32 {
         let number = self.current;
         let new = || Slice { number, operations: Vec::new(), in_flight: 0 };
@@ -62,9 +59,8 @@ impl Slices {
         number
     }
 
-    /// An operation has ended.
     pub(super) fn end(&mut self, number: u32, operation: Operation) -> Result<(), Failure> {
-        self.note(&operation)?;
+        self.write_record(&operation)?;
         let Some(slice) = self.open.get_mut(&number) else { return Ok(()) };
         slice.operations.push(operation);
         slice.in_flight -= 1;
@@ -75,8 +71,8 @@ impl Slices {
         if idle && number < self.current { self.hand_over(number) } else { Ok(()) }
     }
 
-    /// Writes an operation to the file asked for with `--record`.
-    pub(super) fn note(&mut self, operation: &Operation) -> Result<(), Failure> {
+    /// Writes an operation to the `--record` file.
+    pub(super) fn write_record(&mut self, operation: &Operation) -> Result<(), Failure> {
         let Some(record) = &mut self.record else { return Ok(()) };
         let json = serde_json::to_vec(operation).map_err(std::io::Error::from)?;
         Ok(record.write_all(&json).and_then(|()| record.write_all(b"\n"))?)
@@ -91,7 +87,7 @@ impl Slices {
         })
     }
 
-    /// No more operations: every slice is complete, and the checker is told that these were all.
+    /// Hands over all open slices, and closes the channel.
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
         let open: Vec<u32> = self.open.keys().copied().collect();
         let handed = open.into_iter().try_for_each(|number| self.hand_over(number));
@@ -99,13 +95,12 @@ impl Slices {
         handed
     }
 
-    /// Sees to it that the record is whole on disk.
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
         self.record.as_mut().map_or(Ok(()), |record| Ok(record.flush()?))
     }
 }
 
-/// Key `index` of a slice, and whether it counts. The others hold text, every fifth one a collection.
+/// Returns key `index` of a slice, and whether it is a counter. Every fifth key is a collection.
 pub(super) fn key(slice: u32, index: usize) -> (Key, bool) {
     let collection = LETTERS.get(index / 5 % LETTERS.len()).filter(|_| index % 5 == 4);
     let counts = collection.is_none() && index.is_multiple_of(2);

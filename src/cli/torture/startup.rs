@@ -4,10 +4,10 @@
 //! node stops answering `-LOADING` falls inside `MULTI`. The transaction increments two counters,
 //! which must stay equal. Pipelined reads of a counter must never go back.
 
-use super::{super::Failure, Shared, accounts::count_of, faults::Kind};
+use super::{super::Failure, TortureState, accounts::counter_key, faults::FaultKind};
 use crate::{
     local::client::{Client, Reply},
-    processes::fleet::{Fleet, LOOK, PATIENCE},
+    processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT},
     tls,
 };
 use std::{collections::BTreeMap, io, time::Duration};
@@ -17,10 +17,10 @@ use tokio::time::sleep;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Starts all nodes. The first node answers `-LOADING` until the others exist.
-pub(super) async fn start_all(shared: &Shared, fleet: &mut Fleet) -> Result<(), Failure> {
+pub(super) async fn start_all(shared: &TortureState, fleet: &mut Fleet) -> Result<(), Failure> {
     let nodes = shared.cluster.nodes.len();
     let mut client = StartupClient::new(shared, 0);
-    let pipelines = shared.kinds.contains(&Kind::Pipelines);
+    let pipelines = shared.kinds.contains(&FaultKind::Pipelines);
     fleet.launch(0)?;
     if pipelines {
         fleet.until("the first node answers a pipeline", client.next_batch()).await?;
@@ -37,12 +37,12 @@ pub(super) async fn start_all(shared: &Shared, fleet: &mut Fleet) -> Result<(), 
 
 /// Starts a node that is down.
 pub(super) async fn restart(
-    shared: &Shared,
+    shared: &TortureState,
     fleet: &mut Fleet,
     node: usize,
 ) -> Result<(), Failure> {
     fleet.launch(node)?;
-    if shared.kinds.contains(&Kind::Pipelines) {
+    if shared.kinds.contains(&FaultKind::Pipelines) {
         let client = StartupClient::new(shared, node);
         fleet.until("a restarted node serves a pipeline", client.until_served()).await?;
     }
@@ -50,13 +50,13 @@ pub(super) async fn restart(
 }
 
 struct StartupClient<'a> {
-    shared: &'a Shared,
+    shared: &'a TortureState,
     node: usize,
     connection: Option<(Client, PipelineChecker)>,
 }
 
 impl StartupClient<'_> {
-    fn new(shared: &Shared, node: usize) -> StartupClient<'_> {
+    fn new(shared: &TortureState, node: usize) -> StartupClient<'_> {
         StartupClient { shared, node, connection: None }
     }
 
@@ -64,7 +64,7 @@ impl StartupClient<'_> {
     async fn until_served(mut self) {
         for _ in 0..2 {
             while !self.next_batch().await {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         self.shared.events.count("starts with a pipelining client");
@@ -81,18 +81,18 @@ impl StartupClient<'_> {
     }
 
     async fn try_batch(&mut self) -> io::Result<bool> {
-        let Shared { cluster, events, .. } = self.shared;
+        let TortureState { cluster, events, .. } = self.shared;
         let (mut client, mut checker) = match self.connection.take() {
             Some(connection) => connection,
             None => {
                 let node = cluster.nodes.get(self.node).ok_or(io::ErrorKind::NotFound)?;
                 let stream = tls::connect(node.tls, node.client);
-                let client = Client::connect_to(stream, None, self.shared.password(), PATIENCE);
+                let client = Client::connect_to(stream, None, self.shared.password(), WAIT_TIMEOUT);
                 (client.await?, PipelineChecker::default())
             }
         };
         // Transactions at other nodes increment this key meanwhile.
-        let contended = count_of(0);
+        let contended = counter_key(0);
         let mut batch: Vec<Vec<&str>> = Vec::new();
         if checker.in_multi {
             batch.extend([vec!["INCR", "pair:b"], vec!["EXEC"]]);
@@ -102,10 +102,10 @@ impl StartupClient<'_> {
         }
         batch.extend([vec!["MULTI"], vec!["INCR", "pair:a"]]);
         let commands = batch.iter().map(|args| Vec::from_iter(args.iter().map(|it| it.as_bytes())));
-        client.send_all(commands, PATIENCE).await?;
+        client.send_all(commands, WAIT_TIMEOUT).await?;
         let mut served = false;
         for args in &batch {
-            let reply = client.answer(PATIENCE).await?;
+            let reply = client.answer(WAIT_TIMEOUT).await?;
             served |= matches!(reply, Reply::Bulk(_));
             if matches!(&reply, Reply::Error(text) if text.starts_with("LOADING")) {
                 events.count("pipelined commands refused with LOADING");

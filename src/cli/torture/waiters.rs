@@ -3,7 +3,7 @@
 //! After the node has noticed the close, jobs are pushed to the list, and two live consumers must
 //! receive each of them exactly once. Each round has its own list.
 
-use super::{faults::wait, load::Worker};
+use super::{faults::wait, load::LoadClient};
 use crate::local::client::{self, Client};
 use futures::future::join;
 use simpledynamo_actors::harness::ms;
@@ -19,7 +19,7 @@ const RETRIES: u64 = 100;
 const JOBS: [&str; 3] = ["1", "2", "3"];
 
 /// Runs rounds until the run ends. `local` is connected to the node of the vanishing client.
-pub(super) async fn run(mut local: Worker, mut remote: Worker) {
+pub(super) async fn run(mut local: LoadClient, mut remote: LoadClient) {
     let shared = local.shared();
     let mut checked = false;
     for round in 0_u64.. {
@@ -32,7 +32,7 @@ pub(super) async fn run(mut local: Worker, mut remote: Worker) {
         }
         let key = format!("jobs:{round}");
         if vanish(&mut local, &key).await.is_some() && remote.connected().await {
-            let pushed = local.ask(&[&["RPUSH", &key][..], &JOBS].concat()).await;
+            let pushed = local.request(&[&["RPUSH", &key][..], &JOBS].concat()).await;
             let ((mut jobs, local_done), (more, remote_done)) =
                 join(drain(&mut local, &key), drain(&mut remote, &key)).await;
             jobs.extend(more);
@@ -53,7 +53,7 @@ pub(super) async fn run(mut local: Worker, mut remote: Worker) {
 
 /// Blocks a new client on `key`, closes it, and waits until the node has noticed. Returns `None`
 /// if a fault interfered.
-async fn vanish(observer: &mut Worker, key: &str) -> Option<()> {
+async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     let (shared, node) = (observer.shared(), observer.node());
     let (mark, began) = (shared.faults.borrow().mark(), Instant::now());
     let mut client =
@@ -82,10 +82,10 @@ async fn vanish(observer: &mut Worker, key: &str) -> Option<()> {
 }
 
 /// Whether the client's line in `CLIENT LIST` comes to satisfy `expected` in time.
-async fn listed(observer: &mut Worker, id: i64, expected: fn(&str) -> bool) -> Option<bool> {
+async fn listed(observer: &mut LoadClient, id: i64, expected: fn(&str) -> bool) -> Option<bool> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        match observer.ask(&["CLIENT", "LIST", "ID", &id.to_string()]).await {
+        match observer.request(&["CLIENT", "LIST", "ID", &id.to_string()]).await {
             Outcome::Reply(Reply::Bulk(line)) if expected(&String::from_utf8_lossy(&line)) => {
                 return Some(true);
             }
@@ -97,10 +97,10 @@ async fn listed(observer: &mut Worker, id: i64, expected: fn(&str) -> bool) -> O
 }
 
 /// Pops jobs until the list is empty (`true`) or a pop fails (`false`).
-async fn drain(consumer: &mut Worker, key: &str) -> (Vec<String>, bool) {
+async fn drain(consumer: &mut LoadClient, key: &str) -> (Vec<String>, bool) {
     let mut jobs = Vec::new();
     while consumer.connected().await && jobs.len() <= JOBS.len() {
-        match consumer.ask(&["BLPOP", key, "0.2"]).await {
+        match consumer.request(&["BLPOP", key, "0.2"]).await {
             Outcome::Reply(Reply::Bulk(job)) => jobs.push(String::from_utf8_lossy(&job).into()),
             outcome => return (jobs, outcome == Outcome::Reply(Reply::Nil)),
         }
