@@ -1,15 +1,13 @@
-//! Negative controls: the swarm must object to every rule that is taken out, within so many seeds.
+//! Negative controls: the swarm must detect each disabled protocol rule within [`SEEDS`] seeds.
 //!
-//! A test that cannot fail shows nothing. Only what was done wrong counts as found (an invariant, or
-//! what clients saw), not that something took too long.
+//! Only a safety violation counts: a violated invariant or a nonlinearizable history. A control
+//! first runs the seed that last caught it. If that seed no longer does, the control searches from
+//! seed 0 and prints the new seed for the table below.
 //!
-//! A control first runs the seed that last caught it, and searches from seed 0 only if that seed no longer does. It
-//! then prints the seed to write into the table below.
-//!
-//! `SHOW=1` prints what was found, `OPERATIONS=60` lets clients do no more than that: small pictures.
-//! `COUNT=300` goes on to the end of 300 seeds, and tells in how many of them the swarm objects.
+//! Environment variables: `SHOW=1` prints the violation, `OPERATIONS=60` limits the operations for
+//! a shorter timeline, and `COUNT=300` counts how many of 300 seeds detect the bug.
 
-#![allow(clippy::print_stdout, reason = "the seed that found each")]
+#![allow(clippy::print_stdout, reason = "the controls print their seeds")]
 
 use simpledynamo_actors::harness::{
     broken::Rule,
@@ -18,46 +16,44 @@ use simpledynamo_actors::harness::{
 use simpledynamo_actors::settings::Replication;
 use std::str::FromStr;
 
-/// A rule that is taken out is noticed within so many seeds in which it can matter. The rarest shows in
-/// 6 of 1,000: no change of what seeds draw must decide whether a control finds its rule.
+/// The number of relevant seeds to search. The rarest bug shows in 6 of 1,000, so a change in what
+/// the seeds generate should not decide whether it is found.
 const SEEDS: usize = 1_000;
 
-/// Whether anything a seed does can show that the rule is missing: nobody learns anew where no disk
-/// is emptied, and most seeds empty none.
-fn matters(rule: Rule, case: &Case) -> bool {
+/// Whether the case contains the fault that the rule protects against. Most cases do not.
+fn is_relevant(rule: Rule, case: &Case) -> bool {
     let has = |event: &str| case.schedule().iter().any(|(_, fault)| fault.contains(event));
     match rule {
         Rule::LearnerSilent => has("on an empty disk"),
         Rule::EndMark => has("without its last"),
-        Rule::LivesCompared => has("gets the copy"),
-        Rule::JournalsAnew => has("is found in memory only"),
+        Rule::LivesCompared => has("from an older copy"),
+        Rule::JournalsAnew => has("stays in the page cache"),
         Rule::SparedCounts => has("on an empty disk") && has("is nearly full"),
         _ => true,
     }
 }
 
-/// What whoever runs this by hand asks for.
-fn number<T: FromStr>(name: &str) -> Option<T> {
+fn env_number<T: FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-/// The first run to which the swarm objects; `last` is the seed that last caught the control.
-#[expect(clippy::print_stdout, reason = "which seed found it, for who runs a control by hand")]
-fn found(rule: Rule, strategy: Replication, last: u64) -> Outcome {
+/// Returns the first run that detects the bug. `last` is the seed that last did.
+
+fn first_detection(rule: Rule, strategy: Replication, last: u64) -> Outcome {
     let name = strategy.name();
-    let (count, operations) = (number("COUNT"), number("OPERATIONS"));
+    let (count, operations) = (env_number("COUNT"), env_number("OPERATIONS"));
     let selection = Selection { replication: Some(strategy), operations, ..Selection::default() };
     let draw = |seed| (seed, Case::draw(seed).select(selection.clone()));
-    let search = (0..).map(draw).filter(|(_, case)| matters(rule, case));
+    let search = (0..).map(draw).filter(|(_, case)| is_relevant(rule, case));
     let runs =
         count.is_none().then(|| draw(last)).into_iter().chain(search.take(count.unwrap_or(SEEDS)));
-    let (mut first, mut objections) = (None, 0);
+    let (mut first, mut detections) = (None, 0);
     for (seed, case) in runs {
         let outcome = case.without(rule).run();
         if !matches!(outcome.broke, Some(Broke::Invariant | Broke::History)) {
             continue;
         }
-        objections += 1;
+        detections += 1;
         let why = outcome.verdict.as_ref().err().map(ToString::to_string).unwrap_or_default();
         println!("{rule:?}, {name}: seed {seed}: {}", why.lines().next().unwrap_or_default());
         if std::env::var_os("SHOW").is_some() {
@@ -72,11 +68,11 @@ fn found(rule: Rule, strategy: Replication, last: u64) -> Outcome {
         }
     }
     if let Some(count) = count {
-        println!("{rule:?}, {name}: {objections} of {count} seeds object");
+        println!("{rule:?}, {name}: {detections} of {count} seeds detect it");
     }
     let Some(first) = first else {
         panic!(
-            "nothing objects to a ring of {name}s without {rule:?} in {} seeds",
+            "{rule:?} is disabled with {name}s, and none of {} seeds detects it",
             count.unwrap_or(SEEDS)
         );
     };
@@ -87,7 +83,7 @@ macro_rules! controls {
     ($($name:ident: $rule:ident $strategy:ident $last:literal,)+) => {
         $(#[test]
         fn $name() {
-            assert!(found(Rule::$rule, Replication::$strategy, $last).verdict.is_err());
+            assert!(first_detection(Rule::$rule, Replication::$strategy, $last).verdict.is_err());
         })+
 
         #[test]

@@ -1,4 +1,4 @@
-//! `dynamo simulate` as a person calls it: figures, exit codes, replay, two processes that agree.
+//! `dynamo simulate` from the command line: statistics, exit codes, replay and determinism.
 
 use std::process::{Command, Output};
 
@@ -12,21 +12,23 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn two_processes_send_the_same_messages() {
+fn two_processes_send_identical_messages() {
     let out = simulate("--from 8 --seeds 6 --jobs 2 --check-determinism");
-    let told = text(&out.stdout);
-    assert!(out.status.success(), "{told}{}", text(&out.stderr));
-    for part in ["seeds 8 to 13", "again:", "replied", "hours", "faults", "byte for byte", "held"] {
-        assert!(told.contains(part), "no \"{part}\" in:\n{told}");
+    let stdout = text(&out.stdout);
+    assert!(out.status.success(), "{stdout}{}", text(&out.stderr));
+    for part in
+        ["seeds 8 to 13", "repeat with:", "replied", "hours", "faults", "byte for byte", "passed"]
+    {
+        assert!(stdout.contains(part), "no \"{part}\" in:\n{stdout}");
     }
 }
 
 #[test]
 fn one_seed_shows_its_schedule_and_every_message() {
     let out = simulate("--seed 3 --operations 50 --clients 2 --log");
-    let told = text(&out.stdout);
-    assert!(out.status.success(), "{told}{}", text(&out.stderr));
-    assert!(told.contains("seed 3: ") && told.contains(" → "), "{told}");
+    let stdout = text(&out.stdout);
+    assert!(out.status.success(), "{stdout}{}", text(&out.stderr));
+    assert!(stdout.contains("seed 3: ") && stdout.contains(" → "), "{stdout}");
     assert_eq!(out.stdout, simulate("--seed 3 --operations 50 --clients 2 --log").stdout);
 }
 
@@ -40,7 +42,7 @@ fn a_fault_that_is_not_in_the_schedule_is_a_usage_error() {
 }
 
 #[test]
-fn nothing_is_shrunk_where_nothing_fails() {
+fn a_passing_seed_is_not_shrunk() {
     let out = simulate("--seed 3 --operations 20 --faults none --shrink");
     assert!(out.status.success());
     assert!(text(&out.stdout).contains("nothing to shrink"), "{}", text(&out.stdout));

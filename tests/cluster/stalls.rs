@@ -1,20 +1,20 @@
-//! Scenarios on processes whose single requests must succeed, unless the host stalls.
+//! Runs scenarios on processes whose single requests must succeed, unless the host stalls.
 
 use simpledynamo::processes::{Config, Processes, host_is_busy};
 use simpledynamo_actors::harness::{Cluster, Failure, play, seed_or};
 
-/// How often a scenario is started while stalls interrupt it.
+/// Attempts of a scenario that stalls interrupt.
 const TRIES: usize = 3;
 
-/// Time-outs for a host that is measured to be busy. With the default ones its nodes would suspect each other all the
-/// time, and a scenario would take ten times as long.
-const LONGER_TIME_OUTS: &str =
+/// Timeouts for a busy host. With the defaults its nodes would constantly suspect each other, and a
+/// scenario would take ten times as long.
+const LONGER_TIMEOUTS: &str =
     "request_timeout = \"500ms\"\nhedge_after = \"250ms\"\ndeadline = \"5s\"\n";
 
-/// Plays a scenario on a new cluster with these lines of cluster.toml.
+/// Runs a scenario on a new cluster. `settings` are lines for `cluster.toml`.
 ///
-/// A scenario that fails at a request which timed out in a measured stall says nothing about availability. Its run
-/// must still be linearizable and end with equal replicas. Then the scenario starts again.
+/// A request that timed out during a measured stall is no evidence about availability. The run must
+/// still be linearizable and converge, and then the scenario is repeated.
 pub(crate) fn play_unless_stalled(
     seed: u64,
     settings: &str,
@@ -22,9 +22,9 @@ pub(crate) fn play_unless_stalled(
 ) -> Result<(), Failure> {
     for _ in 0..TRIES {
         let mut interrupted = false;
-        let time_outs = if host_is_busy() { LONGER_TIME_OUTS } else { "" };
+        let timeouts = if host_is_busy() { LONGER_TIMEOUTS } else { "" };
         let config =
-            Config { settings: format!("{time_outs}{settings}"), ..Config::new(seed_or(seed)) };
+            Config { settings: format!("{timeouts}{settings}"), ..Config::new(seed_or(seed)) };
         play(config.start_beside_others(), |t| match scenario(t) {
             Err(failure) if t.timed_out_in_stall() => {
                 println!("the host stalled, so only safety is judged: {failure}");
@@ -43,7 +43,7 @@ pub(crate) fn play_unless_stalled(
 }
 
 #[test]
-fn failure_without_a_time_out_is_never_excused() {
+fn a_failure_without_a_timeout_is_never_excused() {
     let failed = play_unless_stalled(8, "", |_| Err(Failure { text: "as asked".to_owned() }));
     let failure = failed.unwrap_err();
     assert!(failure.text.starts_with("as asked"), "{failure}");

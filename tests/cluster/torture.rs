@@ -1,8 +1,7 @@
-//! `dynamo check` and `dynamo torture` from outside.
+//! `dynamo check` and `dynamo torture` from the command line.
 //!
-//! The torture tests run five real processes behind proxies for some seconds, with every kind of fault at least once.
-//! They always judge safety. They judge time-outs except where the host was measured to stall, so their clusters run
-//! one at a time.
+//! The torture tests run five real processes for some seconds, with every kind of fault at least
+//! once. They always check safety, and check timeouts unless the host was measured to stall.
 
 use crate::seeds;
 use std::{
@@ -12,8 +11,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Whose ring is there.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Runs one cluster at a time, so that they do not cause timeouts for each other.
+static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
 fn dynamo(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo"));
@@ -24,19 +23,19 @@ fn dynamo(arguments: &[&str]) -> Command {
     command
 }
 
-/// Exit code, standard output, standard error.
-fn told(output: Output) -> (i32, String, String) {
+/// Returns the exit code, stdout and stderr.
+fn decode(output: Output) -> (i32, String, String) {
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// `dynamo check -` with this input.
+/// Runs `dynamo check -` with this input.
 fn check(input: &str) -> (i32, String, String) {
     let mut command = dynamo(&["check", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    told(child.wait_with_output().unwrap())
+    decode(child.wait_with_output().unwrap())
 }
 
 fn example() -> String {
@@ -44,17 +43,17 @@ fn example() -> String {
 }
 
 #[test]
-fn shipped_history_is_linearizable() {
+fn example_history_is_linearizable() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/history.jsonl");
-    let (code, out, err) = told(dynamo(&["check", file]).output().unwrap());
+    let (code, out, err) = decode(dynamo(&["check", file]).output().unwrap());
     assert_eq!(code, 0, "{out}{err}");
     assert!(out.starts_with("linearizable: 8 operations on 2 keys\n"), "{out}");
     assert!(out.contains("6 replies, 1 not applied, 1 unknown"), "{out}");
 }
 
 #[test]
-fn wrong_history_is_drawn() {
-    // The increment without an answer is all that explains the 2.
+fn a_violation_is_shown_as_a_timeline() {
+    // Only the increment with the unknown outcome explains the 2.
     let wrong: String = example()
         .lines()
         .filter(|line| !line.contains("Unknown"))
@@ -76,7 +75,7 @@ fn history_that_depends_on_a_clock_is_not_decided() {
 }
 
 #[test]
-fn unreadable_history_is_told_with_its_line() {
+fn a_parse_error_names_its_line() {
     let whole = example();
     let second = format!("{}\n{{\"client\":1}}\n", whole.lines().next().unwrap());
     let backwards =
@@ -92,19 +91,19 @@ fn unreadable_history_is_told_with_its_line() {
         assert_eq!((code, out.as_str()), (2, ""), "{what}: {err}");
         assert!(err.contains(what), "{what}: {err}");
     }
-    let (code, _, err) = told(dynamo(&["check", "no/such/file"]).output().unwrap());
+    let (code, _, err) = decode(dynamo(&["check", "no/such/file"]).output().unwrap());
     assert!(code == 2 && err.contains("no/such/file cannot be read"), "{code} {err}");
 }
 
-/// The negative control: a judge that cannot object shows nothing. Debug builds only, as the option.
+/// The negative control of torture. Its option exists only in debug builds.
 #[cfg(debug_assertions)]
 #[test]
-fn ring_that_loses_acknowledged_writes_is_found_out() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn lost_acknowledged_writes_are_detected() {
+    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", seeds::of_commit());
     command.args(["--faults", "pause", "--lose-one-in", "20"]).env("TMPDIR", dir.path());
-    let (code, out, err) = told(command.output().unwrap());
+    let (code, out, err) = decode(command.output().unwrap());
     assert_eq!(code, 1, "{out}{err}");
     assert!(out.contains("NOT linearizable") && out.contains('├'), "{out}");
     assert!(
@@ -114,12 +113,12 @@ fn ring_that_loses_acknowledged_writes_is_found_out() {
     let kept = fs::read_dir(dir.path()).unwrap().next().unwrap().unwrap().path();
     assert!(err.contains(kept.to_str().unwrap()), "the directory is not named: {err}");
     let slice = kept.join("slice-0.jsonl");
-    let (code, out, _) = told(dynamo(&["check", slice.to_str().unwrap()]).output().unwrap());
+    let (code, out, _) = decode(dynamo(&["check", slice.to_str().unwrap()]).output().unwrap());
     assert!(code == 1 && out.starts_with("NOT linearizable"), "{out}");
 }
 
 #[test]
-fn ring_under_every_kind_of_fault_stays_linearizable() {
+fn quorums_under_every_kind_of_fault_stay_linearizable() {
     torture("quorum", "0");
 }
 
@@ -133,14 +132,15 @@ fn shards_under_every_kind_of_fault_stay_linearizable() {
     torture("quorum", "2");
 }
 
-/// The seed delays one node by 45 ms for more than 3 s. The node stays in its chains, and transactions run out of time.
+/// This seed delays one node by 45 ms for more than 3 s. The node stays in its chains, and
+/// transactions time out.
 #[test]
-fn transactions_behind_a_slow_node_stay_whole() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn transactions_behind_a_slow_node_stay_atomic() {
+    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let mut command = small_torture("0.02", 20_279);
     command.args(["--replication", "chain", "--faults", "delay"]);
-    let (code, out, err) = told(command.env("TMPDIR", dir.path()).output().unwrap());
+    let (code, out, err) = decode(command.env("TMPDIR", dir.path()).output().unwrap());
     assert_eq!(code, 0, "{out}{err}");
 }
 
@@ -151,13 +151,13 @@ fn small_torture(minutes: &str, seed: u64) -> Command {
 }
 
 fn torture(replication: &str, workers: &str) {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let record = dir.path().join("history.jsonl");
     let mut command = small_torture("0.1", seeds::of_commit());
     command.args(["--replication", replication, "--workers", workers]);
     command.env("TMPDIR", dir.path()).arg("--record").arg(&record);
-    let (code, out, err) = told(command.output().unwrap());
+    let (code, out, err) = decode(command.output().unwrap());
     assert_eq!(code, 0, "{out}{err}");
     assert!(
         out.contains("\nverdict       linearizable, nothing lost, three replicas equal"),
@@ -168,7 +168,7 @@ fn torture(replication: &str, workers: &str) {
             .into_iter()
             .chain(["delay", "cut"])
     {
-        assert!(out.contains(&format!("\n  {fault} ")), "{fault} did not come:\n{out}");
+        assert!(out.contains(&format!("\n  {fault} ")), "{fault} was not injected:\n{out}");
     }
     let mut unshare = Command::new("unshare");
     unshare.args(["--mount", "--map-root-user", "mount", "-t", "tmpfs", "tmpfs"]).arg(dir.path());
@@ -183,7 +183,7 @@ fn torture(replication: &str, workers: &str) {
         assert!(out.contains(event), "no {event}:\n{out}");
     }
     let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(left, ["history.jsonl"], "nothing is left but what was asked for");
-    let (code, out, err) = told(dynamo(&["check", record.to_str().unwrap()]).output().unwrap());
+    assert_eq!(left, ["history.jsonl"], "only the requested file may remain");
+    let (code, out, err) = decode(dynamo(&["check", record.to_str().unwrap()]).output().unwrap());
     assert!(code == 0 && out.starts_with("linearizable: "), "{out}{err}");
 }

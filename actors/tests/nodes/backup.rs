@@ -1,4 +1,4 @@
-//! What a backup reads of a ring under load: nothing that a client could not have read at that moment.
+//! Backups under load: each key of a page must be linearizable with the clients' operations.
 
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Mix, ms},
@@ -12,9 +12,8 @@ use simpledynamo_protocol::{
     ring::Position,
 };
 
-/// Keys of the clients.
 const KEYS: u64 = 12;
-/// Who reads, beside the clients.
+/// The backup's client id in the history.
 const BACKUP: u32 = 1_000;
 
 type PageOf<F> = fn(NodeHandle, u64) -> F;
@@ -23,8 +22,8 @@ async fn chosen(node: NodeHandle, from: u64) -> Option<ChosenPage> {
     node.chosen.send(AskChosen { from, to: u64::MAX }).await.ok()?.ok()
 }
 
-/// The same without the rule: what the node itself holds, whatever the other replicas say.
-async fn held(node: NodeHandle, from: u64) -> Option<ChosenPage> {
+/// The negative control: reads the node's local records without consulting the other replicas.
+async fn local(node: NodeHandle, from: u64) -> Option<ChosenPage> {
     let page = node.local_page.send(LocalPage { from, rows: 100 }).await.ok()?;
     let chosen: Vec<_> = page.rows.into_iter().map(|(key, record)| (key, record.datum)).collect();
     let is_there = |key: &Key| chosen.iter().any(|(there, _)| there == key);
@@ -37,8 +36,8 @@ fn keys() -> Vec<Key> {
     (0..KEYS).map(|n| Key::from(name(n).as_str())).collect()
 }
 
-/// Reads the ring again and again while clients write and accepts get lost. Each key of a page is a read in the history.
-/// Also returns how many keys had a value.
+/// Reads all pages repeatedly while clients write and accepts are dropped. Returns the history,
+/// with a read for each key of a page, and the number of reads that found a value.
 fn read<F>(seed: u64, page_of: PageOf<F>) -> Result<(History, usize), Failure>
 where
     F: Future<Output = Option<ChosenPage>> + 'static,
@@ -59,9 +58,9 @@ where
             let micros =
                 |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
             for key in keys() {
-                let place = Position::of(&key).prefix();
-                if place < at
-                    || page.next.is_some_and(|next| place >= next)
+                let position = Position::of(&key).prefix();
+                if position < at
+                    || page.next.is_some_and(|next| position >= next)
                     || page.doubtful.contains(&key)
                 {
                     continue;
@@ -87,21 +86,20 @@ where
 }
 
 #[test]
-fn what_a_backup_reads_is_the_newest_chosen_state() -> Result<(), Failure> {
+fn a_backup_reads_the_newest_chosen_state() -> Result<(), Failure> {
     let mut all = 0;
     for seed in 0..20 {
         let (history, found) = read(seed, chosen)?;
         history.assert_linearizable()?;
         all += found;
     }
-    assert!(all > 500, "{all}: most keys are told without their coordinators");
+    assert!(all > 500, "{all}: most keys must be readable without their coordinators");
     Ok(())
 }
 
-/// The control: without the other replicas' listings old states are read.
 #[test]
-fn what_one_replica_holds_may_be_old() -> Result<(), Failure> {
-    let is_wrong = |seed| Ok::<_, Failure>(read(seed, held)?.0.assert_linearizable().is_err());
+fn a_single_replica_may_be_stale() -> Result<(), Failure> {
+    let is_wrong = |seed| Ok::<_, Failure>(read(seed, local)?.0.assert_linearizable().is_err());
     let wrong = (0..20).map(is_wrong).collect::<Result<Vec<_>, _>>()?;
     assert!(wrong.contains(&true));
     Ok(())

@@ -1,4 +1,4 @@
-//! Chains: whole nodes, the faults that chain replication is about, on simulated time.
+//! Chain replication in whole simulated nodes.
 
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Mix, Sim, ms},
@@ -24,7 +24,7 @@ fn value(text: &str) -> Outcome {
 }
 
 #[test]
-fn what_one_node_took_another_gives() -> Result<(), Failure> {
+fn a_write_at_one_node_is_read_at_another() -> Result<(), Failure> {
     let mut t = chains(1);
     assert_eq!(t.client("5554").set("greeting", "hello")?, Outcome::Reply(Reply::Ok));
     assert_eq!(t.client("5562").get("greeting")?, value("hello"));
@@ -45,7 +45,7 @@ fn any_node_may_die_and_come_back() -> Result<(), Failure> {
 }
 
 #[test]
-fn head_dies_before_its_write_is_passed_on_and_after() -> Result<(), Failure> {
+fn head_crashes_while_it_forwards_writes() -> Result<(), Failure> {
     for nth in 1..6 {
         let mut t = chains(nth);
         t.crash_when(move |e| e.sent::<Forward>().nth(10 * nth));
@@ -68,8 +68,8 @@ fn tail_dies_before_it_answers() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The chain goes on without it; when it wakes up, the reads before it are not answered from what it
-/// held ten seconds ago. `FROM` and `COUNT` try other seeds.
+/// The chain continues without the tail, which must not answer queued reads from its old state when
+/// it resumes. The environment variables `FROM` and `COUNT` select other seeds.
 #[test]
 fn tail_paused_for_ten_seconds_never_answers_stale() -> Result<(), Failure> {
     let number = |name, default| {
@@ -88,9 +88,8 @@ fn tail_paused_for_ten_seconds_never_answers_stale() -> Result<(), Failure> {
     Ok(())
 }
 
-/// All keys are listed, and each of a tail that slept is listed as it is now.
 #[test]
-fn tail_that_slept_lists_nothing_stale() -> Result<(), Failure> {
+fn resumed_tail_lists_no_stale_keys() -> Result<(), Failure> {
     let mut t = chains(14);
     for n in 0..40 {
         t.client("5554").set(&format!("old-{n}"), "v")?;
@@ -101,16 +100,16 @@ fn tail_that_slept_lists_nothing_stale() -> Result<(), Failure> {
         t.client("5554").set(&format!("new-{n}"), "v")?;
     }
     let listed = t.all("5562")?;
-    assert_eq!(listed.len(), 40, "while it sleeps: {listed:?}");
-    // Nobody has told it anything yet when it wakes up and is asked.
+    assert_eq!(listed.len(), 40, "during the pause: {listed:?}");
+    // The tail gets the request before it learns that it was removed.
     t.resume("5560");
     let listed = t.all("5560")?;
     assert!(listed.len() == 40 && listed.keys().all(|key| key.starts_with("new-")), "{listed:?}");
     t.heal_and_settle()
 }
 
-/// Links of a node slower than a confirmation is waited for, and than members are asked again, but
-/// not so slow that it is shut out: late answers count, whatever its place in a chain is.
+/// The node's latency exceeds the timeouts for confirmations and surveys, but not enough to remove
+/// it. Its late answers must count at any position in a chain.
 #[test]
 fn slow_node_is_waited_for() -> Result<(), Failure> {
     for (seed, late) in [(0, 15), (1, 30), (2, 45), (3, 60), (4, 75), (5, 90), (6, 150)] {
@@ -122,8 +121,8 @@ fn slow_node_is_waited_for() -> Result<(), Failure> {
         let elsewhere = ["5554", "5556", "5558", "5562"].into_iter().cycle();
         for (n, node) in elsewhere.take(60).enumerate() {
             let key = format!("slow-{n}");
-            let said = t.client(node).set(&key, "v")?;
-            assert_eq!(said, Outcome::Reply(Reply::Ok), "SET {key} at {node}, {late} ms late");
+            let outcome = t.client(node).set(&key, "v")?;
+            assert_eq!(outcome, Outcome::Reply(Reply::Ok), "SET {key} at {node}, {late} ms late");
             assert_eq!(
                 t.client(node).get(&key)?,
                 value("v"),
@@ -135,7 +134,7 @@ fn slow_node_is_waited_for() -> Result<(), Failure> {
     Ok(())
 }
 
-/// More keys of a range are written between two passes of its copy than are few.
+/// So many keys change between two passes of the copy that the remainder never becomes small.
 #[test]
 fn node_joins_while_every_key_is_written() -> Result<(), Failure> {
     let mut t = chains(15);
@@ -150,7 +149,7 @@ fn node_joins_while_every_key_is_written() -> Result<(), Failure> {
 }
 
 #[test]
-fn wiped_node_joins_anew() -> Result<(), Failure> {
+fn wiped_node_rejoins() -> Result<(), Failure> {
     let mut t = chains(8);
     t.clients(4).run(Mix::default()).operations(200)?;
     t.restart("5554").wipe_disk();
@@ -159,10 +158,10 @@ fn wiped_node_joins_anew() -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// Whatever a life that copies everything back has come to when it ends, the next one goes on to
-/// serve: also where nothing was left to do but to write down that it is done.
+/// The node crashes at every millisecond of its copy, including when only the final commit is
+/// missing.
 #[test]
-fn node_that_dies_while_it_joins_anew_goes_on() -> Result<(), Failure> {
+fn node_that_crashes_while_rejoining_recovers() -> Result<(), Failure> {
     let mut t = chains(16);
     for n in 0..20 {
         t.client("5556").set(&format!("k{n}"), "v")?;
@@ -173,7 +172,7 @@ fn node_that_dies_while_it_joins_anew_goes_on() -> Result<(), Failure> {
         if t.all_vote() {
             break;
         }
-        // Of a commit under way all may be found, a part, or nothing.
+        // The commit in progress survives wholly, partly or not at all.
         t.restart("5554").keep_disk();
         t.until_serving()?;
     }
@@ -181,7 +180,7 @@ fn node_that_dies_while_it_joins_anew_goes_on() -> Result<(), Failure> {
 }
 
 #[test]
-fn cut_off_node_comes_back() -> Result<(), Failure> {
+fn partitioned_node_rejoins() -> Result<(), Failure> {
     for seed in 0..4 {
         let mut t = chains(seed);
         t.after(ms(100), |t| {
@@ -195,11 +194,12 @@ fn cut_off_node_comes_back() -> Result<(), Failure> {
     Ok(())
 }
 
-/// It hears nobody, so it fears that all others are gone, and they hear what it proposes.
+/// The node receives nothing, so it suspects all its peers, and they receive its proposals.
 #[test]
-fn deaf_node_shuts_nobody_out() -> Result<(), Failure> {
+fn node_that_receives_nothing_removes_no_member() -> Result<(), Failure> {
     let mut t = chains(12);
-    // Its joins are the last changes of its chains: it may write to their registers at once.
+    // After rejoining, it owns the ballots of its chains' registers and can propose without a
+    // prepare.
     t.after(ms(100), |t| t.pause("5560", ms(600)));
     let history = t.clients(8).run(Mix::default().keys(40)).operations(1_500)?;
     history.assert_linearizable()?;
@@ -207,17 +207,17 @@ fn deaf_node_shuts_nobody_out() -> Result<(), Failure> {
     t.partition(&["5554", "5556", "5558", "5562"]).one_way();
     t.clients(5).run(Mix::default().keys(40)).operations(400)?;
     for n in 0..40 {
-        let said = t.client("5554").set(&format!("deaf-{n}"), "v")?;
-        assert_eq!(said, Outcome::Reply(Reply::Ok), "deaf-{n}");
+        let outcome = t.client("5554").set(&format!("deaf-{n}"), "v")?;
+        assert_eq!(outcome, Outcome::Reply(Reply::Ok), "deaf-{n}");
     }
     t.heal_and_settle()
 }
 
-/// With two of a key's three nodes gone the chain stops, and says that nothing was applied.
+/// With two of a key's three replicas down the chain stops, and operations are not applied.
 #[test]
-fn one_of_three_says_that_it_cannot() -> Result<(), Failure> {
+fn chain_without_a_majority_refuses_operations() -> Result<(), Failure> {
     let mut t = chains(9);
-    // Of five nodes two are gone: every range that has both is left with one.
+    // Every range that contains both nodes has one replica left.
     for node in ["5554", "5558"] {
         t.crash(node);
     }
@@ -231,17 +231,16 @@ fn one_of_three_says_that_it_cannot() -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// The longest that an operation took which was called at this time or later.
+/// The longest duration of an operation that started at `from` or later.
 fn slowest(history: &History, from: Duration) -> Option<Duration> {
     let counts = |operation: &&Operation| Duration::from_micros(operation.call) >= from;
     let took = |operation: &Operation| Some(operation.returned? - operation.call);
     history.operations.iter().filter(counts).filter_map(took).max().map(Duration::from_micros)
 }
 
-/// A connection that breaks takes with it what was passed on, asked and answered. The next one says when
-/// to repeat it; a time-out would be 100 ms. In simulated time.
+/// A reconnect triggers the retransmission, well before the timeout of 100 ms.
 #[test]
-fn what_is_lost_with_a_connection_is_repeated_on_the_next() -> Result<(), Failure> {
+fn lost_messages_are_resent_on_reconnect() -> Result<(), Failure> {
     for seed in 0..6 {
         let mut t = chains(seed);
         let ids = t.ids();
@@ -259,11 +258,11 @@ fn what_is_lost_with_a_connection_is_repeated_on_the_next() -> Result<(), Failur
     Ok(())
 }
 
-/// Whoever comes back after a moment without connections reaches all others at about one time. With one of
-/// them alone it is a majority, and shuts out those it has not heard yet.
+/// A node that reconnects reaches its peers at almost the same time. With the first one it has a
+/// majority, and could remove those that have not yet answered.
 #[test]
-fn node_that_was_cut_off_hardly_ever_shuts_others_out() -> Result<(), Failure> {
-    let mut shut_out = 0;
+fn reconnecting_node_rarely_removes_other_members() -> Result<(), Failure> {
+    let mut removals = 0;
     for seed in 0..30 {
         let mut t = Config { keep_log: true, ..config(seed) }.start();
         t.clients(20).run(Mix::default().keys(100)).start();
@@ -284,16 +283,16 @@ fn node_that_was_cut_off_hardly_ever_shuts_others_out() -> Result<(), Failure> {
             members.len() < 3 && members.contains(&"5560")
         };
         let mut announced = t.messages().into_iter().filter(|line| line.contains(" Announce "));
-        shut_out += u32::from(announced.any(|line| lacks_another(&line)));
+        removals += u32::from(announced.any(|line| lacks_another(&line)));
     }
-    assert!(shut_out < 4, "in {shut_out} of 30 runs");
+    assert!(removals < 4, "in {removals} of 30 runs");
     Ok(())
 }
 
-/// Reads wait while a new tail copies what it still lacks: a few messages, however many places of the
-/// range it lies in. In simulated time.
+/// Reads wait while a new tail copies the last changes. That takes a few messages, however
+/// scattered the keys are.
 #[test]
-fn node_that_joins_holds_reads_up_for_a_moment() -> Result<(), Failure> {
+fn joining_node_delays_reads_only_briefly() -> Result<(), Failure> {
     for seed in 0..4 {
         let mut t = chains(seed);
         let back = t.elapsed() + ms(1_100);
@@ -308,7 +307,7 @@ fn node_that_joins_holds_reads_up_for_a_moment() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Messages of this type that have left a node.
+/// Counts the sent messages of a type.
 fn sent(t: &Sim, name: &str) -> usize {
     // Arrivals are indented.
     let sent = |line: &&String| line.get(12..).is_some_and(|rest| !rest.starts_with(' '));
@@ -316,10 +315,10 @@ fn sent(t: &Sim, name: &str) -> usize {
     t.messages().iter().filter(sent).filter(named).count()
 }
 
-/// In a chain of three a write is passed on twice and answered once; a read goes to the tail, which
-/// asks one other node, once for all that wait.
+/// In a chain of three, a write is forwarded twice and answered once. A read goes to the tail,
+/// which confirms its epoch with one other node.
 #[test]
-fn messages_of_a_write_and_of_a_read() -> Result<(), Failure> {
+fn writes_and_reads_send_the_expected_messages() -> Result<(), Failure> {
     const EACH: usize = 60;
     let mut t = Config { keep_log: true, ..config(10) }.start();
     t.advance(ms(1_000))?;
@@ -327,19 +326,18 @@ fn messages_of_a_write_and_of_a_read() -> Result<(), Failure> {
         t.client("5554").set(&format!("k{n}"), "v")?;
     }
     assert_eq!(sent(&t, "Forward"), 2 * EACH);
-    // Where the tail is the asking node itself no answer travels.
+    // No answer is sent if the tail is the client's node.
     assert!(sent(&t, "Answer") <= EACH);
     assert_eq!(sent(&t, "Confirm"), 0);
     for n in 0..EACH {
         t.client("5554").get(&format!("k{n}"))?;
     }
-    assert_eq!(sent(&t, "Forward"), 2 * EACH, "a read passes nothing on");
+    assert_eq!(sent(&t, "Forward"), 2 * EACH, "a read forwards nothing");
     assert_eq!(sent(&t, "Confirm"), EACH);
     assert_eq!(sent(&t, "Confirmed"), EACH);
     Ok(())
 }
 
-/// A busy tail asks once for many reads.
 #[test]
 fn reads_share_confirmations() -> Result<(), Failure> {
     let mut t = Config { keep_log: true, ..config(11) }.start();
@@ -351,10 +349,10 @@ fn reads_share_confirmations() -> Result<(), Failure> {
     Ok(())
 }
 
-/// A node that hears nobody asks for nothing it cannot get, and time goes on: past the end of its
-/// connections and of what others believe of it.
+/// A partitioned node must not spin, also after its connections have timed out and its peers
+/// suspect it.
 #[test]
-fn time_passes_on_an_idle_ring_with_a_node_cut_off() -> Result<(), Failure> {
+fn partitioned_node_does_not_spin() -> Result<(), Failure> {
     for seed in 0..3 {
         for node in ["5554", "5558", "5562"] {
             let mut t = chains(seed);
@@ -368,13 +366,14 @@ fn time_passes_on_an_idle_ring_with_a_node_cut_off() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Its disk has no room for what one range holds. Of the others, which hold nothing, it is the tail at once.
+/// The node has no space for the one range with data. It immediately becomes the tail of the empty
+/// ranges.
 #[test]
 fn node_that_cannot_copy_one_range_answers_for_the_others() -> Result<(), Failure> {
     let mut t = Config { nodes: vec![5554, 5556, 5558], ..config(16) }.start();
     assert_eq!(t.client("5554").set("kept", "v")?, Outcome::Reply(Reply::Ok));
     t.disk("5558").low(ms(60_000));
-    // So that it has looked at its disk before it copies.
+    // Lets the node measure its disk before it copies.
     for other in ["5554", "5556"] {
         t.latency(other, "5558", ms(60)..ms(65));
     }
@@ -382,8 +381,8 @@ fn node_that_cannot_copy_one_range_answers_for_the_others() -> Result<(), Failur
     t.advance(ms(3_000))?;
     for n in 0..20 {
         for node in ["5554", "5558"] {
-            let said = t.client(node).get(&format!("none-{n}"))?;
-            assert_eq!(said, Outcome::Reply(Reply::Nil), "GET none-{n} at {node}");
+            let outcome = t.client(node).get(&format!("none-{n}"))?;
+            assert_eq!(outcome, Outcome::Reply(Reply::Nil), "GET none-{n} at {node}");
         }
     }
     assert_eq!(t.client("5558").get("kept")?, value("v"));

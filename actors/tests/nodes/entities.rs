@@ -1,4 +1,5 @@
-//! Entities in a simulated ring: each message counts once, whatever dies meanwhile, and no handler harms a node.
+//! Entities in a simulated cluster: exactly-once messages under crashes, and isolation of panicking
+//! handlers.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -56,7 +57,7 @@ impl Look<Get> for Counter {
 
 simpledynamo_actors::entity!(Counter as "counter": Add, Break, Get);
 
-/// Closes after a while of silence.
+/// Closes after [`IDLE`] without a message.
 #[derive(Default, Serialize, Deserialize)]
 struct Session {
     last: u64,
@@ -142,19 +143,18 @@ impl Handle<Place> for Order {
 impl Handle<Reserved> for Order {
     type Reply = ();
     fn handle(&mut self, Reserved(yes): Reserved, _: &mut Cx<Self>) {
-        let Order::Waiting(n) = *self else { panic!("nothing was asked for") };
+        let Order::Waiting(n) = *self else { panic!("no reservation was requested") };
         *self = if yes { Order::Shipped(n) } else { Order::Refused };
     }
 }
 
-/// What was shipped; none while it waits.
+/// The shipped quantity, or `None` while the order waits.
 impl Look<Get> for Order {
     type Reply = Option<u32>;
     fn look(&self, _: Get, _: &Cx<Self>) -> Option<u32> {
         match self {
             Order::Shipped(n) => Some(*n),
             Order::Refused => Some(0),
-            // Nobody has placed it.
             Order::New => Some(0),
             Order::Waiting(_) => None,
         }
@@ -200,7 +200,7 @@ fn count(_client: u32, n: u64, rng: &mut Rng) -> (Key, Command) {
     asked.unwrap()
 }
 
-fn told<R: DeserializeOwned>(outcome: Outcome) -> R {
+fn decode<R: DeserializeOwned>(outcome: Outcome) -> R {
     match outcome {
         Outcome::Reply(Reply::Bulk(bytes)) => entity::reply(&bytes).unwrap(),
         other => panic!("{other}"),
@@ -208,10 +208,10 @@ fn told<R: DeserializeOwned>(outcome: Outcome) -> R {
 }
 
 fn number(outcome: Outcome) -> u64 {
-    told(outcome)
+    decode(outcome)
 }
 
-/// Has a message handled, however often it has to be asked for.
+/// Retries a message until it gets a reply.
 fn ask(t: &mut Sim, node: &str, (key, command): (Key, Command)) -> Result<Outcome, Failure> {
     let key = std::str::from_utf8(&key).unwrap();
     loop {
@@ -224,7 +224,7 @@ fn ask(t: &mut Sim, node: &str, (key, command): (Key, Command)) -> Result<Outcom
 }
 
 #[test]
-fn timer_goes_off_once_whoever_dies() -> Result<(), Failure> {
+fn timer_fires_once_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=8 {
         let replication = if seed % 4 == 0 { Replication::Chain } else { Replication::Quorum };
         let mut t = Config { replication, ..Config::new(seed) }.with::<Session>().start();
@@ -233,7 +233,8 @@ fn timer_goes_off_once_whoever_dies() -> Result<(), Failure> {
         ask(&mut t, "5554", touch())?;
         t.advance(Duration::from_secs(20))?;
         ask(&mut t, "5556", touch())?;
-        // The node that would see to the timer is dead when it is due; all start anew in between.
+        // The timer's coordinator is down when it is due. With even seeds, all replicas restart
+        // first.
         let holders = t.holders("session/s")?;
         if seed % 2 == 0 {
             holders.iter().for_each(|node| t.restart(*node).keep_disk());
@@ -242,18 +243,18 @@ fn timer_goes_off_once_whoever_dies() -> Result<(), Failure> {
         t.crash(holders[0]);
         let alive = holders[1].to_string();
         t.advance(Duration::from_secs(25))?;
-        assert_eq!(told::<u32>(ask(&mut t, &alive, closed())?), 0, "it was touched after 20 s");
+        assert_eq!(decode::<u32>(ask(&mut t, &alive, closed())?), 0, "it was touched after 20 s");
         t.advance(Duration::from_secs(10))?;
-        assert_eq!(told::<u32>(ask(&mut t, &alive, closed())?), 1);
+        assert_eq!(decode::<u32>(ask(&mut t, &alive, closed())?), 1);
         t.restart(holders[0]).keep_disk();
         t.advance(Duration::from_secs(60))?;
-        assert_eq!(told::<u32>(ask(&mut t, &alive, closed())?), 1, "the timer went off again");
+        assert_eq!(decode::<u32>(ask(&mut t, &alive, closed())?), 1, "the timer fired twice");
     }
     Ok(())
 }
 
 #[test]
-fn letters_arrive_once_whoever_dies() -> Result<(), Failure> {
+fn outgoing_messages_arrive_once_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=6 {
         let mut t = Config::new(seed).with::<Order>().with::<Stock>().start();
         ask(&mut t, "5554", entity::ask::<Stock, _>("shelf", &Fill(100)).unwrap())?;
@@ -271,18 +272,18 @@ fn letters_arrive_once_whoever_dies() -> Result<(), Failure> {
         let mut shipped = 0;
         for number in 0..40 {
             let get = entity::look::<Order, _>(&number.to_string(), &Get).unwrap();
-            let order: Option<u32> = told(ask(&mut t, "5560", get)?);
-            shipped += order.unwrap_or_else(|| panic!("order {number} waits for ever"));
+            let order: Option<u32> = decode(ask(&mut t, "5560", get)?);
+            shipped += order.unwrap_or_else(|| panic!("order {number} waits forever"));
         }
         let get = entity::look::<Stock, _>("shelf", &Get).unwrap();
-        let (left, taken): (u32, u32) = told(ask(&mut t, "5560", get)?);
+        let (left, taken): (u32, u32) = decode(ask(&mut t, "5560", get)?);
         assert_eq!((left, taken, shipped), (0, 100, 100), "seed {seed}");
     }
     Ok(())
 }
 
 #[test]
-fn counter_keeps_its_word_while_nodes_die() -> Result<(), Failure> {
+fn counter_stays_linearizable_despite_crashes() -> Result<(), Failure> {
     for seed in 1..=12 {
         let replication = if seed % 3 == 0 { Replication::Chain } else { Replication::Quorum };
         let mut t = Config { replication, ..Config::new(seed) }.with::<Counter>().start();
@@ -302,7 +303,7 @@ fn counter_keeps_its_word_while_nodes_die() -> Result<(), Failure> {
 }
 
 #[test]
-fn handler_that_panics_changes_nothing_and_harms_nobody() -> Result<(), Failure> {
+fn panicking_handler_changes_no_state_and_stops_no_node() -> Result<(), Failure> {
     let mut t = Config::new(3).with::<Counter>().start();
     let (key, add) = entity::ask::<Counter, _>("a", &Add(2)).unwrap();
     let (_, broken) = entity::ask::<Counter, _>("a", &Break).unwrap();
@@ -322,19 +323,19 @@ fn handler_that_panics_changes_nothing_and_harms_nobody() -> Result<(), Failure>
 }
 
 #[test]
-fn message_with_an_id_counts_once_for_an_hour() -> Result<(), Failure> {
+fn message_with_an_id_is_applied_once() -> Result<(), Failure> {
     let mut t = Config::new(5).with::<Counter>().start();
     let pay = |id| entity::ask_once::<Counter, _>("a", &Add(1), id).unwrap();
     for node in ["5554", "5558", "5562"] {
         assert_eq!(number(ask(&mut t, node, pay("one"))?), 1);
     }
     assert_eq!(number(ask(&mut t, "5554", pay("two"))?), 2);
-    assert_eq!(number(ask(&mut t, "5560", pay("one"))?), 1, "the reply it had");
+    assert_eq!(number(ask(&mut t, "5560", pay("one"))?), 1, "the original reply");
     Ok(())
 }
 
 #[test]
-fn message_that_no_node_knows_is_not_applied_and_says_so() -> Result<(), Failure> {
+fn message_of_an_unknown_type_is_not_applied() -> Result<(), Failure> {
     let mut t = Config::new(4).start();
     let (key, add) = entity::ask::<Counter, _>("a", &Add(2)).unwrap();
     let key = std::str::from_utf8(&key).unwrap();
@@ -344,7 +345,7 @@ fn message_that_no_node_knows_is_not_applied_and_says_so() -> Result<(), Failure
     Ok(())
 }
 
-/// Gives a job.
+/// Creates a job.
 #[derive(Default, Serialize, Deserialize)]
 struct Clerk;
 #[derive(Serialize, Deserialize)]
@@ -359,7 +360,7 @@ impl Handle<Write> for Clerk {
 
 simpledynamo_actors::entity!(Clerk as "clerk": Write);
 
-/// Executes a command at this time on keys as they are stored, and stores what it changes.
+/// Executes a command on `stored` at the time `wall`, and applies its changes.
 fn execute(stored: &mut BTreeMap<Key, Datum>, wall: u64, args: &[Bytes]) -> Frame {
     let entities = EntityTypes::new([Clerk::entity_type()]).unwrap();
     let context = Context { entities, ..Context::new(wall, 1_000) };
@@ -381,7 +382,7 @@ fn execute(stored: &mut BTreeMap<Key, Datum>, wall: u64, args: &[Bytes]) -> Fram
 }
 
 #[test]
-fn job_belongs_to_whoever_has_put_it_off() {
+fn only_the_lease_holder_extends_a_job() {
     let args = |command: Command| {
         let Command::Call(call) = command else { panic!("{command:?}") };
         call.args().unwrap()
@@ -404,11 +405,11 @@ fn job_belongs_to_whoever_has_put_it_off() {
             other => panic!("{other:?}"),
         };
     assert_eq!(put_off(1_002, 0, 5_000), Some(1), "the first try");
-    assert_eq!(put_off(1_003, 0, 5_001), None, "somebody is at it");
-    assert_eq!(put_off(4_000, 5_000, 8_000), Some(1), "the same one goes on");
+    assert_eq!(put_off(1_003, 0, 5_001), None, "another worker holds the lease");
+    assert_eq!(put_off(4_000, 5_000, 8_000), Some(1), "the holder extends its lease");
     assert_eq!(put_off(5_002, 0, 9_000), None);
-    assert_eq!(put_off(8_000, 0, 11_000), Some(2), "he is dead");
-    assert_eq!(put_off(8_001, 8_000, 12_000), None, "and too late");
+    assert_eq!(put_off(8_000, 0, 11_000), Some(2), "the lease has expired");
+    assert_eq!(put_off(8_001, 8_000, 12_000), None, "the old holder is too late");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Scenarios: whole nodes, one fault each, on simulated time.
+//! Scenarios with one fault each in whole simulated nodes, and short runs of the swarm.
 
 use crate::seeds;
 use actix::{Actor, AsyncContext};
@@ -32,7 +32,7 @@ fn value(text: &str) -> Outcome {
 }
 
 #[test]
-fn what_one_node_took_another_gives() -> Result<(), Failure> {
+fn a_write_at_one_node_is_read_at_another() -> Result<(), Failure> {
     let mut t = sim(1);
     assert_eq!(t.client("5554").set("greeting", "hello")?, ok());
     assert_eq!(t.client("5562").get("greeting")?, value("hello"));
@@ -58,7 +58,7 @@ fn same_seed_same_messages() -> Result<(), Failure> {
 }
 
 #[test]
-fn crashed_coordinator_costs_no_acknowledged_write() -> Result<(), Failure> {
+fn coordinator_crash_loses_no_acknowledged_write() -> Result<(), Failure> {
     let mut t = sim(2);
     t.crash_when(|e| e.sent::<Accept>().at("5556").nth(5));
     t.after(ms(900), |t| t.restart("5556").keep_disk());
@@ -68,7 +68,7 @@ fn crashed_coordinator_costs_no_acknowledged_write() -> Result<(), Failure> {
 }
 
 #[test]
-fn accepts_lost_twice_are_made_good() -> Result<(), Failure> {
+fn lost_accepts_are_retried() -> Result<(), Failure> {
     let mut t = sim(3);
     t.every_link(|link| {
         link.only::<Accept>().drop_first(2);
@@ -79,12 +79,11 @@ fn accepts_lost_twice_are_made_good() -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// A connection that breaks takes what was on it with it. In simulated time.
 #[test]
-fn what_is_lost_with_a_connection_is_asked_for_again_on_the_next() -> Result<(), Failure> {
+fn lost_requests_are_resent_on_reconnect() -> Result<(), Failure> {
     for seed in 30..36 {
         let mut t = sim(seed);
-        // 5558 coordinates half of the keys, with these two as the other replicas; 5554 asks it.
+        // 5558 coordinates half of the keys, with 5560 and 5562 as replicas; 5554 routes to it.
         for at in (1..40).map(|n| ms(10 * n)) {
             t.after(at, |t| {
                 for (one, other) in [(5558, 5560), (5558, 5562), (5554, 5558)] {
@@ -95,17 +94,16 @@ fn what_is_lost_with_a_connection_is_asked_for_again_on_the_next() -> Result<(),
         let history = t.clients(20).run(Mix::default()).operations(2_000)?;
         let took = |operation: &Operation| Some(operation.returned? - operation.call);
         let slowest = history.operations.iter().filter_map(took).max();
-        // Less than a time-out; where the round or its coordinator is waited for it would be five.
+        // Less than one timeout. Waiting for the round or its coordinator would take five.
         assert!(slowest.is_some_and(|it| it < 100_000), "seed {seed}: {slowest:?} µs");
         history.assert_linearizable()?;
     }
     Ok(())
 }
 
-/// Nodes whose connections break again and again dial each other ever more seldom, but not so seldom
-/// that anybody waits for long when that is over. In simulated time.
+/// The reconnect backoff grows while connections keep breaking, but stays short.
 #[test]
-fn nodes_that_were_cut_off_are_soon_back() -> Result<(), Failure> {
+fn nodes_reconnect_promptly_after_repeated_resets() -> Result<(), Failure> {
     for seed in 0..12 {
         let mut t = Config { nodes: vec![5554, 5556, 5558], ..Config::new(seed) }.start();
         t.crash(5558);
@@ -121,10 +119,10 @@ fn nodes_that_were_cut_off_are_soon_back() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Seeds that every run of the tests tries.
+/// The number of fixed seeds.
 const SEEDS: u64 = 16;
 
-/// Seeds that are new with each commit.
+/// The number of seeds that change with each commit.
 const FRESH_SEEDS: u64 = 8;
 
 fn swarm_of(seeds: impl Iterator<Item = u64>) -> Figures {
@@ -170,7 +168,7 @@ fn swarm_of_seeds_that_once_failed_finds_nothing() {
 }
 
 #[test]
-fn failed_sync_ends_the_node_and_nothing_is_acknowledged_after_it() -> Result<(), Failure> {
+fn failed_sync_stops_the_node_and_loses_no_write() -> Result<(), Failure> {
     let mut t = sim(4);
     t.disk("5556").fail_sync();
     let history = t.clients(4).run(Mix::default()).operations(200)?;
@@ -190,7 +188,7 @@ fn wiped_node_copies_everything_back() -> Result<(), Failure> {
 }
 
 #[test]
-fn paused_coordinator_costs_no_reply_elsewhere() -> Result<(), Failure> {
+fn history_stays_linearizable_with_a_paused_coordinator() -> Result<(), Failure> {
     let mut t = sim(21);
     t.after(ms(60), |t| t.pause("5558", ms(900)));
     let history = t.clients(6).run(Mix::default()).operations(400)?;
@@ -199,23 +197,23 @@ fn paused_coordinator_costs_no_reply_elsewhere() -> Result<(), Failure> {
 }
 
 #[test]
-fn cut_off_node_acknowledges_nothing_and_learns_what_it_missed() -> Result<(), Failure> {
+fn minority_side_acknowledges_nothing_and_catches_up() -> Result<(), Failure> {
     let mut t = sim(22);
     let owner = "5554";
     assert_eq!(t.client(owner).set("greeting", "hello")?, ok());
     t.partition(&[owner, "5556"]);
-    // Three of five remain on the other side: of each key at least one replica.
+    // Each side has at least one replica of the key, and only one has a quorum.
     let cut = t.client(owner).set("greeting", "lost")?;
     let whole = t.client("5560").set("greeting", "kept")?;
     assert!(
         (cut == ok()) != (whole == ok()),
-        "both sides of a cut took a write: {cut:?} {whole:?}"
+        "exactly one side of a partition must accept a write: {cut:?} {whole:?}"
     );
     t.heal_and_settle()?;
     let (kept, other, loser) =
         if whole == ok() { ("kept", "lost", cut) } else { ("lost", "kept", whole) };
     let seen = t.client(5554).get("greeting")?;
-    // A request that waited in the network may arrive after the cut: unknown, it may still count.
+    // A request with an unknown outcome may arrive after the partition and take effect.
     let late = loser == Outcome::Unknown && seen == value(other);
     assert!(seen == value(kept) || late, "{seen:?} after {kept} was acknowledged, {loser:?}");
     for node in [5556, 5558, 5560, 5562] {
@@ -239,7 +237,7 @@ fn skewed_and_jumping_clocks_bring_no_expired_value_back() -> Result<(), Failure
     for node in [5558, 5562, 5554, 5556, 5560] {
         assert_eq!(t.client(node).get("x")?, gone);
     }
-    // Once gone, no slow clock finds it again.
+    // A slow clock must not revive the value.
     for node in [5554, 5556, 5558, 5560, 5562] {
         t.skew(node, -20_000);
         assert_eq!(t.client(node).get("x")?, gone);
@@ -248,7 +246,7 @@ fn skewed_and_jumping_clocks_bring_no_expired_value_back() -> Result<(), Failure
 }
 
 #[test]
-fn full_disk_ends_the_node_and_room_brings_it_back() -> Result<(), Failure> {
+fn full_disk_stops_the_node_until_space_is_freed() -> Result<(), Failure> {
     let mut t = sim(24);
     t.disk("5560").full();
     let history = t.clients(4).run(Mix::default()).operations(200)?;
@@ -261,7 +259,7 @@ fn full_disk_ends_the_node_and_room_brings_it_back() -> Result<(), Failure> {
 }
 
 #[test]
-fn torn_write_is_found_in_part_and_nothing_is_counted_twice() -> Result<(), Failure> {
+fn torn_write_applies_nothing_twice() -> Result<(), Failure> {
     for seed in 25..30 {
         let mut t = Config::new(seed).start();
         for at in [100, 700, 1_300] {
@@ -276,20 +274,20 @@ fn torn_write_is_found_in_part_and_nothing_is_counted_twice() -> Result<(), Fail
     Ok(())
 }
 
-/// The panic of an actor is told by the run, not swallowed by actix.
+/// Actix would swallow the panic.
 #[test]
 fn actor_that_dies_fails_the_run() {
     let mut t = Config::new(31).start();
     t.after(ms(20), |t| t.break_actor("5556"));
     let ended = t.clients(3).run(Mix::default()).operations(100);
-    let failure = ended.expect_err("an actor died and the run went on");
-    assert!(failure.to_string().contains("an actor died"), "{failure}");
+    let failure = ended.expect_err("the run ignored a panic");
+    assert!(failure.to_string().contains("an actor panicked"), "{failure}");
     assert!(failure.to_string().contains("SEED=31"), "{failure}");
 }
 
-/// Somebody who is always busy keeps time from passing: the run fails, it does not hang.
+/// A task that never sleeps keeps simulated time from advancing.
 #[test]
-fn time_that_stands_still_fails_the_run() -> Result<(), Failure> {
+fn livelock_fails_the_run() -> Result<(), Failure> {
     let config = Config::new(32).beside(|_, _, _| {
         tokio::task::spawn_local(async move {
             tokio::time::sleep(ms(1_000)).await;
@@ -300,14 +298,14 @@ fn time_that_stands_still_fails_the_run() -> Result<(), Failure> {
     });
     let mut t = config.start();
     t.advance(ms(100))?;
-    let failure = t.advance(ms(2_000)).expect_err("time went on");
-    assert!(failure.to_string().contains("time stands still"), "{failure}");
+    let failure = t.advance(ms(2_000)).expect_err("the livelock was not detected");
+    assert!(failure.to_string().contains("livelock"), "{failure}");
     assert!(failure.to_string().contains("SEED=32"), "{failure}");
     Ok(())
 }
 
-/// A node that lost its store finds nothing of a key that it had acknowledged. If it said so, that and
-/// what the replica says that was cut off at the time would be a quorum for "not there".
+/// A node that lost its store has no record of a key that it acknowledged. Together with the
+/// replica that missed the write, its answer would be a quorum for "absent".
 #[test]
 fn learner_answers_no_query() -> Result<(), Failure> {
     for (key, workers) in (0..6).map(|number| (format!("key-{number}"), number % 2 * 3)) {
@@ -319,7 +317,7 @@ fn learner_answers_no_query() -> Result<(), Failure> {
         t.link(first, second).only::<Digests>().drop(1.0);
         t.restart(second).wipe_disk();
         t.rejoin(third);
-        // All peers have let it in: it serves clients, and does not vote.
+        // Waits until the node serves clients. It does not vote yet.
         while t.client(second).get("another")? == Outcome::NotApplied {
             t.advance(ms(20))?;
         }
@@ -333,8 +331,8 @@ fn learner_answers_no_query() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks once of its node, when it is told to.
-struct Once {
+/// Sends one command to its node when `go` is set.
+struct OneRequest {
     node: NodeHandle,
     key: &'static str,
     command: Command,
@@ -342,8 +340,8 @@ struct Once {
     end: Arc<Mutex<Option<Verdict>>>,
 }
 
-impl Actor for Once {
-    type Context = actix::Context<Once>;
+impl Actor for OneRequest {
+    type Context = actix::Context<OneRequest>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.run_interval(ms(1), |me, ctx| {
@@ -362,11 +360,12 @@ impl Actor for Once {
     }
 }
 
-/// A router that is no replica holds the word of a node that then loses its store, and waits for the
-/// other's. Together they would be a quorum of which one holds the value. It is told twice of the new
-/// life, by the connection and before the node is welcomed; without either this fails.
+/// A router that is not a replica has the answer of a node that then loses its store, and waits for
+/// a second answer. Both together would form a quorum for a value that only one replica holds. The
+/// router learns of the new incarnation from the connection and before the node is welcomed; the
+/// test fails without either.
 #[test]
-fn router_forgets_what_a_former_life_held() -> Result<(), Failure> {
+fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     let key = "greeting";
     let holders = Config::new(5).start().holders(key)?;
     let &[first, second, third] = holders.as_slice() else { panic!("{holders:?}") };
@@ -386,7 +385,7 @@ fn router_forgets_what_a_former_life_held() -> Result<(), Failure> {
         } else {
             return;
         };
-        Once { node, key, command, go, end }.start();
+        OneRequest { node, key, command, go, end }.start();
     });
     let mut t = config.start();
     assert_eq!(t.client(first).set(key, "before")?, ok());
@@ -412,7 +411,7 @@ fn router_forgets_what_a_former_life_held() -> Result<(), Failure> {
             let held = [first, second, third].map(|node| t.held(node, key));
             let after = held.iter().flatten().flatten();
             let after = after.filter(|held| held.value == Some("after".into()));
-            assert!(after.count() >= 2, "{reply:?} is shown, and held: {held:?}");
+            assert!(after.count() >= 2, "{reply:?} was returned; replicas: {held:?}");
         }
     }
     t.heal_and_settle()?;
@@ -420,15 +419,15 @@ fn router_forgets_what_a_former_life_held() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks a node for something that must not take place for want of room; whether it was told so at once.
-fn is_refused_at_once(t: &mut Sim, key: &str) -> Result<bool, Failure> {
+/// Whether a write is refused immediately, as for lack of space.
+fn is_refused_immediately(t: &mut Sim, key: &str) -> Result<bool, Failure> {
     let began = t.elapsed();
     let outcome = t.client("5554").set(key, "a new value")?;
     Ok(outcome == Outcome::NotApplied && t.elapsed() - began < ms(50))
 }
 
 #[test]
-fn one_disk_that_is_nearly_full_costs_no_write() -> Result<(), Failure> {
+fn one_nearly_full_disk_fails_no_write() -> Result<(), Failure> {
     for spent in [false, true] {
         let mut t = sim(60);
         let disk = t.disk("5558");
@@ -437,24 +436,23 @@ fn one_disk_that_is_nearly_full_costs_no_write() -> Result<(), Failure> {
         } else {
             disk.low(ms(60_000))
         }
-        // Until the node has looked.
+        // Lets the node measure its disk.
         t.advance(ms(200))?;
         let history = t.clients(5).run(Mix::default()).operations(500)?;
         assert_eq!(history.outcomes(), (500, 0, 0), "replied, not applied, unknown");
         for key in 0..20 {
             assert_eq!(t.client("5554").set(&format!("late {key}"), "v")?, ok());
         }
-        assert!(t.local("5558")?.is_empty(), "it takes no new value");
+        assert!(t.local("5558")?.is_empty(), "it accepts no new value");
         t.heal_and_settle()?;
-        assert!(!t.local("5558")?.is_empty(), "it copies what it has turned away");
+        assert!(!t.local("5558")?.is_empty(), "it catches up on the refused values");
         history.assert_linearizable()?;
     }
     Ok(())
 }
 
 #[test]
-fn with_two_disks_nearly_full_keys_are_read_and_deleted_and_writes_come_back() -> Result<(), Failure>
-{
+fn nearly_full_disks_refuse_writes_but_allow_reads_and_deletes() -> Result<(), Failure> {
     for (replication, full) in
         [(Replication::Quorum, &["5558", "5560"][..]), (Replication::Chain, &["5560"][..])]
     {
@@ -465,10 +463,10 @@ fn with_two_disks_nearly_full_keys_are_read_and_deleted_and_writes_come_back() -
         for node in full {
             t.disk(*node).low(ms(60_000));
         }
-        // Until the peers have said so.
+        // Lets the peers report their disks.
         t.advance(ms(2_500))?;
-        assert!(is_refused_at_once(&mut t, "new")?, "{}", replication.name());
-        assert!(is_refused_at_once(&mut t, "old")?);
+        assert!(is_refused_immediately(&mut t, "new")?, "{}", replication.name());
+        assert!(is_refused_immediately(&mut t, "old")?);
         assert_eq!(t.client("5554").get("old")?, value("a"));
         assert_eq!(t.client("5554").del("old")?, Outcome::Reply(Reply::Int(1)));
         assert_eq!(t.client("5560").get("old")?, Outcome::Reply(Reply::Nil));
@@ -490,10 +488,10 @@ fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failu
         NODES.into_iter().for_each(|node| t.disk(node).low(ms(20_000)));
         for _ in 0..2 {
             NODES.into_iter().for_each(|node| t.restart(node).keep_disk());
-            // Until the peers have reported their disks.
+            // Lets the peers report their disks.
             t.advance(ms(2_500))?;
             assert!(t.all_vote(), "{}", replication.name());
-            assert!(is_refused_at_once(&mut t, "new")?, "{}", replication.name());
+            assert!(is_refused_immediately(&mut t, "new")?, "{}", replication.name());
             assert_eq!(t.client("5560").get("old")?, value("a"));
         }
         t.advance(ms(20_000))?;
@@ -503,7 +501,8 @@ fn disks_that_stay_nearly_full_across_restarts_lose_no_key() -> Result<(), Failu
     Ok(())
 }
 
-/// Its first life on the empty disk has an older name than the last one. It begins again under a later one, as a process does.
+/// The first incarnation on the empty disk has a lower number than the last one on the old disk.
+/// The node must restart with a higher number, as a real process does.
 #[test]
 fn node_that_loses_its_disk_while_its_clock_is_behind_comes_back() -> Result<(), Failure> {
     let mut t = sim(3);
@@ -529,7 +528,7 @@ fn the_next_write_drops_the_results_that_other_routers_have_finished_with() -> R
 }
 
 #[test]
-fn few_coordinators_serve_many_keys_and_end_when_nobody_asks() -> Result<(), Failure> {
+fn few_coordinators_serve_many_keys_and_stop_when_idle() -> Result<(), Failure> {
     let mut t = Config { coordinators: 2, ..Config::new(1) }.start();
     let most =
         |t: &mut Sim| t.statuses().map(|all| all.values().map(|it| it.requests.coordinators).max());
@@ -544,7 +543,7 @@ fn few_coordinators_serve_many_keys_and_end_when_nobody_asks() -> Result<(), Fai
     Ok(())
 }
 
-/// A second pass behind the first would say that something was missed, and a large store would never be level.
+/// A queued second pass would imply missed writes, so a large store would never be in sync.
 #[test]
 fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     const LATE: NodeId = NodeId(5558);

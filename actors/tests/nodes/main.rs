@@ -1,7 +1,7 @@
 //! Simulation tests: whole nodes, with the production actors, in simulated time.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
-#![allow(clippy::print_stdout, reason = "figures, shown with --nocapture")]
+#![allow(clippy::print_stdout, reason = "statistics, shown with --nocapture")]
 
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
@@ -12,6 +12,6 @@ mod entities;
 mod harness;
 mod transactions;
 
-/// The allocator of the nodes. Simulations allocate so much that it saves a good part of their time.
+/// The allocator of real nodes. It also speeds up the simulations considerably.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

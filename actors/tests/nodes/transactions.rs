@@ -1,4 +1,4 @@
-//! Whole nodes after a router has died in a transaction, and scans that meet a dead node.
+//! Recovery of transactions whose router has died, and scans that meet a dead node.
 
 use simpledynamo_actors::{
     harness::{Config, Failure, Faults, Sim},
@@ -20,7 +20,7 @@ fn three_nodes(replication: Replication) -> Sim {
     Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start()
 }
 
-/// Not through a client of the harness, which repeats a command until its reply is an ordinary one.
+/// Bypasses the harness's client, which would retry until it gets an ordinary reply.
 fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
     let (key, command) = (Key::from(key), step.into());
     t.inside(NodeId(NODE), |node| async move {
@@ -33,7 +33,7 @@ fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
     })
 }
 
-/// Plays the router of `RENAME oldN newN`, which dies after so many of its four writes.
+/// Acts as the router of `RENAME oldN newN`, and stops after `writes` of its four writes.
 fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     let (old, new) = (format!("old{writes}"), format!("new{writes}"));
     t.client(NODE).set(&old, "v")?;
@@ -55,7 +55,7 @@ fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The keys that exist after all four renames: only the first lacks a vote.
+/// The keys that exist after all four renames. Only the first rename lacks a vote and aborts.
 const RENAMED: [&str; 4] = ["new2", "new3", "new4", "old1"];
 
 fn scan(t: &mut Sim, node: NodeId) -> Result<Vec<String>, Failure> {
@@ -72,7 +72,7 @@ fn scan(t: &mut Sim, node: NodeId) -> Result<Vec<String>, Failure> {
 }
 
 #[test]
-fn a_scan_recovers_the_transactions_that_it_meets() -> Result<(), Failure> {
+fn a_scan_recovers_abandoned_transactions() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {
         let mut t = three_nodes(replication);
         (1..=4).try_for_each(|writes| abandon_rename(&mut t, writes))?;
@@ -82,7 +82,7 @@ fn a_scan_recovers_the_transactions_that_it_meets() -> Result<(), Failure> {
 }
 
 #[test]
-fn the_sweep_removes_what_a_dead_router_left() -> Result<(), Failure> {
+fn the_sweep_cleans_up_after_a_dead_router() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Quorum);
     (1..=4).try_for_each(|writes| abandon_rename(&mut t, writes))?;
     assert_eq!(step(&mut t, "refusing", TxnStep::Settle(TxnId(1, 9)))?, TxnReply::No);
@@ -104,7 +104,7 @@ fn the_sweep_removes_what_a_dead_router_left() -> Result<(), Failure> {
     Ok(())
 }
 
-/// No read or write tells the chain that its tail is dead.
+/// No read or write reveals the dead tail.
 #[test]
 fn a_scan_alone_makes_a_chain_replace_its_dead_tail() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Chain);
