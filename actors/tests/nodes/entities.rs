@@ -1,6 +1,7 @@
 //! Entities in a simulated cluster: exactly-once messages under crashes, and isolation of panicking
 //! handlers.
 
+use crate::fixtures::{Add, Break, Counter, Get};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{
@@ -22,40 +23,6 @@ use simpledynamo_protocol::{
     record::Key,
 };
 use std::{collections::BTreeMap, time::Duration};
-
-#[derive(Default, Serialize, Deserialize)]
-struct Counter(u64);
-#[derive(Serialize, Deserialize)]
-struct Add(u64);
-#[derive(Serialize, Deserialize)]
-struct Get;
-#[derive(Serialize, Deserialize)]
-struct Break;
-
-impl Handle<Add> for Counter {
-    type Reply = u64;
-    fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
-        self.0 += n;
-        self.0
-    }
-}
-
-impl Handle<Break> for Counter {
-    type Reply = ();
-    fn handle(&mut self, _: Break, cx: &mut Cx<Self>) {
-        self.0 = 0;
-        panic!("{} is broken", cx.key);
-    }
-}
-
-impl Look<Get> for Counter {
-    type Reply = u64;
-    fn look(&self, _: Get, _: &Cx<Self>) -> u64 {
-        self.0
-    }
-}
-
-simpledynamo_actors::entity!(Counter as "counter": Add, Break, Get);
 
 /// Closes after [`IDLE`] without a message.
 #[derive(Default, Serialize, Deserialize)]

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "statistics, shown with --nocapture")]
 
+#[path = "../fixtures/entities.rs"]
+mod fixtures;
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
 
