@@ -5,8 +5,8 @@
 //! failure is also listed in `Cluster::refused`.
 
 use super::{
+    codec::{classify, to_args},
     stalls::StallDetector,
-    words::{classify, to_args},
 };
 use crate::{
     config::Cluster,
@@ -147,10 +147,10 @@ impl Connections {
         &mut self,
         node: usize,
         shared: &ClientsState,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) -> io::Result<RespReply> {
         let client = self.to(node, shared).await?;
-        let answer = client.call(words, REPLY_TIMEOUT).await;
+        let answer = client.call(args, REPLY_TIMEOUT).await;
         if answer.is_err() {
             self.0.remove(&node);
         }
@@ -166,8 +166,8 @@ impl Connections {
         shared: &ClientsState,
         (key, command): (Key, Command),
     ) -> io::Result<(Outcome, Option<String>)> {
-        let words = to_args(&key, &command)?;
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let args = to_args(&key, &command)?;
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         self.to(node, shared).await?;
         let index = shared.begin(Operation {
             client,
@@ -177,7 +177,7 @@ impl Connections {
             returned: None,
             outcome: Outcome::Unknown,
         });
-        let (outcome, error) = classify(self.call(node, shared, &words).await);
+        let (outcome, error) = classify(self.call(node, shared, &args).await);
         shared.end(index, &outcome);
         Ok((outcome, error))
     }

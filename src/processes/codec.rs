@@ -12,7 +12,7 @@ use std::io;
 /// Returns the RESP arguments of a command. Fails for the expiry and range commands, which no
 /// workload for processes generates.
 pub(crate) fn to_args(key: &Key, command: &Command) -> io::Result<Vec<Vec<u8>>> {
-    let mut words: Vec<Vec<u8>> = vec![command.name().into(), key.to_vec()];
+    let mut args: Vec<Vec<u8>> = vec![command.name().into(), key.to_vec()];
     match command {
         Command::Get
         | Command::GetDel
@@ -20,20 +20,20 @@ pub(crate) fn to_args(key: &Key, command: &Command) -> io::Result<Vec<Vec<u8>>> 
         | Command::Exists
         | Command::StrLen
         | Command::Type => {}
-        Command::IncrBy(by) => words.push(by.to_string().into()),
+        Command::IncrBy(by) => args.push(by.to_string().into()),
         Command::DelIfEq(value) | Command::Append(value) | Command::IncrByFloat(value) => {
-            words.push(value.to_vec());
+            args.push(value.to_vec());
         }
         Command::Set { value, condition, get, .. } => {
-            words.push(value.to_vec());
+            args.push(value.to_vec());
             match condition {
                 Condition::Always => {}
-                Condition::IfAbsent => words.push("NX".into()),
-                Condition::IfPresent => words.push("XX".into()),
-                Condition::IfEquals(old) => words.extend(["IFEQ".into(), old.to_vec()]),
+                Condition::IfAbsent => args.push("NX".into()),
+                Condition::IfPresent => args.push("XX".into()),
+                Condition::IfEquals(old) => args.extend(["IFEQ".into(), old.to_vec()]),
             }
             if *get {
-                words.push("GET".into());
+                args.push("GET".into());
             }
         }
         Command::Call(call) => {
@@ -45,7 +45,7 @@ pub(crate) fn to_args(key: &Key, command: &Command) -> io::Result<Vec<Vec<u8>>> 
             return Err(io::Error::new(io::ErrorKind::Unsupported, what));
         }
     }
-    Ok(words)
+    Ok(args)
 }
 
 /// Classifies a reply. Returns the outcome and the error text, if any.

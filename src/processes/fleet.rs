@@ -8,7 +8,7 @@
 //! terminates them (`--owner`); a paused node exits when it resumes.
 
 use super::{
-    foreign_load,
+    STALLED_WAITS_MAX, foreign_load,
     proxy::{Flow, Proxies},
     stalls::StallDetector,
 };
@@ -178,26 +178,29 @@ impl Fleet {
         self.until(&what, all).await
     }
 
-    /// Awaits `work`. Fails if a node exits meanwhile, or after [`WAIT_TIMEOUT`].
+    /// Awaits `work`. Fails if a node exits meanwhile, or after [`WAIT_TIMEOUT`]. The wait is
+    /// repeated if the host has stalled.
     pub(crate) async fn until<T>(
         &mut self,
         what: &str,
         work: impl Future<Output = T>,
     ) -> Result<T, Failure> {
-        let end = Instant::now() + WAIT_TIMEOUT;
         tokio::pin!(work);
-        loop {
-            if let Ok(result) = timeout(POLL_INTERVAL, &mut work).await {
-                return Ok(result);
+        let start = Instant::now();
+        for _ in 0..STALLED_WAITS_MAX {
+            let began = Instant::now();
+            while began.elapsed() < WAIT_TIMEOUT {
+                if let Ok(result) = timeout(POLL_INTERVAL, &mut work).await {
+                    return Ok(result);
+                }
+                self.check_alive()?;
             }
-            self.check_alive()?;
-            if Instant::now() > end {
-                let seconds = WAIT_TIMEOUT.as_secs();
-                return Err(Failure::new(format!(
-                    "timed out after {seconds} s waiting until {what}"
-                )));
+            if !self.stalls.stalled_since(began) {
+                break;
             }
         }
+        let seconds = start.elapsed().as_secs();
+        Err(Failure::new(format!("timed out after {seconds} s waiting until {what}")))
     }
 
     /// Sends SIGTERM and waits until the process has exited.

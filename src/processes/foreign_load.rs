@@ -24,8 +24,8 @@ pub(super) fn add_node(pid: u32) {
     NODES.lock().unwrap_or_else(PoisonError::into_inner).push(pid);
 }
 
-/// Whether other programs take more than half of the processor time that a test cluster needs. The measurement takes a
-/// tenth of a second.
+/// Whether other programs take more than half of the processor time that a test cluster needs. The
+/// measurement takes a tenth of a second.
 #[must_use]
 pub fn host_is_busy() -> bool {
     let before = Ticks::now();
@@ -66,7 +66,8 @@ impl Ticks {
         Some(Ticks { processors: lines.count() as u64, total, busy, own })
     }
 
-    /// The share of the needed processor time that other programs have taken since `before`, from 0 to 1.
+    /// The share of the needed processor time that other programs have taken since `before`, from 0
+    /// to 1.
     pub(super) fn taken_since(&self, before: &Ticks) -> f64 {
         let used = |(pid, ticks): (&u32, &u64)| {
             ticks.saturating_sub(before.own.get(pid).copied().unwrap_or(0))

@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep};
 
 impl Processes {
     /// Sends a command that is not part of the history.
-    pub(super) fn query(&mut self, node: NodeId, words: &[&[u8]]) -> Result<RespReply, Failure> {
+    pub(super) fn query(&mut self, node: NodeId, args: &[&[u8]]) -> Result<RespReply, Failure> {
         let index = self.index(node);
         if !self.is_running(node) {
             return Err(self.failure(&format!("{node} is down")));
         }
         let shared = Rc::clone(&self.ring.shared);
         let mut connections = std::mem::take(&mut self.connections);
-        let ask = async move { (connections.call(index, &shared, words).await, connections) };
+        let ask = async move { (connections.call(index, &shared, args).await, connections) };
         let began = Instant::now();
         let (answer, connections) = self.wait_for("a node answers", ask)?;
         self.connections = connections;
@@ -41,7 +41,7 @@ impl Processes {
 
 /// Waits until every running, unpaused node is available and votes. With chains it must also be in
 /// sync, as in the simulation, because a rejoining node still counts as a failure.
-pub(super) async fn serving(shared: Rc<ClientsState>) {
+pub(super) async fn wait_serving(shared: Rc<ClientsState>) {
     let chains = shared.cluster.replication == Replication::Chain;
     for node in 0..shared.availability.len() {
         let serves = async || {
@@ -56,7 +56,7 @@ pub(super) async fn serving(shared: Rc<ClientsState>) {
 }
 
 /// Waits until every node is in sync and no node suspects another.
-pub(super) async fn level(shared: Rc<ClientsState>) {
+pub(super) async fn wait_in_sync(shared: Rc<ClientsState>) {
     for node in 0..shared.availability.len() {
         while !is_settled(&shared.cluster, node).await {
             sleep(POLL_INTERVAL).await;
@@ -66,24 +66,22 @@ pub(super) async fn level(shared: Rc<ClientsState>) {
 
 /// Waits until every key of the history or of any node's store has converged. `differs` receives
 /// the latest difference.
-pub(super) async fn equal(shared: Rc<ClientsState>, differs: Rc<RefCell<String>>) {
+pub(super) async fn wait_converged(shared: Rc<ClientsState>, differs: Rc<RefCell<String>>) {
     let mut keys: BTreeSet<Key> =
         shared.operations.borrow().iter().map(|operation| operation.key.clone()).collect();
     let mut connections = Connections::default();
     let mut lists = Vec::new();
     for node in 0..shared.availability.len() {
         let answer = connections.call(node, &shared, &[b"DYNAMO", b"LOCAL"]).await;
-        let listed = answer.map_err(|error| error.to_string()).and_then(|it| words(&it));
+        let listed = answer.map_err(|error| error.to_string()).and_then(|it| bulk_strings(&it));
         match listed {
-            Ok(words) => {
-                lists.push(words.as_chunks().0.iter().map(|[key, _]| key.clone()).collect())
-            }
+            Ok(args) => lists.push(args.as_chunks().0.iter().map(|[key, _]| key.clone()).collect()),
             Err(what) => *differs.borrow_mut() = what,
         }
     }
     keys.extend(lists.into_iter().flat_map(|list: Vec<Vec<u8>>| list).map(Key::from));
     for key in keys {
-        while let Err(what) = one(&shared, &mut connections, &key).await {
+        while let Err(what) = check_key(&shared, &mut connections, &key).await {
             *differs.borrow_mut() = what;
             sleep(POLL_INTERVAL).await;
         }
@@ -91,7 +89,7 @@ pub(super) async fn equal(shared: Rc<ClientsState>, differs: Rc<RefCell<String>>
 }
 
 /// Checks once that a key is equal on its replicas and absent elsewhere.
-async fn one(
+async fn check_key(
     shared: &ClientsState,
     connections: &mut Connections,
     key: &Key,
@@ -150,20 +148,20 @@ pub(super) fn held(answer: &RespReply) -> Result<Option<Held>, String> {
 }
 
 /// Parses an array of bulk strings.
-fn words(answer: &RespReply) -> Result<Vec<Vec<u8>>, String> {
-    let RespReply::Array(words) = answer else { return unexpected(answer) };
+fn bulk_strings(answer: &RespReply) -> Result<Vec<Vec<u8>>, String> {
+    let RespReply::Array(args) = answer else { return unexpected(answer) };
     let word = |word: &RespReply| match word {
         RespReply::Bulk(Some(bytes)) => Ok(bytes.clone()),
         _ => unexpected(answer),
     };
-    words.iter().map(word).collect()
+    args.iter().map(word).collect()
 }
 
 /// Parses an array of alternating keys and values.
 pub(super) fn pairs(answer: &RespReply) -> Result<Pairs, String> {
-    let words = words(answer)?;
+    let args = bulk_strings(answer)?;
     let text = |bytes: &[u8]| Value::from(bytes).to_string();
-    Ok(words.as_chunks().0.iter().map(|[key, value]| (text(key), text(value))).collect())
+    Ok(args.as_chunks().0.iter().map(|[key, value]| (text(key), text(value))).collect())
 }
 
 /// Parses an array of node ids.

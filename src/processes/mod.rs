@@ -26,13 +26,13 @@
 //!   not.
 
 mod clients;
+pub(crate) mod codec;
 mod faults;
 pub(crate) mod fleet;
 mod foreign_load;
-mod looks;
+mod inspect;
 pub(crate) mod proxy;
 pub(crate) mod stalls;
-pub(crate) mod words;
 
 use crate::common::out;
 use clients::{ClientGroup, Connections, work};
@@ -339,16 +339,16 @@ impl Cluster for Processes {
 
     fn until_serving(&mut self) -> Result<(), Failure> {
         let shared = Rc::clone(&self.ring.shared);
-        self.wait_for("every node that is up serves", looks::serving(shared))
+        self.wait_for("every node that is up serves", inspect::wait_serving(shared))
     }
 
     fn heal_and_settle(&mut self) -> Result<(), Failure> {
         self.ring.repair();
         let shared = Rc::clone(&self.ring.shared);
         self.until_serving()?;
-        self.wait_for("every node is in sync", looks::level(Rc::clone(&shared)))?;
+        self.wait_for("every node is in sync", inspect::wait_in_sync(Rc::clone(&shared)))?;
         let last = Rc::default();
-        let equal = looks::equal(shared, Rc::clone(&last));
+        let equal = inspect::wait_converged(shared, Rc::clone(&last));
         if self.run_patiently(equal)?.is_none() {
             let differs = last.take();
             return Err(self.failure(&format!("long after all faults ended, {differs}")));
@@ -454,24 +454,24 @@ impl Cluster for Processes {
             return Ok(None);
         }
         let answer = self.query(node, &[b"DYNAMO", b"LOCAL", key.as_bytes()])?;
-        looks::held(&answer).map_err(|what| self.failure(&what))
+        inspect::held(&answer).map_err(|what| self.failure(&what))
     }
 
     fn local(&mut self, node: impl Id) -> Result<Pairs, Failure> {
         let answer = self.query(node.id(), &[b"DYNAMO", b"LOCAL"])?;
-        looks::pairs(&answer).map_err(|what| self.failure(&what))
+        inspect::pairs(&answer).map_err(|what| self.failure(&what))
     }
 
     fn all(&mut self, node: impl Id) -> Result<Pairs, Failure> {
         let answer = self.query(node.id(), &[b"DYNAMO", b"ALL"])?;
-        looks::pairs(&answer).map_err(|what| self.failure(&what))
+        inspect::pairs(&answer).map_err(|what| self.failure(&what))
     }
 
     fn holders(&mut self, key: &str) -> Result<Vec<NodeId>, Failure> {
         let node = self.ids().into_iter().find(|node| self.ring.is_running(*node));
         let node = node.ok_or_else(|| self.failure("no node is running"))?;
         let answer = self.query(node, &[b"DYNAMO", b"WHERE", key.as_bytes()])?;
-        looks::ids(&answer).map_err(|what| self.failure(&what))
+        inspect::ids(&answer).map_err(|what| self.failure(&what))
     }
 
     fn explain(&mut self, failure: Failure) -> Failure {

@@ -102,7 +102,8 @@ impl StallDetector {
         Ok(StallDetector { processor, disk })
     }
 
-    /// Whether the host has stalled since `began`, or so shortly before that the cluster had not recovered.
+    /// Whether the host has stalled since `began`, or so shortly before that the cluster had not
+    /// recovered.
     pub(crate) fn stalled_since(&self, began: impl Into<Instant>) -> bool {
         let began = began.into();
         let probes = [&self.processor, &self.disk];
@@ -143,8 +144,8 @@ mod tests {
 
     const STEP: Duration = ms(20);
 
-    /// Returns a probe after `count` steps that were each late by `delay`, its start time, and the current
-    /// time.
+    /// Returns a probe after `count` steps that were each late by `delay`, its start time, and the
+    /// current time.
     fn after(count: u32, delay: Duration) -> (StallProbe, Instant, Instant) {
         let start = Instant::now();
         let mut probe = StallProbe::new(STEP, start);

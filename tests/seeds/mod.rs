@@ -1,11 +1,12 @@
-//! Seeds for the simulations of all packages: new ones for each commit, and those that have ever failed.
+//! Seeds for the simulations of all packages: new ones for each commit, and those that have ever
+//! failed.
 
 use std::process::Command;
 
 /// The first new seed: the first eight hex digits of the commit hash, as in `.ci/run`.
 ///
-/// Each commit gets untried seeds, and each run of a commit gets the same ones. Outside a git checkout the seed is a
-/// constant.
+/// Each commit gets untried seeds, and each run of a commit gets the same ones. Outside a git
+/// checkout the seed is a constant.
 pub(crate) fn of_commit() -> u64 {
     let mut git = Command::new("git");
     git.args(["rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));

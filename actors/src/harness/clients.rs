@@ -4,7 +4,7 @@
 //! A client sends its operation directly to the node's router, as a front end does. It may pick a
 //! paused or partitioned node. If the node crashes, the outcome is unknown.
 
-use super::{WALL_START, collections, fault::micros_of, ms, node::SimNode, rng::Rng};
+use super::{WALL_START, collections, message_faults::micros_of, ms, node::SimNode, rng::Rng};
 use crate::messages::{Completed, Execute, Verdict};
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},

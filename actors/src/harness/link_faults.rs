@@ -2,7 +2,7 @@
 
 use super::{
     Faults, Id, Partition,
-    fault::{LinkAction, LinkRule, micros_of},
+    message_faults::{LinkAction, LinkRule, micros_of},
     world::World,
 };
 use simpledynamo_protocol::{message::Kind, ring::NodeId};

@@ -41,23 +41,23 @@
 #[doc = include_str!("../../../docs/harness.md")]
 struct Page;
 
+mod backend;
 mod beside;
 mod clients;
 mod cluster;
 pub mod collections;
+mod convergence;
 mod disk;
-mod fault;
-mod faults;
 mod invariants;
-mod link;
-mod log;
-mod net;
+mod link_faults;
+mod message_faults;
+mod message_log;
 mod node;
+mod node_faults;
 mod panics;
 mod rng;
-mod run;
-mod settle;
 mod sim;
+mod sockets;
 pub mod swarm;
 #[cfg(test)]
 mod tests;
@@ -71,10 +71,10 @@ pub use clients::{Asker, Asking, Mix};
 pub use cluster::{
     Client, Clients, Cluster, Disk, Faults, Held, Pairs, Partition, Restart, Running, play,
 };
-pub use fault::{Trigger, When};
-pub use faults::{Clocks, DiskFaults};
-pub use link::LinkFaults;
+pub use link_faults::LinkFaults;
+pub use message_faults::{Trigger, When};
 pub use node::WALL_START;
+pub use node_faults::{Clocks, DiskFaults};
 pub use rng::Rng;
 pub use sim::{Config, Sim, seed_or, sim};
 pub use simpledynamo_protocol::{command::Command, message, record::Key};

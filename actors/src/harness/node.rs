@@ -3,7 +3,7 @@
 //! The `LocalSet` stands in for the process. A paused node is not polled. A crash drops the set,
 //! which ends all its tasks between two polls.
 
-use super::{beside::Beside, disk::SimDisk, fault, net::SimNet, rng::Rng, wire::Wire};
+use super::{beside::Beside, disk::SimDisk, message_faults, rng::Rng, sockets::SimNet, wire::Wire};
 use crate::{
     common::clock::Clock,
     messages::NodeHandle,
@@ -324,5 +324,5 @@ async fn sleep_micros(network: &RefCell<Wire>, span: u64) {
 
 /// The default duration of a sync in microseconds: `fdatasync` after a small append.
 pub(super) fn default_sync() -> Range<u64> {
-    200..fault::micros(super::ms(2))
+    200..message_faults::micros(super::ms(2))
 }

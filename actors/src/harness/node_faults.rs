@@ -3,7 +3,7 @@
 use super::{
     Disk, Faults, Id, Restart, Sim,
     disk::DiskFault,
-    fault::{Trigger, When, micros_of},
+    message_faults::{Trigger, When, micros_of},
     node::SimNode,
     world::World,
 };

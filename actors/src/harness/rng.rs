@@ -1,6 +1,6 @@
 //! The seeded RNG ([`splitmix`]), the only source of randomness in a run.
 
-use super::fault::micros_of;
+use super::message_faults::micros_of;
 use simpledynamo_data::common::splitmix;
 use std::{ops::Range, time::Duration};
 

@@ -3,8 +3,8 @@
 use super::{
     Failure,
     beside::Beside,
-    fault::{micros, micros_of},
-    log::MessageLog,
+    message_faults::{micros, micros_of},
+    message_log::MessageLog,
     ms,
     node::{SimNode, default_sync},
     panics,

@@ -18,17 +18,19 @@
 
 use super::{
     disk::SimDisk,
-    fault::{self, Delivery, LinkRule, Step, Trigger, default_delay},
     invariants::Invariants,
-    log::MessageLog,
+    message_faults::{self, Delivery, LinkRule, Step, Trigger, default_delay},
+    message_log::MessageLog,
     rng::Rng,
 };
-use crate::bridge::{
-    codec::{Decoded, Decoder, FRAME_BYTES_MAX, front_bytes},
-    hello::{MAGIC, PACKET_HEADER_BYTES},
-    net::UNACKNOWLEDGED_TIME_MAX,
+use crate::{
+    bridge::{
+        codec::{Decoded, Decoder, FRAME_BYTES_MAX, front_bytes},
+        hello::{MAGIC, PACKET_HEADER_BYTES},
+        net::UNACKNOWLEDGED_TIME_MAX,
+    },
+    storage::MemoryPlace,
 };
-use crate::storage::MemoryPlace;
 use bytes::{Bytes, BytesMut};
 use simpledynamo_data::value::intent::TxnReply;
 use simpledynamo_protocol::{
@@ -196,7 +198,7 @@ impl Wire {
 
     /// Reads the clock. Call only inside a poll: outside the runtime tokio's clock shows real time.
     pub(super) fn tick(&mut self) {
-        self.now = fault::micros(self.origin.elapsed());
+        self.now = message_faults::micros(self.origin.elapsed());
     }
 
     pub(super) fn next_due(&self) -> Option<u64> {
@@ -340,7 +342,7 @@ impl Wire {
         }
         self.log.message(now, "", from, to, &message, &bytes);
         self.invariants.sent(from, to, &message, self.disks.get(&from));
-        let delivery = fault::delivery(&mut self.rules, &mut self.rng, from, to, &message);
+        let delivery = message_faults::delivery(&mut self.rules, &mut self.rng, from, to, &message);
         if delivery.lost {
             self.traffic.lost += 1;
             self.log.event(now, || format!("lost: {from} → {to} {}", message.name()));
@@ -460,7 +462,7 @@ impl Wire {
             pipe.held.push_back(segment);
             if pipe.held_since.is_none() {
                 pipe.held_since = Some(now);
-                let at = now + fault::micros(UNACKNOWLEDGED_TIME_MAX);
+                let at = now + message_faults::micros(UNACKNOWLEDGED_TIME_MAX);
                 self.at(at, Event::GiveUp { connection: number, from: side, since: now });
             }
             return;

@@ -5,7 +5,8 @@
 //! have millisecond resolution; messages, syncs and clients have microseconds.
 
 use super::{
-    Id, clients::Clients, disk::SimDisk, fault::micros, node::SimNode, panics, rng::Rng, wire::Wire,
+    Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics, rng::Rng,
+    wire::Wire,
 };
 use crate::storage::MemoryPlace;
 use simpledynamo_protocol::ring::NodeId;

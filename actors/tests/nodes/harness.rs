@@ -126,26 +126,26 @@ const SEEDS: u64 = 16;
 const FRESH_SEEDS: u64 = 8;
 
 fn swarm_of(seeds: impl Iterator<Item = u64>) -> Figures {
-    let mut figures = Figures::default();
+    let mut stats = Figures::default();
     for seed in seeds {
         let outcome = swarm(seed);
         assert!(outcome.verdict.is_ok(), "{outcome}");
-        figures.add(&outcome);
+        stats.add(&outcome);
     }
-    println!("{figures}");
-    figures
+    println!("{stats}");
+    stats
 }
 
 #[test]
 fn swarm_of_fixed_seeds_finds_nothing() {
-    let figures = swarm_of(0..SEEDS);
+    let stats = swarm_of(0..SEEDS);
     for fault in [
         "start on a nearly full disk",
         "pipeline into a starting node",
         "vanished client",
         "hostile script",
     ] {
-        assert!(figures.faults.contains_key(fault), "no {fault}: {figures}");
+        assert!(stats.faults.contains_key(fault), "no {fault}: {stats}");
     }
 }
 

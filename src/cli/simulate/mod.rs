@@ -175,15 +175,15 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     for line in &outcome.messages {
         out::line(line)?;
     }
-    let mut figures = Figures::default();
-    figures.add(&outcome);
+    let mut stats = Figures::default();
+    stats.add(&outcome);
     if arguments.check_determinism {
         let run = SeedRun::of(&outcome);
         compare(&[run], &terse_arguments(seed, &selection))?;
     }
     match &outcome.verdict {
         Ok(()) => {
-            out::line(&figures)?;
+            out::line(&stats)?;
             Ok(out::line(format!("seed {seed}: all checks passed"))?)
         }
         Err(_) => {
@@ -285,12 +285,12 @@ fn run_many(arguments: &SimulateArguments) -> Result<(), Failure> {
     if arguments.terse {
         return Ok(());
     }
-    out::line(&totals.figures)?;
+    out::line(&totals.stats)?;
     out::line(format!("wall time   {:.1} s with {jobs} jobs", started.elapsed().as_secs_f64()))?;
     if arguments.check_determinism {
         let text = format!("{again} --jobs {jobs} --terse");
-        let words: Vec<_> = text.split(' ').map(str::to_owned).collect();
-        compare(&totals.runs, &words)?;
+        let args: Vec<_> = text.split(' ').map(str::to_owned).collect();
+        compare(&totals.runs, &args)?;
     }
     if arguments.shrink {
         for seed in &totals.failed {
@@ -312,7 +312,7 @@ fn fresh_seed() -> u64 {
 
 #[derive(Default)]
 struct Totals {
-    figures: Figures,
+    stats: Figures,
     failed: Vec<u64>,
     runs: Vec<SeedRun>,
 }
@@ -355,7 +355,7 @@ fn collect(
     let mut totals = Totals::default();
     let (mut shown, mut lined) = (Instant::now(), Instant::now());
     for outcome in receiver {
-        totals.figures.add(&outcome);
+        totals.stats.add(&outcome);
         if arguments.terse {
             out::line(SeedRun::of(&outcome))?;
             continue;
@@ -372,7 +372,7 @@ fn collect(
                 stop.store(true, Ordering::Relaxed);
             }
         }
-        let line = || format!("{} of {} seeds", totals.figures.seeds, arguments.seeds);
+        let line = || format!("{} of {} seeds", totals.stats.seeds, arguments.seeds);
         if shown.elapsed() >= PROGRESS {
             shown = Instant::now();
             out::progress(line());

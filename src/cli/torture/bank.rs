@@ -5,8 +5,8 @@
 //! sum reveals a partial transfer. A wrong counter reveals a transfer that was applied twice, or
 //! acknowledged and lost.
 
-use super::{super::client::Reply as RespReply, TortureState, load::LoadClient};
-use crate::processes::words::classify;
+use super::{TortureState, load::LoadClient};
+use crate::{cli::client::Reply as RespReply, processes::codec::classify};
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{
     cell::{Cell, RefCell},
@@ -119,9 +119,9 @@ async fn transfer(mut client: LoadClient, teller: u32) {
 async fn transaction(client: &mut LoadClient, steps: &[&[&str]]) -> Outcome {
     let mut begun = vec![["MULTI"].as_slice()];
     begun.extend(steps);
-    for words in begun {
+    for args in begun {
         // Before `EXEC`, a failure certainly has no effect.
-        if !matches!(client.request(words).await, Outcome::Reply(Reply::Ok | Reply::Status(_))) {
+        if !matches!(client.request(args).await, Outcome::Reply(Reply::Ok | Reply::Status(_))) {
             client.disconnect();
             return Outcome::NotApplied;
         }
@@ -137,10 +137,10 @@ fn sum_of_all() -> Vec<String> {
 async fn audit(mut client: LoadClient) {
     let shared = client.shared();
     let accounts = &shared.accounts;
-    let words = sum_of_all();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let args = sum_of_all();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
     while shared.running() && client.connected().await {
-        if let Outcome::Reply(Reply::Int(sum)) = client.request(&words).await {
+        if let Outcome::Reply(Reply::Int(sum)) = client.request(&args).await {
             accounts.sums.set(accounts.sums.get() + 1);
             if sum != 0 {
                 accounts.violation(format!("the accounts' sum is {sum}"));
@@ -156,13 +156,13 @@ async fn audit(mut client: LoadClient) {
 }
 
 /// Reads a number after the run, with retries.
-async fn last(client: &mut LoadClient, words: Vec<String>) -> Option<i64> {
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+async fn last(client: &mut LoadClient, args: Vec<String>) -> Option<i64> {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
     for _ in 0..READS_MAX {
         if !client.connected().await {
             return None;
         }
-        match client.request(&words).await {
+        match client.request(&args).await {
             Outcome::Reply(Reply::Int(number)) => return Some(number),
             Outcome::Reply(Reply::Nil) => return Some(0),
             Outcome::Reply(Reply::Bulk(text)) => {

@@ -67,7 +67,8 @@ impl FaultLog {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::faults::Directions, *};
+    use super::*;
+    use crate::cli::torture::faults::Directions;
 
     #[test]
     fn fault_explains_only_operations_that_overlap_it() {

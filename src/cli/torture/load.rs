@@ -7,12 +7,12 @@
 use super::{
     super::client::{Client, Reply as RespReply},
     TortureState,
-    accounts::classify_last,
-    excuses::{FaultMark, LATE_REPLY},
+    bank::classify_last,
+    expected_errors::{FaultMark, LATE_REPLY},
     faults::FAULT_DURATION,
     slices::key,
 };
-use crate::processes::words::{classify, to_args};
+use crate::processes::codec::{classify, to_args};
 use simpledynamo_actors::harness::{Asker, Mix, Rng};
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
@@ -119,9 +119,9 @@ impl LoadClient {
         let before = shared.faults.borrow().mark();
         let (began, call) = (Instant::now(), shared.now());
         let answer = match to_args(&key, &command) {
-            Ok(words) => {
-                let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-                self.send(&words, self.reply_timeout()).await
+            Ok(args) => {
+                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+                self.send(&args, self.reply_timeout()).await
             }
             Err(error) => Err(error),
         };
@@ -129,7 +129,7 @@ impl LoadClient {
         let (outcome, error) = classify(answer);
         let disturbed = shared.faults.borrow().disturbed(self.node, before);
         let coordinator = shared.coordinator(&key);
-        shared.figures.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
+        shared.stats.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
         self.handle_error(&outcome, error, !command.is_read(), (before, began));
         let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
@@ -139,9 +139,9 @@ impl LoadClient {
         self.shared.cluster.deadline + TIMEOUT_MARGIN
     }
 
-    async fn send(&mut self, words: &[&[u8]], reply_timeout: Duration) -> io::Result<RespReply> {
+    async fn send(&mut self, args: &[&[u8]], reply_timeout: Duration) -> io::Result<RespReply> {
         match &mut self.connection {
-            Some(client) => client.call(words, reply_timeout).await,
+            Some(client) => client.call(args, reply_timeout).await,
             None => Err(io::ErrorKind::NotConnected.into()),
         }
     }
@@ -167,16 +167,16 @@ impl LoadClient {
         let explained =
             faults.explains(&error, self.node, before) || (writes && faults.blocks_writes(before));
         let expected = explained || self.shared.stall_excuses(began);
-        self.shared.figures.borrow_mut().error(error, expected);
+        self.shared.stats.borrow_mut().error(error, expected);
     }
 
     /// Sends a command that is not part of the history; only its errors are counted. The timeout
     /// exceeds the longest fault, to distinguish a late reply from a missing one.
-    pub(super) async fn request(&mut self, words: &[&str]) -> Outcome {
+    pub(super) async fn request(&mut self, args: &[&str]) -> Outcome {
         let (before, began) = (self.shared.faults.borrow().mark(), Instant::now());
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
         let (outcome, error) =
-            classify_last(self.send(&words, self.reply_timeout() + FAULT_DURATION.end).await);
+            classify_last(self.send(&args, self.reply_timeout() + FAULT_DURATION.end).await);
         if error.is_none() && began.elapsed() > self.reply_timeout() {
             self.count(LATE_REPLY.to_owned(), true, (before, began));
         }
@@ -187,12 +187,12 @@ impl LoadClient {
     /// Sends a command for which an error reply is the correct result.
     pub(super) async fn request_expecting_error(
         &mut self,
-        words: &[&str],
+        args: &[&str],
         timeout: Duration,
     ) -> Outcome {
         let start = (self.shared.faults.borrow().mark(), Instant::now());
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let (outcome, error) = classify(self.send(&words, timeout).await);
+        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+        let (outcome, error) = classify(self.send(&args, timeout).await);
         if !matches!(outcome, Outcome::Reply(_)) {
             self.handle_error(&outcome, error, true, start);
         }

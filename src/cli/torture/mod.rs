@@ -10,17 +10,17 @@
 //! seed differ. Clients, proxies and nodes share one host, so the measured times are upper bounds.
 //! Clocks are not disturbed.
 
-mod accounts;
+mod bank;
 mod events;
-mod excuses;
+mod expected_errors;
 mod faults;
-mod figures;
 mod full_disk;
-mod judge;
 mod load;
 mod scripts;
 mod slices;
 mod startup;
+mod stats;
+mod verify;
 mod waiters;
 
 use super::{Failure, Strategy, out, up::StopSignals};
@@ -31,17 +31,16 @@ use crate::{
         stalls::StallDetector,
     },
 };
-use accounts::Accounts;
+use bank::Accounts;
 use clap::{Args, ValueEnum};
 use events::ClientEvents;
-use excuses::FaultLog;
+use expected_errors::FaultLog;
 use faults::{Fault, FaultKind};
-use figures::RunStats;
 use full_disk::SmallDisk;
-use judge::CheckTotals;
 use load::LoadClient;
 use simpledynamo_protocol::record::Key;
 use slices::{SLICE_OPERATIONS, Slice, Slices, WAITING_MAX};
+use stats::RunStats;
 use std::{
     cell::{Cell, RefCell},
     fs::OpenOptions,
@@ -55,6 +54,7 @@ use tokio::{
     task::{JoinHandle, LocalSet, spawn_local},
     time::{Instant, sleep},
 };
+use verify::CheckTotals;
 
 /// The refresh interval of the progress line.
 const PROGRESS: Duration = Duration::from_millis(500);
@@ -146,7 +146,7 @@ struct TortureState {
     current_fault: RefCell<String>,
     checked: Cell<u32>,
     slices: RefCell<Slices>,
-    figures: RefCell<RunStats>,
+    stats: RefCell<RunStats>,
     accounts: Accounts,
     events: ClientEvents,
 }
@@ -181,7 +181,7 @@ impl TortureState {
     }
 
     fn unexpected(&self, text: String) {
-        self.figures.borrow_mut().error(text, false);
+        self.stats.borrow_mut().error(text, false);
     }
 
     /// Whether a stall of the host excuses a timeout of an operation that started at `began`.
@@ -197,7 +197,7 @@ impl TortureState {
     }
 
     fn fault_started(&self, node: usize, fault: Fault) -> Result<(), Failure> {
-        self.figures.borrow_mut().fault(fault.to_string(), node);
+        self.stats.borrow_mut().fault(fault.to_string(), node);
         self.faults.borrow_mut().begin(node, fault);
         self.log_fault(node, &fault.to_string())
     }
@@ -306,7 +306,7 @@ fn shared_state(
         current_fault: RefCell::new("starting".to_owned()),
         checked: Cell::new(0),
         slices: RefCell::new(Slices::new(sender, arguments.record.as_deref())?),
-        figures: RefCell::new(RunStats::new(nodes)),
+        stats: RefCell::new(RunStats::new(nodes)),
         accounts: Accounts::default(),
         events: ClientEvents::default(),
     };
@@ -341,36 +341,36 @@ async fn session(
     ))?;
     let began = Instant::now();
     shared.end.set(began + arguments.minutes);
-    shared.figures.borrow_mut().begin();
+    shared.stats.borrow_mut().begin();
     let clients: Vec<JoinHandle<()>> = (0..shared.clients)
         .map(|id| spawn_local(LoadClient::new(id, shared.clone()).work()))
         .collect();
-    let mut tellers = accounts::begin(shared);
+    let mut others = bank::begin(shared);
     let client =
-        |number| LoadClient::new(shared.clients + 1 + accounts::CLIENTS + number, shared.clone());
+        |number| LoadClient::new(shared.clients + 1 + bank::CLIENTS + number, shared.clone());
     if shared.kinds.contains(&FaultKind::Vanish) {
-        tellers.push(spawn_local(waiters::run(client(0), client(1))));
+        others.push(spawn_local(waiters::run(client(0), client(1))));
     }
     if shared.kinds.contains(&FaultKind::Scripts) {
-        tellers.push(spawn_local(scripts::run(client(2))));
+        others.push(spawn_local(scripts::run(client(2))));
     }
-    let judge = spawn_local(judge::judge(Rc::clone(shared), complete));
+    let checker = spawn_local(verify::check_slices(Rc::clone(shared), complete));
     let progress = spawn_local(progress(Rc::clone(shared), began));
     if let Err(failure) = faults::run_schedule(shared, fleet).await {
         shared.fail(failure);
     }
     shared.stopping.set(true);
-    for client in clients.into_iter().chain(tellers) {
+    for client in clients.into_iter().chain(others) {
         client.await.map_err(io::Error::other)?;
     }
     let ran = began.elapsed();
     shared.slices.borrow_mut().finish()?;
-    let totals = judge.await.map_err(io::Error::other)??;
+    let totals = checker.await.map_err(io::Error::other)??;
     progress.abort();
     out::progress("");
     shared.slices.borrow_mut().flush()?;
-    shared.figures.borrow().print(ran, &totals)?;
-    figures::print_stalls(shared.stalls.totals())?;
+    shared.stats.borrow().print(ran, &totals)?;
+    stats::print_stalls(shared.stalls.totals())?;
     shared.accounts.print()?;
     shared.events.print()?;
     if let Some(first) = &totals.first {
@@ -382,10 +382,10 @@ async fn session(
     for node in 0..nodes {
         fleet.ready(node).await?;
     }
-    let (compared, different) = judge::compare(shared, totals.slices).await?;
-    figures::print_compared(compared, &different)?;
+    let (compared, different) = verify::compare(shared, totals.slices).await?;
+    stats::print_compared(compared, &different)?;
     // On a busy host, undisturbed nodes time out too.
-    let unexpected = if arguments.busy { 0 } else { shared.figures.borrow().unexpected() };
+    let unexpected = if arguments.busy { 0 } else { shared.stats.borrow().unexpected() };
     let clients = (shared.accounts.wrong(), shared.events.violations());
     let wrong = failed_checks(&totals, different.len(), unexpected, clients);
     if wrong.is_empty() {
@@ -419,13 +419,13 @@ fn failed_checks(
 async fn progress(shared: Rc<TortureState>, began: Instant) {
     loop {
         {
-            let figures = shared.figures.borrow();
+            let stats = shared.stats.borrow();
             out::progress(format!(
                 "{} s of {} s  {} operations  {:.3} %  {} slices checked  {}",
                 began.elapsed().as_secs(),
                 (shared.end.get() - began).as_secs(),
-                figures.operations(),
-                figures.availability(),
+                stats.operations(),
+                stats.availability(),
                 shared.checked.get(),
                 shared.current_fault.borrow()
             ));

@@ -4,7 +4,7 @@
 //! node stops answering `-LOADING` falls inside `MULTI`. The transaction increments two counters,
 //! which must stay equal. Pipelined reads of a counter must never go back.
 
-use super::{super::Failure, TortureState, accounts::counter_key, faults::FaultKind};
+use super::{super::Failure, TortureState, bank::counter_key, faults::FaultKind};
 use crate::{
     local::client::{Client, Reply},
     processes::fleet::{Fleet, POLL_INTERVAL, WAIT_TIMEOUT},
@@ -27,7 +27,7 @@ pub(super) async fn start_all(shared: &TortureState, fleet: &mut Fleet) -> Resul
     }
     (1..nodes).try_for_each(|node| fleet.launch(node))?;
     if pipelines {
-        fleet.until("the first node serves a pipeline", client.until_served()).await?;
+        fleet.until("the first node has started", client.until_started()).await?;
     }
     for node in 0..nodes {
         fleet.ready(node).await?;
@@ -44,7 +44,7 @@ pub(super) async fn restart(
     fleet.launch(node)?;
     if shared.kinds.contains(&FaultKind::Pipelines) {
         let client = StartupClient::new(shared, node);
-        fleet.until("a restarted node serves a pipeline", client.until_served()).await?;
+        fleet.until("a restarted node has started", client.until_started()).await?;
     }
     Ok(())
 }
@@ -60,8 +60,8 @@ impl StartupClient<'_> {
         StartupClient { shared, node, connection: None }
     }
 
-    /// Two served batches, because the first may have opened a transaction.
-    async fn until_served(mut self) {
+    /// Sends batches until the node has started, and one more to complete the open transaction.
+    async fn until_started(mut self) {
         for _ in 0..2 {
             while !self.next_batch().await {
                 sleep(POLL_INTERVAL).await;
@@ -70,11 +70,11 @@ impl StartupClient<'_> {
         self.shared.events.count("starts with a pipelining client");
     }
 
-    /// Sends one batch, reconnecting as needed. Returns whether the node served a read.
+    /// Sends one batch, reconnecting as needed. Returns whether the node has started.
     async fn next_batch(&mut self) -> bool {
         loop {
             match self.try_batch().await {
-                Ok(served) => return served,
+                Ok(started) => return started,
                 Err(_) => sleep(CONNECT_INTERVAL).await,
             }
         }
@@ -103,11 +103,12 @@ impl StartupClient<'_> {
         batch.extend([vec!["MULTI"], vec!["INCR", "pair:a"]]);
         let commands = batch.iter().map(|args| Vec::from_iter(args.iter().map(|it| it.as_bytes())));
         client.send_all(commands, WAIT_TIMEOUT).await?;
-        let mut served = false;
+        let mut started = true;
         for args in &batch {
             let reply = client.answer(WAIT_TIMEOUT).await?;
-            served |= matches!(reply, Reply::Bulk(_));
+
             if matches!(&reply, Reply::Error(text) if text.starts_with("LOADING")) {
+                started = false;
                 events.count("pipelined commands refused with LOADING");
             }
             if let Err(rule) = checker.check(args, &reply) {
@@ -115,7 +116,7 @@ impl StartupClient<'_> {
             }
         }
         self.connection = Some((client, checker));
-        Ok(served)
+        Ok(started)
     }
 }
 

@@ -5,10 +5,10 @@
 //! disturbed node, which must fail over.
 
 use super::{
-    super::out,
     SLICE_OPERATIONS,
-    judge::{CheckTotals, SLICES_COMPARED},
+    verify::{CheckTotals, SLICES_COMPARED},
 };
+use crate::cli::out;
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply};
 use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::Instant;

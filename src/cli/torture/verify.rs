@@ -4,13 +4,13 @@
 //! another thread while the clients continue.
 
 use super::{
-    super::{
-        Failure,
-        client::{Client, Reply},
-    },
     TortureState,
     load::LoadClient,
     slices::{Slice, key},
+};
+use crate::cli::{
+    Failure,
+    client::{Client, Reply},
 };
 use simpledynamo_actors::harness::collections;
 use simpledynamo_protocol::{
@@ -55,7 +55,7 @@ pub(super) struct CheckTotals {
 }
 
 /// Checks slices until the channel is closed.
-pub(super) async fn judge(
+pub(super) async fn check_slices(
     shared: Rc<TortureState>,
     mut complete: mpsc::Receiver<Slice>,
 ) -> Result<CheckTotals, Failure> {
@@ -100,7 +100,7 @@ async fn final_reads(
             let (key, _) = key(slice.number, index);
             let read = collections::whole(&key).unwrap_or(Command::Get);
             let operation = reader.execute(key, read).await;
-            shared.slices.borrow_mut().note(&operation)?;
+            shared.slices.borrow_mut().write_record(&operation)?;
             answered = matches!(operation.outcome, Outcome::Reply(_));
             slice.operations.push(operation);
             if answered {

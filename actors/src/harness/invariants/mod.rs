@@ -9,8 +9,8 @@ mod ceiling;
 mod chosen;
 mod durable;
 mod epochs;
-mod held;
 mod promises;
+mod provenance;
 mod stamps;
 
 use super::disk::SimDisk;
@@ -27,7 +27,7 @@ pub(super) struct Invariants {
     epochs: epochs::Epochs,
     promises: promises::Promises,
     chosen: chosen::Chosen,
-    held: held::Provenance,
+    held: provenance::Provenance,
     /// With chains, the invariants of the register are skipped.
     pub(super) chains: bool,
     /// Nodes that lost their disk and are not yet known to vote again.
@@ -78,8 +78,10 @@ impl Invariants {
             Write::Put(key, record) => {
                 self.checks += 3;
                 let accepted = match self.held.stored(at, key, record.stamp) {
-                    Ok(held::Origin::Accepted) => self.promises.accepted(at, key, record.stamp),
-                    Ok(held::Origin::Copied) => Ok(()),
+                    Ok(provenance::Origin::Accepted) => {
+                        self.promises.accepted(at, key, record.stamp)
+                    }
+                    Ok(provenance::Origin::Copied) => Ok(()),
                     Err(rule) => Err(rule),
                 };
                 if let Err(rule) = accepted {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::harness::{
     World,
-    fault::{LinkAction, micros},
+    message_faults::{LinkAction, micros},
     ms,
 };
 use simpledynamo_protocol::{

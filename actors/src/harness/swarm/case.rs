@@ -19,7 +19,7 @@ use crate::{
     harness::{
         Config, Mix, Rng,
         disk::DiskFault,
-        fault::{LinkAction, micros},
+        message_faults::{LinkAction, micros},
         ms,
     },
     settings::Replication,
@@ -45,8 +45,8 @@ const SHORT_GRACE: Duration = Duration::from_secs(8);
 /// The size of a value whose frame must be announced to the peer.
 const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
 
-/// The RNG stream of client faults. It gives none to the seeds that `tests/seeds/failed.txt` and the
-/// negative controls name.
+/// The RNG stream of client faults. It gives none to the seeds that `tests/seeds/failed.txt` and
+/// the negative controls name.
 const CLIENT_FAULTS_STREAM: u64 = 773;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

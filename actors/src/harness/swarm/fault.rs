@@ -1,6 +1,6 @@
 //! Scheduled faults as plain data, so that a run can be repeated with any subset of them.
 
-use crate::harness::{disk::DiskFault, fault::LinkAction};
+use crate::harness::{disk::DiskFault, message_faults::LinkAction};
 use simpledynamo_protocol::{message::Message, ring::NodeId};
 use std::{fmt, time::Duration};
 

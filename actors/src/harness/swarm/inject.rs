@@ -10,7 +10,7 @@ use super::{
 };
 use crate::harness::{
     World,
-    fault::{LinkRule, Step, Trigger, micros},
+    message_faults::{LinkRule, Step, Trigger, micros},
     ms,
     world::DirectoryCopy,
 };

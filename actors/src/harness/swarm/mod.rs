@@ -14,17 +14,17 @@
 //! Keys with expiry are checked against a weaker model: the coordinator's clock may have shown any
 //! time between the call and the return, plus or minus the largest offset of any clock.
 
+mod availability;
 mod case;
 mod fault;
-mod figures;
 mod inject;
-mod owed;
 mod scripts;
 mod shrink;
+mod stats;
 
 pub use case::{Case, OPERATIONS_MIN, Selection};
-pub use figures::Figures;
 pub use shrink::shrink;
+pub use stats::Figures;
 
 use crate::settings::Replication;
 
@@ -228,7 +228,7 @@ impl Case {
         let history = self.read_all_keys(t, history)?;
         self.check_histories(t, history, injector.state.borrow().clocks, outcome)?;
         self.until_collected(t).map_err(|failure| (Broke::Convergence, failure))?;
-        outcome.owed = owed::check(self, t, &injector.state.borrow(), &targets)
+        outcome.owed = availability::check(self, t, &injector.state.borrow(), &targets)
             .map_err(|text| (Broke::Availability, Failure { text }))?;
         Ok(())
     }
@@ -263,7 +263,7 @@ impl Case {
     fn read(&self, t: &mut Sim, node: NodeId, key: &Key) -> Result<OpOutcome, Failure> {
         let mut outcome = t.ask_key(node, key.clone(), Command::Get)?;
         for _ in 0..READ_RETRIES {
-            if matches!(outcome, OpOutcome::Reply(_)) || owed::has_time(self) {
+            if matches!(outcome, OpOutcome::Reply(_)) || availability::has_time(self) {
                 break;
             }
             outcome = t.ask_key(node, key.clone(), Command::Get)?;

@@ -6,9 +6,9 @@
 //!
 //! The scripts are not in the history, so the checker rejects a read that sees one of their writes.
 
-use super::{case::Case, inject::InjectorState, owed};
+use super::{availability, case::Case, inject::InjectorState};
 use crate::{
-    harness::{Command, World, fault::micros, wire::is_over_budget},
+    harness::{Command, World, message_faults::micros, wire::is_over_budget},
     messages::{Completed, Execute, Verdict},
 };
 use simpledynamo_protocol::{command::TypedCommand, ring::NodeId};
@@ -57,7 +57,7 @@ pub(super) fn check(case: &Case, world: &World, state: &mut InjectorState) -> Re
         let attempts = wire.over_budget.range((op, 0)..=(op, u32::MAX));
         if attempts.filter(|(_, at)| **at < hedge_at).count() > 1
             && !disturbed
-            && owed::guarantees_replies(case)
+            && availability::guarantees_replies(case)
         {
             return Err(format!("the hostile script {op} was retried after it was stopped"));
         }
