@@ -3,7 +3,7 @@
 //! Each test uses free ports and a temporary directory. `up` is killed on drop, and its nodes exit
 //! with it.
 
-use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
+use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 use std::{
     fs,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
@@ -167,7 +167,7 @@ impl Drop for Up {
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "timed out waiting for {what}");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -449,21 +449,24 @@ fn a_node_without_a_quorum_is_not_ready_and_says_why() {
     let sandbox = Sandbox::new();
     let up = sandbox.up();
     let ready = || page(sandbox.https[2], "/ready").unwrap();
-    assert_eq!(ready(), (200, "ready\n".to_owned()));
+    until("readiness", || ready() == (200, "ready\n".to_owned()));
     for id in ["5554", "5560", "5562"] {
         sandbox.succeed(&["kill", id]);
     }
     // Readiness must change without any client request.
-    until("the loss of readiness", || ready().0 == 503);
-    let (_, why) = ready();
-    assert!(
-        why.starts_with("no quorum for ") && why.contains("node 5560 does not answer"),
-        "{why}"
-    );
-    let out = sandbox.succeed(&["status"]);
-    let row = out.lines().find(|line| line.starts_with("5558 ")).unwrap();
-    assert!(row.contains(" no quorum "), "{out}");
-    assert!(out.contains("\n5558: no quorum for "), "{out}");
+    until("the loss of readiness", || {
+        let (code, why) = ready();
+        code == 503
+            && why.starts_with("no quorum for ")
+            && why.contains("node 5560 does not answer")
+    });
+    until("the reason in the status", || {
+        let (code, out, _) = sandbox.run(&["status"]);
+        let mut rows = out.lines().filter(|line| line.starts_with("5558 "));
+        code == 0
+            && rows.any(|row| row.contains(" no quorum "))
+            && out.contains("\n5558: no quorum for ")
+    });
     // Start them concurrently, because each may have to wait for the others.
     let start = |id| sandbox.command(&["start", id]).stdout(Stdio::null()).spawn().unwrap();
     let back = ["5554", "5560", "5562"].map(start);
@@ -643,7 +646,7 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
     let sandbox = Sandbox::new();
     let path = sandbox.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let decode = || {
         let mut state = [0; 64];
         let length = socket.recv(&mut state).unwrap();
@@ -787,9 +790,11 @@ fn password_is_required_and_subcommands_send_it() {
     assert_eq!(sandbox.states()[0].1, "serving");
     let mut intruder = sandbox.command(&["status"]);
     intruder.env("DYNAMO_PASSWORD", "wrong");
-    let (code, out, _) = decode(intruder.output().unwrap());
-    assert_eq!(code, 1);
-    assert!(out.contains("401 Unauthorized"), "{out}");
+    until("the refusal", || {
+        let (code, out, _) = decode(intruder.output().unwrap());
+        assert_eq!(code, 1, "{out}");
+        out.contains("401 Unauthorized")
+    });
     assert_eq!(up.stop(), 0);
 }
 
