@@ -35,7 +35,7 @@ pub fn requests(input: &mut BytesMut) -> usize {
 /// checksum, so they are also decoded as a bare tag and body.
 pub fn peer_frames(bytes: &[u8]) {
     if let Some((tag, body)) = bytes.split_first() {
-        simpledynamo_protocol::encoding::fuzz((*tag).into(), body);
+        simpledynamo_protocol::message::encoding::fuzz((*tag).into(), body);
     }
     let decoder = Decoder::new(FRAME_BYTES);
     let mut input = BytesMut::from(bytes);

@@ -11,8 +11,9 @@
     reason = "a test fails by panicking"
 )]
 
+use fixtures::{Add, Counter, Get};
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, EntityWatch, Failed, Handle, Joining, Look, Ring, entity, entity::Takes};
+use simpledynamo::{Cx, EntityWatch, Failed, Handle, Joining, Ring, entity, entity::Takes};
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -24,8 +25,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
-use support::{LONG_DEADLINE, PATIENCE, free_ports};
+use support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 
+#[path = "../actors/tests/fixtures/entities.rs"]
+mod fixtures;
 mod support;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
@@ -33,30 +36,6 @@ const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const NODE: &str = "ENTITY_NODE";
 /// Clients in each process.
 const CLIENTS: usize = 8;
-
-#[derive(Default, Serialize, Deserialize)]
-struct Counter(u64);
-#[derive(Serialize, Deserialize)]
-struct Add(u64);
-#[derive(Serialize, Deserialize)]
-struct Get;
-
-impl Handle<Add> for Counter {
-    type Reply = u64;
-    fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
-        self.0 += n;
-        self.0
-    }
-}
-
-impl Look<Get> for Counter {
-    type Reply = u64;
-    fn look(&self, _: Get, _: &Cx<Self>) -> u64 {
-        self.0
-    }
-}
-
-entity!(Counter as "counter": Add, Get);
 
 /// The body of the five child processes: a node whose clients count until the file `stop` exists.
 /// It exits only when the file `end` exists, because the last requests of other nodes need it.
@@ -117,7 +96,7 @@ fn lines(dir: &Path) -> Vec<String> {
 fn until(what: &str, dir: &Path, holds: impl Fn(&[String]) -> bool) {
     let began = Instant::now();
     while !holds(&lines(dir)) {
-        assert!(began.elapsed() < PATIENCE, "{what}:\n{}", lines(dir).len());
+        assert!(began.elapsed() < WAIT_TIMEOUT, "{what}:\n{}", lines(dir).len());
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -9,13 +9,13 @@ use divan::{Bencher, black_box, counter::ItemsCount};
 use simpledynamo::fuzz::requests;
 use simpledynamo_actors::bridge::codec::{Decoder, encode};
 use simpledynamo_protocol::{
-    message::{Accept, Ask, Message, Prepare, Query},
+    message::{Accept, Message, Prepare, Query, RpcId},
     record::{
         Datum, Key, Record,
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     },
-    register::acceptor::{Acceptor, Durable, VoterState},
+    register::acceptor::{Acceptor, AcceptorState, VoterState},
     ring::NodeId,
 };
 
@@ -68,12 +68,12 @@ fn codec_decode_accept(bencher: Bencher) {
 /// Paxos phase two at a replica, for a new version of an existing key.
 #[divan::bench]
 fn acceptor_accept(bencher: Bencher) {
-    let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
+    let mut acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
-    let ask = Accept { key: key(), record: record(2) };
-    bencher.with_inputs(|| ask.clone()).bench_local_values(|ask| {
+    let rpc = Accept { key: key(), record: record(2) };
+    bencher.with_inputs(|| rpc.clone()).bench_local_values(|rpc| {
         effects.clear();
-        acceptor.accept(PEER, ask, Some(&stored), &mut effects);
+        acceptor.accept(PEER, rpc, Some(&stored), &mut effects);
         black_box(effects.len())
     });
 }
@@ -81,7 +81,7 @@ fn acceptor_accept(bencher: Bencher) {
 /// Paxos phase one at a replica, with a higher ballot each time.
 #[divan::bench]
 fn acceptor_prepare(bencher: Bencher) {
-    let mut acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
+    let mut acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
     let (stored, mut effects, mut round) = (record(1), Vec::new(), 1);
     let key = key();
     bencher.bench_local(|| {
@@ -96,10 +96,10 @@ fn acceptor_prepare(bencher: Bencher) {
 /// A read at a replica whose stamp the caller already has.
 #[divan::bench]
 fn acceptor_query(bencher: Bencher) {
-    let acceptor = Acceptor::new(ME, Durable::default(), VoterState::Voter);
+    let acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
-    let ask = Ask { incarnation: 1, asker: 1, n: 1 };
-    let query = Query { key: key(), ask, have: Some(stored.stamp) };
+    let rpc = RpcId { incarnation: 1, caller: 1, n: 1 };
+    let query = Query { key: key(), rpc, have: Some(stored.stamp) };
     bencher.bench_local(|| {
         effects.clear();
         acceptor.query(PEER, black_box(&query), Some(&stored), &mut effects);

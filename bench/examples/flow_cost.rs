@@ -8,7 +8,7 @@ use simpledynamo_actors::{
     common::clock::Clock,
     flow::{Cause, Recorder},
     settings::{Flow, FlowMode},
-    storage::{VolatileStore, space::Space},
+    storage::{VolatileStore, space::DiskSpace},
 };
 use simpledynamo_protocol::{
     message::{Accepted, Message},
@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let stamp = Stamp { ballot: Ballot { round: 3, node: me }, version: 9 };
     let message: Message = Accepted { key: "greeting".into(), stamp }.into();
     let directory = tempfile::tempdir()?;
-    let space = Arc::new(Space::new(Arc::new(VolatileStore::new())));
+    let space = Arc::new(DiskSpace::new(Arc::new(VolatileStore::new())));
     for (name, mode) in
         [("off", FlowMode::Off), ("memory", FlowMode::Sampled), ("all", FlowMode::All)]
     {

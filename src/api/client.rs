@@ -8,7 +8,7 @@ use super::{ApiRequest, CommandRequest, watch::WatchSender};
 use crate::{
     config::{Cluster, Node},
     local::client::{Client, Reply as RespReply},
-    resp::WATCHED_FOR,
+    resp::WATCH_TIMEOUT,
 };
 use bytes::Bytes;
 use simpledynamo_actors::messages::errors;
@@ -94,7 +94,7 @@ impl RemoteCluster {
                 Err(_) => {
                     self.idle.borrow_mut().remove(&index);
                     if !command.is_read() {
-                        return errors::told(None, false);
+                        return errors::into_reply(None, false);
                     }
                 }
             }
@@ -118,7 +118,7 @@ impl RemoteCluster {
                     args.chain(version.as_ref().map(|version| version.as_bytes())).collect();
                 let answer = tokio::select! {
                     () = sender.closed() => return,
-                    answer = client.call(&args, WATCHED_FOR + self.cluster.deadline + REPLY_GRACE) => answer,
+                    answer = client.call(&args, WATCH_TIMEOUT + self.cluster.deadline + REPLY_GRACE) => answer,
                 };
                 match answer {
                     Ok(RespReply::Bulk(Some(found))) => sender.publish(&found.into()),

@@ -25,7 +25,7 @@ impl KeyExecutor {
     pub(super) async fn execute(&self, key: &Key, command: Command) -> Result<Reply, Failure> {
         let context = Context::new(self.now(), self.value_bytes_max);
         let context = Context { entities: self.entities, ..context };
-        let result = self.transactions.ask(key, command, (context, false), |_| {});
+        let result = self.transactions.execute_on_key(key, command, (context, false), |_| {});
         result.await.map(|result| result.reply.into())
     }
 }

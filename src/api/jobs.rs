@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::{common::log_limit::LogLimiter, entity};
-use simpledynamo_data::entity::{SeenState, jobs};
+use simpledynamo_data::entity::{EntitySnapshot, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
@@ -165,14 +165,18 @@ impl JobWorker {
     /// Runs a job, unless another node holds its lease.
     async fn take(&self, key: &Key, name: String, id: String) {
         let mut lease_end = self.executor.now() + millis(LEASE);
-        let mut taken = self.executor.execute(key, jobs::put_off(key, 0, lease_end)).await;
+        let mut taken = self.executor.execute(key, jobs::postpone(key, 0, lease_end)).await;
         if taken.is_err() {
             // The lease may have been taken despite the error. Check, or the job would wait until
             // it expires.
-            taken = self.executor.execute(key, jobs::put_off(key, lease_end, lease_end)).await;
+            taken = self.executor.execute(key, jobs::postpone(key, lease_end, lease_end)).await;
         }
         let Ok(Reply::Bulk(job)) = taken else { return };
-        let Some(SeenState { form: tries, state: job, .. }) = SeenState::read(&job) else { return };
+        let Some(EntitySnapshot { type_version: tries, state: job, .. }) =
+            EntitySnapshot::read(&job)
+        else {
+            return;
+        };
         let (end, mut ended) = oneshot::channel();
         let task = JobTask { name: name.clone(), id: id.clone(), job, end };
         if self.tasks.send(task).is_err() {
@@ -183,7 +187,7 @@ impl JobWorker {
                 end = &mut ended => break end.unwrap_or_else(|_| Err("the job thread has ended".to_owned())),
                 () = sleep(LEASE / 3) => {
                     let next = self.executor.now() + millis(LEASE);
-                    if let Ok(Reply::Bulk(_)) = self.executor.execute(key, jobs::put_off(key, lease_end, next)).await {
+                    if let Ok(Reply::Bulk(_)) = self.executor.execute(key, jobs::postpone(key, lease_end, next)).await {
                         lease_end = next;
                     }
                 }
@@ -201,7 +205,7 @@ impl JobWorker {
                     )
                 });
                 let next = self.executor.now() + millis(pause);
-                self.executor.execute(key, jobs::put_off(key, lease_end, next)).await
+                self.executor.execute(key, jobs::postpone(key, lease_end, next)).await
             }
         };
         if let Err(why) = last {

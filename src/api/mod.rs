@@ -10,7 +10,7 @@ pub use watch::EntityWatch;
 use self::{executor::KeyExecutor, watch::WatchSender};
 use crate::{
     config::ConfigError,
-    local::{DATA_DIR, Place},
+    local::{ClusterPaths, DATA_DIR},
     server::{self, NodeFault, RunningNode, ServeError},
 };
 use log::{error, warn};
@@ -19,12 +19,12 @@ use simpledynamo_actors::{
     common::{clock::Clock, shards::Shards},
     entity::{self, Entity, EntityType, EntityTypes, Handle, Look, Takes, Unwritable},
     messages::{Execute, NodeHandle, errors},
-    transaction::{Maker, Transactions},
+    transaction::{Initiator, Transactions},
 };
-use simpledynamo_data::{common::args::Failure, entity::OFF};
+use simpledynamo_data::{common::args::Failure, entity::DISABLED};
 use simpledynamo_protocol::{
     command::{Command, Reply},
-    message::status::ENTITIES,
+    message::status::FORMAT_ENTITIES,
     record::Key,
     ring::NodeId,
 };
@@ -57,7 +57,7 @@ const STARTUP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// or [`visit`](Self::visit) to connect as a client.
 #[derive(Debug)]
 pub struct Joining {
-    paths: Place,
+    paths: ClusterPaths,
     types: Vec<EntityType>,
     jobs: jobs::JobFunctions,
 }
@@ -176,7 +176,7 @@ impl Joining {
                 let node = running.node.clone();
                 let (execute, has_served) =
                     (node.execute.clone(), Arc::new(AtomicBool::new(false)));
-                let (clock, maker) = (Clock::system(), Maker::Program);
+                let (clock, maker) = (Clock::system(), Initiator::Program);
                 let transactions =
                     Transactions::new(NodeId(id), execute.clone(), clock.clone(), maker);
                 let value_bytes_max = cluster.limits.value_bytes;
@@ -291,7 +291,7 @@ impl Ring {
     /// # Errors
     /// The file cannot be read or is invalid. The error gives the line and column.
     pub fn open(file: impl AsRef<Path>) -> Result<Joining, JoinError> {
-        let paths = Place { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
+        let paths = ClusterPaths { config: file.as_ref().to_owned(), data_dir: DATA_DIR.into() };
         paths.cluster()?;
         Ok(Joining { paths, types: Vec::new(), jobs: jobs::JobFunctions::default() })
     }
@@ -347,16 +347,16 @@ impl Ring {
             let execute =
                 Execute { key: key.clone(), command: command.clone(), keep: false, reply };
             embedded.execute.do_send(execute);
-            match errors::told(end.await.ok(), read)? {
+            match errors::into_reply(end.await.ok(), read)? {
                 // A transaction has locked the entity, and nothing was applied. Take the slow path.
-                Reply::Word(_) => {}
+                Reply::Txn(_) => {}
                 reply => return Ok(reply),
             }
         }
         let (reply, end) = oneshot::channel();
         // If the node has stopped, `reply` is dropped, which is handled below.
         let _ = self.0.requests.send(ApiRequest::Ask(CommandRequest { key, command, reply }));
-        end.await.unwrap_or_else(|_| errors::told(None, read))
+        end.await.unwrap_or_else(|_| errors::into_reply(None, read))
     }
 }
 
@@ -394,10 +394,10 @@ async fn serve_requests(
         tokio::task::spawn_local(async move {
             let began = Instant::now();
             let end = loop {
-                let end = if peers.all_read(ENTITIES) {
+                let end = if peers.all_read(FORMAT_ENTITIES) {
                     executor.execute(&key, command.clone()).await
                 } else {
-                    Err(OFF.into())
+                    Err(DISABLED.into())
                 };
                 // Only a command that was certainly not applied may be retried.
                 let is_over = match &end {

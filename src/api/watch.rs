@@ -7,10 +7,10 @@
 use super::{Failed, Ring, executor::KeyExecutor};
 use simpledynamo_actors::{
     entity::{self, Entity},
-    messages::{NodeHandle, TellAll},
-    replica::watchers::AWAITED_FOR,
+    messages::{Broadcast, NodeHandle},
+    replica::watchers::WATCH_TTL,
 };
-use simpledynamo_data::entity::{SeenState, state};
+use simpledynamo_data::entity::{EntitySnapshot, state};
 use simpledynamo_protocol::{
     command::Reply,
     message::{News, Topic},
@@ -30,7 +30,7 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duratio
 
 /// A subscription to an entity's state, returned by [`EntityRef::watch`](super::EntityRef::watch).
 pub struct EntityWatch<E> {
-    states: watch::Receiver<Option<SeenState>>,
+    states: watch::Receiver<Option<EntitySnapshot>>,
     /// Keeps the node or client running.
     _ring: Ring,
     of: PhantomData<fn(E)>,
@@ -67,7 +67,7 @@ impl<E: Entity> EntityWatch<E> {
 
 /// The sending half of an [`EntityWatch`].
 pub(super) struct WatchSender {
-    states_tx: watch::Sender<Option<SeenState>>,
+    states_tx: watch::Sender<Option<EntitySnapshot>>,
     /// The last version seen.
     pub(super) version: Option<u64>,
 }
@@ -75,12 +75,12 @@ pub(super) struct WatchSender {
 impl WatchSender {
     /// Publishes the result of a read, unless the state is unchanged.
     pub(super) fn publish(&mut self, reply: &Value) {
-        let Some(found) = SeenState::read(reply) else { return };
+        let Some(found) = EntitySnapshot::read(reply) else { return };
         self.version = Some(found.version);
         self.states_tx.send_if_modified(|last| {
-            let is_new = last
-                .as_ref()
-                .is_none_or(|last| (last.form, &last.state) != (found.form, &found.state));
+            let is_new = last.as_ref().is_none_or(|last| {
+                (last.type_version, &last.state) != (found.type_version, &found.state)
+            });
             if is_new {
                 *last = Some(found);
             }
@@ -104,13 +104,13 @@ pub(super) async fn watch(
     let mut news = node.news.subscribe();
     let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
-        if announced.is_none_or(|announced: Instant| announced.elapsed() > AWAITED_FOR / 2) {
+        if announced.is_none_or(|announced: Instant| announced.elapsed() > WATCH_TTL / 2) {
             announced = Some(Instant::now());
             let (name, body) = (Value::from(&key[..]), Value::from(&b""[..]));
             let awaited = News { topic: Topic::Awaited, name, body };
             // There may be no local subscriber.
             let _ = node.news.send(awaited.clone());
-            node.tell_all.do_send(TellAll(awaited));
+            node.broadcast.do_send(Broadcast(awaited));
         }
         // A failed read is retried in the next iteration.
         if let Ok(Reply::Bulk(found)) = executor.execute(&key, state(&key, sender.version)).await {

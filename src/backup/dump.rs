@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use futures::future::{join_all, try_join_all};
-use simpledynamo_data::rdb::KeysInFile;
+use simpledynamo_data::rdb::FragmentWriter;
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -85,7 +85,7 @@ async fn all_support_dump(cluster: &Cluster) -> bool {
 async fn pack(found: KeyReceiver, pages: &mpsc::Sender<KeysPage>) -> Result<(), Failure> {
     let mut taken: Vec<QueuedKey> = Vec::new();
     while found.take(&mut taken).await {
-        let mut keys = KeysInFile::default();
+        let mut keys = FragmentWriter::default();
         for (copied, _) in taken.drain(..) {
             if !keys.add_dumped(copied.database, &copied.key, copied.expires_at, &copied.dump) {
                 return Err(Failure::new("a node returned an invalid dump"));

@@ -6,7 +6,7 @@
 
 use super::KeysPage;
 use bytes::Bytes;
-use simpledynamo_data::rdb::{Sum, put_auxiliary};
+use simpledynamo_data::rdb::{FileChecksum, put_auxiliary};
 use std::io::{self, Read, Write};
 
 /// The RDB header and an auxiliary field that marks the file as a backup. Only streams use an
@@ -25,7 +25,7 @@ const PART_BYTES_MAX: u64 = 1 << 31;
 
 pub(crate) struct BackupWriter<W> {
     to: W,
-    sum: Sum,
+    sum: FileChecksum,
     part: Vec<u8>,
     keys: u64,
     /// Bytes written.
@@ -34,7 +34,7 @@ pub(crate) struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     pub(crate) fn new(to: W) -> io::Result<BackupWriter<W>> {
-        let (sum, part) = (Sum::default(), Vec::with_capacity(PART_BYTES));
+        let (sum, part) = (FileChecksum::default(), Vec::with_capacity(PART_BYTES));
         let mut writer = BackupWriter { to, sum, part, keys: 0, bytes: 0 };
         writer.write(HEADER)?;
         Ok(writer)
@@ -79,7 +79,7 @@ impl<W: Write> BackupWriter<W> {
 }
 
 fn sum(bytes: &[u8]) -> u64 {
-    let mut sum = Sum::default();
+    let mut sum = FileChecksum::default();
     sum.add(bytes);
     sum.end()
 }
@@ -94,7 +94,7 @@ pub(crate) struct BackupPart {
 /// Reads a backup part by part.
 pub(crate) struct BackupReader<R> {
     from: R,
-    sum: Sum,
+    sum: FileChecksum,
     /// Offset in the file.
     at: u64,
     /// Parts read.
@@ -104,7 +104,7 @@ pub(crate) struct BackupReader<R> {
 impl<R: Read> BackupReader<R> {
     /// Reads the header. Fails if the file is not a backup.
     pub(crate) fn new(from: R) -> Result<BackupReader<R>, String> {
-        let mut reader = BackupReader { from, sum: Sum::default(), at: 0, parts: 0 };
+        let mut reader = BackupReader { from, sum: FileChecksum::default(), at: 0, parts: 0 };
         match reader.read(HEADER.len() as u64) {
             Ok(header) if header == HEADER => Ok(reader),
             Ok(_) => Err("this is not a dynamo backup; use `dynamo import` for Redis files".into()),
@@ -181,9 +181,8 @@ impl<R: Read> BackupReader<R> {
 mod tests {
     use super::*;
     use simpledynamo_data::{
-        commands::execution::LiveKey,
-        rdb::{self, KeysInFile},
-        types::KeyContent,
+        rdb::{self, FragmentWriter},
+        types::{KeyContent, LiveKey},
         value::database::Database,
     };
 
@@ -193,7 +192,7 @@ mod tests {
             let value = vec![number; 60_000];
             let content = KeyContent::Text((&value[..]).into());
             let mut live = LiveKey { content, expires_at: (number % 2 == 0).then_some(5) };
-            let mut keys = KeysInFile::default();
+            let mut keys = FragmentWriter::default();
             keys.add(Database::new(usize::from(number % 3)).unwrap(), &[number], &mut live);
             let (bytes, keys) = keys.end();
             writer.add(&KeysPage { bytes, keys }).unwrap();

@@ -119,8 +119,9 @@ impl KeySender {
 /// these names, and its stored form repeats them.
 fn shared_bytes(content: &KeyContent) -> usize {
     let KeyContent::Stream(stream) = content else { return 0 };
-    let pending = stream.groups.values().flat_map(|group| group.pending.values());
-    stream.entries.values().flatten().chain(pending.map(|it| &it.consumer)).map(Bytes::len).sum()
+    let fields = stream.range(..).flat_map(|(_, fields)| fields);
+    let pending = stream.groups().flat_map(|(_, group)| group.pending(..));
+    fields.chain(pending.map(|(_, delivery)| &delivery.consumer)).map(Bytes::len).sum()
 }
 
 impl KeyReceiver {

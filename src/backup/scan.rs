@@ -128,7 +128,7 @@ impl Servers<'_> {
                 let password = cluster.password.as_ref().map(|password| password.0.as_str());
                 let nodes = cluster.nodes.len();
                 for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
-                    match Client::connect_patiently(node, password, CONNECT_TIMEOUT).await {
+                    match Client::connect_within(node, password, CONNECT_TIMEOUT).await {
                         Ok(client) => return Ok(client),
                         Err(error) => why = format!("{}: {error}", node.client),
                     }

@@ -4,7 +4,7 @@
 //! point-in-time snapshot of the cluster. The file gets its final name only when it is complete and
 //! synced.
 
-use super::{Failure, Place, import::put_entry, out, restore_offline, up::StopSignals};
+use super::{ClusterPaths, Failure, import::put_entry, out, restore_offline, up::StopSignals};
 use crate::{
     backup::{
         CopyCounts, KeysPage, Servers,
@@ -185,7 +185,7 @@ pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
 
 pub(super) async fn restore(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &RestoreArguments,
 ) -> Result<(), Failure> {
     let RestoreArguments { file, replace, offline, node } = arguments;

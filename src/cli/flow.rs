@@ -4,7 +4,7 @@
 //! `--request` draws one request; otherwise the newest requests that match the filters are shown.
 
 use super::{
-    Failure, Place,
+    ClusterPaths, Failure,
     keys::InDatabase,
     out::{self, BOLD, PLAIN, RED},
 };
@@ -99,7 +99,7 @@ enum Format {
 
 pub(super) async fn run(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &FlowArguments,
 ) -> Result<(), Failure> {
     if let Some(node) = arguments.node {
@@ -196,7 +196,7 @@ fn now() -> u64 {
 /// Collects the records that the filters may need.
 async fn collect(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &FlowArguments,
 ) -> Result<TraceIndex, Failure> {
     let span = u64::try_from(arguments.since.as_micros()).unwrap_or(u64::MAX);
@@ -231,7 +231,7 @@ async fn collect(
 /// many requests carries no request id and no key.
 async fn fill_gaps(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     index: &mut TraceIndex,
     request: OpId,
 ) -> Result<(), Failure> {
@@ -250,7 +250,7 @@ async fn fill_gaps(
 
 async fn read(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     wanted: &gather::RecordFilter,
     index: &mut TraceIndex,
 ) -> Result<Vec<(u32, std::io::Error)>, Failure> {

@@ -98,7 +98,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
     while let Some(item) = file.next_item().map_err(in_file)? {
         match item {
             // Redis skips empty collections, too.
-            FileItem::Key(entry) if entry.content.is_gone() => {}
+            FileItem::Key(entry) if entry.content.is_empty_collection() => {}
             FileItem::Key(entry) => {
                 if !put_entry(entry, keys, counts).await {
                     break;

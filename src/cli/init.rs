@@ -1,9 +1,9 @@
 //! `init`: writes a `cluster.toml`. Without options it writes the built-in configuration.
 
-use super::{CONFIG, Failure, Place, out, quoted};
+use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
     config::{BUILT_IN, Cluster, Environment},
-    tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, found},
+    tls::authority::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, create},
 };
 use clap::Args;
 use simpledynamo_actors::settings::address::{Address, Host};
@@ -41,7 +41,7 @@ fn host(typed: &str) -> Result<Host, String> {
 
 /// Writes the configuration and, with `--tls`, the certificates. Never overwrites a file.
 pub(super) fn run(
-    paths: &Place,
+    paths: &ClusterPaths,
     InitArguments { nodes, tls }: &InitArguments,
 ) -> Result<(), Failure> {
     let path = &paths.config;
@@ -155,7 +155,7 @@ fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
     let hosts: BTreeSet<Host> =
         cluster.nodes.iter().map(|node| node.client.host).chain(local).collect();
     let hosts: Vec<Host> = hosts.into_iter().collect();
-    found(dir, &hosts).map_err(|error| {
+    create(dir, &hosts).map_err(|error| {
         let dir = dir.display();
         Failure::new(match error.kind() {
             ErrorKind::AlreadyExists => {
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn tls_table_names_the_created_files() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = Place { config: dir.path().join("c.toml"), data_dir: "data".into() };
+        let paths = ClusterPaths { config: dir.path().join("c.toml"), data_dir: "data".into() };
         run(&paths, &InitArguments { nodes: Vec::new(), tls: true }).unwrap();
         let cluster = Cluster::load(&paths.config, &Environment::default()).unwrap();
         assert!(cluster.nodes.iter().all(|node| node.tls.is_some()));
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn existing_certificate_directory_is_kept_and_nothing_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = Place { config: dir.path().join("c.toml"), data_dir: "data".into() };
+        let paths = ClusterPaths { config: dir.path().join("c.toml"), data_dir: "data".into() };
         let tls = dir.path().join(TLS);
         fs::create_dir(&tls).unwrap();
         let arguments = InitArguments { nodes: Vec::new(), tls: true };

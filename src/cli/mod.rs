@@ -28,7 +28,7 @@ mod up;
 use crate::{
     common::{out, permissions},
     config::Cluster,
-    local::{CONFIG, DATA_DIR, Place, client, failure::Failure, launch, quoted},
+    local::{CONFIG, ClusterPaths, DATA_DIR, client, failure::Failure, launch, quoted},
 };
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use simpledynamo_actors::settings::Replication;
@@ -185,7 +185,7 @@ struct OneNode {
 /// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
-    let paths = Place { config, data_dir };
+    let paths = ClusterPaths { config, data_dir };
     match command {
         Command::Init(arguments) => init::run(&paths, &arguments),
         Command::Check(arguments) => check::run(&arguments),
@@ -198,7 +198,7 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
 }
 
 /// Runs a subcommand that needs the configuration.
-fn with_cluster(cluster: &Cluster, paths: &Place, command: Command) -> Result<(), Failure> {
+fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Result<(), Failure> {
     // The files that these commands write hold keys and values, so they are private.
     permissions::set_private_umask();
     match command {

@@ -4,7 +4,7 @@
 //! outdated copy. It restarts with `exec`, so no state of the previous incarnation survives. After
 //! a full disk it first waits for free space.
 
-use super::{Failure, Place};
+use super::{ClusterPaths, Failure};
 use crate::{
     common::logger,
     config::Cluster,
@@ -45,7 +45,7 @@ const WARN_EVERY: u32 = 300;
 
 pub(super) fn run(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &NodeArguments,
 ) -> Result<(), Failure> {
     let cluster = cluster.clone().for_node(arguments.id)?;

@@ -3,7 +3,7 @@
 //! No replication is involved, so each key costs only a local write. One thread per node fills a
 //! temporary directory. The directories are renamed once all are complete.
 
-use super::{Failure, Place, out};
+use super::{ClusterPaths, Failure, out};
 use crate::{
     backup::{
         CopyCounts, database,
@@ -38,7 +38,7 @@ type PartKeys = Arc<Vec<(Key, Datum)>>;
 /// Fills the directories of the nodes in `only`, or of all nodes if it is empty.
 pub(super) async fn restore(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     file: &Path,
     only: &[NodeId],
     expected: u64,

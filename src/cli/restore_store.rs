@@ -3,7 +3,7 @@
 //! Without `--force` it restores only the store whose damage made the node a learner. The node has
 //! not voted since, so no tombstone of its ranges was collected, and no deleted key can come back.
 
-use super::{Failure, OneNode, Place, out};
+use super::{ClusterPaths, Failure, OneNode, out};
 use crate::config::Cluster;
 use clap::Args;
 use simpledynamo_actors::{
@@ -26,7 +26,7 @@ pub(super) struct RestoreStoreArguments {
 /// The node must be stopped.
 pub(super) fn run(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     RestoreStoreArguments { node, from, force }: &RestoreStoreArguments,
 ) -> Result<(), Failure> {
     let id = node.id;

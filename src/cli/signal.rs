@@ -1,7 +1,7 @@
 //! `kill`, `pause` and `resume`: send SIGKILL, SIGSTOP or SIGCONT to the process that holds a
 //! node's pid file.
 
-use super::{Failure, Place, out};
+use super::{ClusterPaths, Failure, out};
 use crate::{
     common::pidfile::{gone, holder, paused},
     config::Cluster,
@@ -18,7 +18,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns once the process has exited, so that `start` can follow immediately.
-pub(super) fn kill(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), Failure> {
+pub(super) fn kill(cluster: &Cluster, paths: &ClusterPaths, id: NodeId) -> Result<(), Failure> {
     let pid = send(cluster, paths, id, Signal::SIGKILL)?;
     let sent = Instant::now();
     while !gone(pid) {
@@ -34,13 +34,13 @@ pub(super) fn kill(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), F
     Ok(out::line(format!("node {id} (pid {pid}) killed; bring it back with: {command}"))?)
 }
 
-pub(super) fn pause(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), Failure> {
+pub(super) fn pause(cluster: &Cluster, paths: &ClusterPaths, id: NodeId) -> Result<(), Failure> {
     let pid = send(cluster, paths, id, Signal::SIGSTOP)?;
     let command = paths.command(&format!("resume {id}"));
     Ok(out::line(format!("node {id} (pid {pid}) paused; resume it with: {command}"))?)
 }
 
-pub(super) fn resume(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), Failure> {
+pub(super) fn resume(cluster: &Cluster, paths: &ClusterPaths, id: NodeId) -> Result<(), Failure> {
     let path = paths.pid_file(id);
     let was = holder(&path).is_some_and(paused);
     let pid = send(cluster, paths, id, Signal::SIGCONT)?;
@@ -48,7 +48,12 @@ pub(super) fn resume(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(),
     Ok(out::line(format!("node {id} (pid {pid}) {what}"))?)
 }
 
-fn send(cluster: &Cluster, paths: &Place, id: NodeId, signal: Signal) -> Result<Pid, Failure> {
+fn send(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    id: NodeId,
+    signal: Signal,
+) -> Result<Pid, Failure> {
     cluster.node(id)?;
     let Some(pid) = holder(&paths.pid_file(id)) else {
         if let Some(beside) = paths.beside_config().filter(|it| holder(&it.pid_file(id)).is_some())

@@ -1,8 +1,8 @@
 //! `start ID`: starts one node in the background.
 
 use super::{
-    Failure, Place,
-    launch::{Tie, check_startable, describe, launch, serves},
+    ClusterPaths, Failure,
+    launch::{ProcessLifetime, check_startable, describe, launch, wait_until_serving},
     out,
 };
 use crate::config::Cluster;
@@ -20,14 +20,18 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Starts the node and returns once it answers.
-pub(super) async fn run(cluster: &Cluster, paths: &Place, id: NodeId) -> Result<(), Failure> {
+pub(super) async fn run(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    id: NodeId,
+) -> Result<(), Failure> {
     let node = *cluster.node(id)?;
     cluster.users()?;
     paths.check_data_dir(&[id])?.into_iter().for_each(out::note);
     check_startable(paths, &node)?;
     let mut ended = signal(SignalKind::child())?;
-    let mut launched = launch(paths, &node, Tie::Detached)?;
-    let wait = timeout(START_TIMEOUT, serves(cluster, &node));
+    let mut launched = launch(paths, &node, ProcessLifetime::Detached)?;
+    let wait = timeout(START_TIMEOUT, wait_until_serving(cluster, &node));
     let notice = sleep(NOTICE_DELAY);
     tokio::pin!(wait, notice);
     let mut notice_shown = false;

@@ -7,7 +7,7 @@
 //! serving and in sync.
 
 use super::{
-    Failure, Place,
+    ClusterPaths, Failure,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
 };
 use crate::{
@@ -119,7 +119,7 @@ pub(super) const WRONG_PASSWORD: &str =
 /// A closed output pipe is not an error.
 pub(super) async fn run(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &StatusArguments,
 ) -> Result<(), Failure> {
     let end = match (arguments.watch, arguments.wait) {
@@ -130,7 +130,7 @@ pub(super) async fn run(
     end.or_else(|failure| if failure.output_closed { Ok(()) } else { Err(failure) })
 }
 
-async fn once(cluster: &Cluster, paths: &Place, json: bool) -> Result<(), Failure> {
+async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(), Failure> {
     let polled = all(cluster, paths).await?;
     show(&polled, json)?;
     if polled.iter().all(|node| node.status.is_none()) {
@@ -155,7 +155,7 @@ fn show(polled: &[PolledNode], json: bool) -> Result<(), Failure> {
 /// Waits until all nodes are in sync or the time is up, then prints the status.
 async fn wait(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     json: bool,
     limit: Duration,
 ) -> Result<(), Failure> {
@@ -191,7 +191,12 @@ async fn wait(
 }
 
 /// On a terminal each table replaces the previous one; otherwise tables are appended.
-async fn watch(cluster: &Cluster, paths: &Place, json: bool, seconds: u64) -> Result<(), Failure> {
+async fn watch(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+    json: bool,
+    seconds: u64,
+) -> Result<(), Failure> {
     let mut ticks = interval(Duration::from_secs(seconds));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -212,13 +217,16 @@ async fn watch(cluster: &Cluster, paths: &Place, json: bool, seconds: u64) -> Re
 }
 
 /// Queries all nodes. The result is in ring order.
-pub(super) async fn all(cluster: &Cluster, paths: &Place) -> Result<Vec<PolledNode>, Failure> {
+pub(super) async fn all(
+    cluster: &Cluster,
+    paths: &ClusterPaths,
+) -> Result<Vec<PolledNode>, Failure> {
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
     Ok(join_all(nodes.into_iter().map(|node| poll_node(cluster, paths, node))).await)
 }
 
-async fn poll_node(cluster: &Cluster, paths: &Place, node: &Node) -> PolledNode {
+async fn poll_node(cluster: &Cluster, paths: &ClusterPaths, node: &Node) -> PolledNode {
     let answer = timeout(RESPONSE_TIMEOUT, client::status(node, &cluster.passwords())).await;
     let answer = answer.unwrap_or_else(|_| {
         let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());

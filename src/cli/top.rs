@@ -7,7 +7,7 @@
 //! warnings and the last nodes.
 
 use super::{
-    Failure, Place,
+    ClusterPaths, Failure,
     status::{LOAD_COLUMNS, PolledNode, all},
 };
 use crate::{
@@ -70,7 +70,7 @@ struct Screen {
     rates: VecDeque<u64>,
 }
 
-pub(super) async fn run(cluster: &Cluster, paths: &Place) -> Result<(), Failure> {
+pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         let instead = paths.command("status --watch");
         let what = format!("top needs a terminal; for plain text use: {instead}");
@@ -88,7 +88,7 @@ pub(super) async fn run(cluster: &Cluster, paths: &Place) -> Result<(), Failure>
 
 async fn watch(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     terminal: &mut DefaultTerminal,
 ) -> Result<(), Failure> {
     let mut events = events();

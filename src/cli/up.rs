@@ -8,8 +8,11 @@
 //! file, polled every [`RESTARTED_POLL_INTERVAL`], and stopped with the others.
 
 use super::{
-    Failure, Place,
-    launch::{Launched, Tie, check_startable, describe, how, launch, serves},
+    ClusterPaths, Failure,
+    launch::{
+        NodeProcess, ProcessLifetime, check_startable, describe, describe_exit, launch,
+        wait_until_serving,
+    },
     out::{self, BOLD, PLAIN, YELLOW},
     quoted,
 };
@@ -48,7 +51,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often restarted nodes are checked. SIGCHLD reports only children.
 const RESTARTED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(cluster: &Cluster, paths: &Place) -> Result<(), Failure> {
+pub(super) async fn run(cluster: &Cluster, paths: &ClusterPaths) -> Result<(), Failure> {
     // Detect anything that would stop a node from starting before the first one starts.
     cluster.users()?;
     let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id).collect();
@@ -84,7 +87,7 @@ pub(super) async fn run(cluster: &Cluster, paths: &Place) -> Result<(), Failure>
 }
 
 /// Locks `up.pid`, so that only one `up` uses a data directory.
-fn claim(paths: &Place) -> Result<PidFile, Failure> {
+fn claim(paths: &ClusterPaths) -> Result<PidFile, Failure> {
     let dir = &paths.data_dir;
     let path = dir.join("up.pid");
     let cannot = |error| {
@@ -105,8 +108,8 @@ fn claim(paths: &Place) -> Result<PidFile, Failure> {
 
 struct Supervisor<'a> {
     cluster: &'a Cluster,
-    paths: &'a Place,
-    launched: Vec<Launched>,
+    paths: &'a ClusterPaths,
+    launched: Vec<NodeProcess>,
     /// Children whose exit has been reported.
     exited: BTreeSet<NodeId>,
     /// Exited children that have been restarted, with their new pids.
@@ -118,7 +121,7 @@ impl Supervisor<'_> {
     async fn supervise(&mut self, signals: &mut SupervisorSignals) -> Result<(), Failure> {
         let began = Instant::now();
         for node in &self.cluster.nodes {
-            self.launched.push(launch(self.paths, node, Tie::Owned)?);
+            self.launched.push(launch(self.paths, node, ProcessLifetime::Owned)?);
         }
         if !self.start(signals).await? {
             out::note("stopping before all nodes were up");
@@ -147,7 +150,7 @@ impl Supervisor<'_> {
             .nodes
             .iter()
             .map(|node| async move {
-                serves(cluster, node).await;
+                wait_until_serving(cluster, node).await;
                 node.id
             })
             .collect();
@@ -224,7 +227,7 @@ impl Supervisor<'_> {
             }
             if let Some(status) = launched.child.try_wait()? {
                 self.exited.insert(id);
-                report_exit(self.paths, id, launched.child.id(), &how(status));
+                report_exit(self.paths, id, launched.child.id(), &describe_exit(status));
             }
         }
         Ok(())
@@ -299,9 +302,11 @@ impl Supervisor<'_> {
 }
 
 /// Reports that a node has exited, and how to restart it.
-fn report_exit(paths: &Place, id: NodeId, pid: impl Display, how: &str) {
+fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, describe_exit: &str) {
     let start = paths.command(&format!("start {id}"));
-    out::note(format!("{YELLOW}node {id}{PLAIN} (pid {pid}) {how}; bring it back with: {start}"));
+    out::note(format!(
+        "{YELLOW}node {id}{PLAIN} (pid {pid}) {describe_exit}; bring it back with: {start}"
+    ));
 }
 
 struct SupervisorSignals {

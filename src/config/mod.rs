@@ -293,7 +293,7 @@ impl Cluster {
         let count = |quorum: u32| usize::try_from(quorum).unwrap_or(usize::MAX);
         Ok(Settings {
             me: id,
-            listen: me.peer.listened(),
+            listen: me.peer.listen_address(),
             peers: self.peers(id),
             ring: self.ring(),
             replication: self.replication,

@@ -89,7 +89,7 @@ fn settings_are_one_nodes_view() {
     let cluster = parse(SHIPPED).unwrap();
     let settings = cluster.settings(NodeId(5558), Path::new("data")).unwrap();
     assert_eq!(settings.me, NodeId(5558));
-    assert_eq!(settings.listen, address(12116).listened());
+    assert_eq!(settings.listen, address(12116).listen_address());
     assert_eq!(settings.data_dir, Path::new("data/5558"));
     let peers: Vec<_> = settings.peers.iter().map(|peer| (peer.id.0, peer.address.port)).collect();
     assert_eq!(peers, [(5554, 12108), (5556, 12112), (5560, 12120), (5562, 12124)]);

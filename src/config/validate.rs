@@ -519,7 +519,7 @@ fn node(table: &Spanned<NodeFile>) -> Checked<Node> {
     // On one node, a wildcard address conflicts with any other address on the same port.
     let [client, peer, http] = addresses(raw, &node);
     for (one, other) in [(client, peer), (client, http), (peer, http)] {
-        let (at, beside) = (one.1.listened(), other.1.listened());
+        let (at, beside) = (one.1.listen_address(), other.1.listen_address());
         let all = at.ip().is_unspecified() || beside.ip().is_unspecified();
         if at.port() == beside.port() && (all || at.ip() == beside.ip()) {
             let what = format!(

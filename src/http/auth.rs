@@ -13,7 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use simpledynamo_data::acl::{AnyKey, Categories, Touched};
+use simpledynamo_data::acl::{Categories, CommandAccess, WildcardRead};
 use std::{net::IpAddr, sync::Arc};
 
 /// Content security policy: only resources from this node, and no inline script or style, framing
@@ -72,17 +72,17 @@ pub(super) enum Access {
 
 impl Access {
     fn is_allowed(self, rules: &UserRules) -> bool {
-        let info = Touched {
+        let info = CommandAccess {
             name: "info".into(),
             categories: Categories::of("info", &[], "server"),
-            ..Touched::default()
+            ..CommandAccess::default()
         };
         match self {
             Access::Readiness => true,
-            Access::Statistics => rules.rights.check(&info).is_ok(),
+            Access::Statistics => rules.permissions.check(&info).is_ok(),
             Access::Keys => {
-                let reads_any = Some(AnyKey::Command);
-                rules.rights.check(&Touched { reads_any, ..info }).is_ok()
+                let reads_any = Some(WildcardRead::Command);
+                rules.permissions.check(&CommandAccess { reads_any, ..info }).is_ok()
             }
         }
     }
@@ -131,7 +131,8 @@ fn authenticate(given: &[u8], users: &Users) -> Option<Arc<User>> {
     let space = given.iter().position(|byte| *byte == b' ')?;
     let (scheme, rest) = given.split_at(space);
     let rest = rest.trim_ascii();
-    let cluster_user = |password: &[u8]| users.is_ring(password).then(|| users.ring());
+    let cluster_user =
+        |password: &[u8]| users.is_cluster_password(password).then(|| users.cluster_user());
     if scheme.eq_ignore_ascii_case(b"bearer") {
         return cluster_user(rest);
     }

@@ -4,7 +4,7 @@
 //! ([`simpledynamo_actors::common::metrics`]), and share them with `/status`, the web page and
 //! `top`.
 
-use simpledynamo_actors::common::metrics::Reading;
+use simpledynamo_actors::common::metrics::HistogramSnapshot;
 use std::fmt::{Display, Write};
 
 /// The unit of a histogram's values.
@@ -96,7 +96,12 @@ impl MetricFamily<'_> {
     }
 
     /// Writes a histogram's cumulative buckets, sum and count.
-    pub(super) fn histogram(&mut self, labels: &[Label<'_>], unit: Unit, reading: &Reading) {
+    pub(super) fn histogram(
+        &mut self,
+        labels: &[Label<'_>],
+        unit: Unit,
+        reading: &HistogramSnapshot,
+    ) {
         let count = reading.count();
         for power in unit.bounds() {
             let limit = 1 << power;

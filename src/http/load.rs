@@ -5,7 +5,7 @@
 //! microseconds.
 
 use serde::{Deserialize, Serialize};
-use simpledynamo_actors::common::metrics::{Metrics, Reading};
+use simpledynamo_actors::common::metrics::{HistogramSnapshot, Metrics};
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, PoisonError},
@@ -49,9 +49,9 @@ struct Sample {
     at: Instant,
     operations: u64,
     failures: u64,
-    latency: Reading,
-    commits: Reading,
-    syncs: Reading,
+    latency: HistogramSnapshot,
+    commits: HistogramSnapshot,
+    syncs: HistogramSnapshot,
 }
 
 impl Sample {
@@ -61,7 +61,7 @@ impl Sample {
             operations += ok + error + not_applied + unknown;
             failures += not_applied + unknown;
         }
-        let mut latency = Reading::default();
+        let mut latency = HistogramSnapshot::default();
         metrics.latencies().for_each(|(_, reading)| latency.add(&reading));
         Sample {
             at: Instant::now(),

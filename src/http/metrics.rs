@@ -13,11 +13,11 @@ use super::{
 use simpledynamo_actors::{
     common::metrics::{Metrics, OUTCOMES},
     flow::Counts,
-    messages::{Phase, Status, Table, Traffic, VoterState},
+    messages::{Liveness, Phase, Status, Table, Traffic},
 };
 use simpledynamo_data::entity::MessageType;
 use simpledynamo_protocol::{
-    message::{Family, status::ClockOffset},
+    message::{MessageClass, status::ClockOffset},
     ring::NodeId,
 };
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -159,14 +159,10 @@ fn store(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Damaged stores that were set aside and are still in the node's directory.";
     out.gauge("dynamo_damaged_stores", help, inputs.damaged_stores);
     let disk = traffic.disk;
-    out.gauge(
-        "dynamo_disk_size_bytes",
-        "Size of the disk that the store is on.",
-        disk.figures.size,
-    );
-    out.gauge("dynamo_disk_free_bytes", "Free space on the store's disk.", disk.figures.free);
+    out.gauge("dynamo_disk_size_bytes", "Size of the disk that the store is on.", disk.usage.size);
+    out.gauge("dynamo_disk_free_bytes", "Free space on the store's disk.", disk.usage.free);
     let help = "Free space reserved for the store; below it the node rejects new values.";
-    out.gauge("dynamo_disk_reserve_bytes", help, disk.figures.reserve());
+    out.gauge("dynamo_disk_reserve_bytes", help, disk.usage.reserve());
     let help = "1 while the node rejects new values because disk space is low.";
     out.gauge("dynamo_disk_full", help, u8::from(disk.headroom.is_short()));
     let help = "Operations queued for the writer.";
@@ -195,8 +191,8 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Times a node became suspected.";
     out.counter("dynamo_suspicions_total", help, metrics.suspicions.get());
     let mut suspected = out.gauges("dynamo_peer_suspected", "1 while this node suspects the peer.");
-    for node in table.nodes.iter().filter(|node| node.standing != VoterState::Me) {
-        suspected.sample(&[("peer", &node.id)], u8::from(node.standing == VoterState::Suspected));
+    for node in table.nodes.iter().filter(|node| node.standing != Liveness::Me) {
+        suspected.sample(&[("peer", &node.id)], u8::from(node.standing == Liveness::Suspected));
     }
     let help = "Seconds by which the peer's wall clock is ahead of this node's.";
     let mut clocks = out.gauges("dynamo_peer_clock_offset_seconds", help);
@@ -218,7 +214,7 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Messages sent to the peer, by kind.";
     let mut sent = out.counters("dynamo_peer_messages_total", help);
     for link in &traffic.links {
-        for (family, count) in Family::ALL.iter().zip(link.sent) {
+        for (family, count) in MessageClass::ALL.iter().zip(link.sent) {
             sent.sample(&[("peer", &link.peer), ("family", &family.name())], count);
         }
     }
@@ -285,7 +281,7 @@ fn flow(out: &mut Exposition, inputs: &MetricInputs<'_>) {
 mod tests {
     use super::*;
     use simpledynamo_actors::{
-        bridge::LinkFigures, common::metrics::CommandKind, messages::Member,
+        bridge::LinkStats, common::metrics::CommandKind, messages::Member,
         settings::address::Address,
     };
     use simpledynamo_data::entity::{EntityType, EntityTypes, Handled};
@@ -312,9 +308,10 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.5,
-            standing: VoterState::Suspected,
+            standing: Liveness::Suspected,
         };
-        let link = LinkFigures { peer, connected: true, waiting: 5, sent: [1; Family::ALL.len()] };
+        let link =
+            LinkStats { peer, connected: true, waiting: 5, sent: [1; MessageClass::ALL.len()] };
         render(&MetricInputs {
             damaged_stores: 1,
             status: &Status::default(),
@@ -387,7 +384,7 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_metric_with_its_type() {
-        let text = document("operations.md");
+        let text = document("monitoring.md");
         let rows = text.lines().filter_map(|line| line.strip_prefix("| `dynamo_"));
         let rows = rows.filter_map(|row| row.split_once("` | "));
         let documented: BTreeMap<_, _> = rows

@@ -28,8 +28,6 @@ mod view;
 pub use load::Load;
 pub use status::{LinkRow, MemberRow, StatusPage};
 
-pub(crate) use client as ask;
-
 use crate::{config::Node, tls::TlsPort, users::Users};
 use actix::{MailboxError, Recipient};
 use auth::Access;
@@ -43,7 +41,7 @@ use axum::{
 use simpledynamo_actors::{
     common::{
         metrics::Metrics,
-        peer_status::{ASK_EVERY, PeerStatuses},
+        peer_status::{PeerStatuses, STATUS_INTERVAL},
     },
     flow::Reader,
     messages::{AskStatus, AskTable, AskTraffic, LocalGet, NodeHandle, Status, Table, Traffic},
@@ -62,7 +60,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// Timeout for the node's actors. Only an unhealthy node takes longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer's status is stale after five poll intervals.
-const PEER_STATUS_AGE_MAX: Duration = ASK_EVERY.saturating_mul(5);
+const PEER_STATUS_AGE_MAX: Duration = STATUS_INTERVAL.saturating_mul(5);
 
 /// The parts of [`NodeHandle`] that the HTTP server queries.
 #[derive(Clone)]

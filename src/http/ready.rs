@@ -5,7 +5,7 @@
 
 use simpledynamo_actors::{
     messages::{Member, Phase, Status, Table},
-    storage::space::DiskSight,
+    storage::space::DiskStatus,
 };
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::collections::BTreeSet;
@@ -56,8 +56,8 @@ pub(super) fn store_damaged(stores: &[String], status: &Status) -> Option<String
 }
 
 /// The warning about low disk space, if any.
-pub(super) fn disk_short(disk: &DiskSight) -> Option<String> {
-    let (free, reserve) = (disk.figures.free >> 20, disk.figures.reserve() >> 20);
+pub(super) fn disk_short(disk: &DiskStatus) -> Option<String> {
+    let (free, reserve) = (disk.usage.free >> 20, disk.usage.reserve() >> 20);
     let what = match disk.headroom {
         Headroom::Ample => return None,
         Headroom::Scarce => {
@@ -67,7 +67,7 @@ pub(super) fn disk_short(disk: &DiskSight) -> Option<String> {
             "below {reserve} MiB this node serves only reads and deletions; free some space or \
              delete keys"
         ),
-        Headroom::Spent => "this node serves only reads; free some space".to_owned(),
+        Headroom::Exhausted => "this node serves only reads; free some space".to_owned(),
     };
     Some(format!("{free} MiB of the disk are free: {what}"))
 }
@@ -83,8 +83,8 @@ fn absence(node: NodeId, me: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_actors::{messages::VoterState, settings::address::Address};
-    use simpledynamo_protocol::{node::headroom::DiskFigures, ring::availability::Unserved};
+    use simpledynamo_actors::{messages::Liveness, settings::address::Address};
+    use simpledynamo_protocol::{node::headroom::DiskUsage, ring::availability::Unserved};
 
     #[test]
     fn reason_names_the_share_and_the_missing_nodes() {
@@ -93,7 +93,7 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.25,
-            standing: VoterState::Trusted,
+            standing: Liveness::Trusted,
         };
         let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
         let mut status = Status { phase: Phase::Serving, ..Status::default() };
@@ -125,8 +125,8 @@ mod tests {
 
     #[test]
     fn disk_warning_names_free_space_and_reserve() {
-        let figures = DiskFigures { size: 1 << 30, free: 90 << 20, files: 100 << 20, memory: 0 };
-        let mut disk = DiskSight { figures, headroom: Headroom::Ample };
+        let figures = DiskUsage { size: 1 << 30, free: 90 << 20, files: 100 << 20, memory: 0 };
+        let mut disk = DiskStatus { usage: figures, headroom: Headroom::Ample };
         assert_eq!(disk_short(&disk), None);
         disk.headroom = Headroom::Low;
         assert_eq!(

@@ -3,8 +3,8 @@
 
 use super::{NodeReport, load::Load, ready};
 use serde::{Deserialize, Serialize};
-use simpledynamo_actors::bridge::LinkFigures;
-use simpledynamo_protocol::message::Family;
+use simpledynamo_actors::bridge::LinkStats;
+use simpledynamo_protocol::message::MessageClass;
 use std::collections::BTreeMap;
 
 /// A node's status and its view of the cluster.
@@ -171,7 +171,7 @@ impl StatusPage {
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,
             disk_bytes: traffic.disk_bytes,
-            disk_free: traffic.disk.figures.free,
+            disk_free: traffic.disk.usage.free,
             disk_short: ready::disk_short(&traffic.disk),
             differences,
             certificate: None,
@@ -183,8 +183,8 @@ impl StatusPage {
     }
 }
 
-fn link(link: &LinkFigures) -> LinkRow {
-    let sent = Family::ALL.iter().map(|family| family.name().to_owned()).zip(link.sent);
+fn link(link: &LinkStats) -> LinkRow {
+    let sent = MessageClass::ALL.iter().map(|family| family.name().to_owned()).zip(link.sent);
     LinkRow {
         to: link.peer.0,
         connected: link.connected,

@@ -5,7 +5,7 @@ use crate::config::{self, Secret};
 use actix::{Actor, Addr, Context, Handler, MessageResult};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use simpledynamo_actors::{
-    messages::{Member, Phase, VoterState},
+    messages::{Liveness, Member, Phase},
     settings::address::Address,
 };
 use simpledynamo_protocol::record::{
@@ -40,7 +40,7 @@ impl Handler<AskTable> for Node {
             peer: Address::read("127.0.0.1:1207").unwrap(),
             position: "00".repeat(20),
             share: 0.25,
-            standing: VoterState::Suspected,
+            standing: Liveness::Suspected,
         };
         MessageResult(Table { me: NodeId(5), nodes: vec![member] })
     }
@@ -59,7 +59,7 @@ impl Handler<LocalGet> for Node {
     fn handle(&mut self, LocalGet { key }: LocalGet, _: &mut Context<Self>) -> Self::Result {
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5) }, version: 8 };
         let datum = Datum::Live { value: key.to_vec().into(), expires_at: None };
-        (*key != *b"none").then(|| Record { stamp, datum, recent: DedupTable::default() })
+        (*key != *b"none").then(|| Record { stamp, datum, dedup: DedupTable::default() })
     }
 }
 

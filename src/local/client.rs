@@ -6,7 +6,7 @@ use crate::{
     common::printable::printable,
     config::Node,
     tls::{self, MaybeTlsStream},
-    users::RING,
+    users::CLUSTER_USER,
 };
 use simpledynamo_data::value::database::Database;
 use std::{io, time::Duration};
@@ -47,11 +47,11 @@ pub(crate) struct Client {
 impl Client {
     /// Connects, authenticates and sends PING. A node that replies `-LOADING` counts as connected.
     pub(crate) async fn connect(node: &Node, password: Option<&str>) -> io::Result<Client> {
-        Client::connect_patiently(node, password, CONNECT_TIMEOUT).await
+        Client::connect_within(node, password, CONNECT_TIMEOUT).await
     }
 
     /// Like [`Client::connect`], with another timeout, for a node that may be paused.
-    pub(crate) async fn connect_patiently(
+    pub(crate) async fn connect_within(
         node: &Node,
         password: Option<&str>,
         limit: Duration,
@@ -97,7 +97,7 @@ impl Client {
     /// Authenticates as the cluster's own user. Older nodes lack that user and take just the
     /// password.
     async fn log_in(&mut self, password: &[u8]) -> io::Result<()> {
-        if self.expect(&[b"AUTH", &RING, password], "OK").await.is_ok() {
+        if self.expect(&[b"AUTH", &CLUSTER_USER, password], "OK").await.is_ok() {
             return Ok(());
         }
         self.expect(&[b"AUTH", password], "OK").await

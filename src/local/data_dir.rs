@@ -3,19 +3,19 @@
 //! The default data directory is relative to the current directory, not to `cluster.toml`. The same
 //! file, named from another directory, would therefore start its nodes without their data.
 
-use super::{DATA_DIR, Place, quoted};
+use super::{ClusterPaths, DATA_DIR, quoted};
 use crate::local::failure::Failure;
 use simpledynamo_protocol::ring::NodeId;
 use std::path::Path;
 
-impl Place {
+impl ClusterPaths {
     /// The paths that the defaults would give in the configuration file's directory. `None` if that
     /// is the current directory, or if `--data-dir` was given.
-    pub(crate) fn beside_config(&self) -> Option<Place> {
+    pub(crate) fn beside_config(&self) -> Option<ClusterPaths> {
         let folder = self.config.parent().filter(|_| self.data_dir == Path::new(DATA_DIR))?;
         let is_current = folder.canonicalize().ok()? == Path::new(".").canonicalize().ok()?;
         (!is_current)
-            .then(|| Place { config: self.config.clone(), data_dir: folder.join(DATA_DIR) })
+            .then(|| ClusterPaths { config: self.config.clone(), data_dir: folder.join(DATA_DIR) })
     }
 
     /// The option that names this data directory.
@@ -27,7 +27,7 @@ impl Place {
     /// the configuration file but none here. Returns a notice if the directory is new and not next
     /// to that file.
     pub(crate) fn check_data_dir(&self, ids: &[NodeId]) -> Result<Option<String>, Failure> {
-        let has_data = |paths: &Place| ids.iter().any(|id| paths.node_dir(*id).exists());
+        let has_data = |paths: &ClusterPaths| ids.iter().any(|id| paths.node_dir(*id).exists());
         let Some(beside) = self.beside_config().filter(|_| !has_data(self)) else {
             return Ok(None);
         };

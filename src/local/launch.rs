@@ -4,7 +4,7 @@
 //! ([`crate::common::log_file`]).
 
 use super::{
-    Place,
+    ClusterPaths,
     client::{Client, Reply},
 };
 use crate::{
@@ -39,7 +39,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_KEY: &[u8] = b"dynamo:ready";
 
 /// A node process started by this process.
-pub(crate) struct Launched {
+pub(crate) struct NodeProcess {
     pub(crate) node: Node,
     pub(crate) child: Child,
     log: PathBuf,
@@ -49,7 +49,7 @@ pub(crate) struct Launched {
 
 /// Whether a node process ends with its parent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tie {
+pub(crate) enum ProcessLifetime {
     /// Ends with the parent. It has its own process group, so Ctrl-C reaches only the parent.
     Owned,
     /// Outlives the parent and the terminal.
@@ -57,17 +57,21 @@ pub(crate) enum Tie {
 }
 
 /// Starts a node with the current executable.
-pub(crate) fn launch(paths: &Place, node: &Node, tie: Tie) -> Result<Launched, Failure> {
+pub(crate) fn launch(
+    paths: &ClusterPaths,
+    node: &Node,
+    tie: ProcessLifetime,
+) -> Result<NodeProcess, Failure> {
     launch_program(&std::env::current_exe()?, paths, node, tie)
 }
 
 /// Starts a node with the given executable.
 pub(crate) fn launch_program(
     program: &Path,
-    paths: &Place,
+    paths: &ClusterPaths,
     node: &Node,
-    tie: Tie,
-) -> Result<Launched, Failure> {
+    tie: ProcessLifetime,
+) -> Result<NodeProcess, Failure> {
     let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
         move |error: io::Error| {
@@ -83,17 +87,19 @@ pub(crate) fn launch_program(
     command.arg("node").arg(node.id.to_string());
     command.arg("--config").arg(&paths.config).arg("--data-dir").arg(&paths.data_dir);
     match tie {
-        Tie::Owned => command.arg("--owner").arg(std::process::id().to_string()).process_group(0),
-        Tie::Detached => command.arg("--detached"),
+        ProcessLifetime::Owned => {
+            command.arg("--owner").arg(std::process::id().to_string()).process_group(0)
+        }
+        ProcessLifetime::Detached => command.arg("--detached"),
     };
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     let child = command
         .spawn()
         .map_err(|error| Failure::new(format!("cannot start node {}: {error}", node.id)))?;
-    Ok(Launched { node: *node, child, log: path, log_start })
+    Ok(NodeProcess { node: *node, child, log: path, log_start })
 }
 
-impl Launched {
+impl NodeProcess {
     /// The last lines that this process logged, indented.
     pub(crate) fn tail(&self) -> String {
         let read = || -> io::Result<Vec<u8>> {
@@ -118,12 +124,15 @@ impl Launched {
         let Node { id, .. } = self.node;
         let (log, tail) = (self.log.display(), self.tail());
         let last = if tail.is_empty() { "it left no log" } else { "the end of its log" };
-        Failure::new(format!("node {id} did not start, it {}; {last} ({log}):{tail}", how(status)))
+        Failure::new(format!(
+            "node {id} did not start, it {}; {last} ({log}):{tail}",
+            describe_exit(status)
+        ))
     }
 }
 
 /// Describes how a process ended.
-pub(crate) fn how(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     let signal = status.signal().map(nix::sys::signal::Signal::try_from);
     match (status.code(), signal) {
         (Some(code), _) => format!("ended with exit code {code}"),
@@ -133,7 +142,7 @@ pub(crate) fn how(status: ExitStatus) -> String {
 }
 
 /// Waits until the node answers a read without an error.
-pub(crate) async fn serves(cluster: &Cluster, node: &Node) {
+pub(crate) async fn wait_until_serving(cluster: &Cluster, node: &Node) {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
     loop {
         if let Ok(mut client) = Client::connect(node, password).await {
@@ -150,7 +159,7 @@ pub(crate) async fn serves(cluster: &Cluster, node: &Node) {
 }
 
 /// Checks that the node is not running and that its ports are free.
-pub(crate) fn check_startable(paths: &Place, node: &Node) -> Result<(), Failure> {
+pub(crate) fn check_startable(paths: &ClusterPaths, node: &Node) -> Result<(), Failure> {
     let id = node.id;
     if let Some(pid) = holder(&paths.pid_file(id)) {
         return Err(Failure::new(match paused(pid) {
@@ -164,7 +173,7 @@ pub(crate) fn check_startable(paths: &Place, node: &Node) -> Result<(), Failure>
         }));
     }
     for (purpose, address) in [("client", node.client), ("peer", node.peer), ("http", node.http)] {
-        let at = address.listened();
+        let at = address.listen_address();
         TcpListener::bind(at)
             .map_err(|error| Failure::new(cannot_bind(at, purpose, id, &error)))?;
     }

@@ -21,13 +21,13 @@ pub(crate) const DATA_DIR: &str = "data";
 
 /// The paths of the configuration file and the data directory.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ClusterPaths {
     pub(crate) config: PathBuf,
     /// Each node uses the subdirectory named after its id.
     pub(crate) data_dir: PathBuf,
 }
 
-impl Place {
+impl ClusterPaths {
     /// Loads the configuration. A missing `cluster.toml` means the built-in configuration; any
     /// other file must exist.
     pub(crate) fn cluster(&self) -> Result<Cluster, ConfigError> {
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn command_can_be_pasted() {
         let paths = |config: &str, data: &str| {
-            let paths = Place { config: config.into(), data_dir: data.into() };
+            let paths = ClusterPaths { config: config.into(), data_dir: data.into() };
             let line = paths.command("start 5558");
             line.split_once(" start ").map(|(_, rest)| rest.to_owned()).unwrap()
         };

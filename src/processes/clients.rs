@@ -136,7 +136,7 @@ impl Connections {
             None => {
                 let password = shared.cluster.password.as_ref().map(|it| it.0.as_str());
                 let node_config = shared.cluster.nodes.get(node).ok_or(io::ErrorKind::NotFound)?;
-                Client::connect_patiently(node_config, password, REPLY_TIMEOUT).await?
+                Client::connect_within(node_config, password, REPLY_TIMEOUT).await?
             }
         };
         Ok(&mut self.0.entry(node).or_insert((client, kills)).0)

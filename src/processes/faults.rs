@@ -8,7 +8,7 @@ use super::{
     fleet::{Fleet, WAIT_TIMEOUT},
     proxy::Flow,
 };
-use crate::local::{failure::Failure, launch::serves};
+use crate::local::{failure::Failure, launch::wait_until_serving};
 use nix::sys::signal::Signal;
 use simpledynamo_actors::harness::{Disk, Faults, Id};
 use simpledynamo_protocol::ring::NodeId;
@@ -113,7 +113,7 @@ async fn open(shared: Rc<ClientsState>, node: usize) {
     let kills_before = shared.kills(node);
     let Some(node_config) = shared.cluster.nodes.get(node) else { return };
     // A timeout is reported by `until_serving`.
-    if timeout(WAIT_TIMEOUT, serves(&shared.cluster, node_config)).await.is_ok()
+    if timeout(WAIT_TIMEOUT, wait_until_serving(&shared.cluster, node_config)).await.is_ok()
         && shared.kills(node) == kills_before
         && let Some(state) = shared.availability.get(node)
     {

@@ -14,11 +14,11 @@ use super::{
 };
 use crate::{
     config::{Cluster, Environment},
-    http::{StatusPage, ask},
+    http::{self, StatusPage},
     local::{
-        Place,
+        ClusterPaths,
         failure::Failure,
-        launch::{Launched, Tie, how, launch_program, serves},
+        launch::{NodeProcess, ProcessLifetime, describe_exit, launch_program, wait_until_serving},
     },
 };
 use nix::{
@@ -67,9 +67,9 @@ pub(crate) struct Fleet {
     pub(crate) stalls: Rc<StallDetector>,
     program: PathBuf,
     links: Proxies,
-    launched: Vec<Option<Launched>>,
+    launched: Vec<Option<NodeProcess>>,
     /// Killed but not yet reaped.
-    dying: Vec<Option<Launched>>,
+    dying: Vec<Option<NodeProcess>>,
     wiped: u32,
     _ports: Vec<Socket>,
 }
@@ -132,8 +132,8 @@ impl Fleet {
         };
         let data_dir = self.dir.join("data");
         let config = self.dir.join(format!("{}.toml", node_config.id));
-        let paths = Place { config, data_dir };
-        let launched = launch_program(&self.program, &paths, node_config, Tie::Owned)?;
+        let paths = ClusterPaths { config, data_dir };
+        let launched = launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned)?;
         foreign_load::add_node(launched.child.id());
         *slot = Some(launched);
         Ok(())
@@ -170,7 +170,7 @@ impl Fleet {
         let Some(node_config) = cluster.nodes.get(node) else { return Ok(()) };
         let what = format!("node {} is in sync again", node_config.id);
         let all = async {
-            serves(&cluster, node_config).await;
+            wait_until_serving(&cluster, node_config).await;
             while !is_settled(&cluster, node).await {
                 sleep(POLL_INTERVAL).await;
             }
@@ -225,7 +225,10 @@ impl Fleet {
         for launched in self.launched.iter_mut().flatten() {
             if let Some(status) = launched.child.try_wait()? {
                 let (id, tail) = (launched.node.id, launched.tail());
-                return Err(Failure::new(format!("node {id} {} unexpectedly:{tail}", how(status))));
+                return Err(Failure::new(format!(
+                    "node {id} {} unexpectedly:{tail}",
+                    describe_exit(status)
+                )));
             }
         }
         Ok(())
@@ -316,7 +319,10 @@ impl Drop for Fleet {
 /// Returns the node's status, or `None` if it does not answer in time.
 pub(crate) async fn status_of(cluster: &Cluster, node: usize) -> Option<StatusPage> {
     let node_config = cluster.nodes.get(node)?;
-    timeout(ANSWER_TIMEOUT, ask::status(node_config, &cluster.passwords())).await.ok()?.ok()
+    timeout(ANSWER_TIMEOUT, http::client::status(node_config, &cluster.passwords()))
+        .await
+        .ok()?
+        .ok()
 }
 
 /// Whether `node` is in sync and no node suspects another.

@@ -31,7 +31,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use commands::{blocking::WATCHED_FOR, info::resident_bytes};
+pub(crate) use commands::{blocking::WATCH_TIMEOUT, info::resident_bytes};
 pub(crate) use connection::parser::{count as requests, fuzz};
 pub use state::ClientSettings;
 

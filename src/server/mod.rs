@@ -34,7 +34,7 @@ use nix::sys::{
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
     common::{
-        open_files::{self, Shares},
+        open_files::{self, FileBudget},
         threads,
     },
     entity::{EntityTypes, is_handling},
@@ -126,8 +126,8 @@ pub async fn start(
     if let Err(error) = permissions::make_private(&dir) {
         log::warn!("other users of this host may be able to read {}: {error}", dir.display());
     }
-    let clients = bind(me.client.listened(), "client", id)?;
-    let http_listener = bind(me.http.listened(), "http", id)?;
+    let clients = bind(me.client.listen_address(), "client", id)?;
+    let http_listener = bind(me.http.listen_address(), "http", id)?;
 
     let acceptors = cluster.tls.as_ref().map(TlsPorts::load).transpose();
     let acceptors = acceptors.map_err(ServeError::Other)?;
@@ -260,7 +260,7 @@ pub async fn run(cluster: &Cluster, id: NodeId, data_dir: &Path) -> Result<(), S
 fn cannot_start(id: NodeId, error: &StartError) -> ServeError {
     let what = format!("node {id} cannot start: {error}");
     let bytes = match error {
-        StartError::Store(error) => error.room_needed(),
+        StartError::Store(error) => error.space_needed(),
         StartError::Io(_) => None,
     };
     match bytes {
@@ -278,7 +278,7 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
 /// Raises the open file limit for `clients` connections, and returns how many clients fit within
 /// the system's hard limit. Must run before the store opens, which takes its share of the limit.
 fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
-    let needed = Shares::needed(clients);
+    let needed = FileBudget::needed(clients);
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(now, hard)| {
         let to = (needed as u64).min(hard).max(now);
         setrlimit(Resource::RLIMIT_NOFILE, to, hard)
@@ -287,7 +287,7 @@ fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
         log::warn!("cannot raise the open file limit: {error}");
     }
     let Some(files) = open_files::allowed() else { return Ok(clients) };
-    let left = Shares::of(files).map_err(|minimum| {
+    let left = FileBudget::of(files).map_err(|minimum| {
         let what = format!("the system allows this process {files} open files");
         ServeError::Other(format!("{what}, a node needs {minimum}: raise `ulimit -Hn`"))
     })?;
@@ -308,7 +308,7 @@ fn abort_on_panic(flow: Reader) {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         usual(panic);
-        if threads::is_nodes_thread() && !is_handling() {
+        if threads::is_node_thread() && !is_handling() {
             flow.crash("a panic");
             std::process::abort();
         }

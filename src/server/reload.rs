@@ -70,7 +70,7 @@ impl Reload {
         let has_passwords = next.passwords() != self.cluster.passwords();
         take(has_passwords, "passwords");
         if has_passwords {
-            self.users.renew(next.passwords());
+            self.users.set_passwords(next.passwords());
         }
         // Use the more verbose of the two levels until the result of the reload is logged.
         let sets_level = logger::set_level(next.level.max(self.cluster.level));

@@ -27,7 +27,7 @@ pub const AUTHORITY_KEY: &str = "authority.key";
 
 /// Creates the authority and the node certificate in a new private directory. Fails if the
 /// directory exists.
-pub fn found(dir: &Path, hosts: &[Host]) -> io::Result<()> {
+pub fn create(dir: &Path, hosts: &[Host]) -> io::Result<()> {
     let (authority, authority_key, certificate, key) = issue(hosts).map_err(io::Error::other)?;
     DirBuilder::new().mode(0o700).create(dir)?;
     let files = [

@@ -77,7 +77,7 @@ pub(super) fn parse(text: &Bytes) -> Result<BTreeMap<Bytes, UserRules>, (usize, 
             }
         };
         let shown = args::text(name);
-        if !is_valid_name(name) || *name == super::RING {
+        if !is_valid_name(name) || *name == super::CLUSTER_USER {
             return Err(line_error(format!(
                 "the name '{shown}' is reserved or has invalid characters: choose another one"
             )));

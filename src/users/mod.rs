@@ -28,7 +28,7 @@ use user::PasswordHash;
 /// The user of clients that give no user name.
 pub(crate) const DEFAULT: Bytes = Bytes::from_static(b"default");
 /// The reserved user name of the cluster's own tools.
-pub(crate) const RING: Bytes = Bytes::from_static(b"(ring)");
+pub(crate) const CLUSTER_USER: Bytes = Bytes::from_static(b"(ring)");
 /// The limit on one user's rules, which are sent to the key's node with every script.
 const RULES_BYTES_MAX: usize = 64 * 1024;
 
@@ -68,9 +68,10 @@ impl Users {
 
     fn with_file(passwords: Vec<Secret>, file: Option<PathBuf>) -> Users {
         let default = User::new(DEFAULT, configured_default(&passwords));
-        let ring = UserRules { is_on: true, rights: Permissions::all(), ..UserRules::default() };
+        let ring =
+            UserRules { is_on: true, permissions: Permissions::all(), ..UserRules::default() };
         let known = Mutex::new([(DEFAULT, Arc::clone(&default))].into());
-        let ring = User::new(RING, ring);
+        let ring = User::new(CLUSTER_USER, ring);
         let passwords = Mutex::new(passwords);
         Users(Arc::new(UserTable {
             passwords,
@@ -88,7 +89,7 @@ impl Users {
     }
 
     /// Replaces the cluster passwords. Open connections stay authenticated.
-    pub(crate) fn renew(&self, passwords: Vec<Secret>) {
+    pub(crate) fn set_passwords(&self, passwords: Vec<Secret>) {
         let before = configured_default(&self.passwords());
         let mut rules = (*self.0.default.rules()).clone();
         if rules == before {
@@ -120,20 +121,20 @@ impl Users {
     }
 
     /// Whether this is one of the cluster passwords.
-    pub(crate) fn is_ring(&self, password: &[u8]) -> bool {
+    pub(crate) fn is_cluster_password(&self, password: &[u8]) -> bool {
         // Compare all passwords, so that timing does not reveal which one matched.
         self.passwords().iter().fold(false, |is, right| is | right.is(password))
     }
 
     /// Returns the user of the cluster's own tools.
-    pub(crate) fn ring(&self) -> Arc<User> {
+    pub(crate) fn cluster_user(&self) -> Arc<User> {
         Arc::clone(&self.0.ring)
     }
 
     /// Authenticates a user. Returns `None` if the password is wrong or the user is disabled.
     pub(crate) fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
-        if name == RING {
-            return self.is_ring(password).then(|| self.ring());
+        if name == CLUSTER_USER {
+            return self.is_cluster_password(password).then(|| self.cluster_user());
         }
         let hash = PasswordHash::of(password);
         self.get(name).filter(|user| user.rules().accepts(&hash))
@@ -153,7 +154,7 @@ impl Users {
         if !user::is_valid_name(name) {
             return Err("Usernames can't contain spaces or null characters".to_owned());
         }
-        if name == RING {
+        if name == CLUSTER_USER {
             return Err(
                 "The name '(ring)' is reserved for the cluster's own tools: choose another one"
                     .to_owned(),
@@ -191,7 +192,7 @@ impl Users {
         // Record the state before reading, so that a concurrent change triggers another reload.
         *self.loaded_state() = file::state(file);
         let mut read = file::read(file)?;
-        read.remove(&RING);
+        read.remove(&CLUSTER_USER);
         let default = match read.remove(&DEFAULT) {
             Some(mut rules) => {
                 rules.add_cluster_passwords(&self.passwords());
@@ -255,7 +256,7 @@ fn configured_default(passwords: &[Secret]) -> UserRules {
     let mut rules = UserRules {
         is_on: true,
         any_password: passwords.is_empty(),
-        rights: Permissions::all(),
+        permissions: Permissions::all(),
         ..UserRules::default()
     };
     rules.add_passwords(passwords);

@@ -1,7 +1,7 @@
 //! Tests of users and of the users file.
 
 use super::*;
-use simpledynamo_data::{acl::Touched, common::args, dispatch::table};
+use simpledynamo_data::{acl::CommandAccess, common::args, dispatch::table};
 use std::{fs, os::unix::fs::PermissionsExt};
 
 fn words(line: &str) -> Vec<Bytes> {
@@ -10,7 +10,7 @@ fn words(line: &str) -> Vec<Bytes> {
 
 fn is_allowed(users: &Users, name: &str, call: &str) -> bool {
     let args = words(call);
-    let touched = Touched::of(table::find(&args[0]).unwrap(), &args);
+    let touched = CommandAccess::of(table::find(&args[0]).unwrap(), &args);
     users.get(name.as_bytes()).unwrap().check(&touched).is_ok()
 }
 
@@ -49,11 +49,11 @@ fn the_cluster_password_changes_at_run_time() {
         assert_eq!(both[0], both[1]);
         both[0]
     };
-    users.renew(vec!["old".into(), "new".into()]);
+    users.set_passwords(vec!["old".into(), "new".into()]);
     assert!(logs_in(b"old") && logs_in(b"new"));
     // The same holds after rules have changed the user.
     users.set(b"default", &words(">own -keys")).unwrap();
-    users.renew(vec!["new".into()]);
+    users.set_passwords(vec!["new".into()]);
     assert!(!logs_in(b"old") && logs_in(b"new"));
     assert!(users.log_in(b"default", b"own").is_some() && !users.default_user().is_unrestricted());
 }
@@ -63,7 +63,7 @@ fn the_first_password_counts_for_a_limited_default_user_too() {
     let users = Users::new(Vec::new());
     users.set(b"default", &words("-flushall")).unwrap();
     assert!(users.default_is_open());
-    users.renew(vec!["first".into()]);
+    users.set_passwords(vec!["first".into()]);
     assert!(!users.default_is_open() && users.log_in(b"default", b"first").is_some());
     assert!(users.log_in(b"default", b"").is_none() && !users.default_user().is_unrestricted());
     // A file that was saved before the password was set must not disable it.
@@ -100,7 +100,7 @@ fn an_invalid_rule_gets_the_error_of_redis_and_changes_nothing() {
         assert_eq!(users.get(b"me").unwrap().rules(), before, "{line}");
     }
     assert!(users.set(b"a b", &[]).unwrap_err().contains("can't contain spaces"));
-    assert!(users.set(&RING, &[]).is_err());
+    assert!(users.set(&CLUSTER_USER, &[]).is_err());
     // Rules are limited in size, because scripts carry them.
     let many: Vec<Bytes> = (0..10_000).map(|key| format!("~key:{key}").into()).collect();
     assert!(users.set(b"me", &many).unwrap_err().contains("64 KiB"));
@@ -165,7 +165,7 @@ fn files_of_editors_and_of_newer_servers_are_read() {
     }
     let rules = "+@array +@json +hexpire -commandlog|reset +client|capa";
     let newer = parse(&format!("user app {rules}"));
-    assert!(newer[&b"app"[..]].rights.describe().ends_with(rules.as_bytes()));
+    assert!(newer[&b"app"[..]].permissions.describe().ends_with(rules.as_bytes()));
     assert!(file::parse(&b"\xff\xfeu\0"[..].into()).unwrap_err().1.contains("UTF-16"));
 }
 

@@ -4,7 +4,7 @@ use super::RULES_BYTES_MAX;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use simpledynamo_data::{
-    acl::{self, Denial, Permissions, RuleError, Touched},
+    acl::{self, CommandAccess, Denial, Permissions, RuleError},
     common::args,
 };
 use std::{
@@ -99,7 +99,7 @@ pub(crate) struct UserRules {
     pub(crate) passwords: Vec<PasswordHash>,
     /// `skip-sanitize-payload`. It is reported but has no effect: `RESTORE` always validates.
     pub(crate) unchecked_payload: bool,
-    pub(crate) rights: Permissions,
+    pub(crate) permissions: Permissions,
 }
 
 impl UserRules {
@@ -136,7 +136,7 @@ impl UserRules {
                 (self.any_password, self.passwords) = (false, Vec::new());
             }
             _ if args::is(word, "reset") => *self = UserRules::default(),
-            _ => self.rights.set(word)?,
+            _ => self.permissions.set(word)?,
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ impl UserRules {
             text.push_str(&password.hex());
         }
         text.push(' ');
-        [text.as_bytes(), &self.rights.describe()].concat()
+        [text.as_bytes(), &self.permissions.describe()].concat()
     }
 }
 
@@ -198,7 +198,7 @@ pub(crate) struct User {
 
 impl User {
     pub(super) fn new(name: Bytes, rules: UserRules) -> Arc<User> {
-        let is_unrestricted = AtomicBool::new(rules.rights.allow_all());
+        let is_unrestricted = AtomicBool::new(rules.permissions.allow_all());
         Arc::new(User { name, is_unrestricted, rules: Mutex::new(Arc::new(rules)) })
     }
 
@@ -217,16 +217,16 @@ impl User {
 
     pub(super) fn replace(&self, rules: UserRules) {
         let mut current = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
-        self.is_unrestricted.store(rules.rights.allow_all(), Ordering::Relaxed);
+        self.is_unrestricted.store(rules.permissions.allow_all(), Ordering::Relaxed);
         *current = Arc::new(rules);
     }
 
     /// Checks a call against the user's permissions.
-    pub(crate) fn check(&self, call: &Touched) -> Result<(), Denial> {
-        if self.is_unrestricted() { Ok(()) } else { self.rules().rights.check(call) }
+    pub(crate) fn check(&self, call: &CommandAccess) -> Result<(), Denial> {
+        if self.is_unrestricted() { Ok(()) } else { self.rules().permissions.check(call) }
     }
 }
 
 pub(super) fn is_valid_name(name: &[u8]) -> bool {
-    !acl::has_blanks(name)
+    !acl::has_whitespace(name)
 }

@@ -4,7 +4,7 @@
 //! receive has its send, each record its cause, and each reply leads back to its command. Only
 //! records that a killed node had not written yet may be missing.
 
-use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
+use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 use simpledynamo::{
     config::{Cluster, Environment},
     flow::{FlowLine, RequestTrace, TraceIndex, diagram, diagram::Row, gather, text},
@@ -37,7 +37,7 @@ const NO_RETRIES: &str = "request_timeout = \"30s\"\nhedge_after = \"30s\"\n";
 const SILENCE: Duration = Duration::from_secs(5);
 
 fn wait(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
         assert!(Instant::now() < end, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(20));

@@ -1,6 +1,6 @@
 //! A node that starts on a full disk waits for free space, then starts automatically.
 
-use crate::support::{PATIENCE, free_ports};
+use crate::support::{WAIT_TIMEOUT, free_ports};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
@@ -23,7 +23,7 @@ impl Drop for Node {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,7 +1,7 @@
 //! With a low open file limit, a node rejects clients before the store or a peer runs out of
 //! descriptors.
 
-use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
+use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Write},
@@ -27,7 +27,7 @@ struct Client(BufReader<TcpStream>);
 impl Client {
     fn connect(port: u16) -> std::io::Result<Client> {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(Client(BufReader::new(stream)))
     }
 
@@ -49,7 +49,7 @@ fn admitted(port: u16) -> Client {
         {
             return client;
         }
-        assert!(began.elapsed() < PATIENCE, "no client is accepted");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "no client is accepted");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

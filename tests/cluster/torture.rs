@@ -82,7 +82,7 @@ fn a_parse_error_names_its_line() {
         whole.replace("\"returned\":900", "\"returned\":1").replace("\"call\":0", "\"call\":2");
     let long = "x".repeat(16 * 1024 * 1024 + 2);
     for (input, what) in [
-        (second.as_str(), "standard input, line 2: no operation: missing field `key`"),
+        (second.as_str(), "standard input, line 2: invalid operation: missing field `key`"),
         (backwards.as_str(), "standard input, line 1: returned before it was called"),
         (long.as_str(), "standard input, line 1: longer than"),
         ("\n\n", "standard input has no operations"),

@@ -26,7 +26,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use support::PATIENCE;
+use support::WAIT_TIMEOUT;
 use tempfile::TempDir;
 
 /// A released cluster, started by this version on free ports.
@@ -62,7 +62,7 @@ impl Cluster {
 
     /// Waits until every node serves.
     fn wait(&mut self) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         for address in self.clients.clone() {
             while !Client::connect(address)
                 .is_some_and(|mut client| client.call(&[b"GET", b"-"]) == NIL)

@@ -11,7 +11,7 @@ use std::{
 pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
 
 /// Timeout of waits for a condition. Only a failing test waits this long.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns unused ports, each only once per process. They lie below the ephemeral range, because an
 /// outgoing connection could otherwise take a port before its node binds it.

@@ -46,7 +46,7 @@ pub enum Effect {
     List {
         to: NodeId,
         /// A [`Message::AskList`] or [`Message::AskDigests`].
-        question: Message,
+        request: Message,
     },
     /// An event for flow records and metrics. Ignoring it does not affect the protocol.
     Note(Note),
@@ -69,7 +69,7 @@ pub enum Note {
     /// The replicas disagreed on a read, so the state is written back before it is returned.
     WriteBack,
     /// The round is abandoned, together with its ballot if it had one.
-    GivenUp { kind: RoundKind, ballot: Ballot },
+    Abandoned { kind: RoundKind, ballot: Ballot },
     /// A random backoff, so that one of two competing coordinators wins.
     BackOff { span: Duration },
 }

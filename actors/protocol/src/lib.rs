@@ -45,13 +45,7 @@ pub mod time;
 #[doc(hidden)]
 pub mod transaction;
 
-pub use simpledynamo_data::operation as command;
-
-// TEMPORARY
-#[doc(hidden)]
-pub mod encoding {
-    pub use crate::{
-        codec::{Encoded, Sink},
-        message::encoding::fuzz,
-    };
+/// Commands and replies, and `apply`, which executes a command on one key.
+pub mod command {
+    pub use simpledynamo_data::{dispatch::apply, operation::*};
 }

@@ -26,7 +26,7 @@
 use crate::flow::Trace;
 use bytes::{Buf, BufMut, BytesMut};
 use simpledynamo_protocol::{
-    encoding::{Encoded, Sink},
+    codec::{Encoded, Sink},
     message::Message,
 };
 use std::{fmt, sync::LazyLock};

@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::settings::address::Address;
-use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -104,7 +104,7 @@ pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     to: NodeId,
     connection: u64,
-    has_forgotten: impl FnOnce(PeerIdentity, Past) -> bool,
+    has_forgotten: impl FnOnce(PeerIdentity, PeerRecollection) -> bool,
 ) -> Result<(PeerIdentity, u16), HandshakeError> {
     let Greeted { peer, past, version, own } = greet(stream, credentials, to, connection).await?;
     if has_forgotten(peer, past) {
@@ -130,7 +130,7 @@ pub async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
 /// An authenticated listener.
 struct Greeted {
     peer: PeerIdentity,
-    past: Past,
+    past: PeerRecollection,
     version: u16,
     /// The dialer's proof, not yet sent.
     own: Proof,
@@ -146,7 +146,7 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     let dialing = Dialing::begin(credentials, to, connection, challenge()?);
     write_packet(stream, &Packet::Hello(dialing.hello)).await?;
     let (offer, past, proof) = match read_packet(stream).await? {
-        Packet::HelloBack(offer, proof) => (offer, Past::default(), proof),
+        Packet::HelloBack(offer, proof) => (offer, PeerRecollection::default(), proof),
         Packet::Remembered(offer, past, proof) => (offer, past, proof),
         _ => return refuse(stream, Refusal::OutOfTurn).await,
     };
@@ -164,7 +164,7 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
 pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
-    remembers: impl AsyncFnOnce(&Hello) -> Option<Past>,
+    remembers: impl AsyncFnOnce(&Hello) -> Option<PeerRecollection>,
 ) -> Result<(PeerIdentity, u64), HandshakeError> {
     let Packet::Hello(hello) = read_packet(stream).await? else {
         return refuse(stream, Refusal::OutOfTurn).await;
@@ -180,7 +180,7 @@ async fn offer<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     hello: Hello,
-    past: Option<Past>,
+    past: Option<PeerRecollection>,
 ) -> Result<Result<(PeerIdentity, u64), Refusal>, HandshakeError> {
     let offering = match Offering::begin(credentials, hello, challenge()?, past) {
         Ok(offering) => offering,
@@ -314,7 +314,7 @@ mod tests {
             (
                 Packet::Remembered(
                     Offer { version: 3, ..offer },
-                    Past { incarnation: 8, commits: 300, replaced: true },
+                    PeerRecollection { incarnation: 8, commits: 300, replaced: true },
                     [0xcc; 32],
                 ),
                 format!("5344594e53000503b42b07ffffffffffffffffff01{c32}08ac0201{c32}"),

@@ -29,7 +29,7 @@ use super::PeerIdentity;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
-use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::{cell::RefCell, fmt};
 
 /// The first four bytes of every packet. No client protocol starts with them.
@@ -95,7 +95,7 @@ pub enum Packet {
     /// From either side, which then closes the connection.
     Refused(Refusal),
     /// From the listener, since [`VERSION_PAST`]: replaces `HelloBack`.
-    Remembered(Offer, Past, Proof),
+    Remembered(Offer, PeerRecollection, Proof),
 }
 
 /// Why a peer is refused. `Display` gives the log text, with advice.
@@ -219,7 +219,7 @@ struct Transcript {
     hello: Hello,
     offer: Offer,
     /// The default before [`VERSION_PAST`].
-    past: Past,
+    past: PeerRecollection,
 }
 
 /// The author of a proof. The labels have equal length and the rest is self-delimiting, so the HMAC
@@ -272,7 +272,7 @@ impl<'a> Dialing<'a> {
     pub fn answer(
         &self,
         offer: &Offer,
-        past: Past,
+        past: PeerRecollection,
         proof: &Proof,
     ) -> Result<(Proof, PeerIdentity), Refusal> {
         if !(VERSION_MIN..=VERSION_MAX).contains(&offer.version) {
@@ -306,7 +306,7 @@ impl Offering {
         credentials: &Credentials,
         hello: Hello,
         challenge: Challenge,
-        past: Option<Past>,
+        past: Option<PeerRecollection>,
     ) -> Result<Offering, Refusal> {
         let version = hello.version_max.min(VERSION_MAX);
         if version < hello.version_min.max(VERSION_MIN) {
@@ -320,7 +320,7 @@ impl Offering {
             return Err(Refusal::WrongNode { is: me.id });
         }
         let past = past.filter(|_| hello.from != me.id).ok_or(Refusal::UnknownNode)?;
-        let past = if version >= VERSION_PAST { past } else { Past::default() };
+        let past = if version >= VERSION_PAST { past } else { PeerRecollection::default() };
         let offer =
             Offer { version, from: me.id, incarnation: me.incarnation, store: me.store, challenge };
         let transcript = Transcript { hello, offer, past };
@@ -381,8 +381,8 @@ mod tests {
     }
 
     /// The recorded past of nodes 1 and 2. Other nodes are unknown.
-    fn remembers(hello: &Hello) -> Option<Past> {
-        let past = Past { incarnation: 300, commits: 7, replaced: true };
+    fn remembers(hello: &Hello) -> Option<PeerRecollection> {
+        let past = PeerRecollection { incarnation: 300, commits: 7, replaced: true };
         [1, 2].contains(&hello.from.0).then_some(past)
     }
 
@@ -391,7 +391,7 @@ mod tests {
         dialer: &Credentials,
         listener: &Credentials,
         to: u32,
-        change: impl Fn(&mut Offer, &mut Past, &mut Proof),
+        change: impl Fn(&mut Offer, &mut PeerRecollection, &mut Proof),
     ) -> Result<(PeerIdentity, PeerIdentity), Refusal> {
         let dialing = Dialing::begin(dialer, NodeId(to), 9, [1; 32]);
         let offering =
@@ -430,7 +430,7 @@ mod tests {
     #[test]
     fn the_proof_covers_every_field_of_the_offer() {
         let (a, b) = (node(1, "x"), node(2, "x"));
-        let spoilers: [fn(&mut Offer, &mut Past, &mut Proof); 7] = [
+        let spoilers: [fn(&mut Offer, &mut PeerRecollection, &mut Proof); 7] = [
             |offer, _, _| offer.incarnation += 1,
             |offer, _, _| offer.store += 1,
             |offer, _, _| offer.challenge[31] ^= 1,

@@ -39,9 +39,9 @@ use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{Family, Message, Request},
+    message::{Message, MessageClass, Request},
     ring::NodeId,
-    routing::STANDSTILL_MAX,
+    routing::STALL_MAX,
     time::{Now, WallMillis},
 };
 use std::{
@@ -144,7 +144,7 @@ struct Queue {
     waiting: BytesMut,
     frames: u64,
     /// Messages queued so far, per message family.
-    sent: [u64; Family::ALL.len()],
+    sent: [u64; MessageClass::ALL.len()],
     /// The unwritten bytes of the current write. `writing_frames` counts all its frames.
     writing_bytes: usize,
     writing_frames: u64,
@@ -324,7 +324,7 @@ impl Link {
         if known.is_none() && exact {
             queue.first_ahead = Some((incarnation, by));
         }
-        let most = i64::try_from(STANDSTILL_MAX.as_millis()).unwrap_or(i64::MAX);
+        let most = i64::try_from(STALL_MAX.as_millis()).unwrap_or(i64::MAX);
         if known.is_some_and(|(_, first)| by.saturating_sub(first) > most) {
             return true;
         }

@@ -35,7 +35,7 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
     message::Message,
-    node::incarnation::Past,
+    node::incarnation::PeerRecollection,
     ring::NodeId,
     time::{Now, WallMillis},
 };
@@ -208,7 +208,11 @@ impl PeerListener {
             }
             // An unverified dialer must not mistake the real peer's past for its own.
             let is_verified = connection != IDENTIFY_ONLY && verified.is_ok();
-            Some(if is_verified { shared.inbound.past(from, store) } else { Past::default() })
+            Some(if is_verified {
+                shared.inbound.past(from, store)
+            } else {
+                PeerRecollection::default()
+            })
         };
         let (peer, connection) =
             handshake::accept_hello(stream, &shared.credentials, remembers).await?;

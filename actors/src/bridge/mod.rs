@@ -45,8 +45,8 @@ use net::Net;
 use parking_lot::Mutex;
 use peer_addresses::PeerAddresses;
 use simpledynamo_protocol::{
-    message::{Family, Message},
-    node::incarnation::Past,
+    message::{Message, MessageClass},
+    node::incarnation::PeerRecollection,
     ring::NodeId,
     time::WallMillis,
 };
@@ -77,11 +77,11 @@ pub trait Inbound: 'static {
     fn admitted(&self, peer: PeerIdentity);
 
     /// What this node has recorded about the peer's earlier incarnations with this store.
-    fn past(&self, peer: NodeId, store: u64) -> Past;
+    fn past(&self, peer: NodeId, store: u64) -> PeerRecollection;
 
     /// Whether `peer` remembers a newer state of this node than this node has. If so, the
     /// connection is refused.
-    fn has_forgotten(&self, peer: PeerIdentity, past: Past) -> bool;
+    fn has_forgotten(&self, peer: PeerIdentity, past: PeerRecollection) -> bool;
 
     /// A durably recorded incarnation of the peer that is newer than this one. The peer has then
     /// restarted from an outdated data directory and lost acknowledged writes, so it is refused.
@@ -140,8 +140,8 @@ pub struct LinkStats {
     pub connected: bool,
     /// Bytes that are queued or being written.
     pub waiting: usize,
-    /// Messages queued so far, in the order of [`Family::ALL`].
-    pub sent: [u64; Family::ALL.len()],
+    /// Messages queued so far, in the order of [`MessageClass::ALL`].
+    pub sent: [u64; MessageClass::ALL.len()],
 }
 
 /// A bridge that has not started. Its links exist, so that actors can be given senders.
@@ -254,11 +254,11 @@ impl Inbound for Redialing {
         self.inbound.admitted(peer);
     }
 
-    fn past(&self, peer: NodeId, store: u64) -> Past {
+    fn past(&self, peer: NodeId, store: u64) -> PeerRecollection {
         self.inbound.past(peer, store)
     }
 
-    fn has_forgotten(&self, peer: PeerIdentity, past: Past) -> bool {
+    fn has_forgotten(&self, peer: PeerIdentity, past: PeerRecollection) -> bool {
         self.inbound.has_forgotten(peer, past)
     }
 

@@ -97,17 +97,17 @@ impl ChainTamper {
         let mut confirmed = Vec::new();
         for mut effect in effects {
             match &mut effect {
-                Effect::Send { to, message: Message::Confirm(ask) }
+                Effect::Send { to, message: Message::Confirm(rpc) }
                     if is_broken(Rule::TailConfirms) =>
                 {
-                    let (range, epoch, ask) = (ask.range, ask.config.epoch, ask.ask);
-                    confirmed.push((*to, Confirmed { range, epoch, ask }));
+                    let (range, epoch, rpc) = (rpc.range, rpc.config.epoch, rpc.rpc);
+                    confirmed.push((*to, Confirmed { range, epoch, rpc }));
                     continue;
                 }
-                Effect::Send { message: Message::Survey(ask), .. } => {
-                    let (config, heard) = (ask.config.clone(), BTreeSet::from([chain.me()]));
+                Effect::Send { message: Message::Survey(rpc), .. } => {
+                    let (config, heard) = (rpc.config.clone(), BTreeSet::from([chain.me()]));
                     let survey = OpenSurvey { config, since: now.mono, heard };
-                    self.surveys.insert(ask.range, survey);
+                    self.surveys.insert(rpc.range, survey);
                 }
                 effect if is_broken(Rule::ExactlyOnce) => forget_results(effect),
                 _ => {}
@@ -129,7 +129,7 @@ impl ChainTamper {
             std::mem::take(&mut self.surveys).into_iter().partition(|(_, survey)| due(survey));
         self.surveys = rest;
         for (range, OpenSurvey { config, heard, .. }) in over {
-            let level = chain.seat(range).is_some_and(|it| it.is_level(chain.me()));
+            let level = chain.member_state(range).is_some_and(|it| it.is_in_sync(chain.me()));
             let silent = config.members.iter().any(|member| !heard.contains(&member.node));
             if level && silent {
                 let (me, config) = (chain.me(), config.keeping(|node| heard.contains(&node)));
@@ -171,10 +171,10 @@ impl ChainTamper {
 
 fn forget_results(effect: &mut Effect) {
     match effect {
-        Effect::Persist(Write::Put(_, record)) => record.recent = Default::default(),
+        Effect::Persist(Write::Put(_, record)) => record.dedup = Default::default(),
         Effect::Send { message: Message::Forward(forward), .. } => {
             if let Some(record) = &mut forward.record {
-                record.recent = Default::default();
+                record.dedup = Default::default();
             }
         }
         _ => {}
@@ -184,7 +184,7 @@ fn forget_results(effect: &mut Effect) {
 /// `OldEpochRefused`: stores, forwards and answers a write of an older epoch. Returns whether
 /// `forward` was such a write.
 fn accept_old_epoch(chain: &Chain, forward: &Forward, rows: Rows<'_>, out: &mut Effects) -> bool {
-    let Some(seat) = chain.seat(forward.range) else { return false };
+    let Some(seat) = chain.member_state(forward.range) else { return false };
     let me = chain.me();
     if forward.config.epoch >= seat.config.epoch || seat.config.since(me).is_none() {
         return false;

@@ -14,9 +14,9 @@ pub(crate) use chain::ChainTamper;
 use crate::settings::Replication;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
-    message::{Ask, Listed, Message, Outcome, Request, Row, State},
+    message::{Listed, Message, Outcome, Request, Row, RpcId, State},
     record::{Key, ballot::Ballot},
-    register::proposer::{Config, Known, Proposer},
+    register::proposer::{CachedState, Config, Proposer},
     ring::NodeId,
     time::Now,
 };
@@ -148,11 +148,11 @@ pub(crate) fn is_broken(rule: Rule) -> bool {
 #[derive(Default)]
 pub(crate) struct Tamper {
     /// The arguments for rebuilding the proposer. Each rebuilt proposer gets fresh query ids.
-    proposer_args: Option<(Key, Config, Ask)>,
+    proposer_args: Option<(Key, Config, RpcId)>,
     /// The first answer to each query.
-    answers: BTreeMap<Ask, (NodeId, State)>,
+    answers: BTreeMap<RpcId, (NodeId, State)>,
     /// The coordinator's cached state before it proposed with the ballot that it owned.
-    before: Option<(Ballot, Known)>,
+    before: Option<(Ballot, CachedState)>,
     /// The last ballot that was reused. Each is reused only once, or coordinators would flood each
     /// other forever.
     reused: Option<Ballot>,
@@ -162,8 +162,8 @@ pub(crate) struct Tamper {
 
 impl Tamper {
     /// Resets the state for the coordinator of `key`.
-    pub(crate) fn begin(&mut self, key: Key, config: Config, ask: Ask) {
-        *self = Tamper { proposer_args: Some((key, config, ask)), ..Tamper::default() };
+    pub(crate) fn begin(&mut self, key: Key, config: Config, rpc: RpcId) {
+        *self = Tamper { proposer_args: Some((key, config, rpc)), ..Tamper::default() };
     }
 
     /// Runs one step of the proposer and alters its effects.
@@ -174,13 +174,13 @@ impl Tamper {
         out: &mut Effects,
         step: impl FnOnce(&mut Proposer, &mut Effects),
     ) {
-        let before = proposer.clone().into_known();
+        let before = proposer.clone().into_cached();
         step(proposer, out);
-        if let (Some((known, requests)), Some((key, config, ask))) =
+        if let (Some((known, requests)), Some((key, config, rpc))) =
             (self.reuse_ballot(&before, proposer), &mut self.proposer_args)
         {
-            ask.asker += 1 << 40;
-            *proposer = Proposer::new(key.clone(), config.clone(), known, *ask, ask.asker);
+            rpc.caller += 1 << 40;
+            *proposer = Proposer::new(key.clone(), config.clone(), known, *rpc, rpc.caller);
             // Reversed, so that the reused ballot carries a different value.
             for request in requests.into_iter().rev() {
                 proposer.request(now, request, out);
@@ -206,27 +206,27 @@ impl Tamper {
 
     /// `WriteBack`: replaces two disagreeing answers by two copies of the newer one.
     fn agree(&mut self, from: NodeId, state: State) -> Vec<(NodeId, Message)> {
-        let stamp = |state: &State| state.held.stamp();
-        match self.answers.remove(&state.ask) {
+        let stamp = |state: &State| state.stored.stamp();
+        match self.answers.remove(&state.rpc) {
             Some((first, other)) if first != from && stamp(&other) != stamp(&state) => {
                 let larger = if stamp(&other) > stamp(&state) { other } else { state };
                 vec![(first, larger.clone().into()), (from, larger.into())]
             }
             _ => {
-                self.answers.insert(state.ask, (from, state.clone()));
+                self.answers.insert(state.rpc, (from, state.clone()));
                 vec![(from, state.into())]
             }
         }
     }
 
     /// Alters a coordinator's outgoing messages. `known` is its cached state before this step.
-    fn outgoing(&mut self, known: &Known, effects: &mut Effects) {
+    fn outgoing(&mut self, known: &CachedState, effects: &mut Effects) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
                 Message::Accept(accept) => {
                     if is_broken(Rule::ExactlyOnce) {
-                        accept.record.recent = Default::default();
+                        accept.record.dedup = Default::default();
                     }
                     let ballot = accept.record.stamp.ballot;
                     if known.owned == Some(ballot) {
@@ -251,14 +251,14 @@ impl Tamper {
     /// requests.
     fn reuse_ballot(
         &mut self,
-        known: &Known,
+        known: &CachedState,
         proposer: &Proposer,
-    ) -> Option<(Known, Vec<Request>)> {
+    ) -> Option<(CachedState, Vec<Request>)> {
         if !is_broken(Rule::FreshBallot) || proposer.is_idle() {
             return None;
         }
         let (ballot, before) = self.before.clone()?;
-        let gave_up = known.owned == Some(ballot) && proposer.clone().into_known().owned.is_none();
+        let gave_up = known.owned == Some(ballot) && proposer.clone().into_cached().owned.is_none();
         if !gave_up || self.reused == Some(ballot) {
             return None;
         }
@@ -290,7 +290,7 @@ impl Listings {
         if from == me || !is_broken(Rule::InstallChosen) {
             return vec![(from, listed)];
         }
-        self.0.retain(|_, other| other.ask == listed.ask);
+        self.0.retain(|_, other| other.rpc == listed.rpc);
         self.0.insert(from, listed);
         if self.0.len() < 2 {
             return Vec::new();

@@ -12,7 +12,7 @@ use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::Effect,
-    message::{Held, Message},
+    message::{Message, StoredRecord},
     ring::NodeId,
     routing::Verdict,
 };
@@ -233,7 +233,7 @@ impl Metrics {
         let outcome = match verdict {
             Verdict::Reply(Reply::Error(_)) => 1,
             Verdict::Reply(_) => 0,
-            Verdict::NotApplied(_) | Verdict::NoRoom(_) => 2,
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) => 2,
             Verdict::Unknown => 3,
         };
         self.count(command, outcome);
@@ -337,10 +337,10 @@ impl RoundClassifier {
     pub fn heard(&mut self, message: &Message) {
         let version = match message {
             Message::Promise(promise) => promise.record.as_ref().map(|record| record.stamp.version),
-            Message::State(state) => match &state.held {
-                Held::Nothing => None,
-                Held::Same(stamp) => Some(stamp.version),
-                Held::Record(record) => Some(record.stamp.version),
+            Message::State(state) => match &state.stored {
+                StoredRecord::Nothing => None,
+                StoredRecord::Same(stamp) => Some(stamp.version),
+                StoredRecord::Record(record) => Some(record.stamp.version),
             },
             // No other message carries a state.
             _ => None,

@@ -8,7 +8,7 @@
 use parking_lot::RwLock;
 use simpledynamo_protocol::{
     message::status::{ClockOffset, Condition, Disk},
-    node::mismatch::{Differences, NodeLimits},
+    node::mismatch::{NodeLimits, PeerMismatch},
     ring::NodeId,
 };
 use std::{
@@ -35,7 +35,7 @@ pub struct PeerStatus {
     /// enough.
     pub clock: Option<ClockOffset>,
     /// Mismatches with this node's clock and limits.
-    pub differences: Differences,
+    pub differences: PeerMismatch,
 }
 
 /// Cheap to clone, and usable from any thread.
@@ -72,7 +72,7 @@ impl PeerStatuses {
     /// Whether the peer has reported that it can read this value format.
     #[must_use]
     pub fn reads(&self, peer: NodeId, contents: u32) -> bool {
-        self.table.read().get(&peer).is_some_and(|known| known.condition.contents >= contents)
+        self.table.read().get(&peer).is_some_and(|known| known.condition.data_format >= contents)
     }
 
     /// Whether every node can read this value format, so that clients may create such values.
@@ -108,15 +108,15 @@ impl PeerStatuses {
         condition: Condition,
         clock: Option<ClockOffset>,
         own: NodeLimits,
-    ) -> Differences {
+    ) -> PeerMismatch {
         let mut table = self.table.write();
         let last = table.get(&peer);
         let clock = clock.or_else(|| last?.clock);
-        let differences = Differences::between(own, peer, NodeLimits::of(&condition), clock);
+        let differences = PeerMismatch::between(own, peer, NodeLimits::of(&condition), clock);
         let known = last.map(|last| last.differences.clone()).unwrap_or_default();
-        let changed = Differences {
+        let changed = PeerMismatch {
             clocks: differences.clocks.clone().filter(|_| known.clocks.is_none()),
-            bounds: differences.bounds.clone().filter(|now| known.bounds.as_ref() != Some(now)),
+            limits: differences.limits.clone().filter(|now| known.limits.as_ref() != Some(now)),
         };
         let heard = Instant::now();
         let known = PeerStatus { condition: Arc::new(condition), heard, clock, differences };

@@ -10,7 +10,7 @@
 use quick_cache::{Weighter, unsync::Cache};
 use simpledynamo_protocol::{
     record::{Key, Record},
-    register::proposer::Known,
+    register::proposer::CachedState,
 };
 
 /// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
@@ -24,14 +24,14 @@ struct Weight;
 /// Stores its size, because the cache asks for the weight often.
 #[derive(Clone)]
 struct Entry {
-    known: Known,
+    known: CachedState,
     bytes: u64,
     /// [`Key::prefix`].
     prefix: u64,
 }
 
 impl Entry {
-    fn new(key: &Key, known: Known) -> Entry {
+    fn new(key: &Key, known: CachedState) -> Entry {
         let record = known.record.as_ref().map_or(0, Record::bytes);
         Entry { known, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
@@ -43,7 +43,7 @@ impl Weighter<Key, Entry> for Weight {
     }
 }
 
-/// An approximate LRU cache of [`Known`].
+/// An approximate LRU cache of [`CachedState`].
 pub(crate) struct ProposerCache(Cache<Key, Entry, Weight>);
 
 impl ProposerCache {
@@ -55,7 +55,7 @@ impl ProposerCache {
         ProposerCache(Cache::with_weighter(items, bytes, Weight))
     }
 
-    pub(crate) fn put(&mut self, key: Key, known: Known) {
+    pub(crate) fn put(&mut self, key: Key, known: CachedState) {
         if known.owned.is_some() || known.record.is_some() {
             let entry = Entry::new(&key, known);
             self.0.insert(key, entry);
@@ -65,13 +65,13 @@ impl ProposerCache {
     /// Sets the key's [ring position](Key::place), without hashing if the key is cached.
     pub(crate) fn place(&self, key: &mut Key) {
         match self.0.peek(key) {
-            Some(entry) => key.place_at(entry.prefix),
-            None => key.place(),
+            Some(entry) => key.set_prefix(entry.prefix),
+            None => key.cache_prefix(),
         }
     }
 
     /// Removes and returns the entry, which the key's new coordinator then owns.
-    pub(crate) fn take(&mut self, key: &Key) -> Known {
+    pub(crate) fn take(&mut self, key: &Key) -> CachedState {
         self.0.remove(key).map(|(_, entry)| entry.known).unwrap_or_default()
     }
 }

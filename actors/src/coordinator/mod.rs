@@ -89,11 +89,11 @@ impl Coordinator {
             return;
         }
         self.leave_key();
-        let (config, known, ask) = self.shared.proposer_parts(key);
+        let (config, known, rpc) = self.shared.proposer_parts(key);
         #[cfg(feature = "broken-rules")]
-        self.tamper.begin(key.clone(), config.clone(), ask);
-        let seed = ask.asker ^ ask.incarnation << 32 ^ u64::from(config.me.0) << 48;
-        self.proposer = Some(Proposer::new(key.clone(), config, known, ask, seed));
+        self.tamper.begin(key.clone(), config.clone(), rpc);
+        let seed = rpc.caller ^ rpc.incarnation << 32 ^ u64::from(config.me.0) << 48;
+        self.proposer = Some(Proposer::new(key.clone(), config, known, rpc, seed));
         (self.key, self.watch, self.requests) =
             (key.clone(), RoundClassifier::default(), RequestTracker::default());
     }
@@ -101,7 +101,7 @@ impl Coordinator {
     fn leave_key(&mut self) {
         if let Some(proposer) = self.proposer.take() {
             debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
-            self.shared.known.borrow_mut().put(self.key.clone(), proposer.into_known());
+            self.shared.known.borrow_mut().put(self.key.clone(), proposer.into_cached());
         }
     }
 
@@ -111,14 +111,14 @@ impl Coordinator {
     fn step(&mut self, cause: Cause, step: impl FnOnce(&mut Proposer, &mut Effects)) {
         let Some(proposer) = &mut self.proposer else { return };
         self.tamper.step(proposer, self.deps.clock.now(), &mut self.effects, step);
-        self.carry_out(cause);
+        self.apply_effects(cause);
     }
 
     #[cfg(not(feature = "broken-rules"))]
     fn step(&mut self, cause: Cause, step: impl FnOnce(&mut Proposer, &mut Effects)) {
         let Some(proposer) = &mut self.proposer else { return };
         step(proposer, &mut self.effects);
-        self.carry_out(cause);
+        self.apply_effects(cause);
     }
 
     /// The current round, as the flow cause of timeouts and resends.
@@ -128,7 +128,7 @@ impl Coordinator {
     }
 
     /// Executes the effects of the state machine. `cause` is the message that led to them.
-    fn carry_out(&mut self, cause: Cause) {
+    fn apply_effects(&mut self, cause: Cause) {
         let CoordinatorDeps { me, router, replica, bridge, metrics, recorder, .. } = &*self.deps;
         let from = *me;
         let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
@@ -163,7 +163,7 @@ impl Coordinator {
                         Note::Round { .. } => (cause.id, self.requests.round) = (id, id),
                         Note::Quorum { .. }
                         | Note::WriteBack
-                        | Note::GivenUp { .. }
+                        | Note::Abandoned { .. }
                         | Note::BackOff { .. } => cause.id = id,
                     }
                 }
@@ -195,7 +195,7 @@ impl Handler<FromNode> for Coordinator {
         let Some(proposer) = &mut self.proposer else {
             return self.deps.recorder.finish_receipt(receipt);
         };
-        proposer.be_thrifty(self.shared.calm.get());
+        proposer.set_thrifty(self.shared.calm.get());
         if matches!(take.message, message::Message::Request(_)) {
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
@@ -230,7 +230,7 @@ impl Handler<Resend> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
-        self.step(self.of_round(), |proposer, out| proposer.repeat(node, out));
+        self.step(self.of_round(), |proposer, out| proposer.resend(node, out));
     }
 }
 

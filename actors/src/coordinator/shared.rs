@@ -2,9 +2,9 @@
 
 use crate::{common::shards::ShardIndex, coordinator::cache::ProposerCache, settings::Settings};
 use simpledynamo_protocol::{
-    message::{Ask, askers},
+    message::{RpcId, callers},
     record::{Key, dedup::Watermarks},
-    register::proposer::{Config, Known},
+    register::proposer::{CachedState, Config},
     ring::Ring,
     time::Time,
 };
@@ -19,7 +19,7 @@ pub(crate) struct CoordinatorShared {
     /// A template: `replicas` is filled in per key.
     config: Config,
     /// The next unused query id.
-    next_ask: Cell<Ask>,
+    next_ask: Cell<RpcId>,
     routers: u64,
     pub(crate) known: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
@@ -45,11 +45,11 @@ impl CoordinatorShared {
             entities: settings.entities,
             contended: false,
         };
-        let asker = askers::FIRST_COORDINATOR + share.index as u64;
+        let caller = callers::FIRST_COORDINATOR + share.index as u64;
         CoordinatorShared {
             ring: settings.ring.clone(),
             config,
-            next_ask: Cell::new(Ask { incarnation, asker, n: 0 }),
+            next_ask: Cell::new(RpcId { incarnation, caller, n: 0 }),
             routers: share.of as u64,
             known: RefCell::new(ProposerCache::one_of(share.of)),
             watermarks: RefCell::default(),
@@ -60,11 +60,11 @@ impl CoordinatorShared {
 
     /// The arguments for a new proposer of `key`. A cached ballot is removed from the cache, so
     /// that no two proposers own it.
-    pub(super) fn proposer_parts(&self, key: &Key) -> (Config, Known, Ask) {
+    pub(super) fn proposer_parts(&self, key: &Key) -> (Config, CachedState, RpcId) {
         let config = Config { replicas: self.ring.replicas_of_key(key).to_vec(), ..self.config };
-        let ask = self.next_ask.get();
-        self.next_ask.set(Ask { asker: ask.asker + self.routers, ..ask });
-        (config, self.known.borrow_mut().take(key), ask)
+        let rpc = self.next_ask.get();
+        self.next_ask.set(RpcId { caller: rpc.caller + self.routers, ..rpc });
+        (config, self.known.borrow_mut().take(key), rpc)
     }
 
     /// Schedules a wake-up no later than `at`.

@@ -76,7 +76,7 @@ pub(super) fn describe(record: &mut Draft<'_>, note: Note, me: NodeId, key: &Key
             record.stamp(stamp);
         }
         Note::WriteBack => record.event(Event::WriteBack),
-        Note::GivenUp { kind, ballot } => {
+        Note::Abandoned { kind, ballot } => {
             record.event(Event::GiveUp);
             record.kind(kind.name());
             record.ballot(ballot);

@@ -19,8 +19,8 @@ use crate::{
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
-    message::{Alive, Ask, Missed, Probe},
-    node::suspicion::{Change, Suspicion},
+    message::{Alive, Missed, Probe, RpcId},
+    node::suspicion::{LivenessChange, Suspicion},
     record::dedup::OpId,
     ring::NodeId,
 };
@@ -42,21 +42,25 @@ pub struct DetectorDeps {
 pub struct Detector {
     deps: DetectorDeps,
     suspicion: Suspicion,
-    ask: Ask,
+    rpc: RpcId,
     logs: HashMap<NodeId, LivenessLog>,
 }
 
 impl Detector {
     /// Initially trusts all `peers`. `ask` is the id of its probes.
     #[must_use]
-    pub fn new(peers: impl IntoIterator<Item = NodeId>, deps: DetectorDeps, ask: Ask) -> Detector {
-        Detector { deps, suspicion: Suspicion::new(peers), ask, logs: HashMap::new() }
+    pub fn new(
+        peers: impl IntoIterator<Item = NodeId>,
+        deps: DetectorDeps,
+        rpc: RpcId,
+    ) -> Detector {
+        Detector { deps, suspicion: Suspicion::new(peers), rpc, logs: HashMap::new() }
     }
 
     /// Logs a change and notifies the listeners. `because` is the operation that timed out.
-    fn publish(&mut self, change: Change, because: Option<(OpId, RecordRef)>) {
+    fn publish(&mut self, change: LivenessChange, because: Option<(OpId, RecordRef)>) {
         let (node, liveness) = match change {
-            Change::Suspected(node) => {
+            LivenessChange::Suspected(node) => {
                 self.deps.metrics.suspicions.increment();
                 let now = self.deps.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
@@ -71,7 +75,7 @@ impl Detector {
                 });
                 (node, Liveness::Suspected)
             }
-            Change::Trusted(node, after) => {
+            LivenessChange::Trusted(node, after) => {
                 let now = self.deps.clock.mono();
                 if self.logs.entry(node).or_default().trusted(now) {
                     log::info!("node {node} answers again after {} ms", after.as_millis());
@@ -111,8 +115,8 @@ impl Actor for Detector {
                 }
             }
             for node in detector.suspicion.due(now) {
-                detector.ask.n += 1;
-                let probe = Probe { ask: detector.ask };
+                detector.rpc.n += 1;
+                let probe = Probe { rpc: detector.rpc };
                 detector.deps.bridge.send(node, &probe.into(), Cause::NONE);
             }
         });
@@ -148,6 +152,6 @@ impl Handler<Probed> for Detector {
     type Result = ();
 
     fn handle(&mut self, Probed { node, probe, cause }: Probed, _: &mut Context<Self>) {
-        self.deps.bridge.send(node, &Alive { ask: probe.ask }.into(), cause);
+        self.deps.bridge.send(node, &Alive { rpc: probe.rpc }.into(), cause);
     }
 }

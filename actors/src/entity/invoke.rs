@@ -127,7 +127,7 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
     Ok(Handled {
         state: Some(written::<E>(handling, &state, BodyForm::Binary)?),
         reply: written::<E>(handling, &reply, handling.form)?,
-        letters: cx.outgoing,
+        outbox: cx.outgoing,
         timers: cx.timers,
     })
 }

@@ -53,7 +53,9 @@ pub use simpledynamo_data::entity::{EntityType, EntityTypes, MessageType};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_data::entity::{self, MessageWay, OutgoingMessage, SeenState, Timer, jobs};
+use simpledynamo_data::entity::{
+    self, EntitySnapshot, InvocationKind, OutgoingMessage, Timer, jobs,
+};
 use simpledynamo_protocol::{
     command::Command,
     record::{Key, Value},
@@ -166,7 +168,7 @@ impl<E: Entity> Cx<E> {
 pub struct Unwritable(pub String);
 
 fn to_command<E: Entity, M: Serialize>(
-    kind: MessageWay,
+    kind: InvocationKind,
     name: &str,
     key: &str,
     message: &M,
@@ -191,7 +193,7 @@ pub fn ask<E: Handle<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    to_command::<E, M>(MessageWay::Ask, E::MESSAGE, key, message)
+    to_command::<E, M>(InvocationKind::Ask, E::MESSAGE, key, message)
 }
 
 /// Like [`ask`], with an idempotency id: the entity handles the message once, however often it is
@@ -218,17 +220,21 @@ pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
     key: &str,
     message: &M,
 ) -> Result<(Key, Command), Unwritable> {
-    to_command::<E, M>(MessageWay::Look, E::MESSAGE, key, message)
+    to_command::<E, M>(InvocationKind::Look, E::MESSAGE, key, message)
 }
 
 /// Decodes a stored state. An entity that does not exist has the default state.
 ///
 /// # Errors
 /// If this program cannot read the state's version.
-pub fn state<E: Entity>(seen: &SeenState) -> Result<E, String> {
-    let stored = (seen.form > 0).then_some((seen.form, &seen.state[..]));
+pub fn state<E: Entity>(seen: &EntitySnapshot) -> Result<E, String> {
+    let stored = (seen.type_version > 0).then_some((seen.type_version, &seen.state[..]));
     invoke::read(stored).ok_or_else(|| {
-        format!("{}: the state has version {}, and this program cannot read it", E::NAME, seen.form)
+        format!(
+            "{}: the state has version {}, and this program cannot read it",
+            E::NAME,
+            seen.type_version
+        )
     })
 }
 

@@ -175,7 +175,12 @@ impl Outbox {
     }
 
     async fn wake(&self, key: &Key) -> Result<Frame, Failure> {
-        let result = self.transactions.ask(key, entity::wake(key), (self.context(), false), |_| {});
+        let result = self.transactions.execute_on_key(
+            key,
+            entity::wake(key),
+            (self.context(), false),
+            |_| {},
+        );
         result.await.map(|result| result.reply)
     }
 }

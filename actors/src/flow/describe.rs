@@ -49,12 +49,12 @@ impl Draft<'_> {
             Message::Query(m) => {
                 self.named(message);
                 self.key(&m.key);
-                self.stamp(m.have.unwrap_or_default());
+                self.stamp(m.cached.unwrap_or_default());
             }
             Message::State(m) => {
                 self.named(message);
                 self.key(&m.key);
-                self.stamp(m.held.stamp().unwrap_or_default());
+                self.stamp(m.stored.stamp().unwrap_or_default());
             }
             Message::NoVote(m) => {
                 self.named(message);

@@ -14,7 +14,7 @@ use super::{
     record::{Event, Record},
     recorder::Shared,
 };
-use crate::{common::log_limit::LogLimiter, storage::space::Space};
+use crate::{common::log_limit::LogLimiter, storage::space::DiskSpace};
 use std::{
     fs::{self, File},
     io::{self, Write},
@@ -41,7 +41,7 @@ pub(super) fn spawn(
     mut message_log: Option<MessageLog>,
     bytes: u64,
     gather: Duration,
-    space: Arc<Space>,
+    space: Arc<DiskSpace>,
 ) -> io::Result<JoinHandle<()>> {
     shared.directory.iter().try_for_each(fs::create_dir_all)?;
     let open = |directory| Files { directory, bytes, part: None, number: 0 };

@@ -32,7 +32,7 @@ use super::{
 use crate::{
     common::clock::Clock,
     settings::{Flow, FlowMode},
-    storage::space::Space,
+    storage::space::DiskSpace,
 };
 use simpledynamo_protocol::{
     message::Message,
@@ -144,7 +144,7 @@ impl Recorder {
         settings: &Flow,
         directory: Option<&Path>,
         clock: Clock,
-        space: &Arc<Space>,
+        space: &Arc<DiskSpace>,
     ) -> io::Result<(Recorder, Option<JoinHandle<()>>)> {
         let is_logged = directory.is_some() && message_log::is_enabled();
         if settings.mode == FlowMode::Off && !is_logged {

@@ -3,7 +3,7 @@
 use super::RecordId;
 use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::{
-    encoding::{Encoded, Sink},
+    codec::{Encoded, Sink},
     ring::NodeId,
 };
 

@@ -94,9 +94,9 @@ impl Sim {
         self.run(CLIENT_TIMEOUT, |_| {
             outcome = match end.try_recv() {
                 Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Some(Outcome::Reply(reply)),
-                Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::NoRoom(_), .. }) => {
-                    Some(Outcome::NotApplied)
-                }
+                Ok(Completed {
+                    verdict: Verdict::NotApplied(_) | Verdict::DiskFull(_), ..
+                }) => Some(Outcome::NotApplied),
                 Ok(Completed { verdict: Verdict::Unknown, .. })
                 | Err(oneshot::error::TryRecvError::Closed) => Some(Outcome::Unknown),
                 Err(oneshot::error::TryRecvError::Empty) => None,
@@ -164,7 +164,7 @@ async fn all(node: NodeHandle) -> Option<Pairs> {
                 }
                 // Deleted between the listing and the read.
                 Verdict::Reply(_) => {}
-                Verdict::NotApplied(_) | Verdict::NoRoom(_) | Verdict::Unknown => return None,
+                Verdict::NotApplied(_) | Verdict::DiskFull(_) | Verdict::Unknown => return None,
             }
         }
         from = page.next;
@@ -236,7 +236,7 @@ impl Cluster for Sim {
         let mut outcome = self.ask_key(node, key.clone(), command.clone())?;
         // Retries while a transaction holds the key, as a front end does.
         for _ in 0..TRIES_MAX {
-            if !matches!(outcome, Outcome::Reply(Reply::Word(_))) {
+            if !matches!(outcome, Outcome::Reply(Reply::Txn(_))) {
                 break;
             }
             self.advance(ms(5))?;

@@ -369,9 +369,9 @@ impl Clients {
         let Some(in_flight) = &mut client.in_flight else { return false };
         let outcome = match in_flight.end.try_recv() {
             // A transaction holds the key. A front end would retry; this client moves on.
-            Ok(Completed { verdict: Verdict::Reply(Reply::Word(_)), .. }) => Outcome::NotApplied,
+            Ok(Completed { verdict: Verdict::Reply(Reply::Txn(_)), .. }) => Outcome::NotApplied,
             Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Outcome::Reply(reply),
-            Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::NoRoom(_), .. }) => {
+            Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::DiskFull(_), .. }) => {
                 Outcome::NotApplied
             }
             #[cfg(feature = "broken-rules")]

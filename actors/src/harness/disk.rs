@@ -16,12 +16,12 @@
 use super::rng::Rng;
 use crate::{
     settings::Durability,
-    storage::{ListedRow, Mark, Meta, Store, StoreError, VolatileStore},
+    storage::{ListedRow, MarkState, Meta, Store, StoreError, VolatileStore},
 };
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    node::headroom::{DiskFigures, Headroom},
+    node::headroom::{DiskUsage, Headroom},
     record::{Key, Record, ballot::Stamp},
     ring::{NodeId, RangeId},
 };
@@ -76,7 +76,7 @@ pub(super) struct SimDisk {
     mark: Arc<AtomicU64>,
     /// Records that are in the page cache but not on the disk.
     page_cache: Arc<Mutex<Vec<(Key, Stamp)>>>,
-    figures: Arc<Mutex<DiskFigures>>,
+    figures: Arc<Mutex<DiskUsage>>,
 }
 
 impl SimDisk {
@@ -128,17 +128,17 @@ impl SimDisk {
             Headroom::Ample => 900,
             Headroom::Scarce => 250,
             Headroom::Low => 90,
-            Headroom::Spent => 1,
+            Headroom::Exhausted => 1,
         };
         let (size, files) = (1_000 << 20, 100 << 20);
-        *self.figures() = DiskFigures { size, free: free << 20, files, memory: 0 };
+        *self.figures() = DiskUsage { size, free: free << 20, files, memory: 0 };
     }
 
     pub(super) fn is_nearly_full(&self) -> bool {
         Headroom::Ample.after(&self.figures()).is_short()
     }
 
-    fn figures(&self) -> MutexGuard<'_, DiskFigures> {
+    fn figures(&self) -> MutexGuard<'_, DiskUsage> {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -151,8 +151,8 @@ impl SimDisk {
         self.page_cache().iter().any(|(known, its)| known == key && *its == stamp)
     }
 
-    pub(super) fn mark(&self) -> Mark {
-        Mark::At(self.mark.load(Ordering::Relaxed))
+    pub(super) fn mark(&self) -> MarkState {
+        MarkState::At(self.mark.load(Ordering::Relaxed))
     }
 
     /// Call only when all commits are durable.
@@ -218,8 +218,8 @@ impl SimDisk {
         me: NodeId,
     ) {
         let kept = self.rows.chains().unwrap_or_default();
-        let mut first = chain::Kept::first(ring, me).seats;
-        first.retain(|range, _| kept.seats.contains_key(range));
+        let mut first = chain::StoredChains::first(ring, me).member_states;
+        first.retain(|range, _| kept.member_states.contains_key(range));
         let writes: Vec<_> =
             first.into_iter().map(|(range, seat)| Write::MemberState(range, seat)).collect();
         let _ = self.rows.commit(&writes, Durability::Sync);
@@ -241,9 +241,9 @@ impl SimDisk {
     }
 
     /// Whether the disk's node `me` is in sync in all its chains.
-    pub(super) fn is_level(&self, me: NodeId) -> bool {
+    pub(super) fn is_in_sync(&self, me: NodeId) -> bool {
         let kept = self.rows.chains().unwrap_or_default();
-        kept.seats.values().all(|seat| seat.is_level(me))
+        kept.member_states.values().all(|seat| seat.is_in_sync(me))
     }
 
     pub(super) fn seat(
@@ -251,7 +251,7 @@ impl SimDisk {
         range: RangeId,
     ) -> Option<simpledynamo_protocol::ring::chain_config::MemberState> {
         let kept = self.rows.chains().unwrap_or_default();
-        kept.seats.get(&range).cloned()
+        kept.member_states.get(&range).cloned()
     }
 
     fn state(&self) -> MutexGuard<'_, DiskState> {
@@ -322,15 +322,15 @@ impl Store for SimDisk {
         self.rows.last_commit()
     }
 
-    fn number_above(&self, number: u64) {
-        self.rows.number_above(number);
+    fn skip_commit_numbers(&self, number: u64) {
+        self.rows.skip_commit_numbers(number);
     }
 
-    fn chains(&self) -> Result<chain::Kept, StoreError> {
+    fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         self.rows.chains()
     }
 
-    fn disk_figures(&self) -> DiskFigures {
+    fn disk_stats(&self) -> DiskUsage {
         *self.figures()
     }
 }

@@ -5,7 +5,7 @@ use super::{
     message_faults::{LinkAction, LinkRule, micros_of},
     world::World,
 };
-use simpledynamo_protocol::{message::Kind, ring::NodeId};
+use simpledynamo_protocol::{message::MessageKind, ring::NodeId};
 use std::{ops::Range, time::Duration};
 
 /// Faults of one direction of a link. See [`World::link`].
@@ -19,7 +19,7 @@ pub struct LinkFaults<'a> {
 impl LinkFaults<'_> {
     /// Restricts the following faults to messages of type `K`.
     #[must_use]
-    pub fn only<K: Kind>(mut self) -> Self {
+    pub fn only<K: MessageKind>(mut self) -> Self {
         self.tag = Some(K::TAG);
         self
     }

@@ -3,7 +3,7 @@
 
 use super::{Id, ms, rng::Rng};
 use simpledynamo_protocol::{
-    message::{Kind, Message},
+    message::{Message, MessageKind},
     ring::NodeId,
 };
 use std::{ops::Range, time::Duration};
@@ -61,10 +61,10 @@ pub(super) fn delivery(
             LinkAction::Drop(chance) => delivery.lost |= rng.chance(*chance),
             LinkAction::Delay(range) => delivery.late += rng.within(range),
             LinkAction::Duplicate(chance) => {
-                delivery.twice |= message.bears_disorder() && rng.chance(*chance)
+                delivery.twice |= message.tolerates_reordering() && rng.chance(*chance)
             }
             LinkAction::Reorder(chance) => {
-                delivery.overtakes |= message.bears_disorder() && rng.chance(*chance);
+                delivery.overtakes |= message.tolerates_reordering() && rng.chance(*chance);
             }
         }
     }
@@ -84,13 +84,13 @@ pub struct When;
 impl When {
     /// Triggers when a message of type `K` arrives. The node crashes before it handles the message.
     #[must_use]
-    pub fn received<K: Kind>(&self) -> Trigger {
+    pub fn received<K: MessageKind>(&self) -> Trigger {
         Trigger { step: Step::Received, tag: K::TAG, at: None, peer: None, left: 1 }
     }
 
     /// Triggers when a node has sent a message of type `K`. The message still arrives.
     #[must_use]
-    pub fn sent<K: Kind>(&self) -> Trigger {
+    pub fn sent<K: MessageKind>(&self) -> Trigger {
         Trigger { step: Step::Sent, tag: K::TAG, at: None, peer: None, left: 1 }
     }
 }

@@ -7,9 +7,12 @@ use super::{beside::Beside, disk::SimDisk, message_faults, rng::Rng, sockets::Si
 use crate::{
     common::clock::Clock,
     messages::NodeHandle,
-    node::{Parts, ShardPlace, StartError, expected, wire},
+    node::{OpenedNode, ShardMode, StartError, expected, wire},
     settings::Settings,
-    storage::{CachedStore, Identity, Mark, MemoryPlace, Place, RecordCache, Store, StoreError},
+    storage::{
+        CachedStore, Identity, IdentityLocation, MarkState, MemoryIdentity, RecordCache, Store,
+        StoreError,
+    },
 };
 use simpledynamo_protocol::{ring::NodeId, time::WallMillis};
 use std::{
@@ -134,14 +137,14 @@ impl SimNode {
             wire.disks.insert(node, self.disk.clone());
             let store = rng.any().max(1);
             let identity_place =
-                wire.identities.entry(node).or_insert_with(|| MemoryPlace::new(store)).clone();
+                wire.identities.entry(node).or_insert_with(|| MemoryIdentity::new(store)).clone();
             (wire.boot(node), identity_place)
         };
         let (skew, sync) = (self.skew.clone(), self.sync.clone());
         let incarnation = Incarnation {
             net: SimNet { wire: network.clone(), node, incarnation },
             settings: self.settings.clone(),
-            identity_place: Place::Memory(identity_place),
+            identity_place: IdentityLocation::Memory(identity_place),
             disk: self.disk.clone(),
             origin,
             skew,
@@ -216,7 +219,7 @@ impl SimNode {
 struct Incarnation {
     net: SimNet,
     settings: Settings,
-    identity_place: Place,
+    identity_place: IdentityLocation,
     disk: SimDisk,
     origin: Instant,
     skew: Arc<AtomicI64>,
@@ -252,8 +255,8 @@ impl Incarnation {
         let store = Arc::new(CachedStore::new(store, cache));
         let network = net.wire.clone();
         let (own_settings, own_clock) = (settings.clone(), clock.clone());
-        let parts = Parts { settings, identity, store, clock };
-        let (handle, mut stopper) = wire(net, parts, ShardPlace::Here, |writer, replica| {
+        let parts = OpenedNode { settings, identity, store, clock };
+        let (handle, mut stopper) = wire(net, parts, ShardMode::Inline, |writer, replica| {
             let syncing = async move |writes: &[simpledynamo_protocol::effect::Write]| {
                 let span = rng.within(&sync.borrow());
                 #[cfg(feature = "broken-rules")]
@@ -292,17 +295,17 @@ fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreErro
     };
     #[cfg(not(feature = "broken-rules"))]
     let (renews, compares) = (true, true);
-    if renews && !identity.stopped_in_order() {
+    if renews && !identity.stopped_cleanly() {
         disk.renew();
     }
     let mark = disk.mark();
     if compares {
-        identity.compare_end(disk.last_commit(), mark)?;
+        identity.check_end_mark(disk.last_commit(), mark)?;
     }
-    if let Mark::At(number) = mark {
-        disk.number_above(number);
+    if let MarkState::At(number) = mark {
+        disk.skip_commit_numbers(number);
     }
-    identity.mark_kept()
+    identity.enable_end_mark()
 }
 
 /// Sleeps for `span` microseconds, which is finer than tokio's timers.

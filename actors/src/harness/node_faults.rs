@@ -7,7 +7,7 @@ use super::{
     node::SimNode,
     world::World,
 };
-use crate::storage::MemoryPlace;
+use crate::storage::MemoryIdentity;
 use actix::Actor;
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::{ops::Range, sync::atomic::Ordering, time::Duration};
@@ -56,7 +56,7 @@ impl DiskFaults<'_> {
 
     /// The disk has almost no free space for `span`. The node keeps running but stores nothing.
     pub fn spent(self, span: Duration) {
-        self.with_headroom(Headroom::Spent, span);
+        self.with_headroom(Headroom::Exhausted, span);
     }
 
     fn with_headroom(self, headroom: Headroom, span: Duration) {
@@ -103,7 +103,7 @@ impl World {
 
     /// Whether the node is a voter, not a learner.
     pub(super) fn votes(&self, node: NodeId) -> bool {
-        self.wire.borrow().identities.get(&node).is_some_and(MemoryPlace::votes)
+        self.wire.borrow().identities.get(&node).is_some_and(MemoryIdentity::votes)
     }
 
     /// Whether the node is paused or has a cut link.
@@ -117,12 +117,13 @@ impl World {
     #[must_use]
     pub fn all_vote(&self) -> bool {
         let wire = self.wire.borrow();
-        if wire.invariants.chains && !self.nodes.values().all(|node| node.disk.is_level(node.id()))
+        if wire.invariants.chains
+            && !self.nodes.values().all(|node| node.disk.is_in_sync(node.id()))
         {
             return false;
         }
         self.nodes.values().all(|node| {
-            node.is_up() && wire.identities.get(&node.id()).is_some_and(MemoryPlace::votes)
+            node.is_up() && wire.identities.get(&node.id()).is_some_and(MemoryIdentity::votes)
         })
     }
 

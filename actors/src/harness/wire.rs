@@ -29,10 +29,10 @@ use crate::{
         hello::{MAGIC, PACKET_HEADER_BYTES},
         net::UNACKNOWLEDGED_TIME_MAX,
     },
-    storage::MemoryPlace,
+    storage::MemoryIdentity,
 };
 use bytes::{Bytes, BytesMut};
-use simpledynamo_data::value::intent::TxnReply;
+use simpledynamo_data::operation::TxnReply;
 use simpledynamo_protocol::{
     command::Reply,
     message::{Answer, Message, Outcome},
@@ -149,7 +149,7 @@ pub(super) struct Wire {
     /// Nodes that have crashed and whose tasks are not yet dropped.
     pub(super) crashed: BTreeSet<NodeId>,
     pub(super) disks: BTreeMap<NodeId, SimDisk>,
-    pub(super) identities: BTreeMap<NodeId, MemoryPlace>,
+    pub(super) identities: BTreeMap<NodeId, MemoryIdentity>,
     pub(super) invariants: Invariants,
     /// The number of records sent for catch-up.
     pub(super) copied: u64,
@@ -536,7 +536,7 @@ impl Wire {
 
 /// Whether a coordinator has stopped a script at its budget.
 pub(super) fn is_over_budget(reply: &Reply) -> bool {
-    matches!(reply, Reply::Word(word) if **word == TxnReply::Alone)
+    matches!(reply, Reply::Txn(word) if **word == TxnReply::Standalone)
 }
 
 fn wake(waker: &mut Option<Waker>) {

@@ -8,7 +8,7 @@ use super::{
     Id, clients::Clients, disk::SimDisk, message_faults::micros, node::SimNode, panics, rng::Rng,
     wire::Wire,
 };
-use crate::storage::MemoryPlace;
+use crate::storage::MemoryIdentity;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     cell::RefCell,
@@ -31,7 +31,7 @@ type Action = Box<dyn FnOnce(&mut World)>;
 
 pub(super) struct DirectoryCopy {
     disk: SimDisk,
-    identity: MemoryPlace,
+    identity: MemoryIdentity,
 }
 
 /// The simulated nodes and network, with all methods for fault injection. [`super::Sim`]

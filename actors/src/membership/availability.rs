@@ -67,7 +67,7 @@ impl Membership {
     }
 
     /// Whether this node is in sync, and has the quorums and fresh status to know that.
-    pub(super) fn is_level(&self, unserved: &[Unserved]) -> bool {
+    pub(super) fn is_in_sync(&self, unserved: &[Unserved]) -> bool {
         self.progress.level && unserved.is_empty() && !self.is_stalled()
     }
 

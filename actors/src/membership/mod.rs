@@ -32,7 +32,7 @@ use crate::{
     replica::{Replica, Shared, anti_entropy::AntiEntropy},
     router::Router,
     settings::Settings,
-    storage::{Identity, fatal::Fatal, space::Space},
+    storage::{Identity, fatal::Fatal, space::DiskSpace},
 };
 use actix::{
     Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, MessageResult, ResponseFuture,
@@ -61,7 +61,7 @@ pub struct MembershipDeps {
     pub bridge: BridgeHandle,
     /// The writer's published state.
     pub shared: Arc<Shared>,
-    pub space: Arc<Space>,
+    pub space: Arc<DiskSpace>,
 }
 
 pub struct Membership {
@@ -173,7 +173,7 @@ impl Membership {
         };
         let latest = self.welcomes.values().map(|welcome| welcome.incarnation).max();
         if let Some(latest) = latest.filter(|latest| *latest > incarnation) {
-            return self.fatal.begin_above(latest);
+            return self.fatal.restart_above(latest);
         }
         let known_otherwise = self.welcomes.values().any(|welcome| welcome.known_store != store);
         let learning = known_otherwise || self.identity().learner().is_some();
@@ -282,7 +282,7 @@ impl Actor for Membership {
             identity.is_member() && identity.learner().is_none()
         };
         // A single-node cluster has no peer status to wait for.
-        self.allow_contents();
+        self.allow_data_format();
         if is_voter {
             self.enter(Phase::Serving)
         } else {
@@ -391,7 +391,7 @@ impl Handler<AskStatus> for Membership {
             store,
             rows: shared.rows.load(Ordering::Relaxed),
             live: shared.live.load(Ordering::Relaxed),
-            level: self.is_level(&unserved),
+            level: self.is_in_sync(&unserved),
             caught_up: self.progress.caught_up,
             copied: self.progress.copied,
             dropped: self.deps.bridge.counters().dropped(),
@@ -433,7 +433,7 @@ impl Handler<AskTraffic> for Membership {
             queued: shared.queued.load(Ordering::Relaxed) as u64,
             queued_bytes: shared.waiting.load(Ordering::Relaxed) as u64,
             disk_bytes: shared.disk_bytes.load(Ordering::Relaxed),
-            disk: space.look(),
+            disk: space.measure(),
         })
     }
 }

@@ -9,8 +9,8 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{
-        Ask,
-        status::{AskCondition, CONTENTS, ClockOffset, Condition, ROUND_TRIP_MAX},
+        RpcId,
+        status::{AskCondition, ClockOffset, Condition, DATA_FORMAT, ROUND_TRIP_MAX},
     },
     node::mismatch::NodeLimits,
     ring::NodeId,
@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 
 pub struct StatusExchange {
     clock: Clock,
-    ask: Ask,
+    rpc: RpcId,
     peers: PeerStatuses,
     own: NodeLimits,
     /// Rate limit, so that drifting clocks cannot fill the log.
@@ -29,7 +29,12 @@ pub struct StatusExchange {
 impl StatusExchange {
     /// `ask` is the id of the polls. The answers are stored in `peers`.
     #[must_use]
-    pub fn new(settings: &Settings, clock: Clock, ask: Ask, peers: PeerStatuses) -> StatusExchange {
+    pub fn new(
+        settings: &Settings,
+        clock: Clock,
+        rpc: RpcId,
+        peers: PeerStatuses,
+    ) -> StatusExchange {
         let grace = settings.tombstone_grace.as_millis();
         let own = NodeLimits {
             value_bytes: settings.limits.value_bytes as u64,
@@ -38,7 +43,7 @@ impl StatusExchange {
             tombstone_grace: u64::try_from(grace).unwrap_or(u64::MAX),
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
-        StatusExchange { clock, ask, peers, own, differences: LogLimiter::of(lines) }
+        StatusExchange { clock, rpc, peers, own, differences: LogLimiter::of(lines) }
     }
 
     pub(super) fn peers(&self) -> &PeerStatuses {
@@ -47,18 +52,18 @@ impl StatusExchange {
 
     /// A new poll. Its number is the steady clock's time, so the answer gives the round-trip time.
     fn question(&mut self) -> AskCondition {
-        self.ask.n = self.clock.steady();
-        AskCondition { ask: self.ask }
+        self.rpc.n = self.clock.steady();
+        AskCondition { rpc: self.rpc }
     }
 
     /// Stores an answer, unless it answers an earlier incarnation of this node.
     fn answered(&self, from: NodeId, condition: Condition) {
-        if (condition.ask.incarnation, condition.ask.asker)
-            != (self.ask.incarnation, self.ask.asker)
+        if (condition.rpc.incarnation, condition.rpc.caller)
+            != (self.rpc.incarnation, self.rpc.caller)
         {
             return;
         }
-        let trip = (condition.ask.n, self.clock.steady());
+        let trip = (condition.rpc.n, self.clock.steady());
         let clock = ClockOffset::measure(trip, self.clock.now().wall, condition.wall);
         let news = self.peers.note(from, condition, clock, self.own);
         news.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
@@ -80,28 +85,29 @@ impl Membership {
 
     pub(super) fn receive_status(&mut self, from: NodeId, condition: Condition) {
         self.detect_partition(from, &condition);
-        let trip = self.exchange.clock.steady().saturating_sub(condition.ask.n);
+        let trip = self.exchange.clock.steady().saturating_sub(condition.rpc.n);
         let exact = u128::from(trip) <= ROUND_TRIP_MAX.as_millis();
         let Condition { incarnation, steady, .. } = condition;
         if self.deps.bridge.update_peer_clock(from, incarnation, steady, exact) {
             return self
                 .fatal
-                .start_again("this host's clocks were suspended while its peers kept running");
+                .restart("this host's clocks were suspended while its peers kept running");
         }
         self.exchange.answered(from, condition);
-        self.allow_contents();
+        self.allow_data_format();
     }
 
     /// Enables the newest value format that every peer can read. The result is durable, so it holds
     /// even if a peer is down at the next start.
-    pub(super) fn allow_contents(&mut self) {
+    pub(super) fn allow_data_format(&mut self) {
         let peers = self.exchange.peers();
         let are_read = |form: &u32| self.peers().all(|peer| peers.reads(peer, *form));
-        let Some(form) = (1..=CONTENTS).rev().find(are_read).filter(|form| !peers.all_read(*form))
+        let Some(form) =
+            (1..=DATA_FORMAT).rev().find(are_read).filter(|form| !peers.all_read(*form))
         else {
             return;
         };
-        let noted = self.identity().allow_contents(form);
+        let noted = self.identity().allow_data_format(form);
         match noted {
             Ok(()) => self.exchange.peers().allow(form),
             Err(error) => self.fatal.store(&error),
@@ -114,23 +120,23 @@ impl Membership {
             (identity.store(), identity.incarnation())
         };
         let StatusExchange { clock, own, .. } = &self.exchange;
-        let disk = self.deps.space.look();
+        let disk = self.deps.space.measure();
         let condition = Condition {
-            ask: question.ask,
+            rpc: question.rpc,
             wall: clock.now().wall,
             steady: clock.steady(),
             store,
             incarnation,
             commits: self.deps.shared.last_commit.load(Ordering::SeqCst),
-            disk: disk.headroom.told(),
-            disk_free: disk.figures.free,
+            disk: disk.headroom.disk_state(),
+            disk_free: disk.usage.free,
             value_bytes: own.value_bytes,
             key_bytes: own.key_bytes,
             frame_bytes: own.frame_bytes,
             tombstone_grace: own.tombstone_grace,
             ready: self.phase == Phase::Serving,
-            level: self.progress.level,
-            contents: CONTENTS,
+            in_sync: self.progress.level,
+            data_format: DATA_FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         self.deps.bridge.send(to, &condition.into(), Cause::NONE);

@@ -59,7 +59,7 @@ pub fn into_reply(completed: Option<Completed>, read: bool) -> Result<Reply, Fai
     match verdict {
         Verdict::Reply(reply) => Ok(reply),
         Verdict::NotApplied(reason) => Err(not_applied(Some(op), reason)),
-        Verdict::NoRoom(nodes) => Err(disk_full(&nodes)),
+        Verdict::DiskFull(nodes) => Err(disk_full(&nodes)),
         Verdict::Unknown => Err(format!(
             "UNKNOWN {op} the outcome is not known: no answer in time, it may have been applied or may yet be"
         )
@@ -114,7 +114,7 @@ mod tests {
         assert!(no_quorum.starts_with("NOQUORUM 5554-17-203 not applied: "), "{no_quorum}");
         let busy = text(Verdict::NotApplied(Reason::Overloaded));
         assert!(busy.starts_with("BUSY 5554-17-203 not applied: "), "{busy}");
-        let full = text(Verdict::NoRoom(vec![NodeId(5558), NodeId(5560)]));
+        let full = text(Verdict::DiskFull(vec![NodeId(5558), NodeId(5560)]));
         assert!(
             full.starts_with("OOM command not allowed: the disks of nodes 5558 and 5560 are"),
             "{full}"

@@ -22,7 +22,7 @@ use crate::{
     },
     flow::Reader,
     settings::address::Address,
-    storage::space::DiskSight,
+    storage::space::DiskStatus,
 };
 use actix::{Message, Recipient};
 use simpledynamo_protocol::{
@@ -85,17 +85,17 @@ pub struct Page {
 /// result is not a snapshot. Send it to a replica of these keys: any other node reports them all as
 /// doubtful.
 #[derive(Message, Clone, Copy, Debug)]
-#[rtype(result = "Result<ChosenPage, Reason>")]
-pub struct AskChosen {
+#[rtype(result = "Result<ExportPage, Reason>")]
+pub struct ExportKeys {
     /// The first ring position (its 64-bit prefix).
     pub from: u64,
     /// The last position, inclusive.
     pub to: u64,
 }
 
-/// The result of an [`AskChosen`].
+/// The result of an [`ExportKeys`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ChosenPage {
+pub struct ExportPage {
     /// Keys with their newest chosen state, in ring order.
     pub chosen: Vec<(Key, Datum)>,
     /// Keys on which the replicas disagree. They must be read through their coordinators.
@@ -276,7 +276,7 @@ pub struct Traffic {
     /// The store's size on disk.
     pub disk_bytes: u64,
     /// How full the disk is.
-    pub disk: DiskSight,
+    pub disk: DiskStatus,
 }
 
 names! {
@@ -302,7 +302,7 @@ pub struct NodeHandle {
     /// Lists the cluster's keys.
     pub scan: Recipient<ScanPage>,
     /// Exports keys with their values.
-    pub chosen: Recipient<AskChosen>,
+    pub chosen: Recipient<ExportKeys>,
     /// Counts the cluster's keys.
     pub count: Recipient<CountKeys>,
     /// Reads a local record.

@@ -11,7 +11,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{Actor, Message, News},
-    node::incarnation::Past,
+    node::incarnation::PeerRecollection,
     ring::NodeId,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -99,21 +99,24 @@ impl Inbound for Dispatcher {
         }
     }
 
-    fn past(&self, peer: NodeId, store: u64) -> Past {
-        let Some(incarnations) = self.identity().peer(peer) else { return Past::default() };
+    fn past(&self, peer: NodeId, store: u64) -> PeerRecollection {
+        let Some(incarnations) = self.identity().peer(peer) else {
+            return PeerRecollection::default();
+        };
         let status = self.peers.of(peer).map(|known| known.condition);
-        let status = status.filter(|it| (it.store, it.incarnation) == (store, incarnations.life));
-        incarnations.past(store, status.map_or(0, |condition| condition.commits))
+        let status = status
+            .filter(|it| (it.store, it.incarnation) == (store, incarnations.latest_incarnation));
+        incarnations.recollection(store, status.map_or(0, |condition| condition.commits))
     }
 
-    fn has_forgotten(&self, peer: PeerIdentity, past: Past) -> bool {
+    fn has_forgotten(&self, peer: PeerIdentity, past: PeerRecollection) -> bool {
         #[cfg(feature = "broken-rules")]
         if crate::broken::is_broken(crate::broken::Rule::LivesCompared) {
             return false;
         }
         let forgotten = self.identity().has_forgotten(past, self.commits);
         if forgotten {
-            self.fatal.fall_behind(peer.id, past);
+            self.fatal.report_older_copy(peer.id, past);
         }
         forgotten
     }

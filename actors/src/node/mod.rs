@@ -8,7 +8,7 @@ mod dispatcher;
 pub mod preload;
 mod workers;
 
-pub(crate) use workers::ShardPlace;
+pub(crate) use workers::ShardMode;
 
 use dispatcher::Dispatcher;
 use workers::{Threads, WaitingShards};
@@ -41,19 +41,20 @@ use crate::{
     },
     settings::{Replication, Settings},
     storage::{
-        CachedStore, Expected, Identity, NodeStore, RecordCache, Store, StoreError, boot_id,
-        fatal::{End, Fatal},
-        space::{Shortage, Space},
+        CachedStore, ExpectedIdentity, Identity, NodeStore, RecordCache, Store, StoreError,
+        boot_id,
+        fatal::{Fatal, StopReason},
+        space::{DiskSpace, FullDisks},
     },
     transaction::{Initiator, Transactions},
 };
 use actix::{Addr, AsyncContext, Context, Recipient};
 use simpledynamo_protocol::{
     chain::{self, Chain},
-    message::{Ask, News, askers},
+    message::{News, RpcId, callers},
     record::Key,
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
+        acceptor::{Acceptor, AcceptorState, VoterState},
         catchup::CatchUp,
         sweep::Sweep,
     },
@@ -112,7 +113,7 @@ pub struct Stopper {
     threads: Option<Threads>,
     writer: Option<JoinHandle<()>>,
     store: Arc<CachedStore<Arc<dyn Store>>>,
-    failed: watch::Receiver<Option<End>>,
+    failed: watch::Receiver<Option<StopReason>>,
     identity: Arc<Mutex<Identity>>,
     recorder: Recorder,
     flow_writer: Option<JoinHandle<()>>,
@@ -195,13 +196,18 @@ pub async fn start<N: Net>(
     let store: Arc<dyn Store> = Arc::new(store);
     let cache = RecordCache::new(settings.limits.cache_bytes);
     let parts =
-        Parts { settings, identity, store: Arc::new(CachedStore::new(store, cache)), clock };
-    wire(net, parts, ShardPlace::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
+        OpenedNode { settings, identity, store: Arc::new(CachedStore::new(store, cache)), clock };
+    wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
 /// The identity that the data directory must match.
-pub(crate) fn expected(settings: &Settings, boot: String, clock: &Clock, salt: u64) -> Expected {
-    Expected {
+pub(crate) fn expected(
+    settings: &Settings,
+    boot: String,
+    clock: &Clock,
+    salt: u64,
+) -> ExpectedIdentity {
+    ExpectedIdentity {
         node: settings.me,
         cluster: settings.cluster_id,
         strategy: settings.strategy.clone(),
@@ -213,7 +219,7 @@ pub(crate) fn expected(settings: &Settings, boot: String, clock: &Clock, salt: u
 }
 
 /// An opened node whose actors have not started.
-pub(crate) struct Parts {
+pub(crate) struct OpenedNode {
     pub(crate) settings: Settings,
     pub(crate) identity: Identity,
     pub(crate) store: Arc<CachedStore<Arc<dyn Store>>>,
@@ -224,22 +230,22 @@ pub(crate) struct Parts {
 /// have no threads, flow records stay in memory.
 pub(crate) async fn wire<N: Net>(
     net: N,
-    Parts { settings, identity, store, clock }: Parts,
-    mode: ShardPlace,
+    OpenedNode { settings, identity, store, clock }: OpenedNode,
+    mode: ShardMode,
     drive: impl FnOnce(Writer, Addr<Replica>) -> io::Result<Option<JoinHandle<()>>>,
 ) -> Result<(NodeHandle, Stopper), StartError> {
     let (me, incarnation) = (settings.me, identity.incarnation());
     let myself = PeerIdentity { id: me, store: identity.store(), incarnation };
     let voter = identity.is_member() && identity.learner().is_none();
-    let voter_state = if voter { VoterState::Voter } else { VoterState::Outside };
+    let voter_state = if voter { VoterState::Voter } else { VoterState::Unconfirmed };
     let identity = Arc::new(Mutex::new(identity));
     let (fatal, failed) = Fatal::new(identity.clone());
     let on_failure = fatal.clone();
     store.inner().on_failure(Box::new(move |error| on_failure.store(error)));
 
-    let space = Arc::new(Space::new(store.inner().clone()));
+    let space = Arc::new(DiskSpace::new(store.inner().clone()));
     let flow = settings.data_dir.join(flow::files::DIRECTORY);
-    let flow = (mode == ShardPlace::Threads).then_some(flow);
+    let flow = (mode == ShardMode::Threads).then_some(flow);
     let (recorder, flow_writer) =
         Recorder::start(me, incarnation, &settings.flow, flow.as_deref(), clock.clone(), &space)?;
     let time_from = recorder.is_on().then(|| clock.origin());
@@ -251,7 +257,7 @@ pub(crate) async fn wire<N: Net>(
         }
     };
     let meta = store.meta().inspect_err(mark_damage)?;
-    let durable = Durable { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
+    let durable = AcceptorState { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
     let chain_state = store.chains().inspect_err(mark_damage)?;
     let protocol = protocol(&settings, incarnation, durable, &chain_state, voter_state, &clock);
     let ring = settings.ring.clone();
@@ -296,7 +302,7 @@ pub(crate) async fn wire<N: Net>(
     };
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let flow = recorder.reader();
-    let shortage = Shortage::new(me, space, peers.clone());
+    let shortage = FullDisks::new(me, space, peers.clone());
     let node = Node {
         addresses,
         replica_handle,
@@ -347,8 +353,8 @@ pub(crate) async fn wire<N: Net>(
 fn protocol(
     settings: &Settings,
     incarnation: u64,
-    durable: Durable,
-    chain_state: &chain::Kept,
+    durable: AcceptorState,
+    chain_state: &chain::StoredChains,
     voter_state: VoterState,
     clock: &Clock,
 ) -> Box<dyn ReplicaProtocol> {
@@ -377,7 +383,7 @@ struct Node {
     incarnation: u64,
     fatal: Fatal,
     peers: PeerStatuses,
-    shortage: Shortage,
+    shortage: FullDisks,
     metrics: Arc<Metrics>,
     recorder: Recorder,
 }
@@ -387,8 +393,8 @@ impl Node {
         self.settings.replication == Replication::Chain
     }
 
-    fn ask(&self, asker: u64) -> Ask {
-        Ask { incarnation: self.incarnation, asker, n: 0 }
+    fn first_rpc(&self, caller: u64) -> RpcId {
+        RpcId { incarnation: self.incarnation, caller, n: 0 }
     }
 
     /// The single router of a node without workers.
@@ -452,11 +458,11 @@ impl Node {
         let membership = self.addresses.membership.clone().recipient();
         let listeners = routers.chain([membership]).collect();
         let peers = self.settings.peers.iter().map(|peer| peer.id);
-        let ask = self.ask(askers::DETECTOR);
+        let rpc = self.first_rpc(callers::DETECTOR);
         let (clock, bridge) = (self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let deps = DetectorDeps { clock, bridge, listeners, metrics, recorder };
-        Detector::new(peers, deps, ask)
+        Detector::new(peers, deps, rpc)
     }
 
     fn membership(&self, identity: Arc<Mutex<Identity>>, shared: Arc<Shared>) -> Membership {
@@ -464,8 +470,8 @@ impl Node {
         let routers = shards.map(|shard| shard.router.clone());
         let (bridge, space) = (self.bridge.clone(), self.shortage.own().clone());
         let deps = MembershipDeps { routers, replica, anti_entropy, bridge, shared, space };
-        let (clock, ask) = (self.clock.clone(), self.ask(askers::CONDITION));
-        let exchange = StatusExchange::new(&self.settings, clock, ask, self.peers.clone());
+        let (clock, rpc) = (self.clock.clone(), self.first_rpc(callers::PEER_STATUS));
+        let exchange = StatusExchange::new(&self.settings, clock, rpc, self.peers.clone());
         Membership::new(self.settings.clone(), identity, deps, self.fatal.clone(), exchange)
     }
 
@@ -474,9 +480,9 @@ impl Node {
         let membership = self.addresses.membership.clone().recipient();
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let ring = self.settings.ring.clone();
-        let catch_up = CatchUp::new(me, ring.clone(), learner, self.ask(askers::CATCH_UP));
+        let catch_up = CatchUp::new(me, ring.clone(), learner, self.first_rpc(callers::CATCH_UP));
         let ages = (self.settings.tombstone_grace, self.settings.longest_lifetime());
-        let sweep = Sweep::new(me, ring, ages, self.ask(askers::SWEEP));
+        let sweep = Sweep::new(me, ring, ages, self.first_rpc(callers::SWEEP));
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let space = self.shortage.own().clone();
         let deps = AntiEntropyDeps {
@@ -504,7 +510,7 @@ impl Node {
             (read_quorum, write_quorum) = (1, 1);
         }
         let config = scan::Config { ring, read_quorum, write_quorum, deadline };
-        Scan::new(deps, config, self.ask(askers::SCAN))
+        Scan::new(deps, config, self.first_rpc(callers::SCAN))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     replica::{Queue, Replica, ReplicaHandle},
     router::{Router, RouterPart},
     settings::Settings,
-    storage::{CachedStore, Store, fatal::Fatal, space::Shortage},
+    storage::{CachedStore, Store, fatal::Fatal, space::FullDisks},
 };
 use actix::{Arbiter, AsyncContext, Context};
 use std::{io, sync::Arc};
@@ -22,12 +22,12 @@ use tokio::sync::oneshot;
 
 /// Where the actors of shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ShardPlace {
+pub(crate) enum ShardMode {
     /// Each shard on its own thread.
     Threads,
     /// All shards on the current thread, so that a simulation sees every message.
     #[cfg_attr(not(feature = "harness"), expect(dead_code, reason = "simulations only"))]
-    Here,
+    Inline,
 }
 
 /// The dependencies of a shard's actors, which can be sent to its thread.
@@ -43,7 +43,7 @@ pub(super) struct ShardParts {
     pub(super) queue: Queue,
     pub(super) fatal: Fatal,
     pub(super) heartbeat: Arc<Heartbeat>,
-    pub(super) shortage: Shortage,
+    pub(super) shortage: FullDisks,
     pub(super) addresses: Addresses,
 }
 
@@ -87,7 +87,7 @@ impl WaitingShards {
     /// Spawns `count` shards. Returns `None` if `count` is 0.
     pub(super) async fn prepare(
         count: usize,
-        mode: ShardPlace,
+        mode: ShardMode,
     ) -> io::Result<Option<WaitingShards>> {
         let (mut addresses, mut parts) = (Vec::new(), Vec::new());
         let mut threads = Threads::default();
@@ -106,8 +106,8 @@ impl WaitingShards {
                 }
             };
             match mode {
-                ShardPlace::Here => drop(actix::spawn(shard_main())),
-                ShardPlace::Threads => {
+                ShardMode::Inline => drop(actix::spawn(shard_main())),
+                ShardMode::Threads => {
                     let arbiter = Arbiter::try_new()?;
                     arbiter.spawn_fn(|| drop(actix::spawn(shard_main())));
                     threads.0.push(arbiter);

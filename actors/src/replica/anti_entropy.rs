@@ -19,13 +19,13 @@ use crate::{
         WasDisconnected,
     },
     replica::Replica,
-    storage::space::Space,
+    storage::space::DiskSpace,
     transaction::{Initiator, Transactions},
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
 use simpledynamo_protocol::{
     command::Command,
-    message::{self, askers},
+    message::{self, callers},
     record::{Datum, Key},
     register::{
         catchup::{self, CatchUp},
@@ -65,7 +65,7 @@ pub struct AntiEntropyDeps {
     pub bridge: BridgeSender,
     pub metrics: Arc<Metrics>,
     pub recorder: Recorder,
-    pub space: Arc<Space>,
+    pub space: Arc<DiskSpace>,
 }
 
 /// Rate limits for the log, because passes repeat forever in a range without a quorum.
@@ -171,14 +171,14 @@ impl AntiEntropy {
 
     /// Suspends copying while the disk is nearly full, and starts a pass whenever that changes.
     fn check_disk(&mut self) {
-        let short = self.deps.space.look().headroom.is_short();
+        let short = self.deps.space.measure().headroom.is_short();
         if std::mem::replace(&mut self.short, short) != short {
-            self.catch_up.spare_disk(short);
+            self.catch_up.set_disk_full(short);
             self.mark_out_of_sync(true);
         }
     }
 
-    fn carry_out(&mut self, ctx: &mut Context<Self>) {
+    fn apply_effects(&mut self, ctx: &mut Context<Self>) {
         for step in std::mem::take(&mut self.steps) {
             match step {
                 catchup::Step::Send { to, message } => self.send(to, message),
@@ -190,7 +190,7 @@ impl AntiEntropy {
                     self.deps.metrics.repairs.increment();
                     self.execute(key, Command::Rewrite, Some(ctx.address()));
                 }
-                catchup::Step::Level { copied, repaired } => self.pass_finished(copied, repaired),
+                catchup::Step::InSync { copied, repaired } => self.pass_finished(copied, repaired),
             }
         }
         let now = self.deps.clock.mono();
@@ -273,7 +273,7 @@ impl AntiEntropy {
         if self.catch_up.next_wake().is_some_and(|at| at <= now.mono) {
             self.catch_up.wake(now.mono, &mut self.steps);
         }
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
         let mut steps = Vec::new();
         if let Some(sweep) = self.sweep.as_mut().filter(|_| !self.learner) {
             sweep.wake(now, &mut steps);
@@ -302,13 +302,13 @@ impl AntiEntropy {
 /// Recovers the transactions that this node's row of a key shows now and after [`ABANDONED_AFTER`].
 async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -> Option<()> {
     let locked = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
-        Datum::Held(locked) => Some(locked),
+        Datum::Locked(locked) => Some(locked),
         Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => None,
     };
-    let before: BTreeSet<_> = locked().await?.runs().collect();
+    let before: BTreeSet<_> = locked().await?.txns().collect();
     tokio::time::sleep(ABANDONED_AFTER).await;
     let locked = locked().await?;
-    for run in locked.runs().filter(|run| before.contains(run)) {
+    for run in locked.txns().filter(|run| before.contains(run)) {
         transactions.recover(&key, &locked, run).await;
     }
     Some(())
@@ -330,7 +330,7 @@ impl Handler<StartPass> for AntiEntropy {
         self.learner = start.learner && !self.chains;
         self.catch_up.set_learner(start.learner);
         self.start_pass();
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
     }
 }
 
@@ -339,7 +339,7 @@ impl Handler<WasDisconnected> for AntiEntropy {
 
     fn handle(&mut self, _: WasDisconnected, ctx: &mut Context<Self>) {
         self.mark_out_of_sync(true);
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
     }
 }
 
@@ -350,7 +350,7 @@ impl Handler<FromNode> for AntiEntropy {
         let now = self.deps.clock.now();
         match message {
             message::Message::Missed(_) => self.mark_out_of_sync(false),
-            message::Message::Listed(listed) if listed.ask.asker == askers::SWEEP => {
+            message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
                 let mut steps = Vec::new();
                 if let Some(sweep) = &mut self.sweep {
                     sweep.message(now, from, listed, &mut steps);
@@ -365,7 +365,7 @@ impl Handler<FromNode> for AntiEntropy {
             }
             message => self.catch_up.message(now.mono, from, message, &mut self.steps),
         }
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
     }
 }
 
@@ -374,7 +374,7 @@ impl Handler<Forget> for AntiEntropy {
 
     fn handle(&mut self, Forget(node): Forget, ctx: &mut Context<Self>) {
         self.catch_up.forget(self.deps.clock.mono(), node, &mut self.steps);
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
     }
 }
 
@@ -383,6 +383,6 @@ impl Handler<Repaired> for AntiEntropy {
 
     fn handle(&mut self, Repaired { key, ok }: Repaired, ctx: &mut Context<Self>) {
         self.catch_up.repaired(self.deps.clock.mono(), &key, ok, &mut self.steps);
-        self.carry_out(ctx);
+        self.apply_effects(ctx);
     }
 }

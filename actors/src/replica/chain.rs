@@ -11,7 +11,7 @@ use super::{overlay::BatchRows, protocol::ReplicaProtocol};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
-    message::{Actor, Ask, AskDigests, AskList, Message, askers},
+    message::{Actor, AskDigests, AskList, Message, RpcId, callers},
     node::headroom::Headroom,
     record::Key,
     register::acceptor::VoterState,
@@ -89,7 +89,7 @@ impl ReplicaProtocol for Chains {
         let is_question =
             matches!(message, Message::AskDigests(_) | Message::AskList(_) | Message::Fetch(_));
         if is_question && !waits_for_the_epoch(&message) {
-            return out.push(Effect::List { to: from, question: message });
+            return out.push(Effect::List { to: from, request: message });
         }
         let rows: Rows<'_> = &mut |key: &Key| rows.read(key).cloned();
         self.start(now, &mut *rows, out);
@@ -125,7 +125,7 @@ impl ReplicaProtocol for Chains {
 
     fn repeat(&mut self, now: Now, node: NodeId, rows: &mut BatchRows<'_>, out: &mut Effects) {
         let rows = &mut |key: &Key| rows.read(key).cloned();
-        self.act(now, rows, out, |chain, now, rows, out| chain.repeat(now, node, rows, out));
+        self.act(now, rows, out, |chain, now, rows, out| chain.resend(now, node, rows, out));
     }
 
     fn forget(&mut self, node: NodeId) {
@@ -149,8 +149,8 @@ impl ReplicaProtocol for Chains {
         }
     }
 
-    fn standing(&self) -> VoterState {
-        self.chain.standing()
+    fn voter_state(&self) -> VoterState {
+        self.chain.voter_state()
     }
 
     fn ceiling(&self) -> u64 {
@@ -164,27 +164,28 @@ impl ReplicaProtocol for Chains {
 
     /// The node must be a voter, because a learner's member states may claim more than it holds.
     /// For a scan it must also be the tail.
-    fn votes(&self, range: RangeId, ask: Ask) -> bool {
-        if self.chain.standing() != VoterState::Voter {
+    fn votes(&self, range: RangeId, rpc: RpcId) -> bool {
+        if self.chain.voter_state() != VoterState::Voter {
             return false;
         }
-        let member = self.chain.seat(range).filter(|member| member.is_level(self.chain.me()));
+        let member =
+            self.chain.member_state(range).filter(|member| member.is_in_sync(self.chain.me()));
         let tail = |member: &&simpledynamo_protocol::ring::chain_config::MemberState| {
-            ask.asker != askers::SCAN || member.config.tail() == Some(self.chain.me())
+            rpc.caller != callers::SCAN || member.config.tail() == Some(self.chain.me())
         };
         member.filter(tail).is_some()
     }
 
-    fn is_level(&self) -> Option<bool> {
-        Some(self.chain.is_level())
+    fn is_in_sync(&self) -> Option<bool> {
+        Some(self.chain.is_in_sync())
     }
 }
 
 /// Whether a client waits for the answer. As for a read, the tail then confirms its epoch first.
 fn waits_for_the_epoch(message: &Message) -> bool {
     match message {
-        Message::AskDigests(AskDigests { ask, .. }) | Message::AskList(AskList { ask, .. }) => {
-            ask.asker == askers::SCAN
+        Message::AskDigests(AskDigests { rpc, .. }) | Message::AskList(AskList { rpc, .. }) => {
+            rpc.caller == callers::SCAN
         }
         _ => false,
     }
@@ -205,8 +206,8 @@ pub(super) fn is_own(message: &Message) -> bool {
 mod tests {
     use super::*;
     use simpledynamo_protocol::{
-        chain::{Kept, Settings},
-        register::acceptor::Durable,
+        chain::{Settings, StoredChains},
+        register::acceptor::AcceptorState,
         ring::Ring,
     };
 
@@ -214,9 +215,9 @@ mod tests {
     fn listings_count_only_once_the_node_votes() {
         let me = NodeId(5554);
         let ring = Ring::new([me, NodeId(5556), NodeId(5558)], 3);
-        let kept = Kept::first(&ring, me);
-        let ask = Ask { incarnation: 1, asker: askers::CHAIN, n: 1 };
-        for (standing, counts) in [(VoterState::Outside, false), (VoterState::Voter, true)] {
+        let kept = StoredChains::first(&ring, me);
+        let rpc = RpcId { incarnation: 1, caller: callers::CHAIN, n: 1 };
+        for (voter_state, counts) in [(VoterState::Unconfirmed, false), (VoterState::Voter, true)] {
             let request_timeout = Duration::from_millis(100);
             let settings = Settings {
                 me,
@@ -225,9 +226,9 @@ mod tests {
                 value_bytes_max: 64,
                 entities: simpledynamo_data::entity::EntityTypes::NONE,
             };
-            let (durable, now) = (Durable::default(), Time::default());
-            let chains = Chains::new(Chain::new(settings, 2, durable, &kept, standing, now));
-            assert!(kept.seats.keys().all(|range| chains.votes(*range, ask) == counts));
+            let (durable, now) = (AcceptorState::default(), Time::default());
+            let chains = Chains::new(Chain::new(settings, 2, durable, &kept, voter_state, now));
+            assert!(kept.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }
     }
 }

@@ -85,7 +85,7 @@ impl ReplicaHandle {
         let votes = self.0.queue.borrow().as_ref().map(Queue::votes)?;
         if !votes {
             // Refuse explicitly, so that the caller does not wait for a learner.
-            let (key, round) = (query.key.clone(), Round::Query(query.ask));
+            let (key, round) = (query.key.clone(), Round::Query(query.rpc));
             let message = NoVote { key, round, reason: Reason::Learning }.into();
             return Some(PendingAnswer { to: from, message, origin: Origin::from(cause) });
         }
@@ -171,8 +171,8 @@ fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)>
     let (to, key, round) = match work {
         Work::Begin { key, .. } => (me, key, Round::Begin),
         Work::Message { from, message, .. } => match message {
-            Message::Prepare(ask) => (*from, &ask.key, Round::Ballot(ask.ballot)),
-            Message::Accept(ask) => (*from, &ask.key, Round::Ballot(ask.record.stamp.ballot)),
+            Message::Prepare(rpc) => (*from, &rpc.key, Round::Ballot(rpc.ballot)),
+            Message::Accept(rpc) => (*from, &rpc.key, Round::Ballot(rpc.record.stamp.ballot)),
             _ => return None,
         },
         Work::Install { .. }

@@ -5,7 +5,7 @@ use crate::{
     storage::{CachedStore, ListedRow, Store, StoreError},
 };
 use simpledynamo_protocol::{
-    message::{self, AskDigests, AskList, Fetch, Listed, Message, Records, askers},
+    message::{self, AskDigests, AskList, Fetch, Listed, Message, Records, callers},
     record::Record,
     register::{counts, digest::Digests},
     ring::Ring,
@@ -23,45 +23,45 @@ const KEYS_BYTES_MAX: usize = 512 * 1024;
 /// The digests of a range, or its key counts for a scan. `None` if the range is unknown.
 pub(super) fn digests(
     digests: &Digests,
-    ask: &AskDigests,
+    rpc: &AskDigests,
     votes: bool,
     wall: WallMillis,
 ) -> Option<Message> {
-    let tally = digests.of(ask.range)?;
-    let AskDigests { ask, range } = *ask;
-    let (buckets, live) = if ask.asker == askers::SCAN {
-        let (live, numbers) = counts::told(&tally.count(wall));
+    let tally = digests.of(rpc.range)?;
+    let AskDigests { rpc, range } = *rpc;
+    let (buckets, live) = if rpc.caller == callers::SCAN {
+        let (live, numbers) = counts::encode_counts(&tally.count(wall));
         (numbers, live)
     } else {
         (tally.buckets.clone(), tally.live)
     };
-    Some(message::Digests { ask, range, buckets, votes, live }.into())
+    Some(message::Digests { rpc, range, buckets, votes, live }.into())
 }
 
 /// The rows of a range whose positions are in an interval.
 pub(super) fn list<S: Store>(
     store: &CachedStore<S>,
     ring: &Ring,
-    ask: &AskList,
+    rpc: &AskList,
     votes: bool,
     absent_floor: u64,
 ) -> Result<Message, StoreError> {
-    let mut page = Page::new(ask.rows.min(ROWS_MAX));
-    store.list(ask.from, ask.to, &mut |ListedRow { row, .. }| {
-        if ring.range_of_key(&row.key) != ask.range {
+    let mut page = Page::new(rpc.rows.min(ROWS_MAX));
+    store.list(rpc.from, rpc.to, &mut |ListedRow { row, .. }| {
+        if ring.range_of_key(&row.key) != rpc.range {
             return ControlFlow::Continue(());
         }
         let bytes = row.key.len() + 32;
         page.push(row.key.prefix(), bytes, row)
     })?;
     let Page { rows, next, .. } = page;
-    Ok(Listed { ask: ask.ask, rows, next, votes, absent_floor }.into())
+    Ok(Listed { rpc: rpc.rpc, rows, next, votes, absent_floor }.into())
 }
 
 /// The records of the requested keys, as many as fit in one answer.
-pub(super) fn fetch<S: Store>(store: &CachedStore<S>, ask: &Fetch) -> Result<Message, StoreError> {
+pub(super) fn fetch<S: Store>(store: &CachedStore<S>, rpc: &Fetch) -> Result<Message, StoreError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
-    for key in &ask.keys {
+    for key in &rpc.keys {
         let Some(record) = store.read(key)? else { continue };
         bytes += key.len() + size(&record);
         if bytes > RECORDS_BYTES_MAX && !records.is_empty() {
@@ -69,7 +69,7 @@ pub(super) fn fetch<S: Store>(store: &CachedStore<S>, ask: &Fetch) -> Result<Mes
         }
         records.push((key.clone(), record));
     }
-    Ok(Records { ask: ask.ask, records }.into())
+    Ok(Records { rpc: rpc.rpc, records }.into())
 }
 
 /// A page of all rows that this node stores.

@@ -158,8 +158,8 @@ impl Handler<Resend> for Replica {
 impl Handler<FromNode> for Replica {
     type Result = ();
 
-    fn handle(&mut self, ask: FromNode, ctx: &mut Context<Self>) {
-        let FromNode { from, message, cause } = ask;
+    fn handle(&mut self, rpc: FromNode, ctx: &mut Context<Self>) {
+        let FromNode { from, message, cause } = rpc;
         self.yields.count(ctx);
         self.handle.locals().recorder.turn_if_worker();
         self.handle.take(from, message, cause);

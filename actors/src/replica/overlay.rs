@@ -79,7 +79,7 @@ impl Overlay {
         if let Write::Put(key, _) | Write::Remove(key) = &mut write {
             let row = TouchedRow::of(key, &mut self.rows, &mut self.bytes, store)?;
             row.written = Some(self.writes.len());
-            key.place_at(row.prefix);
+            key.set_prefix(row.prefix);
         }
         if let Write::Put(_, record) = &write {
             self.bytes += record.bytes();
@@ -144,7 +144,7 @@ mod tests {
         let store: Arc<dyn Store> = Arc::new(VolatileStore::default());
         let store = CachedStore::new(store, RecordCache::new(0));
         let datum = Datum::Live { value: vec![0; OVERLAY_BYTES / 8].into(), expires_at: None };
-        let large = Record { stamp: Default::default(), datum, recent: Default::default() };
+        let large = Record { stamp: Default::default(), datum, dedup: Default::default() };
         let keys: Vec<_> = (0..20).map(|number| Key::from(vec![number])).collect();
         let puts: Vec<_> = keys.iter().map(|key| Write::Put(key.clone(), large.clone())).collect();
         store.commit(&puts, Durability::Sync).unwrap();

@@ -7,7 +7,7 @@ use super::overlay::BatchRows;
 use crate::messages::RoleChange;
 use simpledynamo_protocol::{
     effect::{Effect, Effects},
-    message::{Ask, Message},
+    message::{Message, RpcId},
     node::headroom::Headroom,
     record::{Key, Record},
     register::acceptor::{Acceptor, VoterState},
@@ -62,7 +62,7 @@ pub trait ReplicaProtocol: Send {
 
     fn set_headroom(&mut self, headroom: Headroom);
 
-    fn standing(&self) -> VoterState;
+    fn voter_state(&self) -> VoterState;
 
     /// No higher round was promised or used.
     fn ceiling(&self) -> u64;
@@ -71,10 +71,10 @@ pub trait ReplicaProtocol: Send {
     fn absent_floor(&self) -> u64;
 
     /// Whether this node's answer to a listing of the range counts toward a quorum.
-    fn votes(&self, range: RangeId, ask: Ask) -> bool;
+    fn votes(&self, range: RangeId, rpc: RpcId) -> bool;
 
     /// Whether the node is in sync. `None` if anti-entropy determines that.
-    fn is_level(&self) -> Option<bool> {
+    fn is_in_sync(&self) -> Option<bool> {
         None
     }
 }
@@ -89,19 +89,19 @@ impl ReplicaProtocol for Acceptor {
         out: &mut Effects,
     ) {
         match message {
-            Message::Prepare(ask) => {
-                let stored = rows.read(&ask.key);
-                self.prepare(from, &ask, stored, out);
+            Message::Prepare(rpc) => {
+                let stored = rows.read(&rpc.key);
+                self.prepare(from, &rpc, stored, out);
             }
-            Message::Accept(ask) => {
-                let stored = rows.read(&ask.key);
-                self.accept(from, ask, stored, out);
+            Message::Accept(rpc) => {
+                let stored = rows.read(&rpc.key);
+                self.accept(from, rpc, stored, out);
             }
-            Message::Collect(ask) => {
-                let stored = rows.read(&ask.key);
-                self.collect(&ask, stored, out);
+            Message::Collect(rpc) => {
+                let stored = rows.read(&rpc.key);
+                self.collect(&rpc, stored, out);
             }
-            question => out.push(Effect::List { to: from, question }),
+            question => out.push(Effect::List { to: from, request: question }),
         }
     }
 
@@ -126,8 +126,8 @@ impl ReplicaProtocol for Acceptor {
         Acceptor::set_headroom(self, headroom);
     }
 
-    fn standing(&self) -> VoterState {
-        Acceptor::standing(self)
+    fn voter_state(&self) -> VoterState {
+        Acceptor::voter_state(self)
     }
 
     fn ceiling(&self) -> u64 {
@@ -138,7 +138,7 @@ impl ReplicaProtocol for Acceptor {
         Acceptor::absent_floor(self)
     }
 
-    fn votes(&self, _: RangeId, _: Ask) -> bool {
-        Acceptor::standing(self) == VoterState::Voter
+    fn votes(&self, _: RangeId, _: RpcId) -> bool {
+        Acceptor::voter_state(self) == VoterState::Voter
     }
 }

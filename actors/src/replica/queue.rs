@@ -62,7 +62,7 @@ impl Work {
     fn bytes(&self) -> usize {
         let record = |record: &Record| 64 + record.bytes();
         match self {
-            Work::Message { message: Message::Accept(ask), .. } => record(&ask.record),
+            Work::Message { message: Message::Accept(rpc), .. } => record(&rpc.record),
             Work::Message { message: Message::Forward(forward), .. } => {
                 64 + forward.record.as_ref().map_or(0, record)
             }

@@ -20,7 +20,7 @@ use crate::{
     flow::{Cause, Origin},
     replica::{timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
-    storage::{CachedStore, Store, StoreError, fatal::Fatal, space::Space},
+    storage::{CachedStore, Store, StoreError, fatal::Fatal, space::DiskSpace},
 };
 use actix::Addr;
 use simpledynamo_protocol::{
@@ -54,7 +54,7 @@ pub struct WriterDeps {
     pub metrics: Arc<Metrics>,
     /// The zero point of flow record timestamps. `None` if recording is off.
     pub time_from: Option<Instant>,
-    pub space: Arc<Space>,
+    pub space: Arc<DiskSpace>,
     pub due: TimerIndex,
     /// Receives the keys that were deleted because they had expired.
     pub expired: broadcast::Sender<Key>,
@@ -79,7 +79,7 @@ pub struct Writer {
     changes: LogLimiter,
     /// The zero point of flow record timestamps. `None` if recording is off.
     time_from: Option<Instant>,
-    space: Arc<Space>,
+    space: Arc<DiskSpace>,
     due: TimerIndex,
     expired: broadcast::Sender<Key>,
     watched: WatchedKeys,
@@ -178,7 +178,7 @@ impl Writer {
 
     /// Takes one batch from the queue, and runs the protocol on it.
     fn gather(&mut self) -> Result<(), StoreError> {
-        self.protocol.set_headroom(self.space.look().headroom);
+        self.protocol.set_headroom(self.space.measure().headroom);
         let (mut operations, mut bytes) = (0, 0);
         self.batch.gathered = self.time();
         self.batch.latest = Origin::from(Cause::NONE);
@@ -219,7 +219,7 @@ impl Writer {
             out.iter_mut().for_each(|out| out.origin.handling = handling);
         }
         self.publish_votes();
-        replica.do_send(Committed { out, level: self.protocol.is_level() });
+        replica.do_send(Committed { out, level: self.protocol.is_in_sync() });
         for done in std::mem::take(&mut self.batch.settled) {
             // Best effort: the receiver may be gone.
             let _ = done.send(());
@@ -279,7 +279,9 @@ impl Writer {
                 Effect::Send { to, message } => {
                     self.batch.out.push(PendingAnswer { to, message, origin })
                 }
-                Effect::List { to, question } => self.batch.reads.push((to, question, origin)),
+                Effect::List { to, request: question } => {
+                    self.batch.reads.push((to, question, origin))
+                }
                 // Only coordinators begin ballots and note decisions.
                 Effect::Begin { .. } | Effect::Note(_) => {}
             }
@@ -324,7 +326,7 @@ impl Writer {
     }
 
     fn publish_votes(&self) {
-        let votes = self.protocol.standing() == VoterState::Voter;
+        let votes = self.protocol.voter_state() == VoterState::Voter;
         self.shared.votes.store(votes, Ordering::SeqCst);
     }
 
@@ -342,16 +344,16 @@ impl Writer {
 
     fn read(&self, message: Message) -> Result<Option<Message>, StoreError> {
         match message {
-            Message::AskDigests(ask) => {
-                let votes = self.protocol.votes(ask.range, ask.ask);
-                Ok(listing::digests(&self.digests, &ask, votes, self.clock.now().wall))
+            Message::AskDigests(rpc) => {
+                let votes = self.protocol.votes(rpc.range, rpc.rpc);
+                Ok(listing::digests(&self.digests, &rpc, votes, self.clock.now().wall))
             }
-            Message::AskList(ask) => {
-                let votes = self.protocol.votes(ask.range, ask.ask);
+            Message::AskList(rpc) => {
+                let votes = self.protocol.votes(rpc.range, rpc.rpc);
                 let floor = self.protocol.absent_floor();
-                listing::list(&self.store, &self.ring, &ask, votes, floor).map(Some)
+                listing::list(&self.store, &self.ring, &rpc, votes, floor).map(Some)
             }
-            Message::Fetch(ask) => listing::fetch(&self.store, &ask).map(Some),
+            Message::Fetch(rpc) => listing::fetch(&self.store, &rpc).map(Some),
             other => {
                 log::debug!("not for a replica: {other}");
                 Ok(None)

@@ -23,7 +23,7 @@ use crate::{
         MessageBatch, Phase, Reconnected, RequestStats, Resend, Restarted, TimedOut, Verdict,
     },
     settings::{Replication, Settings},
-    storage::space::Shortage,
+    storage::space::FullDisks,
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::CoordinatorPool;
@@ -91,7 +91,7 @@ pub struct Router {
     pool: CoordinatorPool,
     incarnation: u64,
     heartbeat: Option<Arc<Heartbeat>>,
-    shortage: Shortage,
+    shortage: FullDisks,
     yields: YieldCounter,
     last_tick: Time,
     /// The time and content of the last watermark report.
@@ -124,7 +124,7 @@ impl Router {
             chains: settings.replication == Replication::Chain,
         };
         let routing = Routing::new(settings.me, incarnation, settings.ring.clone(), config)
-            .one_of(share.of as u64, share.index as u64);
+            .sharded(share.of as u64, share.index as u64);
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(share.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(share.of));
@@ -155,7 +155,7 @@ impl Router {
         }
     }
 
-    /// Calls [`Routing`] with the set of suspected nodes. Call [`Router::carry_out`] afterward.
+    /// Calls [`Routing`] with the set of suspected nodes. Call [`Router::apply_effects`] afterward.
     fn decide<R>(
         &mut self,
         decision: impl FnOnce(&mut Routing, Now, &dyn Fn(NodeId) -> bool, &mut Vec<Step>) -> R,
@@ -174,22 +174,22 @@ impl Router {
         if self.phase == Phase::Starting {
             return Some(Verdict::NotApplied(Reason::Learning));
         }
-        if !(self.shortage.is_any() && command.needs_space()) {
+        if !(self.shortage.is_any_full() && command.needs_space()) {
             return None;
         }
         let chain = || self.routing.chain(self.settings.ring.range_of(key));
-        let full = self.shortage.against(&self.settings, key, chain);
-        (!full.is_empty()).then_some(Verdict::NoRoom(full))
+        let full = self.shortage.blocking_nodes(&self.settings, key, chain);
+        (!full.is_empty()).then_some(Verdict::DiskFull(full))
     }
 
     /// Executes the pending steps. `cause` is the message that led to them.
-    fn carry_out(&mut self, cause: Cause) {
-        self.carry_out_steps(cause);
+    fn apply_effects(&mut self, cause: Cause) {
+        self.apply_steps(cause);
         self.take_own();
     }
 
     /// Executes the pending steps, but leaves the local replica's answers in `own`.
-    fn carry_out_steps(&mut self, cause: Cause) {
+    fn apply_steps(&mut self, cause: Cause) {
         // A step may finish an operation but never starts another, so the list only becomes
         // shorter.
         let mut steps = std::mem::take(&mut self.steps);
@@ -200,7 +200,7 @@ impl Router {
         };
         for step in steps.drain(..) {
             match step {
-                Step::Ask { to, request, why } => {
+                Step::Request { to, request, why } => {
                     let cause = caused(request.op, silent, cause);
                     self.ask(to, request, why, cause);
                 }
@@ -214,7 +214,7 @@ impl Router {
                     let unrecorded = agreement.and_then(|agreement| agreement.unrecorded);
                     self.finish(op, verdict, caused(op, silent, cause), unrecorded);
                 }
-                Step::TimedOut { op, node, by, sent } => {
+                Step::TimedOut { op, node, role: by, sent } => {
                     let silence = self.note_silence(op, node, by, sent);
                     silent = Some((op, silence));
                     if node != self.me {
@@ -257,7 +257,7 @@ impl Router {
         }
         match verdict {
             Verdict::Reply(_) => {}
-            Verdict::NotApplied(_) | Verdict::NoRoom(_) => self.stats.refused += 1,
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) => self.stats.refused += 1,
             Verdict::Unknown => self.stats.unknown += 1,
         }
         if let (Some(client), Some(took)) = (client, took) {
@@ -273,7 +273,7 @@ impl Router {
             self.decide(|routing, now, doubtful, out| {
                 routing.answer(now.mono, from, answer, doubtful, out);
             });
-            self.carry_out(cause);
+            self.apply_effects(cause);
         }
         self.deps.recorder.finish_receipt(receipt);
     }
@@ -325,14 +325,14 @@ impl Router {
         self.last_tick = now;
         if gap > STALL_THRESHOLD {
             let span = gap.saturating_sub(TICK);
-            self.routing.stood_still(span);
+            self.routing.discount_stall(span);
         }
         self.pool.retire(now);
         self.pool.wake(now);
         self.report_finished();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
             self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
-            self.carry_out(Cause::NONE);
+            self.apply_effects(Cause::NONE);
         }
     }
 }
@@ -375,7 +375,7 @@ impl Handler<Execute> for Router {
         let since = self.now.mono;
         let client = Client { reply, key, command: kind, since, cause, retried: false };
         self.clients.insert(op.seq, client);
-        self.carry_out(cause);
+        self.apply_effects(cause);
     }
 }
 
@@ -413,7 +413,7 @@ impl Handler<Restarted> for Router {
         self.now = self.deps.clock.now();
         self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
-        self.carry_out(Cause::NONE);
+        self.apply_effects(Cause::NONE);
     }
 }
 
@@ -423,7 +423,7 @@ impl Handler<Reconnected> for Router {
     fn handle(&mut self, Reconnected(node): Reconnected, _: &mut Context<Self>) {
         self.now = self.deps.clock.now();
         self.decide(|routing, now, _, out| routing.reconnected(now.mono, node, out));
-        self.carry_out(Cause::NONE);
+        self.apply_effects(Cause::NONE);
         self.pool.busy().for_each(|coordinator| coordinator.do_send(Resend(node)));
         self.repeat_finished(node);
     }

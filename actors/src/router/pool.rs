@@ -83,7 +83,7 @@ impl CoordinatorPool {
     /// Sets the key's [ring position](Key::place), without hashing if it has or had a coordinator.
     pub(super) fn place(&self, key: &mut Key) {
         match self.index.get_key_value(key) {
-            Some((placed, _)) => key.place_at(placed.prefix()),
+            Some((placed, _)) => key.set_prefix(placed.prefix()),
             None => self.shared.known.borrow().place(key),
         }
     }

@@ -31,14 +31,14 @@ impl Router {
     pub(super) fn take_own(&mut self) {
         while let Some((message, cause)) = self.own.pop() {
             self.decide_answer(self.me, message);
-            self.carry_out_steps(cause);
+            self.apply_steps(cause);
         }
     }
 
     pub(super) fn replica_answered(&mut self, from: NodeId, message: Message, cause: Cause) {
         let receipt = self.deps.recorder.receipt(from, &message, cause);
         self.decide_answer(from, message);
-        self.carry_out(cause);
+        self.apply_effects(cause);
         self.deps.recorder.finish_receipt(receipt);
     }
 
@@ -49,7 +49,7 @@ impl Router {
         let answers = [(from, message)];
         for (from, message) in answers {
             self.decide(|routing, now, doubtful, out| {
-                routing.told(now, from, message, doubtful, out);
+                routing.on_read_response(now, from, message, doubtful, out);
             });
         }
     }

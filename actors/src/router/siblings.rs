@@ -3,7 +3,7 @@
 use super::{Router, STALL_THRESHOLD};
 use crate::{
     common::shards::{Heartbeat, ShardIndex},
-    storage::space::Shortage,
+    storage::space::FullDisks,
 };
 use simpledynamo_protocol::{ring::NodeId, time::Time};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ pub struct RouterPart {
     /// The main thread's heartbeat, if the node has workers.
     pub heartbeat: Option<Arc<Heartbeat>>,
     /// The nodes whose disks are nearly full.
-    pub shortage: Shortage,
+    pub shortage: FullDisks,
 }
 
 impl RouterPart {
     /// The only router, on the main thread.
     #[must_use]
-    pub fn all(shortage: Shortage) -> RouterPart {
+    pub fn all(shortage: FullDisks) -> RouterPart {
         RouterPart { share: ShardIndex::ALL, heartbeat: None, shortage }
     }
 }

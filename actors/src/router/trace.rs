@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
     message::{Keep, Request},
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
-    routing::{Asked, Verdict},
+    routing::{PeerRole, Verdict},
     time::Time,
 };
 
@@ -49,15 +49,15 @@ impl Router {
     }
 
     /// Records that a coordinator or a queried replica has timed out.
-    pub(super) fn note_silence(&self, op: OpId, node: NodeId, by: Asked, sent: Time) -> Cause {
+    pub(super) fn note_silence(&self, op: OpId, node: NodeId, by: PeerRole, sent: Time) -> Cause {
         let waited = self.deps.clock.mono().since(sent);
         // `NONE` if another coordinator has completed the request meanwhile.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let id = self.deps.recorder.record(|record| {
             self.about(record, (op, 0), node);
             match by {
-                Asked::Coordinator => {}
-                Asked::Replica => record.to(node, Actor::Replica),
+                PeerRole::Coordinator => {}
+                PeerRole::Replica => record.to(node, Actor::Replica),
             }
             record.event(Event::TimeOut);
             record.keep(begun.keep);
@@ -140,7 +140,7 @@ impl Router {
         let (failed, reason) = match verdict {
             Verdict::Reply(_) => (false, "done"),
             Verdict::NotApplied(reason) => (true, reason.name()),
-            Verdict::NoRoom(_) => (true, "no room"),
+            Verdict::DiskFull(_) => (true, "no room"),
             Verdict::Unknown => (true, "outcome unknown"),
         };
         let took = recorder.now().saturating_sub(client.cause.at);

@@ -8,8 +8,8 @@
 //! chain from its own data, if no other node of the range has more.
 
 use super::{
-    DataDir, EngineStore, Mark, Place, Store, StoreError, end_mark::EndMark, journal_rewrite,
-    open::STORE,
+    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, end_mark::EndMark,
+    journal_rewrite, open::STORE,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::{
@@ -32,7 +32,7 @@ const LOST_ROUNDS: u64 = 1 << 40;
 /// [`StoreError::InUse`] while the node runs, a corrupt store, or an I/O error.
 pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, StoreError> {
     let dir = DataDir::open(path)?;
-    let location = Place::Disk(dir.clone());
+    let location = IdentityLocation::Disk(dir.clone());
     let Some(mut content) = location.load()? else { return Ok(None) };
     if content.member && content.learner.is_none() {
         return Ok(None);
@@ -50,8 +50,8 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     let states =
         chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));
     let writes: Vec<_> = states.chain([Write::Ceiling(ceiling)]).collect();
-    if let Mark::At(number) = Mark::read(path)? {
-        store.number_above(number);
+    if let MarkState::At(number) = MarkState::read(path)? {
+        store.skip_commit_numbers(number);
     }
     store.commit(&writes, Durability::Sync)?;
     store.settle()?;

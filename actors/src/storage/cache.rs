@@ -19,7 +19,7 @@ use quick_cache::{
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    node::headroom::DiskFigures,
+    node::headroom::DiskUsage,
     record::{Key, Record},
 };
 use std::{
@@ -233,11 +233,11 @@ impl<S: Store> Store for CachedStore<S> {
         self.store.last_commit()
     }
 
-    fn number_above(&self, number: u64) {
-        self.store.number_above(number);
+    fn skip_commit_numbers(&self, number: u64) {
+        self.store.skip_commit_numbers(number);
     }
 
-    fn chains(&self) -> Result<chain::Kept, StoreError> {
+    fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         self.store.chains()
     }
 
@@ -249,8 +249,8 @@ impl<S: Store> Store for CachedStore<S> {
         self.store.disk_bytes()
     }
 
-    fn disk_figures(&self) -> DiskFigures {
-        self.store.disk_figures()
+    fn disk_stats(&self) -> DiskUsage {
+        self.store.disk_stats()
     }
 }
 
@@ -268,7 +268,7 @@ mod tests {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
         let value = Value::from(vec![b'x'; bytes]);
         let datum = Datum::Live { value, expires_at: None };
-        Some(Record { stamp, datum, recent: DedupTable::default() })
+        Some(Record { stamp, datum, dedup: DedupTable::default() })
     }
 
     fn fetch(cache: &RecordCache, key: &Key, cached: Cached) -> Cached {

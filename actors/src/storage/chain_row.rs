@@ -8,7 +8,7 @@
 use super::row::{Damage, checked, seal};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::{
-    chain::Kept,
+    chain::StoredChains,
     record::Record,
     ring::{RangeId, chain_config::MemberState},
 };
@@ -46,7 +46,7 @@ fn decode<T: DeserializeOwned>(row_key: &[u8], value: &[u8]) -> Result<T, Damage
 }
 
 /// Decodes a row and adds it to the chain state.
-pub(super) fn add(chains: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
+pub(super) fn add(chains: &mut StoredChains, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
     let range = |name: &[u8]| {
         let digits = row_key.strip_prefix(name)?.try_into().ok()?;
         Some(RangeId(u16::from_be_bytes(digits)))
@@ -54,7 +54,7 @@ pub(super) fn add(chains: &mut Kept, row_key: &[u8], value: &[u8]) -> Result<(),
     if let Some(range) = range(CONFIG) {
         chains.configs.insert(range, decode::<Record>(row_key, value)?);
     } else if let Some(range) = range(MEMBER_STATE) {
-        chains.seats.insert(range, decode::<MemberState>(row_key, value)?);
+        chains.member_states.insert(range, decode::<MemberState>(row_key, value)?);
     } else {
         return Err("the row's name is unknown");
     }
@@ -69,15 +69,15 @@ mod tests {
     #[test]
     fn member_state_encoding_is_stable() {
         let config = Config::first(&[5554, 5556, 5558].map(NodeId)).keeping(|id| id.0 != 5556);
-        let state = MemberState { config, level: 1, pure: true };
+        let state = MemberState { config, in_sync_since: 1, clean: true };
         let key = row_key(MEMBER_STATE, RangeId(3));
         assert_eq!(key, b"\x00chain_seat\x00\x03");
         let value = encode(&key, &state).unwrap();
         let hex: String = value.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "04305c3b5d0202b22b01b62b010101");
-        let mut chains = Kept::default();
+        let mut chains = StoredChains::default();
         add(&mut chains, &key, &value).unwrap();
-        assert_eq!(chains.seats.get(&RangeId(3)), Some(&state));
+        assert_eq!(chains.member_states.get(&RangeId(3)), Some(&state));
         assert!(
             add(&mut chains, &row_key(MEMBER_STATE, RangeId(4)), &value).is_err(),
             "under another key"

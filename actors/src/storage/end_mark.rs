@@ -37,20 +37,20 @@ const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 /// The result of reading the end mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum MarkState {
     Missing,
     Damaged,
     /// The number of the last acknowledged commit.
     At(u64),
 }
 
-impl Mark {
+impl MarkState {
     /// Reads the end mark in the data directory `dir`.
-    pub(super) fn read(dir: &Path) -> Result<Mark, StoreError> {
+    pub(super) fn read(dir: &Path) -> Result<MarkState, StoreError> {
         let path = dir.join(FILE);
         match fs::read(&path) {
-            Ok(bytes) => Ok(parse(&bytes).map_or(Mark::Damaged, Mark::At)),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Mark::Missing),
+            Ok(bytes) => Ok(parse(&bytes).map_or(MarkState::Damaged, MarkState::At)),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(MarkState::Missing),
             Err(e) => Err(StoreError::io(&path, "read", e)),
         }
     }
@@ -155,12 +155,12 @@ mod tests {
     #[test]
     fn the_mark_holds_the_last_number_set() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Mark::read(dir.path()).unwrap(), Mark::Missing);
+        assert_eq!(MarkState::read(dir.path()).unwrap(), MarkState::Missing);
         let mark = EndMark::begin(dir.path(), 7).unwrap();
-        assert_eq!(Mark::read(dir.path()).unwrap(), Mark::At(7));
+        assert_eq!(MarkState::read(dir.path()).unwrap(), MarkState::At(7));
         for number in [8, u64::MAX, 9] {
             mark.set(number).unwrap();
-            assert_eq!(Mark::read(dir.path()).unwrap(), Mark::At(number));
+            assert_eq!(MarkState::read(dir.path()).unwrap(), MarkState::At(number));
         }
     }
 
@@ -172,11 +172,11 @@ mod tests {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);
             fs::write(dir.path().join(FILE), bad).unwrap();
-            assert_eq!(Mark::read(dir.path()).unwrap(), Mark::Damaged, "bit {bit}");
+            assert_eq!(MarkState::read(dir.path()).unwrap(), MarkState::Damaged, "bit {bit}");
         }
         for cut in 0..good.len() {
             fs::write(dir.path().join(FILE), &good[..cut]).unwrap();
-            assert_eq!(Mark::read(dir.path()).unwrap(), Mark::Damaged, "cut at {cut}");
+            assert_eq!(MarkState::read(dir.path()).unwrap(), MarkState::Damaged, "cut at {cut}");
         }
     }
 }

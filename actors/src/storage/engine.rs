@@ -24,7 +24,7 @@ use fjall::{
 };
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
-use simpledynamo_protocol::node::headroom::{DiskFigures, Headroom};
+use simpledynamo_protocol::node::headroom::{DiskUsage, Headroom};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -182,7 +182,7 @@ impl Engine {
 
     fn error(&self, doing: &'static str, error: fjall::Error) -> StoreError {
         if matches!(error, fjall::Error::Poisoned)
-            && should_restart(self.opened.elapsed(), &self.disk_figures())
+            && should_restart(self.opened.elapsed(), &self.disk_stats())
         {
             return StoreError::Background { path: self.path.clone() };
         }
@@ -305,9 +305,10 @@ impl Engine {
                 return Ok(());
             }
         }
-        let stats = self.disk_figures();
+        let stats = self.disk_stats();
         let deleted = stats.files.saturating_sub(self.row_bytes()?);
-        if stats.is_merge_worth(Headroom::Low, deleted) && stats.bears_merge(deleted) {
+        if stats.is_compaction_worthwhile(Headroom::Low, deleted) && stats.fits_compaction(deleted)
+        {
             self.rows.major_compact().map_err(|e| self.error("compact", e))?;
             self.delete_obsolete_files()?;
             let (before, after) = (stats.files >> 20, self.rows.disk_space() >> 20);
@@ -358,13 +359,13 @@ impl Engine {
         self.size_on_disk.load(Ordering::Relaxed)
     }
 
-    pub(super) fn disk_figures(&self) -> DiskFigures {
+    pub(super) fn disk_stats(&self) -> DiskUsage {
         // If the directory is gone, the next write reports that.
-        let Ok(disk) = statvfs(&self.path) else { return DiskFigures::default() };
+        let Ok(disk) = statvfs(&self.path) else { return DiskUsage::default() };
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
         let (size, free) = (bytes(disk.blocks()), bytes(disk.blocks_available()));
         let (files, memory) = (self.rows.disk_space(), self.database.write_buffer_size());
-        DiskFigures { size, free, files, memory }
+        DiskUsage { size, free, files, memory }
     }
 }
 
@@ -391,7 +392,7 @@ impl Engine {
 /// Whether a full disk may have caused a background failure; fjall does not report the cause. The
 /// disk may have been full only briefly, so an engine that has run for a while always gets a
 /// restart.
-pub(super) fn should_restart(age: Duration, disk: &DiskFigures) -> bool {
+pub(super) fn should_restart(age: Duration, disk: &DiskUsage) -> bool {
     age >= PROBATION || Headroom::Ample.after(disk).is_short()
 }
 

@@ -43,7 +43,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The disk is too full for recovery after an unclean shutdown.
-    NoRoom {
+    NoSpace {
         /// The journal or commit log that must be rewritten.
         path: PathBuf,
         /// The space that this needs.
@@ -92,9 +92,9 @@ impl StoreError {
 
     /// Free bytes needed before a retry, or `None` if a full disk is not the cause.
     #[must_use]
-    pub fn room_needed(&self) -> Option<u64> {
+    pub fn space_needed(&self) -> Option<u64> {
         match self {
-            StoreError::NoRoom { bytes, .. } => Some(bytes + START_BYTES),
+            StoreError::NoSpace { bytes, .. } => Some(bytes + START_BYTES),
             StoreError::Background { .. } => Some(START_BYTES),
             StoreError::Io { source, .. } => {
                 let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
@@ -152,7 +152,7 @@ impl fmt::Display for StoreError {
                  that this user has write permission",
                 path.display()
             ),
-            StoreError::NoRoom { path, bytes } => write!(
+            StoreError::NoSpace { path, bytes } => write!(
                 f,
                 "the disk is too full to start: recovery after an unclean shutdown must rewrite \
                  {}, which temporarily needs {} MiB; free that much space and restart the node",
@@ -190,7 +190,7 @@ impl std::error::Error for StoreError {
             | StoreError::Unclaimed { .. }
             | StoreError::TooNew { .. }
             | StoreError::Corrupt { .. }
-            | StoreError::NoRoom { .. }
+            | StoreError::NoSpace { .. }
             | StoreError::Engine { .. }
             | StoreError::Failed { .. }
             | StoreError::Background { .. }

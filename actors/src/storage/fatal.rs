@@ -2,13 +2,13 @@
 //! data directory. It acknowledges nothing afterward.
 
 use crate::storage::{Identity, StoreError};
-use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
 /// Why a node stopped itself.
 #[derive(Clone, Debug)]
-pub(crate) struct End {
+pub(crate) struct StopReason {
     pub(crate) why: String,
     /// Whether a restart can fix the problem.
     pub(crate) again: bool,
@@ -17,12 +17,14 @@ pub(crate) struct End {
 /// A cloneable handle that stops the node from any thread.
 #[derive(Clone)]
 pub struct Fatal {
-    sender: Arc<watch::Sender<Option<End>>>,
+    sender: Arc<watch::Sender<Option<StopReason>>>,
     identity: Arc<Mutex<Identity>>,
 }
 
 impl Fatal {
-    pub(crate) fn new(identity: Arc<Mutex<Identity>>) -> (Fatal, watch::Receiver<Option<End>>) {
+    pub(crate) fn new(
+        identity: Arc<Mutex<Identity>>,
+    ) -> (Fatal, watch::Receiver<Option<StopReason>>) {
         let (sender, receiver) = watch::channel(None);
         (Fatal { sender: Arc::new(sender), identity }, receiver)
     }
@@ -30,9 +32,9 @@ impl Fatal {
     /// Stops the node after a store error. Corruption is recorded, so that the next start sets the
     /// store aside and becomes a learner. After a full disk the node restarts.
     pub fn store(&self, error: &StoreError) {
-        if error.room_needed().is_some() {
+        if error.space_needed().is_some() {
             log::error!("{error}; this node stops, and restarts when the disk has space");
-            return self.end(End { why: error.to_string(), again: true });
+            return self.end(StopReason { why: error.to_string(), again: true });
         }
         if error.is_corrupt() {
             let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
@@ -40,35 +42,35 @@ impl Fatal {
                 log::error!("cannot record the damage in identity.toml: {unmarked}");
             }
         }
-        self.tell(&error.to_string());
+        self.stop(&error.to_string());
     }
 
     /// Restarts the node as a learner, because `peer` has shown that its data directory is an older
     /// copy.
-    pub fn fall_behind(&self, peer: NodeId, past: Past) {
+    pub fn report_older_copy(&self, peer: NodeId, past: PeerRecollection) {
         let why = format!(
             "this data directory is an older copy: node {peer} remembers a later life of \
              this node (incarnation {}), or later commits",
             past.incarnation
         );
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        match identity.fall_behind(past, &why) {
+        match identity.report_older_copy(past, &why) {
             Ok(()) => {
                 log::warn!(
                     "{why}; the node restarts and copies the missing data from its peers; if the \
                      other replicas are older copies too and also wait, see `dynamo accept-loss`"
                 );
-                self.end(End { why, again: true });
+                self.end(StopReason { why, again: true });
             }
             Err(error) => {
-                self.tell(&format!("{why}; cannot record this in identity.toml: {error}"))
+                self.stop(&format!("{why}; cannot record this in identity.toml: {error}"))
             }
         }
     }
 
     /// Restarts the node with a higher incarnation. It started on an empty directory, but its peers
     /// know a later `incarnation`.
-    pub fn begin_above(&self, incarnation: u64) {
+    pub fn restart_above(&self, incarnation: u64) {
         let why = format!("peers know a later life of this node (incarnation {incarnation})");
         let mut identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
         match identity.raise_incarnation(incarnation) {
@@ -76,27 +78,27 @@ impl Fatal {
                 log::warn!(
                     "{why}: this host's clock was set back; restarting with a higher incarnation"
                 );
-                self.end(End { why, again: true });
+                self.end(StopReason { why, again: true });
             }
             Err(error) => {
-                self.tell(&format!("{why}; cannot record this in identity.toml: {error}"))
+                self.stop(&format!("{why}; cannot record this in identity.toml: {error}"))
             }
         }
     }
 
     /// Restarts the node to discard wrong in-memory state about time or peers.
-    pub fn start_again(&self, why: &str) {
+    pub fn restart(&self, why: &str) {
         log::warn!("{why}; the node restarts");
-        self.end(End { why: why.to_owned(), again: true });
+        self.end(StopReason { why: why.to_owned(), again: true });
     }
 
     /// Stops the node without a restart.
-    pub fn tell(&self, what: &str) {
+    pub fn stop(&self, what: &str) {
         log::error!("{what}; this node stops");
-        self.end(End { why: what.to_owned(), again: false });
+        self.end(StopReason { why: what.to_owned(), again: false });
     }
 
-    fn end(&self, end: End) {
+    fn end(&self, end: StopReason) {
         self.sender.send_if_modified(|reason| {
             let first = reason.is_none();
             reason.get_or_insert(end);
@@ -110,12 +112,12 @@ mod tests {
     use super::*;
     use crate::{
         settings::Durability,
-        storage::{Expected, MemoryPlace, Place},
+        storage::{ExpectedIdentity, IdentityLocation, MemoryIdentity},
     };
     use std::io::ErrorKind;
 
     fn restarts_after(error: &StoreError) -> bool {
-        let expected = Expected {
+        let expected = ExpectedIdentity {
             node: NodeId(1),
             cluster: 1,
             strategy: String::new(),
@@ -124,7 +126,8 @@ mod tests {
             now: 0,
             salt: 0,
         };
-        let identity = Identity::open(Place::Memory(MemoryPlace::new(1)), &expected).unwrap();
+        let identity =
+            Identity::open(IdentityLocation::Memory(MemoryIdentity::new(1)), &expected).unwrap();
         let (fatal, ended) = Fatal::new(Arc::new(Mutex::new(identity)));
         fatal.store(error);
         ended.borrow().as_ref().unwrap().again

@@ -126,7 +126,7 @@ impl FlushState {
                 released.map(|spare| work.spare = work.spare.take().or(spare))
             } else if let Some(path) = work.requested.take() {
                 let created = MutexGuard::unlocked(&mut work, || {
-                    let free = self.engine.disk_figures().free;
+                    let free = self.engine.disk_stats().free;
                     let capacity =
                         if free / FREE_SEGMENTS_MIN >= SEGMENT_BYTES { SEGMENT_BYTES } else { 0 };
                     path.create(capacity, self.engine.checkpoint(), &|| self.pause())
@@ -152,7 +152,7 @@ impl FlushState {
 
     /// Calls the listener if the disk has space for a restart, then waits.
     fn report_failure(&self, work: &mut MutexGuard<'_, FlushWork>) {
-        let disk = MutexGuard::unlocked(work, || self.engine.disk_figures());
+        let disk = MutexGuard::unlocked(work, || self.engine.disk_stats());
         let has_space = disk.size == 0 || disk.free >= START_BYTES;
         if has_space
             && let FlushWork { failure: Some(failure), listener, .. } = &mut **work

@@ -17,19 +17,19 @@
 //! request path. If a change fails, the getters keep returning the old state.
 
 use super::{
-    Mark, Place, StoreError,
+    IdentityLocation, MarkState, StoreError,
     identity_file::{FORMAT, FORMAT_CLEAN, Hex, IdentityFile, Peer},
 };
 use crate::settings::Durability;
 use simpledynamo_protocol::{
-    node::incarnation::{Incarnations, Past, PeerIncarnations, next_name},
+    node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
     ring::NodeId,
 };
 use std::{collections::BTreeMap, fs};
 
 /// Inputs to [`Identity::open`] from the configuration and the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expected {
+pub struct ExpectedIdentity {
     pub node: NodeId,
     /// Digest of the node ids, strategy and quorums.
     pub cluster: u64,
@@ -48,7 +48,7 @@ pub struct Expected {
 /// A node's durable identity. The getters return only persisted state.
 #[derive(Debug)]
 pub struct Identity {
-    location: Place,
+    location: IdentityLocation,
     content: IdentityFile,
     durability: Durability,
     new: bool,
@@ -62,7 +62,10 @@ impl Identity {
     ///
     /// # Errors
     /// [`StoreError::Foreign`], [`StoreError::Corrupt`], or an I/O error.
-    pub fn open(location: Place, expected: &Expected) -> Result<Identity, StoreError> {
+    pub fn open(
+        location: IdentityLocation,
+        expected: &ExpectedIdentity,
+    ) -> Result<Identity, StoreError> {
         let old = location.load()?;
         let new = old.is_none();
         let mut content = match old {
@@ -83,7 +86,7 @@ impl Identity {
         let was_clean = std::mem::replace(&mut content.clean, false);
         content.boot.clone_from(&expected.boot);
         content.format = FORMAT;
-        content.incarnation = next_name(before, expected.now, expected.salt);
+        content.incarnation = next_incarnation(before, expected.now, expected.salt);
         content.incarnations.begin(content.incarnation);
         location.save(&content)?;
         Ok(Identity {
@@ -105,7 +108,7 @@ impl Identity {
     /// Whether the previous incarnation shut down cleanly, or there was none. Otherwise a sync may
     /// have failed, and readable data may exist only in the page cache.
     #[must_use]
-    pub fn stopped_in_order(&self) -> bool {
+    pub fn stopped_cleanly(&self) -> bool {
         self.was_clean
     }
 
@@ -157,7 +160,7 @@ impl Identity {
     /// Whether a peer remembers state that this directory has lost. `commits` is the store's last
     /// commit when this incarnation began.
     #[must_use]
-    pub fn has_forgotten(&self, past: Past, commits: u64) -> bool {
+    pub fn has_forgotten(&self, past: PeerRecollection, commits: u64) -> bool {
         let content = &self.content;
         // A learner that has not begun will copy everything anyway. It only needs a store id and an
         // incarnation that its peers accept.
@@ -165,7 +168,7 @@ impl Identity {
         self.rolled_back
             || past.replaced
             || past.incarnation > content.incarnation
-            || !copies_all && content.incarnations.have_forgotten(past, commits)
+            || !copies_all && content.incarnations.is_rolled_back(past, commits)
     }
 
     /// Records that the peers have admitted this store.
@@ -195,16 +198,16 @@ impl Identity {
 
     /// Makes the node a learner if the store ends before its end mark, or the mark is unreadable. A
     /// store from a release without end marks is trusted.
-    pub fn compare_end(&mut self, last_commit: u64, mark: Mark) -> Result<(), StoreError> {
+    pub fn check_end_mark(&mut self, last_commit: u64, mark: MarkState) -> Result<(), StoreError> {
         let why = match mark {
             _ if !self.content.marked => return Ok(()),
-            Mark::At(number) if number <= last_commit => return Ok(()),
-            Mark::At(number) => format!(
+            MarkState::At(number) if number <= last_commit => return Ok(()),
+            MarkState::At(number) => format!(
                 "its commit log is truncated: the store ends at commit {last_commit}, but the node \
                  had acknowledged commit {number}"
             ),
-            Mark::Missing => "store.end, which records its last commit, is missing".to_owned(),
-            Mark::Damaged => "store.end, which records its last commit, is damaged".to_owned(),
+            MarkState::Missing => "store.end, which records its last commit, is missing".to_owned(),
+            MarkState::Damaged => "store.end, which records its last commit, is damaged".to_owned(),
         };
         log::error!("this node may have lost data: {why}; copying from peers; check the disk");
         self.change(|content| {
@@ -221,12 +224,12 @@ impl Identity {
     }
 
     /// Records that all nodes support this data format version.
-    pub fn allow_contents(&mut self, form: u32) -> Result<(), StoreError> {
+    pub fn allow_data_format(&mut self, form: u32) -> Result<(), StoreError> {
         self.change(|content| content.contents = content.contents.max(form))
     }
 
     /// Records that the store has an end mark from now on.
-    pub fn mark_kept(&mut self) -> Result<(), StoreError> {
+    pub fn enable_end_mark(&mut self) -> Result<(), StoreError> {
         self.change(|content| content.marked = true)
     }
 
@@ -270,7 +273,7 @@ impl Identity {
     pub fn meet(&mut self, peer: NodeId, store: u64, incarnation: u64) -> Result<(), StoreError> {
         let mut incarnations =
             self.peer(peer).unwrap_or_else(|| PeerIncarnations::new(store, incarnation));
-        incarnations.meet(store, incarnation);
+        incarnations.observe(store, incarnation);
         self.change(|content| {
             content.peers.retain(|other| other.node != peer.0);
             content.peers.push(Peer::new(peer, &incarnations));
@@ -280,7 +283,11 @@ impl Identity {
 
     /// Records that this directory is an older copy. The next start is a learner with a new store
     /// id, because peers no longer accept the current one.
-    pub fn fall_behind(&mut self, past: Past, why: &str) -> Result<(), StoreError> {
+    pub fn report_older_copy(
+        &mut self,
+        past: PeerRecollection,
+        why: &str,
+    ) -> Result<(), StoreError> {
         let store = Hex(self.location.next_store(self.content.store.0)?);
         self.rolled_back = true;
         self.change(|content| {
@@ -307,7 +314,7 @@ impl Identity {
     }
 }
 
-fn fresh(store: u64, expected: &Expected) -> IdentityFile {
+fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
     IdentityFile {
         format: FORMAT,
         store: Hex(store),
@@ -338,9 +345,9 @@ pub(super) fn record_loss(content: &mut IdentityFile, why: &str) {
 }
 
 fn check_owner(
-    location: &Place,
+    location: &IdentityLocation,
     content: &IdentityFile,
-    expected: &Expected,
+    expected: &ExpectedIdentity,
 ) -> Result<(), StoreError> {
     let differs = |what, found: String, expected: String| {
         if found == expected {

@@ -88,8 +88,8 @@ impl Peer {
             node: node.0,
             store: Hex(known.store),
             incarnation: known.incarnation,
-            latest: Some(Hex(known.latest)),
-            latest_incarnation: known.life,
+            latest: Some(Hex(known.latest_store)),
+            latest_incarnation: known.latest_incarnation,
             former: known.former.iter().copied().map(Hex).collect(),
         }
     }
@@ -101,8 +101,8 @@ impl Peer {
         PeerIncarnations {
             store,
             incarnation,
-            latest: latest.0,
-            life: self.latest_incarnation,
+            latest_store: latest.0,
+            latest_incarnation: self.latest_incarnation,
             former,
         }
     }
@@ -140,73 +140,76 @@ impl fmt::Debug for Hex {
 
 /// Where an identity is stored.
 #[derive(Clone, Debug)]
-pub enum Place {
+pub enum IdentityLocation {
     Disk(DataDir),
     /// For simulated nodes.
-    Memory(MemoryPlace),
+    Memory(MemoryIdentity),
 }
 
 /// An identity file in memory. Clones share it, so it survives a simulated restart.
 #[derive(Clone, Debug)]
-pub struct MemoryPlace {
+pub struct MemoryIdentity {
     store: u64,
     text: Arc<Mutex<Option<String>>>,
 }
 
-impl MemoryPlace {
+impl MemoryIdentity {
     /// `store` becomes the store id of the identity that is created here.
     #[must_use]
-    pub fn new(store: u64) -> MemoryPlace {
-        MemoryPlace { store, text: Arc::default() }
+    pub fn new(store: u64) -> MemoryIdentity {
+        MemoryIdentity { store, text: Arc::default() }
     }
 
     /// Returns an independent copy.
     #[cfg(feature = "harness")]
-    pub(crate) fn copy(&self) -> MemoryPlace {
+    pub(crate) fn copy(&self) -> MemoryIdentity {
         let text = self.text.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        MemoryPlace { store: self.store, text: Arc::new(Mutex::new(text)) }
+        MemoryIdentity { store: self.store, text: Arc::new(Mutex::new(text)) }
     }
 
     /// Whether this identity knows the latest incarnation of `peer`, whose identity is `of`.
     #[cfg(feature = "harness")]
-    pub(crate) fn remembers(&self, peer: NodeId, of: &MemoryPlace) -> bool {
-        let load = |memory: &MemoryPlace| Place::Memory(memory.clone()).load().ok().flatten();
+    pub(crate) fn remembers(&self, peer: NodeId, of: &MemoryIdentity) -> bool {
+        let load = |memory: &MemoryIdentity| {
+            IdentityLocation::Memory(memory.clone()).load().ok().flatten()
+        };
         let (Some(content), Some(theirs)) = (load(self), load(of)) else { return false };
         let known = content.peers.iter().find(|known| known.node == peer.0).map(Peer::incarnations);
-        known
-            .is_some_and(|known| (known.latest, known.life) == (theirs.store.0, theirs.incarnation))
+        known.is_some_and(|known| {
+            (known.latest_store, known.latest_incarnation) == (theirs.store.0, theirs.incarnation)
+        })
     }
 
     /// Whether the node is a member and not a learner.
     #[cfg(feature = "harness")]
     pub(crate) fn votes(&self) -> bool {
-        let content = Place::Memory(self.clone()).load().ok().flatten();
+        let content = IdentityLocation::Memory(self.clone()).load().ok().flatten();
         content.is_some_and(|content| content.member && content.learner.is_none())
     }
 }
 
-impl Place {
+impl IdentityLocation {
     /// The path to show in errors.
     pub(super) fn path(&self) -> PathBuf {
         match self {
-            Place::Disk(dir) => dir.path().join(FILE),
-            Place::Memory(_) => PathBuf::from("(memory)").join(FILE),
+            IdentityLocation::Disk(dir) => dir.path().join(FILE),
+            IdentityLocation::Memory(_) => PathBuf::from("(memory)").join(FILE),
         }
     }
 
     /// Returns the id for a new store.
     pub(super) fn fresh_store(&self) -> Result<u64, StoreError> {
         match self {
-            Place::Disk(_) => random_id(),
-            Place::Memory(memory) => Ok(memory.store),
+            IdentityLocation::Disk(_) => random_id(),
+            IdentityLocation::Memory(memory) => Ok(memory.store),
         }
     }
 
     /// Returns a new id for the store whose id was `old`.
     pub(super) fn next_store(&self, old: u64) -> Result<u64, StoreError> {
         match self {
-            Place::Disk(_) => random_id(),
-            Place::Memory(_) => Ok(old.wrapping_add(1).max(1)),
+            IdentityLocation::Disk(_) => random_id(),
+            IdentityLocation::Memory(_) => Ok(old.wrapping_add(1).max(1)),
         }
     }
 
@@ -214,10 +217,10 @@ impl Place {
     pub(super) fn load(&self) -> Result<Option<IdentityFile>, StoreError> {
         let path = self.path();
         let text = match self {
-            Place::Memory(memory) => {
+            IdentityLocation::Memory(memory) => {
                 memory.text.lock().unwrap_or_else(PoisonError::into_inner).clone()
             }
-            Place::Disk(_) => read(&path)?,
+            IdentityLocation::Disk(_) => read(&path)?,
         };
         text.map(|text| parse(&path, &text)).transpose()
     }
@@ -229,8 +232,8 @@ impl Place {
             .map_err(|e| StoreError::io(&path, "write", io::Error::other(e)))?;
         let text = format!("{HEADING}{CHECK}{:08x}\n{body}", crc32fast::hash(body.as_bytes()));
         match self {
-            Place::Disk(_) => directory::replace(&path, text.as_bytes()),
-            Place::Memory(memory) => {
+            IdentityLocation::Disk(_) => directory::replace(&path, text.as_bytes()),
+            IdentityLocation::Memory(memory) => {
                 *memory.text.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
                 Ok(())
             }

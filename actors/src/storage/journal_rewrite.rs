@@ -52,7 +52,7 @@ pub(super) fn rewrite_journals(store: &Path) -> Result<(), StoreError> {
             return Err(match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     let bytes = fs::metadata(&journal).map_or(0, |it| it.blocks() * 512);
-                    StoreError::NoRoom { path: journal, bytes }
+                    StoreError::NoSpace { path: journal, bytes }
                 }
                 _ => StoreError::io(&journal, "rewrite", error),
             });

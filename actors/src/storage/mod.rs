@@ -48,10 +48,10 @@ pub use accept_loss::accept_loss;
 pub use cache::{Cached, CachedStore, RecordCache};
 pub use directory::DataDir;
 pub use durable::EngineStore;
-pub use end_mark::Mark;
+pub use end_mark::MarkState;
 pub use error::{START_BYTES, StoreError};
-pub use identity::{Expected, Identity, boot_id};
-pub use identity_file::{MemoryPlace, Place};
+pub use identity::{ExpectedIdentity, Identity, boot_id};
+pub use identity_file::{IdentityLocation, MemoryIdentity};
 pub use open::NodeStore;
 pub use restore::{Restore, Restored};
 pub use row::check_key;
@@ -65,7 +65,7 @@ use simpledynamo_protocol::{
     chain,
     effect::Write,
     message::Row,
-    node::headroom::DiskFigures,
+    node::headroom::DiskUsage,
     record::{Key, Record},
     time::WallMillis,
 };
@@ -138,10 +138,10 @@ pub trait Store: Send + Sync + 'static {
 
     /// Makes the next commit's number exceed `number`, for a store that replaces one with that many
     /// commits. This is durable only with that commit.
-    fn number_above(&self, number: u64);
+    fn skip_commit_numbers(&self, number: u64);
 
     /// Reads the node's chain configurations and member states.
-    fn chains(&self) -> Result<chain::Kept, StoreError>;
+    fn chains(&self) -> Result<chain::StoredChains, StoreError>;
 
     /// Prepares a clean shutdown: makes everything durable, in a form that older releases can read.
     /// Fails like [`Store::commit`].
@@ -155,8 +155,8 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Disk usage statistics, or zeros if unknown. Never waits for a commit.
-    fn disk_figures(&self) -> DiskFigures {
-        DiskFigures::default()
+    fn disk_stats(&self) -> DiskUsage {
+        DiskUsage::default()
     }
 
     /// Starts a background compaction, which runs if deleted rows take a large share of the store
@@ -204,11 +204,11 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).last_commit()
     }
 
-    fn number_above(&self, number: u64) {
-        (**self).number_above(number);
+    fn skip_commit_numbers(&self, number: u64) {
+        (**self).skip_commit_numbers(number);
     }
 
-    fn chains(&self) -> Result<chain::Kept, StoreError> {
+    fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         (**self).chains()
     }
 
@@ -220,8 +220,8 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).disk_bytes()
     }
 
-    fn disk_figures(&self) -> DiskFigures {
-        (**self).disk_figures()
+    fn disk_stats(&self) -> DiskUsage {
+        (**self).disk_stats()
     }
 
     fn compact(self: Arc<Self>) {

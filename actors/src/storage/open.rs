@@ -9,8 +9,8 @@
 //! (`end_mark`).
 
 use super::{
-    DataDir, EngineStore, Expected, Identity, Mark, Place, Store, StoreError, end_mark::EndMark,
-    journal_rewrite, set_aside::move_aside,
+    DataDir, EngineStore, ExpectedIdentity, Identity, IdentityLocation, MarkState, Store,
+    StoreError, end_mark::EndMark, journal_rewrite, set_aside::move_aside,
 };
 use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::effect::Write;
@@ -31,18 +31,18 @@ impl NodeStore {
     /// # Errors
     /// [`StoreError::InUse`], [`StoreError::Foreign`], [`StoreError::Unclaimed`], a corrupt
     /// identity, or an I/O error. A corrupt store is not an error; see [`Identity::learner`].
-    pub fn open(path: &Path, expected: &Expected) -> Result<NodeStore, StoreError> {
+    pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<NodeStore, StoreError> {
         NodeStore::open_with(path, expected, SyncMethod::default())
     }
 
     /// Like [`NodeStore::open`], with the given sync method for the commit log.
     pub(crate) fn open_with(
         path: &Path,
-        expected: &Expected,
+        expected: &ExpectedIdentity,
         method: SyncMethod,
     ) -> Result<NodeStore, StoreError> {
         let dir = DataDir::open(path)?;
-        let location = Place::Disk(dir.clone());
+        let location = IdentityLocation::Disk(dir.clone());
         let rows = path.join(STORE);
         let had_rows = rows.try_exists().map_err(|e| StoreError::io(&rows, "open", e))?;
         if had_rows && location.load()?.is_none() {
@@ -73,7 +73,7 @@ fn open_rows(
         set_aside(identity, rows, &what)?;
     }
     // If `rows` is not a directory, the engine reports the damage.
-    if !identity.stopped_in_order() && rows.is_dir() {
+    if !identity.stopped_cleanly() && rows.is_dir() {
         journal_rewrite::rewrite_journals(rows)?;
     }
     // A learner that has not begun to catch up does not depend on its old commits.
@@ -97,18 +97,18 @@ fn check_end_mark(
     store: EngineStore,
     path: &Path,
 ) -> Result<EngineStore, StoreError> {
-    let mark = Mark::read(path)?;
+    let mark = MarkState::read(path)?;
     // Record any loss first, because the new mark will agree with the store.
-    identity.compare_end(store.last_commit(), mark)?;
-    if let Mark::At(number) = mark
+    identity.check_end_mark(store.last_commit(), mark)?;
+    if let MarkState::At(number) = mark
         && number > store.last_commit()
     {
         // Skip the lost commit numbers durably before the old mark is replaced.
-        store.number_above(number);
+        store.skip_commit_numbers(number);
         store.commit(&[Write::Ceiling(store.meta()?.ceiling)], Durability::Sync)?;
     }
     let mark = EndMark::begin(path, store.last_commit())?;
-    identity.mark_kept()?;
+    identity.enable_end_mark()?;
     Ok(store.with_end_mark(mark))
 }
 

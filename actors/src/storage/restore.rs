@@ -11,7 +11,7 @@
 //! Once the node has voted again, tombstones may have been collected. Their keys then reappear.
 
 use super::{
-    DataDir, EngineStore, Mark, Place, Store, StoreError, identity::record_loss,
+    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, identity::record_loss,
     identity_file::IdentityFile, journal_rewrite, open::STORE, salvage,
 };
 use crate::settings::{Durability, SyncMethod};
@@ -50,7 +50,7 @@ impl Restore {
     /// that is marked as damaged, or an I/O error.
     pub fn open(path: &Path) -> Result<Restore, StoreError> {
         let dir = DataDir::open(path)?;
-        let content = Place::Disk(dir.clone()).load()?;
+        let content = IdentityLocation::Disk(dir.clone()).load()?;
         let content = content.ok_or_else(|| StoreError::Unclaimed { path: path.into() })?;
         if let Some(what) = &content.damaged {
             let what = format!("{what}; the next start sets it aside");
@@ -64,7 +64,8 @@ impl Restore {
         // Every file system supports `fdatasync`.
         let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;
         // With chains a learner serves each range as soon as it has copied it.
-        let joined = !lenient && store.chains()?.seats.values().any(|state| state.level > 0);
+        let joined =
+            !lenient && store.chains()?.member_states.values().any(|state| state.in_sync_since > 0);
         let votes = joined || content.member && content.learner.is_none();
         Ok(Restore { store, dir, content, votes })
     }
@@ -88,17 +89,17 @@ impl Restore {
     /// [`StoreError::Corrupt`] if the set-aside store cannot be opened, or an I/O error.
     pub fn merge(mut self, name: &str) -> Result<Restored, StoreError> {
         let (path, store, votes) = (self.dir.path().to_owned(), &self.store, self.votes);
-        let mark = Mark::read(&path)?;
+        let mark = MarkState::read(&path)?;
         // The merge's commits would hide a truncated log from the next start.
-        let intact = matches!(mark, Mark::At(number) if number <= store.last_commit());
+        let intact = matches!(mark, MarkState::At(number) if number <= store.last_commit());
         if !votes || !intact {
             // The next start treats the store as it does after any other loss.
             let why = self.content.learner.take();
             record_loss(&mut self.content, why.as_deref().unwrap_or("its commit log is truncated"));
-            Place::Disk(self.dir.clone()).save(&self.content)?;
+            IdentityLocation::Disk(self.dir.clone()).save(&self.content)?;
         }
-        if let Mark::At(number) = mark {
-            store.number_above(number);
+        if let MarkState::At(number) = mark {
+            store.skip_commit_numbers(number);
         }
         let restored = merge_into(store, &path.join(name), votes)?;
         store.settle()?;

@@ -17,9 +17,9 @@ use super::{ListedRow, StoreError};
 use crate::settings::KEY_BYTES_MAX;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use simpledynamo_data::{types::entity, value::intent::LockedKey};
+use simpledynamo_data::value::{entity_due, intent::LockedKey};
 use simpledynamo_protocol::{
-    encoding::Encoded,
+    codec::Encoded,
     message::Row,
     record::{CollectionType, Datum, Key, Record, Value, ballot::Stamp, dedup::DedupTable},
     ring::Position,
@@ -152,12 +152,12 @@ pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Dama
 /// Decodes a row for a listing, without copying the value.
 pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, Damage> {
     let (mut key, body) = open(row_key, value)?;
-    key.place();
+    key.cache_prefix();
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
     let due_at = match &listed.datum {
-        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity::due(_value),
-        BorrowedDatum::Held(locked) => locked.datum.due_at(),
+        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => entity_due(_value),
+        BorrowedDatum::Locked(locked) => locked.datum.due_at(),
         BorrowedDatum::Live { .. }
         | BorrowedDatum::Packed { .. }
         | BorrowedDatum::Tombstone { .. } => None,
@@ -167,7 +167,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
             (expires_at, None)
         }
         BorrowedDatum::Tombstone { at } => (None, Some(at)),
-        BorrowedDatum::Held(locked) => (locked.listed_expiry(), locked.deleted_at()),
+        BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
     Ok(ListedRow { row: Row { key, stamp: listed.stamp, expires_at, deleted_at }, due_at })
 }
@@ -214,7 +214,7 @@ enum BorrowedDatum<'a> {
     Live { _value: &'a [u8], expires_at: Option<WallMillis> },
     Tombstone { at: WallMillis },
     Packed { _kind: CollectionType, _value: &'a [u8], expires_at: Option<WallMillis> },
-    Held(Box<LockedKey>),
+    Locked(Box<LockedKey>),
 }
 
 /// Returns the value with its checksum filled in.
@@ -289,7 +289,7 @@ pub fn fuzz(row_key: &[u8], value: &[u8]) {
 #[must_use]
 pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
     let datum = Datum::Live { value: Value::from("hello"), expires_at: Some(1_700_000_000_000) };
-    let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
+    let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
     let key = row_key(b"greeting");
     let value = encode(&key, b"greeting", &record).unwrap_or_default();
     (key, value)
@@ -311,9 +311,9 @@ mod tests {
     fn record(datum: Datum) -> Record {
         let mut recent = DedupTable::default();
         let op = OpId { router: NodeId(5554), incarnation: 2, seq: 300 };
-        recent.note(op, 299, &Reply::Int(-1));
+        recent.record(op, 299, &Reply::Int(-1));
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5556) }, version: 7 };
-        Record { stamp, datum, recent }
+        Record { stamp, datum, dedup: recent }
     }
 
     fn live() -> Record {

@@ -13,7 +13,7 @@ use super::{
     row::{self, ABSENT_FLOOR, CEILING, DATA_TABLE},
     set_aside::log_of_damaged,
 };
-use simpledynamo_protocol::{chain::Kept, effect::Write};
+use simpledynamo_protocol::{chain::StoredChains, effect::Write};
 use std::{fs, io, path::Path};
 
 /// The name of the scratch copy, beside the damaged store.
@@ -114,7 +114,7 @@ fn decode(row_key: &[u8], value: &[u8]) -> Result<Option<Write>, row::Damage> {
         CEILING => Some(Write::Ceiling(row::decode_number(row_key, value)?)),
         ABSENT_FLOOR => Some(Write::AbsentFloor(row::decode_number(row_key, value)?)),
         _ if row_key.starts_with(chain_row::CONFIG) => {
-            let mut chains = Kept::default();
+            let mut chains = StoredChains::default();
             chain_row::add(&mut chains, row_key, value)?;
             chains.configs.pop_first().map(|(range, record)| Write::Config(range, record))
         }

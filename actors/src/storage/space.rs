@@ -1,12 +1,12 @@
 //! Disk space: monitors the free space of this node and its peers, and triggers compactions.
 //!
-//! [`Space`] measures the local disk on demand, at most once per `MEASURE_EVERY`. The writer calls
+//! [`DiskSpace`] measures the local disk on demand, at most once per `MEASURE_EVERY`. The writer calls
 //! it before each batch, and anti-entropy calls it while the node is idle. [`Headroom`] classifies
-//! the result. [`Shortage`] adds the peers' reports, so that a write that no quorum can store is
+//! the result. [`FullDisks`] adds the peers' reports, so that a write that no quorum can store is
 //! refused immediately, and is certainly not applied.
 //!
 //! The engine reclaims deleted data only as new rows are written, and a nearly full disk takes
-//! none. [`Space`] therefore starts a compaction when enough has been deleted.
+//! none. [`DiskSpace`] therefore starts a compaction when enough has been deleted.
 //!
 //! A peer's report may be a second old. Meanwhile a write may still reach replicas that refuse it,
 //! and then fails for lack of a quorum.
@@ -18,9 +18,9 @@ use crate::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
-    node::headroom::{DiskFigures, Headroom},
+    node::headroom::{DiskUsage, Headroom},
     record::Key,
-    ring::{NodeId, chain_config::Config},
+    ring::{NodeId, chain_config::Config, quorum::Quorum},
 };
 use std::{
     sync::{
@@ -49,17 +49,17 @@ const LOG_BURST: u32 = 8;
 
 /// The result of a disk measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskSight {
+pub struct DiskStatus {
     /// Zeros if the disk could not be measured.
-    pub figures: DiskFigures,
+    pub usage: DiskUsage,
     pub headroom: Headroom,
 }
 
 /// The time and result of the last measurement.
-type LastMeasurement = (Option<Instant>, DiskSight);
+type LastMeasurement = (Option<Instant>, DiskStatus);
 
 /// Monitors the free space on this node's disk.
-pub struct Space {
+pub struct DiskSpace {
     store: Arc<dyn Store>,
     last: Mutex<LastMeasurement>,
     short: AtomicBool,
@@ -69,27 +69,27 @@ pub struct Space {
     changes: LogLimiter,
 }
 
-impl Space {
+impl DiskSpace {
     #[must_use]
-    pub fn new(store: Arc<dyn Store>) -> Space {
+    pub fn new(store: Arc<dyn Store>) -> DiskSpace {
         let (last, short, deleted, compacted_at) = Default::default();
-        Space { store, last, short, deleted, compacted_at, changes: LogLimiter::of(LOG_BURST) }
+        DiskSpace { store, last, short, deleted, compacted_at, changes: LogLimiter::of(LOG_BURST) }
     }
 
     /// Measures the disk, or returns the last result if it is recent.
-    pub fn look(&self) -> DiskSight {
+    pub fn measure(&self) -> DiskStatus {
         let last = self.last.lock();
         let (at, before) = *last;
         if at.is_some_and(|at| at.elapsed() < MEASURE_EVERY) {
             return before;
         }
-        self.update(last, self.store.disk_figures())
+        self.update(last, self.store.disk_stats())
     }
 
     /// Stores a measurement, logs a change of state, and compacts if necessary.
-    fn update(&self, mut last: MutexGuard<'_, LastMeasurement>, figures: DiskFigures) -> DiskSight {
+    fn update(&self, mut last: MutexGuard<'_, LastMeasurement>, usage: DiskUsage) -> DiskStatus {
         let (_, before) = *last;
-        let now = DiskSight { figures, headroom: before.headroom.after(&figures) };
+        let now = DiskStatus { usage, headroom: before.headroom.after(&usage) };
         *last = (Some(Instant::now()), now);
         drop(last);
         self.short.store(now.headroom.is_short(), Ordering::Relaxed);
@@ -108,15 +108,15 @@ impl Space {
     /// Starts a compaction if it may free enough space. Deletions before the last start and the
     /// engine's obsolete files are not counted, so a small store also tries when the disk becomes
     /// nearly full.
-    fn compact(&self, DiskSight { figures, headroom }: DiskSight, becomes_short: bool) {
+    fn compact(&self, DiskStatus { usage, headroom }: DiskStatus, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));
         let mut compacted_at = self.compacted_at.lock();
         let since = |span| compacted_at.is_none_or(|compacted_at| compacted_at.elapsed() >= span);
-        let worth = figures.is_merge_worth(headroom, deleted)
+        let worth = usage.is_compaction_worthwhile(headroom, deleted)
             && since(if short { COMPACT_WHEN_FULL_EVERY } else { COMPACT_EVERY });
-        let unknown = short && figures.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
-        let fits = figures.is_small() || figures.bears_merge(deleted);
-        if (worth || unknown) && fits && figures.bears_flush() {
+        let unknown = short && usage.is_small() && (becomes_short || since(COMPACT_SMALL_EVERY));
+        let fits = usage.is_small() || usage.fits_compaction(deleted);
+        if (worth || unknown) && fits && usage.fits_flush() {
             *compacted_at = Some(Instant::now());
             self.deleted.fetch_sub(deleted, Ordering::Relaxed);
             self.store.clone().compact();
@@ -129,9 +129,9 @@ impl Space {
         self.short.load(Ordering::Relaxed)
     }
 
-    fn log_change(&self, DiskSight { figures, headroom }: DiskSight, before: Headroom) {
+    fn log_change(&self, DiskStatus { usage, headroom }: DiskStatus, before: Headroom) {
         let mib = |bytes: u64| bytes >> 20;
-        let (free, reserve) = (mib(figures.free), mib(figures.reserve()));
+        let (free, reserve) = (mib(usage.free), mib(usage.reserve()));
         match headroom {
             Headroom::Ample | Headroom::Scarce if before.is_short() => self.changes.info(|| {
                 format!("the disk has free space again ({free} MiB): this node accepts new values")
@@ -149,7 +149,7 @@ impl Space {
                      so this node only serves reads and deletes; free some space or delete keys"
                 )
             }),
-            Headroom::Spent => self.changes.warn(|| {
+            Headroom::Exhausted => self.changes.warn(|| {
                 format!(
                     "the disk is full, {free} MiB are free: this node refuses all writes; \
                      free some space"
@@ -161,34 +161,34 @@ impl Space {
 
 /// Tracks which nodes are known to have nearly full disks.
 #[derive(Clone)]
-pub struct Shortage {
+pub struct FullDisks {
     me: NodeId,
-    space: Arc<Space>,
+    space: Arc<DiskSpace>,
     peers: PeerStatuses,
 }
 
-impl Shortage {
+impl FullDisks {
     #[must_use]
-    pub fn new(me: NodeId, space: Arc<Space>, peers: PeerStatuses) -> Shortage {
-        Shortage { me, space, peers }
+    pub fn new(me: NodeId, space: Arc<DiskSpace>, peers: PeerStatuses) -> FullDisks {
+        FullDisks { me, space, peers }
     }
 
     /// This node's disk.
     #[must_use]
-    pub fn own(&self) -> &Arc<Space> {
+    pub fn own(&self) -> &Arc<DiskSpace> {
         &self.space
     }
 
     /// Whether any disk is nearly full. Cheap enough for every request.
     #[must_use]
-    pub fn is_any(&self) -> bool {
+    pub fn is_any_full(&self) -> bool {
         self.space.is_short() || self.peers.is_any_full()
     }
 
     /// Returns the nodes whose full disks prevent a write of this key, or an empty list if the
     /// write can proceed. A chain needs all its members.
     #[must_use]
-    pub fn against(
+    pub fn blocking_nodes(
         &self,
         settings: &Settings,
         key: &Key,
@@ -202,12 +202,12 @@ impl Shortage {
                 (members, needed)
             }
         };
-        let count = nodes.len();
         let is_full = |node: &NodeId| {
             if *node == self.me { self.space.is_short() } else { self.peers.is_full(*node) }
         };
-        let full: Vec<_> = nodes.into_iter().filter(is_full).collect();
-        if count - full.len() < needed { full } else { Vec::new() }
+        let full: Vec<_> = nodes.iter().copied().filter(is_full).collect();
+        let quorum = Quorum::new(&nodes, needed);
+        if quorum.is_met_without(|node| full.contains(&node)) { Vec::new() } else { full }
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
         settings::Durability,
         storage::{Meta, StoreError},
     };
-    use simpledynamo_protocol::{chain::Kept, effect::Write, record::Record};
+    use simpledynamo_protocol::{chain::StoredChains, effect::Write, record::Record};
     use std::ops::ControlFlow;
 
     /// An empty store that counts compactions.
@@ -254,9 +254,9 @@ mod tests {
         fn last_commit(&self) -> u64 {
             0
         }
-        fn number_above(&self, _: u64) {}
-        fn chains(&self) -> Result<Kept, StoreError> {
-            Ok(Kept::default())
+        fn skip_commit_numbers(&self, _: u64) {}
+        fn chains(&self) -> Result<StoredChains, StoreError> {
+            Ok(StoredChains::default())
         }
         fn compact(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
@@ -269,12 +269,12 @@ mod tests {
     /// store on a 1 GiB disk.
     fn compactions(steps: &[(u64, u64)]) -> Vec<u64> {
         let store = Arc::new(CompactionCounter::default());
-        let space = Space::new(store.clone());
+        let space = DiskSpace::new(store.clone());
         let step = |&(free, deleted): &(u64, u64)| {
             space.note_deleted(deleted * MIB);
             let (size, free, files) = (1_024 * MIB, free * MIB, 200 * MIB);
-            let figures = DiskFigures { size, free, files, memory: 10 * MIB };
-            let status = space.update(space.last.lock(), figures);
+            let usage = DiskUsage { size, free, files, memory: 10 * MIB };
+            let status = space.update(space.last.lock(), usage);
             assert_eq!(status.headroom.is_short(), space.is_short());
             store.0.load(Ordering::Relaxed)
         };

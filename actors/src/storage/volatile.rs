@@ -53,7 +53,7 @@ struct Disk {
     last_commit: u64,
     /// The next commit's number must exceed this one. A crash resets it.
     above: u64,
-    chains: chain::Kept,
+    chains: chain::StoredChains,
     /// Undo records of the most recent commits, synced or not, with one entry per commit.
     tail: VecDeque<Vec<Undo>>,
     /// Undo records of all unsynced commits.
@@ -170,7 +170,7 @@ impl Disk {
                 Undo::Config(*range, self.chains.configs.insert(*range, record.clone()))
             }
             Write::MemberState(range, state) => {
-                Undo::MemberState(*range, self.chains.seats.insert(*range, state.clone()))
+                Undo::MemberState(*range, self.chains.member_states.insert(*range, state.clone()))
             }
         };
         self.unsynced.push(undo);
@@ -193,10 +193,10 @@ impl Disk {
                 self.chains.configs.remove(&range);
             }
             Undo::MemberState(range, Some(state)) => {
-                self.chains.seats.insert(range, state);
+                self.chains.member_states.insert(range, state);
             }
             Undo::MemberState(range, None) => {
-                self.chains.seats.remove(&range);
+                self.chains.member_states.remove(&range);
             }
         }
     }
@@ -279,12 +279,12 @@ impl Store for VolatileStore {
         self.disk().last_commit
     }
 
-    fn number_above(&self, number: u64) {
+    fn skip_commit_numbers(&self, number: u64) {
         let mut disk = self.disk();
         disk.above = disk.above.max(number);
     }
 
-    fn chains(&self) -> Result<chain::Kept, StoreError> {
+    fn chains(&self) -> Result<chain::StoredChains, StoreError> {
         Ok(self.disk().chains.clone())
     }
 }

@@ -2,7 +2,7 @@
 
 use super::TransactionsInner;
 use simpledynamo_data::value::{Key, intent::TxnId};
-use simpledynamo_protocol::transaction::{self, REMEMBERED, Registers};
+use simpledynamo_protocol::transaction::{self, MARKER_RETENTION, Registers};
 use std::{rc::Rc, time::Duration};
 
 /// How long markers are batched, so that one write per key removes many.
@@ -22,7 +22,7 @@ impl TransactionsInner {
         let shared = self.clone();
         tokio::task::spawn_local(async move {
             // Twice the time, because a node that recovers the transaction may be late.
-            tokio::time::sleep(2 * REMEMBERED).await;
+            tokio::time::sleep(2 * MARKER_RETENTION).await;
             shared.clone().forget(markers.clone()).await;
             let mut scheduled = shared.to_forget.borrow_mut();
             for marker in &markers {
@@ -45,11 +45,11 @@ impl TransactionsInner {
         }
     }
 
-    /// Removes markers, and retries unreachable keys for up to [`REMEMBERED`].
+    /// Removes markers, and retries unreachable keys for up to [`MARKER_RETENTION`].
     async fn forget(self: Rc<Self>, markers: Vec<(Key, TxnId)>) {
-        let driver = self.driver(false, REMEMBERED);
+        let driver = self.driver(false, MARKER_RETENTION);
         let (mut left, mut tries) = (markers, 0);
-        while !left.is_empty() && driver.pause(tries).await {
+        while !left.is_empty() && driver.back_off(tries).await {
             left = transaction::forget(&driver, left).await;
             tries += 1;
         }

@@ -5,10 +5,10 @@
 
 use super::driver::TxnDriver;
 use simpledynamo_data::{
-    commands::execution::{STEPS_ALONE, STEPS_BETWEEN},
+    commands::execution::{STEPS_INLINE, STEPS_OFFLOADED},
     dispatch::table,
 };
-use simpledynamo_protocol::transaction::{Done, TxnWork};
+use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,15 +19,15 @@ pub(super) const LONG_SCRIPTS_MAX: usize = 2;
 pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 
 impl TxnDriver {
-    pub(super) async fn compute_within_limits(&self, work: TxnWork) -> Done {
+    pub(super) async fn compute_within_limits(&self, work: TxnWork) -> TxnOutput {
         if self.computed.get() > COMPUTE_MAX {
             // With no steps a script fails. Other commands need none.
-            return work.carry_out(0);
+            return work.compute(0);
         }
         let began = Instant::now();
-        let done = work.carry_out(STEPS_BETWEEN);
+        let done = work.compute(STEPS_INLINE);
         self.computed.set(self.computed.get() + began.elapsed());
-        if !done.takes_too_long() {
+        if !done.exceeded_steps() {
             return done;
         }
         // A slow entity handler has its own thread and time limit, so the blocking thread only
@@ -36,7 +36,7 @@ impl TxnDriver {
         let is_entity = spec.is_some_and(|spec| spec.group == "entity");
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
         let began = Instant::now();
-        let alone = tokio::task::spawn_blocking(move || work.carry_out(STEPS_ALONE)).await;
+        let alone = tokio::task::spawn_blocking(move || work.compute(STEPS_OFFLOADED)).await;
         if !is_entity {
             self.computed.set(self.computed.get() + began.elapsed());
         }

@@ -9,7 +9,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     time::Now,
-    transaction::{Done, KeyAnswer, Registers, TxnWork},
+    transaction::{KeyAnswer, Registers, TxnOutput, TxnWork},
 };
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
@@ -34,7 +34,7 @@ impl TransactionsInner {
 }
 
 impl Registers for TxnDriver {
-    async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let ends = asks.into_iter().map(|(key, command)| {
             let read = command.is_read();
             let end = errors::check_key(&key).map(|()| self.start(key, command));
@@ -48,15 +48,15 @@ impl Registers for TxnDriver {
         join_all(ends).await
     }
 
-    fn compute(&self, work: TxnWork) -> impl Future<Output = Done> {
+    fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput> {
         self.compute_within_limits(work)
     }
 
-    fn name(&self) -> TxnId {
+    fn new_txn_id(&self) -> TxnId {
         self.shared.next_id()
     }
 
-    async fn pause(&self, tries: u32) -> bool {
+    async fn back_off(&self, tries: u32) -> bool {
         let most = (1 << tries.min(10)).min(PAUSE_MAX) * 1_000;
         tokio::time::sleep(Duration::from_micros(self.shared.random() % most)).await;
         Instant::now() < self.until
@@ -87,9 +87,7 @@ impl TxnDriver {
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
     let error_text = |end| errors::into_reply(end, read).err().unwrap_or_default();
     match end {
-        Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
-            KeyAnswer::Word(*word)
-        }
+        Some(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) => KeyAnswer::Txn(*word),
         Some(Completed { verdict: Verdict::Reply(reply), .. }) => KeyAnswer::Reply(reply),
         None | Some(Completed { verdict: Verdict::Unknown, .. }) if !read => {
             KeyAnswer::Unknown(error_text(end))

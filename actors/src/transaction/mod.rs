@@ -31,7 +31,7 @@ use simpledynamo_data::{
 use simpledynamo_protocol::{
     ring::NodeId,
     time::WallMillis,
-    transaction::{self, KeyReads, REMEMBERED, TxnResult},
+    transaction::{self, KeyReads, MARKER_RETENTION, TxnResult},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -152,11 +152,11 @@ impl Transactions {
         command: AtomicCommand,
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
-        let task = tokio::task::spawn_local(self.clone().carry_out(command, on_applied));
+        let task = tokio::task::spawn_local(self.clone().drive(command, on_applied));
         task.await.unwrap_or_else(|_| Err("UNKNOWN - the node abandoned the transaction".into()))
     }
 
-    async fn carry_out(
+    async fn drive(
         self,
         command: AtomicCommand,
         on_applied: impl FnOnce(&[Key]) + 'static,
@@ -189,7 +189,7 @@ impl Transactions {
             let (shared, committed) = (self.0.clone(), committed.clone());
             // The client's reply does not wait until every key has applied the commit.
             tokio::task::spawn_local(async move {
-                let driver = shared.driver(keep, REMEMBERED);
+                let driver = shared.driver(keep, MARKER_RETENTION);
                 let mut end = pin!(transaction::finish(&driver, &committed));
                 let ended = timeout(TIMEOUT, &mut end).await;
                 on_applied(committed.keys());
@@ -206,13 +206,13 @@ impl Transactions {
 
     /// Reads each key's value and version. The reads are not atomic together.
     pub async fn read(&self, keys: Vec<Key>, keep: bool) -> Result<KeyReads, Failure> {
-        transaction::look(&self.0.driver(keep, TIMEOUT), keys).await
+        transaction::read_keys(&self.0.driver(keep, TIMEOUT), keys).await
     }
 
     /// Recovers the transaction `txn`, found in the state `locked` of `key`, unless only its
     /// scheduled cleanup is left.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
-        let is_open = locked.intentions.iter().any(|intent| intent.run == txn && !intent.finished);
+        let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {
             transaction::recover(&self.0.driver(false, TIMEOUT), key, locked, txn).await;
         }

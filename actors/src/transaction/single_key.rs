@@ -5,14 +5,16 @@ use crate::messages::errors;
 use simpledynamo_data::{
     common::args::Failure,
     frame::Frame,
-    operation::{Command, Context, Reply},
-    value::{Key, database::Database, intent::TxnReply},
+    operation::{Command, Context, Reply, TxnReply},
+    value::{Key, database::Database},
 };
-use simpledynamo_protocol::transaction::{KeyAnswer, Obstacle, Patience, Registers, TxnResult};
+use simpledynamo_protocol::transaction::{
+    Conflict, ConflictTracker, KeyAnswer, Registers, TxnResult,
+};
 
 impl Transactions {
     /// Executes a single-key command, and waits for transactions that have locked the key.
-    pub async fn ask(
+    pub async fn execute_on_key(
         &self,
         key: &Key,
         command: Command,
@@ -22,7 +24,7 @@ impl Transactions {
         let read = command.is_read();
         let end = self.0.driver(keep, TIMEOUT).start(key.clone(), command.clone()).await.ok();
         match errors::into_reply(end, read)? {
-            Reply::Word(word) => {
+            Reply::Txn(word) => {
                 self.resume(key, &command, *word, (context, keep), on_applied).await
             }
             reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
@@ -40,27 +42,27 @@ impl Transactions {
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let driver = self.0.driver(keep, TIMEOUT);
-        let (mut word, mut patience) = (word, Patience::default());
+        let (mut word, mut patience) = (word, ConflictTracker::default());
         for tries in 1.. {
             let other = match word {
-                TxnReply::Busy { run, first } => {
-                    let obstacles = vec![Obstacle { key: key.clone(), run, first }];
+                TxnReply::Busy { txn: run, primary: first } => {
+                    let obstacles = vec![Conflict { key: key.clone(), txn: run, first }];
                     if !patience.wait(&driver, tries, obstacles).await {
                         return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
                     }
                     None
                 }
                 TxnReply::Needs(other) => Some(Some(other)),
-                TxnReply::Alone => Some(None),
+                TxnReply::Standalone => Some(None),
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
             if let Some(other) = other {
                 let result = with_more_keys(key, command, other, context, keep)?;
                 return self.execute(result, on_applied).await;
             }
-            let mut answers = driver.ask(vec![(key.clone(), command.clone())]).await;
+            let mut answers = driver.execute_all(vec![(key.clone(), command.clone())]).await;
             match answers.pop() {
-                Some(KeyAnswer::Word(next)) => word = next,
+                Some(KeyAnswer::Txn(next)) => word = next,
                 Some(KeyAnswer::Reply(reply)) => {
                     let reply = Frame::from(reply);
                     return Ok(TxnResult { reply, committed: None, published: Vec::new() });

@@ -2,7 +2,7 @@
 
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Mix, ms},
-    messages::{AskChosen, ChosenPage, LocalPage, NodeHandle},
+    messages::{ExportKeys, ExportPage, LocalPage, NodeHandle},
 };
 use simpledynamo_protocol::{
     checker::history::{History, Operation, Outcome},
@@ -18,17 +18,17 @@ const BACKUP: u32 = 1_000;
 
 type PageOf<F> = fn(NodeHandle, u64) -> F;
 
-async fn chosen(node: NodeHandle, from: u64) -> Option<ChosenPage> {
-    node.chosen.send(AskChosen { from, to: u64::MAX }).await.ok()?.ok()
+async fn chosen(node: NodeHandle, from: u64) -> Option<ExportPage> {
+    node.chosen.send(ExportKeys { from, to: u64::MAX }).await.ok()?.ok()
 }
 
 /// The negative control: reads the node's local records without consulting the other replicas.
-async fn local(node: NodeHandle, from: u64) -> Option<ChosenPage> {
+async fn local(node: NodeHandle, from: u64) -> Option<ExportPage> {
     let page = node.local_page.send(LocalPage { from, rows: 100 }).await.ok()?;
     let chosen: Vec<_> = page.rows.into_iter().map(|(key, record)| (key, record.datum)).collect();
     let is_there = |key: &Key| chosen.iter().any(|(there, _)| there == key);
     let doubtful = keys().into_iter().filter(|key| !is_there(key)).collect();
-    Some(ChosenPage { chosen, doubtful, next: page.next })
+    Some(ExportPage { chosen, doubtful, next: page.next })
 }
 
 fn keys() -> Vec<Key> {
@@ -40,7 +40,7 @@ fn keys() -> Vec<Key> {
 /// with a read for each key of a page, and the number of reads that found a value.
 fn read<F>(seed: u64, page_of: PageOf<F>) -> Result<(History, usize), Failure>
 where
-    F: Future<Output = Option<ChosenPage>> + 'static,
+    F: Future<Output = Option<ExportPage>> + 'static,
 {
     let mut t = Config::new(seed).start();
     t.every_link(|link| {

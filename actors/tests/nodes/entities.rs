@@ -11,7 +11,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
-    entity::{SeenState, deliver, jobs},
+    entity::{EntitySnapshot, deliver, jobs},
     frame::Frame,
     operation::Context,
     value::{Datum, database::Database},
@@ -335,14 +335,14 @@ fn execute(stored: &mut BTreeMap<Key, Datum>, wall: u64, args: &[Bytes]) -> Fram
     loop {
         let mut run = Execution::new(context, 1).in_database(Database::ZERO);
         for key in &wanted {
-            run.found(key.clone(), stored.get(key).cloned(), 7);
+            run.load(key.clone(), stored.get(key).cloned(), 7);
         }
         match run.execute(args) {
             Ok(reply) => {
                 stored.extend(run.changes().unwrap());
                 return reply;
             }
-            Err(Stop::Look(keys)) => wanted.extend(keys),
+            Err(Stop::Fetch(keys)) => wanted.extend(keys),
             Err(stop) => panic!("{stop:?}"),
         }
     }
@@ -361,22 +361,26 @@ fn only_the_lease_holder_extends_a_job() {
     assert_eq!(execute(&mut stored, 1_001, &deliver(&clerk)), Frame::Int(0), "it was delivered");
     let key = stored.keys().find(|key| jobs::is_job(key)).unwrap().clone();
     assert_eq!(jobs::names(&key), Some(("mail", "clerk/a-1000-7-0")));
-    let mut put_off =
-        |now, turn, next| match execute(&mut stored, now, &args(jobs::put_off(&key, turn, next))) {
-            Frame::Nil => None,
-            Frame::Bulk(job) => {
-                let SeenState { form, state, .. } = SeenState::read(&job).unwrap();
-                assert_eq!(entity::job::<u64>(&state), Ok(5));
-                Some(form)
-            }
-            other => panic!("{other:?}"),
-        };
-    assert_eq!(put_off(1_002, 0, 5_000), Some(1), "the first try");
-    assert_eq!(put_off(1_003, 0, 5_001), None, "another worker holds the lease");
-    assert_eq!(put_off(4_000, 5_000, 8_000), Some(1), "the holder extends its lease");
-    assert_eq!(put_off(5_002, 0, 9_000), None);
-    assert_eq!(put_off(8_000, 0, 11_000), Some(2), "the lease has expired");
-    assert_eq!(put_off(8_001, 8_000, 12_000), None, "the old holder is too late");
+    let mut postpone = |now, turn, next| match execute(
+        &mut stored,
+        now,
+        &args(jobs::postpone(&key, turn, next)),
+    ) {
+        Frame::Nil => None,
+        Frame::Bulk(job) => {
+            let EntitySnapshot { type_version: form, state, .. } =
+                EntitySnapshot::read(&job).unwrap();
+            assert_eq!(entity::job::<u64>(&state), Ok(5));
+            Some(form)
+        }
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(postpone(1_002, 0, 5_000), Some(1), "the first try");
+    assert_eq!(postpone(1_003, 0, 5_001), None, "another worker holds the lease");
+    assert_eq!(postpone(4_000, 5_000, 8_000), Some(1), "the holder extends its lease");
+    assert_eq!(postpone(5_002, 0, 9_000), None);
+    assert_eq!(postpone(8_000, 0, 11_000), Some(2), "the lease has expired");
+    assert_eq!(postpone(8_001, 8_000, 12_000), None, "the old holder is too late");
 }
 
 #[test]

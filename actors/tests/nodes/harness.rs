@@ -522,7 +522,7 @@ fn the_next_write_drops_the_results_that_other_routers_have_finished_with() -> R
         t.advance(ms(500))?;
         assert_eq!(t.client("5562").incr("greeting")?, Outcome::Reply(Reply::Int(5)));
         t.advance(ms(100))?;
-        assert_eq!(t.stored("5558", "greeting").map(|record| record.recent.len()), Some(1));
+        assert_eq!(t.stored("5558", "greeting").map(|record| record.dedup.len()), Some(1));
     }
     Ok(())
 }

@@ -5,12 +5,15 @@ use simpledynamo_actors::{
     messages::{Execute, ScanPage, Verdict},
     settings::Replication,
 };
-use simpledynamo_data::value::intent::{Intent, TxnId, TxnReply, TxnStep};
+use simpledynamo_data::{
+    operation::{TxnReply, TxnStep},
+    value::intent::{Intent, TxnId},
+};
 use simpledynamo_protocol::{
     command::Reply,
     record::{Datum, Key},
     ring::NodeId,
-    transaction::REMEMBERED,
+    transaction::MARKER_RETENTION,
 };
 use std::time::Duration;
 
@@ -27,7 +30,7 @@ fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
         let (reply, end) = tokio::sync::oneshot::channel();
         node.execute.do_send(Execute { key, command, keep: false, reply });
         match end.await.unwrap().verdict {
-            Verdict::Reply(Reply::Word(word)) => Some(*word),
+            Verdict::Reply(Reply::Txn(word)) => Some(*word),
             other => panic!("{other:?}"),
         }
     })
@@ -40,14 +43,17 @@ fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     let run = TxnId(1, writes as u64);
     let vote = |keys: Vec<Key>, write, seen| {
         let (first, write) = (old.as_str().into(), Some(write));
-        TxnStep::Vote { intention: Intent { run, first, keys, write, finished: false }, seen }
+        TxnStep::Vote {
+            intent: Intent { txn: run, primary: first, keys, write, finished: false },
+            seen,
+        }
     };
     let keys = vec![old.as_str().into(), new.as_str().into()];
     let steps = [
         (&new, vote(Vec::new(), Datum::Live { value: "v".into(), expires_at: None }, 0)),
         (&old, vote(keys, Datum::Tombstone { at: 1 }, 1)),
-        (&new, TxnStep::Finish { run, committed: true }),
-        (&old, TxnStep::Finish { run, committed: true }),
+        (&new, TxnStep::Finish { txn: run, committed: true }),
+        (&old, TxnStep::Finish { txn: run, committed: true }),
     ];
     for (key, write) in steps.into_iter().take(writes) {
         assert!(matches!(step(t, key, write)?, TxnReply::Yes { .. }));
@@ -93,12 +99,12 @@ fn the_sweep_cleans_up_after_a_dead_router() -> Result<(), Failure> {
         let has = |key: &&String| t.stored(NODE, key).is_some_and(|record| has(&record.datum));
         keys.iter().filter(has).cloned().collect::<Vec<_>>()
     };
-    let is_marked = |datum: &Datum| matches!(datum, Datum::Held(held) if held.runs().count() > 0);
+    let is_marked = |datum: &Datum| matches!(datum, Datum::Locked(held) if held.txns().count() > 0);
 
     t.advance(Duration::from_secs(30))?;
     assert_eq!(having(&t, |datum| datum.value().is_some()), RENAMED);
     assert_eq!(having(&t, is_marked).len(), 8, "a slow router may still ask for them");
-    t.advance(2 * REMEMBERED)?;
+    t.advance(2 * MARKER_RETENTION)?;
     assert_eq!(having(&t, is_marked), [""; 0]);
     assert_eq!(having(&t, |datum| datum.value().is_some()), RENAMED);
     Ok(())

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 fn record(version: u64, text: &str) -> Record {
     let stamp = Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version };
     let datum = Datum::Live { value: Value::from(text), expires_at: None };
-    Record { stamp, datum, recent: DedupTable::default() }
+    Record { stamp, datum, dedup: DedupTable::default() }
 }
 
 fn put(key: &[u8], version: u64) -> Write {
@@ -113,8 +113,8 @@ fn commit_numbers_increase_with_each_non_empty_commit() {
             store.commit(&[], Durability::Sync).unwrap();
             assert_eq!(store.last_commit(), number);
         }
-        store.number_above(70);
-        store.number_above(60);
+        store.skip_commit_numbers(70);
+        store.skip_commit_numbers(60);
         assert_eq!(store.last_commit(), 3, "unchanged until the next commit");
         store.commit(&[Write::Ceiling(1)], Durability::Os).unwrap();
         assert_eq!(store.last_commit(), 71);
@@ -124,7 +124,7 @@ fn commit_numbers_increase_with_each_non_empty_commit() {
 #[test]
 fn chain_state_is_separate_from_records_and_the_last_write_wins() {
     every_store(|store| {
-        assert_eq!(store.chains().unwrap(), chain::Kept::default());
+        assert_eq!(store.chains().unwrap(), chain::StoredChains::default());
         let first = MemberState::first(&[5554, 5556, 5558].map(NodeId));
         let config = first.config.keeping(|node| node != NodeId(5556));
         let later = MemberState { config, ..first.clone() };
@@ -137,7 +137,10 @@ fn chain_state_is_separate_from_records_and_the_last_write_wins() {
         ];
         store.commit(&batch, Durability::Sync).unwrap();
         let chains = store.chains().unwrap();
-        assert_eq!(chains.seats, BTreeMap::from([(RangeId(0), later), (RangeId(300), first)]));
+        assert_eq!(
+            chains.member_states,
+            BTreeMap::from([(RangeId(0), later), (RangeId(300), first)])
+        );
         assert_eq!(chains.configs, BTreeMap::from([(RangeId(0), record(1, "1 5554@1"))]));
         assert_eq!(keys(store, 0, u64::MAX), [Key::from("chain_seat")]);
     });

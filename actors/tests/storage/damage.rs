@@ -3,7 +3,7 @@
 
 use simpledynamo_actors::{
     settings::Durability,
-    storage::{Expected, NodeStore, Store, StoreError, accept_loss},
+    storage::{ExpectedIdentity, NodeStore, Store, StoreError, accept_loss},
 };
 use simpledynamo_protocol::{
     effect::Write,
@@ -28,7 +28,7 @@ pub(crate) const STRATEGY: &str = "quorum, 3 replicas, read 2, write 2";
 type Damage = Box<dyn Fn(&Path)>;
 
 fn try_open(path: &Path) -> Result<NodeStore, StoreError> {
-    let expected = Expected {
+    let expected = ExpectedIdentity {
         node: NodeId(5554),
         cluster: CLUSTER,
         strategy: STRATEGY.to_owned(),
@@ -47,7 +47,7 @@ pub(crate) fn open(path: &Path) -> NodeStore {
 fn commit(node: &NodeStore, version: u64) {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("v".repeat(50).as_str()), expires_at: None };
-    let record = Record { stamp, datum, recent: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default() };
     let keys = ["same".to_owned(), format!("key {version}")];
     let batch = keys.map(|key| Write::Put(Key::from(&*key), record.clone()));
     node.store.commit(&batch, Durability::Sync).unwrap();

@@ -32,7 +32,7 @@ const ACK: &str = "ack ";
 fn put(key: &str, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from(key.repeat(20).as_str()), expires_at: None };
-    Write::Put(Key::from(key), Record { stamp, datum, recent: DedupTable::default() })
+    Write::Put(Key::from(key), Record { stamp, datum, dedup: DedupTable::default() })
 }
 
 fn version(store: &dyn Store, key: &str) -> Option<u64> {
@@ -103,7 +103,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
     for key in 0..300_u32 {
         let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
         let datum = Datum::Live { value: value.clone(), expires_at: None };
-        let record = Record { stamp, datum, recent: DedupTable::default() };
+        let record = Record { stamp, datum, dedup: DedupTable::default() };
         let write = Write::Put(Key::from(format!("k{key}").as_str()), record);
         store.commit(&[write], Durability::Os).unwrap();
     }
@@ -397,7 +397,7 @@ fn compaction_frees_the_space_of_deleted_rows() {
     };
     let write = |key: u32, version, datum| {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
-        let record = Record { stamp, datum, recent: DedupTable::default() };
+        let record = Record { stamp, datum, dedup: DedupTable::default() };
         store.commit(&[Write::Put(Key::from(format!("k{key}").as_str()), record)], Durability::Os)
     };
     for key in 0..40 {
@@ -424,10 +424,10 @@ fn compaction_frees_the_space_of_deleted_rows() {
         bytes
     };
     // Wait for the engine's background flush.
-    while store.disk_figures().files <= 8 << 20 {
+    while store.disk_stats().files <= 8 << 20 {
         std::thread::yield_now();
     }
-    let disk = store.disk_figures();
+    let disk = store.disk_stats();
     assert!(disk.size > disk.free && disk.free > 0 && files() >= disk.files, "{disk:?}");
     let number = store.last_commit();
     store.clone().compact();

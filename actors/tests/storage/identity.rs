@@ -4,18 +4,19 @@
 use simpledynamo_actors::{
     settings::Durability,
     storage::{
-        Expected, Identity, MemoryPlace, NodeStore, Place, Store, StoreError, accept_loss, boot_id,
+        ExpectedIdentity, Identity, IdentityLocation, MemoryIdentity, NodeStore, Store, StoreError,
+        accept_loss, boot_id,
     },
 };
 use simpledynamo_protocol::{
     effect::Write,
-    node::incarnation::{Past, PeerIncarnations},
+    node::incarnation::{PeerIncarnations, PeerRecollection},
     ring::NodeId,
 };
 use std::{fs, path::Path};
 
-fn expected() -> Expected {
-    Expected {
+fn expected() -> ExpectedIdentity {
+    ExpectedIdentity {
         node: NodeId(5554),
         cluster: 0xc1,
         strategy: "quorum, 3 replicas, read 2, write 2".to_owned(),
@@ -26,15 +27,15 @@ fn expected() -> Expected {
     }
 }
 
-fn with(durability: Durability, boot: &str) -> Expected {
-    Expected { durability, boot: boot.to_owned(), ..expected() }
+fn with(durability: Durability, boot: &str) -> ExpectedIdentity {
+    ExpectedIdentity { durability, boot: boot.to_owned(), ..expected() }
 }
 
-fn location() -> Place {
-    Place::Memory(MemoryPlace::new(77))
+fn location() -> IdentityLocation {
+    IdentityLocation::Memory(MemoryIdentity::new(77))
 }
 
-fn open(location: &Place, expected: &Expected) -> Identity {
+fn open(location: &IdentityLocation, expected: &ExpectedIdentity) -> Identity {
     Identity::open(location.clone(), expected).unwrap()
 }
 
@@ -78,7 +79,7 @@ fn changes_survive_a_restart() {
     assert!(next.is_member());
     assert_eq!(next.store(), 77);
     let mut emptied = PeerIncarnations::new(3, 4);
-    emptied.meet(5, 6);
+    emptied.observe(5, 6);
     let known = [(NodeId(5556), emptied), (NodeId(5558), PeerIncarnations::new(u64::MAX, 2))];
     assert_eq!(next.peers().into_iter().collect::<Vec<_>>(), known);
 }
@@ -94,39 +95,48 @@ fn an_older_copy_becomes_a_learner_with_a_new_store_id() {
     let store = node.identity.store();
     drop(node);
     fs::copy(&file, &copy).unwrap();
-    let salted = |salt| NodeStore::open(dir.path(), &Expected { salt, ..expected() }).unwrap();
+    let salted =
+        |salt| NodeStore::open(dir.path(), &ExpectedIdentity { salt, ..expected() }).unwrap();
     let later = salted(5).identity.incarnation();
     fs::copy(&copy, &file).unwrap();
     let mut old = salted(4).identity;
     assert_ne!(old.incarnation(), later, "even with a frozen clock");
-    let past = |incarnation| Past { incarnation, ..Past::default() };
+    let past = |incarnation| PeerRecollection { incarnation, ..PeerRecollection::default() };
     assert!(!old.has_forgotten(past(old.incarnation()), 0));
     assert!(old.has_forgotten(past(later), 0));
-    old.fall_behind(past(later), "a peer remembers more").unwrap();
+    old.report_older_copy(past(later), "a peer remembers more").unwrap();
     drop(old);
     let next = open_node(dir.path()).identity;
     assert_eq!(next.learner(), Some("a peer remembers more"));
     assert!(next.incarnation() > later && next.store() != store);
-    assert!(!next.has_forgotten(Past::default(), 0), "peers know nothing of the new store");
+    assert!(
+        !next.has_forgotten(PeerRecollection::default(), 0),
+        "peers know nothing of the new store"
+    );
 }
 
 #[test]
 fn a_copy_from_before_the_first_vote_is_detected() {
-    let location = MemoryPlace::new(77);
-    let (copy, memory) =
-        (open(&Place::Memory(location.clone()), &expected()), Place::Memory(location));
-    let past = |incarnation| Past { incarnation, ..Past::default() };
+    let location = MemoryIdentity::new(77);
+    let (copy, memory) = (
+        open(&IdentityLocation::Memory(location.clone()), &expected()),
+        IdentityLocation::Memory(location),
+    );
+    let past = |incarnation| PeerRecollection { incarnation, ..PeerRecollection::default() };
     assert!(!copy.is_member() && !copy.has_forgotten(past(copy.incarnation()), 0));
     assert!(copy.has_forgotten(past(9), 0), "a later incarnation voted");
     let mut lost = open(&memory, &expected());
     lost.start_learning("the host went down").unwrap();
     assert!(!lost.has_forgotten(past(1), 0), "it copies everything anyway");
-    assert!(lost.has_forgotten(Past { replaced: true, ..past(1) }, 0), "peers reject its store id");
+    assert!(
+        lost.has_forgotten(PeerRecollection { replaced: true, ..past(1) }, 0),
+        "peers reject its store id"
+    );
     lost.begin_learning().unwrap();
     let mut next = open(&memory, &expected());
     assert!(!next.has_forgotten(past(lost.incarnation()), 0));
-    next.fall_behind(past(9), "a peer remembers more").unwrap();
-    assert!(next.has_forgotten(Past::default(), 0), "until this incarnation ends");
+    next.report_older_copy(past(9), "a peer remembers more").unwrap();
+    assert!(next.has_forgotten(PeerRecollection::default(), 0), "until this incarnation ends");
 }
 
 #[test]
@@ -134,9 +144,9 @@ fn directory_of_another_node_cluster_or_strategy_is_refused_and_not_touched() {
     let location = location();
     open(&location, &expected());
     let foreigners = [
-        ("node", Expected { node: NodeId(5556), ..expected() }),
-        ("strategy", Expected { strategy: "chain".to_owned(), cluster: 2, ..expected() }),
-        ("cluster", Expected { cluster: 2, ..expected() }),
+        ("node", ExpectedIdentity { node: NodeId(5556), ..expected() }),
+        ("strategy", ExpectedIdentity { strategy: "chain".to_owned(), cluster: 2, ..expected() }),
+        ("cluster", ExpectedIdentity { cluster: 2, ..expected() }),
     ];
     for (field, foreign) in foreigners {
         let error = Identity::open(location.clone(), &foreign).unwrap_err();

@@ -21,7 +21,7 @@ use std::{fs, path::Path, time::Duration};
 fn put(key: u64, version: u64) -> Write {
     let stamp = Stamp { ballot: Ballot::ZERO, version };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
-    let record = Record { stamp, datum, recent: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default() };
     Write::Put(Key::from(format!("key {key}").as_str()), record)
 }
 

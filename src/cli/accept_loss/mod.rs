@@ -17,7 +17,7 @@
 //! records until its next anti-entropy pass.
 
 use super::{
-    Failure, OneNode, Place, out,
+    ClusterPaths, Failure, OneNode, out,
     status::{self, PolledNode, ReplicaState, WRONG_PASSWORD},
 };
 use crate::config::Cluster;
@@ -51,7 +51,7 @@ enum OtherReplicas {
 /// The node must be stopped.
 pub(super) async fn run(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     arguments: &AcceptLossArguments,
 ) -> Result<(), Failure> {
     let id = arguments.node.id;
@@ -81,7 +81,7 @@ pub(super) async fn run(
 /// Fails if there is no loss to accept, or if a replica that holds the data could be outvoted.
 async fn check_other_replicas(
     cluster: &Cluster,
-    paths: &Place,
+    paths: &ClusterPaths,
     AcceptLossArguments { node, force }: &AcceptLossArguments,
 ) -> Result<(), Failure> {
     let id = node.id;

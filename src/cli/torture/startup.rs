@@ -105,7 +105,7 @@ impl StartupClient<'_> {
         client.send_all(commands, WAIT_TIMEOUT).await?;
         let mut started = true;
         for args in &batch {
-            let reply = client.answer(WAIT_TIMEOUT).await?;
+            let reply = client.read_reply(WAIT_TIMEOUT).await?;
 
             if matches!(&reply, Reply::Error(text) if text.starts_with("LOADING")) {
                 started = false;

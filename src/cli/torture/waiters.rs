@@ -69,7 +69,11 @@ async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     let follower = followers.get(usize::try_from(observer.below(5)).ok()?);
     client.send_all(follower.into_iter(), TIMEOUT).await.ok()?;
     // A pop that has ended with an error may still take effect.
-    client.answer(POLL_INTERVAL).await.err().filter(|error| error.kind() == ErrorKind::TimedOut)?;
+    client
+        .read_reply(POLL_INTERVAL)
+        .await
+        .err()
+        .filter(|error| error.kind() == ErrorKind::TimedOut)?;
     drop(client);
     let noticed = listed(observer, id, str::is_empty).await?;
     if shared.faults.borrow().disturbed(node, mark) {

@@ -18,7 +18,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::{
-    entity::{EntityTypes, ShownEntity},
+    entity::{EntitySummary, EntityTypes},
     value::database::{Database, PREFIX_BYTES},
 };
 use simpledynamo_protocol::{
@@ -100,8 +100,8 @@ impl RecordView {
     }
 }
 
-impl From<ShownEntity> for EntityView {
-    fn from(ShownEntity { state, letters, timers }: ShownEntity) -> EntityView {
+impl From<EntitySummary> for EntityView {
+    fn from(EntitySummary { state, outbox: letters, timers }: EntitySummary) -> EntityView {
         let short = |mut state: String| {
             let end = state.char_indices().nth(SHOWN_BYTES_MAX).map(|(at, _)| at);
             if let Some(end) = end {
@@ -251,7 +251,7 @@ mod tests {
     fn entity_state_is_shown_if_its_type_is_known() {
         let entity = StoredEntity { version: 1, state: vec![7].into(), ..StoredEntity::default() };
         let datum = KeyContent::Entity(Rc::new(entity)).store(None);
-        let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
+        let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
         let shown = |types| RecordView::new(b"stock/shelf", &record, types).entity.unwrap();
         let known = EntityTypes::new([Stock::entity_type()]).unwrap();
         assert_eq!(shown(known).state.as_deref(), Some("{\n  \"cups\": 7\n}"));

@@ -84,8 +84,8 @@ fn show(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
     let Some(user) = call.shared.settings.users.get(name) else { return reply(Frame::Nil) };
     let rules = user.rules();
-    let UserRules { passwords, rights, .. } = &*rules;
-    let (own, others) = rights.selectors();
+    let UserRules { passwords, permissions, .. } = &*rules;
+    let (own, others) = permissions.selectors();
     let passwords = passwords.iter().map(|password| Frame::text(password.hex())).collect();
     let mut fields = vec![
         ("flags", Frame::Set(rules.flags().into_iter().map(Frame::text).collect())),
@@ -131,7 +131,7 @@ fn categories(call: &mut Call<'_>) -> Result<Action, Failure> {
                 format!("ERR Unknown category '{raw}'")
             })?;
             let all = call.shared.table.with_subcommands();
-            let has = |spec: &&Spec| acl::categories(spec).have(category);
+            let has = |spec: &&Spec| acl::categories(spec).intersects(category);
             reply(Frame::Array(all.filter(has).map(|spec| Frame::text(spec.name)).collect()))
         }
         _ => Err(unknown_subcommand(call)),

@@ -3,7 +3,7 @@
 use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
 use crate::resp::execute::acl;
 use simpledynamo_data::{
-    acl::{Categories, Touched},
+    acl::{Categories, CommandAccess},
     common::glob,
     dispatch::table,
 };
@@ -81,7 +81,7 @@ fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
                 list(&|spec| glob::matches(wanted, spec.name.as_bytes(), true))
             } else if args::is(kind, "ACLCAT") {
                 let category = Categories::named(wanted).unwrap_or_default();
-                list(&|spec| acl::categories(spec).have(category))
+                list(&|spec| acl::categories(spec).intersects(category))
             } else if args::is(kind, "MODULE") {
                 list(&|_| false)
             } else {
@@ -139,7 +139,7 @@ fn getkeys(call: &mut Call<'_>) -> Result<Action, Failure> {
         return Err("ERR Invalid number of arguments specified for command".into());
     }
     if let Some(data) = data {
-        let keys = Touched::of(data, raw).keys;
+        let keys = CommandAccess::of(data, raw).keys;
         if keys.is_empty() && !data.has("no_mandatory_keys") {
             return Err("ERR Invalid arguments specified for command".into());
         }

@@ -138,7 +138,11 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
     let database = Database::parse(index)?;
     // Older nodes would mistake the keys of other databases for keys of database 0.
     if database != Database::ZERO
-        && !call.shared.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
+        && !call
+            .shared
+            .node
+            .peers
+            .all_read(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
     {
         return Err(UPGRADE_NEEDED);
     }

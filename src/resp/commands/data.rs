@@ -7,13 +7,17 @@ use super::{Action, Call, Executor, Failure, blocking, owned, sort};
 use crate::resp::execute::notifications::written_keys;
 use bytes::Bytes;
 use simpledynamo_data::{
-    dispatch::table::{self, CommandSpec, How, Shape},
+    commands::spec::{CommandHandler, CommandSpec, ReplyShape},
+    dispatch::table,
     operation::{self, Command},
 };
-use simpledynamo_protocol::message::status::COLLECTIONS;
+use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 
 /// The handler of every data command. `spec` is its entry in the data package's table.
-pub(crate) fn call(call: &mut Call<'_>, spec: &CommandSpec<How>) -> Result<Action, Failure> {
+pub(crate) fn call(
+    call: &mut Call<'_>,
+    spec: &CommandSpec<CommandHandler>,
+) -> Result<Action, Failure> {
     if let Some(action) = sort::sort(call) {
         return Ok(action);
     }
@@ -24,7 +28,7 @@ pub(crate) fn call(call: &mut Call<'_>, spec: &CommandSpec<How>) -> Result<Actio
             return Ok(as_task(call));
         }
     }
-    if let How::Alone(parse, shape) = spec.run {
+    if let CommandHandler::Native(parse, shape) = spec.run {
         let key = call.args.get(1).ok_or_else(|| call.wrong_arguments())?;
         return call.single(key, parse(call.args, call.context())?, shape);
     }
@@ -43,13 +47,13 @@ fn as_task(call: &Call<'_>) -> Action {
 pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Action, Failure>> {
     let spec = args.first().and_then(|name| table::find(name))?;
     let [key] = &distinct(spec, args)[..] else { return None };
-    call.shared.node.peers.all_read(COLLECTIONS).then(|| {
+    call.shared.node.peers.all_read(FORMAT_COLLECTIONS).then(|| {
         let typed = operation::TypedCommand::new(args, call.shared.random());
-        call.single(key, Command::Call(typed), Shape::Plain)
+        call.single(key, Command::Call(typed), ReplyShape::Plain)
     })
 }
 
-fn distinct(spec: &CommandSpec<How>, args: &[Bytes]) -> Vec<Bytes> {
+fn distinct(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> Vec<Bytes> {
     let mut keys = spec.keys_of(args);
     keys.sort_unstable();
     keys.dedup();

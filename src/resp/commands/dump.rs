@@ -4,10 +4,10 @@ use super::{Action, Call, Executor, Failure, Frame};
 use crate::resp::execute::KEYS_IN_FLIGHT;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use simpledynamo_actors::messages::{AskChosen, ChosenPage, errors};
+use simpledynamo_actors::messages::{ExportKeys, ExportPage, errors};
 use simpledynamo_data::{
-    commands::execution::LiveKey,
-    rdb::KeysInFile,
+    rdb::FragmentWriter,
+    types::LiveKey,
     value::{Key, database::Database},
 };
 
@@ -21,18 +21,18 @@ pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
         let number = std::str::from_utf8(raw).ok().and_then(|text| text.parse::<u64>().ok());
         number.ok_or("ERR a position must be a number from 0 to 18446744073709551615")
     };
-    let ask = AskChosen { from: position(from)?, to: position(to)? };
+    let ask = ExportKeys { from: position(from)?, to: position(to)? };
     let executor = Executor::of(call);
     Ok(Action::Task(Box::pin(
         async move { page(&executor, ask).await.unwrap_or_else(Frame::Error) },
     )))
 }
 
-async fn page(executor: &Executor, ask: AskChosen) -> Result<Frame, Failure> {
+async fn page(executor: &Executor, ask: ExportKeys) -> Result<Frame, Failure> {
     let page = executor.shared.node.chosen.send(ask).await.map_err(|_| errors::STOPPING)?;
     let page = page.map_err(|reason| errors::not_applied(None, reason))?;
-    let ChosenPage { chosen, doubtful, next } = page;
-    let mut found = KeysInFile::default();
+    let ExportPage { chosen, doubtful, next } = page;
+    let mut found = FragmentWriter::default();
     for (key, datum) in chosen {
         if let Some(mut live) = LiveKey::of(&datum) {
             let (database, name) = Database::of(&key);

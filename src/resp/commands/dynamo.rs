@@ -12,11 +12,11 @@ use simpledynamo_actors::messages::{
     AskStatus, AskTable, LocalGet, LocalPage, Member, Page, Status, errors,
 };
 use simpledynamo_data::{
-    dispatch::table::Shape, entity, entity::MessageWay, value::database::Database,
+    commands::spec::ReplyShape, entity, entity::InvocationKind, value::database::Database,
 };
 use simpledynamo_protocol::{
     command::Command,
-    message::status::ENTITIES,
+    message::status::FORMAT_ENTITIES,
     record::{Key, Record},
 };
 use std::rc::Rc;
@@ -128,20 +128,20 @@ fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, message, rest @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    if !call.shared.node.peers.all_read(ENTITIES) {
-        return Err(entity::OFF.into());
+    if !call.shared.node.peers.all_read(FORMAT_ENTITIES) {
+        return Err(entity::DISABLED.into());
     }
     let key = call.key(key)?;
     let message = args::text(message);
     let command = match (call.spec.name, rest) {
-        ("dynamo|call", []) => entity::command(MessageWay::Call, &key, &message, b""),
-        ("dynamo|call", [fields]) => entity::command(MessageWay::Call, &key, &message, fields),
-        ("dynamo|look", [body]) => entity::command(MessageWay::Look, &key, &message, body),
-        ("dynamo|ask", [body]) => entity::command(MessageWay::Ask, &key, &message, body),
+        ("dynamo|call", []) => entity::command(InvocationKind::Call, &key, &message, b""),
+        ("dynamo|call", [fields]) => entity::command(InvocationKind::Call, &key, &message, fields),
+        ("dynamo|look", [body]) => entity::command(InvocationKind::Look, &key, &message, body),
+        ("dynamo|ask", [body]) => entity::command(InvocationKind::Ask, &key, &message, body),
         ("dynamo|ask", [body, id]) => entity::command_once(&key, &message, body, id),
         _ => return Err(call.wrong_arguments()),
     };
-    call.single(&key, command, Shape::Plain)
+    call.single(&key, command, ReplyShape::Plain)
 }
 
 fn flow(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -5,7 +5,7 @@ use crate::resp::state::{
     latency::{LatencyMonitor, LatencySamples},
     wall_millis,
 };
-use simpledynamo_actors::common::metrics::Reading;
+use simpledynamo_actors::common::metrics::HistogramSnapshot;
 use std::fmt::Write;
 
 const GROUP: &str = "server";
@@ -138,7 +138,7 @@ fn histogram(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 /// Returns the number of calls, and cumulative counts for power-of-two buckets of microseconds.
-fn distribution(times: &Reading) -> Frame {
+fn distribution(times: &HistogramSnapshot) -> Frame {
     let calls = times.count();
     let mut below = Vec::new();
     let mut last = 0;

@@ -4,7 +4,7 @@ use super::{Action, Call, Executor, Failure, Frame, Spec, spec};
 use crate::resp::execute;
 use futures::StreamExt;
 use simpledynamo_data::{
-    dispatch::table::Shape,
+    commands::spec::ReplyShape,
     operation::{Command, Condition, Expiry},
     value::Key,
 };
@@ -96,7 +96,7 @@ fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let [_, key] = call.args
         && !call.shared.tracks_key_events()
     {
-        return call.single(key, Command::Del, Shape::Plain);
+        return call.single(key, Command::Del, ReplyShape::Plain);
     }
     let commands = on_each(call, &Command::Del)?;
     let executor = Executor::of(call);
@@ -107,7 +107,7 @@ fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
     if let [_, key] = call.args {
-        return call.single(key, Command::Exists, Shape::Plain);
+        return call.single(key, Command::Exists, ReplyShape::Plain);
     }
     let commands = on_each(call, &Command::Exists)?;
     let executor = Executor::of(call);

@@ -6,7 +6,7 @@ use super::{
 use crate::resp::execute::acl;
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::execution::{Execution, STEPS_ALONE, Stop},
+    commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     common::glob,
     dispatch::script::{self, ListingRequest},
 };
@@ -142,7 +142,7 @@ async fn load_large(executor: Executor, text: Bytes) -> Result<Frame, Failure> {
     let (context, copy) = (executor.context(), text.clone());
     let checked = spawn_blocking(move || {
         let _guard = guard;
-        script::check(&mut Execution::new(context, 0).with_steps(STEPS_ALONE), &copy)
+        script::check(&mut Execution::new(context, 0).with_steps(STEPS_OFFLOADED), &copy)
     });
     match checked.await {
         Ok(Ok(())) => Ok(Frame::text(scripts.load(&text))),

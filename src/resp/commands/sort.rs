@@ -9,11 +9,11 @@ use crate::resp::execute;
 use bytes::Bytes;
 use futures::StreamExt;
 use simpledynamo_data::{
-    Sorting, Sought, Weighed,
-    dispatch::table::Shape,
+    SortLookup, SortOptions, WeightedElement,
+    commands::spec::ReplyShape,
     exec_arguments,
     operation::{Command, TypedCommand},
-    sought,
+    sort_lookup,
     value::Value,
 };
 use simpledynamo_protocol::transaction::TOO_MANY_KEYS;
@@ -22,7 +22,7 @@ use std::pin::pin;
 /// Returns the action for a `SORT` that looks up other keys, or `None` for any other command.
 pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     let is_sort = matches!(call.spec.name, "sort" | "sort_ro");
-    let sorting = is_sort.then(|| Sorting::parse(call.args).ok()).flatten()?;
+    let sorting = is_sort.then(|| SortOptions::parse(call.args).ok()).flatten()?;
     if !sorting.looks_up() {
         return None;
     }
@@ -39,7 +39,7 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
 
 impl Executor {
     async fn sort_key_by_key(&self, args: &[Bytes]) -> Result<Frame, Failure> {
-        let sorting = Sorting::parse(args)?;
+        let sorting = SortOptions::parse(args)?;
         let mut elements = self.elements(&sorting).await?;
         if let Some(by) = sorting.weights() {
             elements = sorting.arrange(self.weigh(&sorting, by, &elements).await?);
@@ -60,7 +60,7 @@ impl Executor {
     }
 
     /// Reads the elements of the key to sort, in the order that the command needs.
-    async fn elements(&self, sorting: &Sorting) -> Result<Vec<Bytes>, Failure> {
+    async fn elements(&self, sorting: &SortOptions) -> Result<Vec<Bytes>, Failure> {
         let element = |frame| match frame {
             Frame::Bulk(value) => Some(Bytes::from_owner(value)),
             _ => None,
@@ -75,10 +75,10 @@ impl Executor {
 
     async fn weigh(
         &self,
-        sorting: &Sorting,
+        sorting: &SortOptions,
         by: &[u8],
         elements: &[Bytes],
-    ) -> Result<Vec<Weighed>, Failure> {
+    ) -> Result<Vec<WeightedElement>, Failure> {
         let (mut weighed, mut budget) = (Vec::with_capacity(elements.len()), self.budget());
         let mut weights = pin!(self.look_up(std::iter::once(by), elements));
         for element in elements {
@@ -98,16 +98,16 @@ impl Executor {
     ) -> impl futures::Stream<Item = Result<Option<Value>, Failure>> + 'a {
         let executor = self.clone();
         let each = elements.iter().flat_map(move |element| {
-            patterns.clone().map(move |pattern| (element, sought(pattern, element)))
+            patterns.clone().map(move |pattern| (element, sort_lookup(pattern, element)))
         });
-        let fetch = move |(element, sought): (&'a Bytes, Sought<'a>)| {
+        let fetch = move |(element, sort_lookup): (&'a Bytes, SortLookup<'a>)| {
             let executor = executor.clone();
             async move {
-                let (name, command) = match sought {
-                    Sought::Element => return Ok(Some(Value::from(&element[..]))),
-                    Sought::Nothing => return Ok(None),
-                    Sought::Text(name) => (name, Command::Get),
-                    Sought::Field(name, field) => {
+                let (name, command) = match sort_lookup {
+                    SortLookup::Element => return Ok(Some(Value::from(&element[..]))),
+                    SortLookup::Nothing => return Ok(None),
+                    SortLookup::Text(name) => (name, Command::Get),
+                    SortLookup::Field(name, field) => {
                         let args = [&b"HGET"[..], &name, field];
                         let seed = executor.shared.random();
                         let command = Command::Call(TypedCommand::new(&args, seed));
@@ -115,7 +115,7 @@ impl Executor {
                     }
                 };
                 match executor
-                    .execute_on_key(executor.database.key(&name), command, Shape::Plain)
+                    .execute_on_key(executor.database.key(&name), command, ReplyShape::Plain)
                     .await
                 {
                     Frame::Bulk(value) => Ok(Some(value)),

@@ -16,7 +16,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{dispatch::table, value::database::Database};
-use simpledynamo_protocol::message::status::COLLECTIONS;
+use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use std::{rc::Rc, time::Duration};
 
 /// The reply to `EXEC` if a command was refused inside `MULTI`.
@@ -211,7 +211,7 @@ impl WatchSet {
             self.refused.set(true);
             return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
         }
-        if !executor.shared.node.peers.all_read(COLLECTIONS) {
+        if !executor.shared.node.peers.all_read(FORMAT_COLLECTIONS) {
             self.refused.set(true);
             return Err(UPGRADE_NEEDED);
         }

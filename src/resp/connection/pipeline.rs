@@ -19,7 +19,7 @@ use crate::resp::{
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::messages::{Completed, Verdict};
 use simpledynamo_data::{
-    dispatch::table::Shape,
+    commands::spec::ReplyShape,
     frame::{Frame, Protocol},
     operation::{Command, Reply},
     value::Key,
@@ -75,7 +75,7 @@ enum SlotState {
 #[derive(Clone)]
 struct KeyOperation {
     key: Key,
-    shape: Shape,
+    shape: ReplyShape,
     read: bool,
     was_queued: bool,
     size: usize,
@@ -196,7 +196,7 @@ impl Pipeline {
         self.slots.push_back(Slot { state, protocol, silent, record });
     }
 
-    fn start_single(&mut self, key: Key, command: Command, shape: Shape) -> SlotState {
+    fn start_single(&mut self, key: Key, command: Command, shape: ReplyShape) -> SlotState {
         let (read, size) = (command.is_read(), command.size());
         self.bytes += size;
         let op = KeyOperation { key, shape, read, was_queued: false, size };
@@ -295,7 +295,7 @@ impl Pipeline {
                 let result = result.ok();
                 let took = result.as_ref().map_or(Duration::ZERO, |result| result.took);
                 self.executor.router.record_last(result.as_ref());
-                if let Some(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) = result {
+                if let Some(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) = result {
                     let (op, command) = (op.clone(), command.clone());
                     let work =
                         self.executor.clone().resume(op.key.clone(), command, *word, op.shape);

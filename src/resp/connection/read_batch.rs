@@ -8,19 +8,20 @@ use crate::resp::execute::Executor;
 use futures::{FutureExt, future::LocalBoxFuture};
 use simpledynamo_actors::messages::errors::STOPPING;
 use simpledynamo_data::{
-    dispatch::table::Shape,
+    commands::spec::ReplyShape,
+    dispatch::apply,
     frame::Frame,
-    operation::{Applied, Command, Context, Reply, apply},
+    operation::{Applied, Command, Context, Reply},
     value::Key,
 };
-use simpledynamo_protocol::message::status::COLLECTIONS;
+use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use tokio::sync::oneshot;
 
 /// Returns one future per read. The first future does the work for all.
 pub(super) fn batch(
     executor: &Executor,
     key: &Key,
-    reads: Vec<(Command, Shape)>,
+    reads: Vec<(Command, ReplyShape)>,
 ) -> impl Iterator<Item = LocalBoxFuture<'static, Frame>> + use<> {
     let (senders, receivers): (Vec<_>, Vec<_>) = reads.iter().map(|_| oneshot::channel()).unzip();
     let (executor, key) = (executor.clone(), key.clone());
@@ -42,10 +43,10 @@ pub(super) fn batch(
     })
 }
 
-async fn replies(executor: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+async fn replies(executor: &Executor, key: &Key, reads: &[(Command, ReplyShape)]) -> Vec<Frame> {
     let all_equal = reads.windows(2).all(|pair| pair.first() == pair.last());
     let mut replies = Vec::with_capacity(reads.len());
-    if !all_equal && executor.shared.node.peers.all_read(COLLECTIONS) {
+    if !all_equal && executor.shared.node.peers.all_read(FORMAT_COLLECTIONS) {
         replies = from_one_copy(executor, key, reads).await;
     }
     // The remaining reads go to the key's coordinator, in order.
@@ -63,21 +64,25 @@ async fn replies(executor: &Executor, key: &Key, reads: &[(Command, Shape)]) -> 
 
 /// Answers the leading reads from one copy of the value. Stops at the first read that needs the
 /// coordinator: a script, an entity message, or a read that finds the value expired.
-async fn from_one_copy(executor: &Executor, key: &Key, reads: &[(Command, Shape)]) -> Vec<Frame> {
+async fn from_one_copy(
+    executor: &Executor,
+    key: &Key,
+    reads: &[(Command, ReplyShape)],
+) -> Vec<Frame> {
     let keep = executor.router.tracker.keep.get();
     let (datum, version) = match executor.shared.transactions.read(vec![key.clone()], keep).await {
         Ok(mut read) => read.remove(key).unwrap_or_default(),
         Err(text) => return vec![Frame::Error(text); reads.len()],
     };
     let context = Context { version, ..executor.context() };
-    let reply = |(command, shape): &(Command, Shape)| {
+    let reply = |(command, shape): &(Command, ReplyShape)| {
         if let Command::Call(call) = command
             && matches!(call.spec()?.group, "scripting" | "entity")
         {
             return None;
         }
         match apply(command, datum.as_ref(), context) {
-            Applied { next: Some(_), .. } | Applied { reply: Reply::Word(_), .. } => None,
+            Applied { next: Some(_), .. } | Applied { reply: Reply::Txn(_), .. } => None,
             Applied { next: None, reply } => {
                 let reply = shape.of(reply.into());
                 executor.shared.stats.record_lookup(command, &reply);

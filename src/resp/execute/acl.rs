@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use simpledynamo_data::{
-    acl::{AnyKey, Categories, Denial, KeyUse, Touched},
+    acl::{Categories, CommandAccess, Denial, KeyAccess, WildcardRead},
     common::args::Failure,
     dispatch::{script, table},
     refused_in_exec,
@@ -32,7 +32,7 @@ pub(crate) fn categories(spec: &Spec) -> Categories {
 }
 
 /// Returns the command, keys and channels that a call needs permission for.
-pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
+pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
     // `EVALSHA` has the same key positions as `EVAL`.
     let name = match spec.name {
         "evalsha" => "eval",
@@ -43,7 +43,7 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
         Handler::Data(data) => Some(data),
         Handler::Function(_) => table::find(name.as_bytes()),
     };
-    let mut touched = data_spec.map(|data| Touched::of(data, args)).unwrap_or_default();
+    let mut touched = data_spec.map(|data| CommandAccess::of(data, args)).unwrap_or_default();
     touched.categories = categories(spec);
     if data_spec.is_none_or(|data| data.name != spec.name) {
         touched.name = spec.name.into();
@@ -56,15 +56,17 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
     // The key of a `DYNAMO` subcommand.
     let key = args.get(2..3).unwrap_or_default();
     match spec.name {
-        "watch" => touched.keys = keys(rest, KeyUse::ASKS),
+        "watch" => touched.keys = keys(rest, KeyAccess::METADATA),
         "subscribe" | "ssubscribe" => touched.channels = channels(rest, false),
         "psubscribe" => touched.channels = channels(rest, true),
         "spublish" => touched.channels = channels(args.get(1..2).unwrap_or_default(), false),
-        "dynamo|all" | "dynamo|dump" => touched.reads_any = Some(AnyKey::Command),
-        "dynamo|local" if key.is_empty() => touched.reads_any = Some(AnyKey::Command),
-        "dynamo|local" | "dynamo|look" | "dynamo|watch" => touched.keys = keys(key, KeyUse::READS),
-        "dynamo|call" | "dynamo|ask" => touched.keys = keys(key, KeyUse::CHANGES),
-        "dynamo|where" => touched.keys = keys(key, KeyUse::ASKS),
+        "dynamo|all" | "dynamo|dump" => touched.reads_any = Some(WildcardRead::Command),
+        "dynamo|local" if key.is_empty() => touched.reads_any = Some(WildcardRead::Command),
+        "dynamo|local" | "dynamo|look" | "dynamo|watch" => {
+            touched.keys = keys(key, KeyAccess::READ)
+        }
+        "dynamo|call" | "dynamo|ask" => touched.keys = keys(key, KeyAccess::READ_WRITE),
+        "dynamo|where" => touched.keys = keys(key, KeyAccess::METADATA),
         _ => {}
     }
     touched.first = rest.first().cloned();
@@ -72,7 +74,7 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> Touched {
 }
 
 /// Checks a call against a user's permissions. Returns the denial and the error for the client.
-fn check(user: &User, touched: &Touched) -> Result<(), (Denial, Failure)> {
+fn check(user: &User, touched: &CommandAccess) -> Result<(), (Denial, Failure)> {
     let Err(denial) = user.check(touched) else { return Ok(()) };
     let name = String::from_utf8_lossy(user.name());
     let text = denial.text(&name, &touched.name, false);
@@ -110,14 +112,14 @@ impl Shared {
             }
             let rules = session.user.rules();
             let may_subscribe = |(kind, name): &(Subscription, Bytes)| {
-                rules.rights.allow_channel(name, *kind == Subscription::Pattern)
+                rules.permissions.allow_channel(name, *kind == Subscription::Pattern)
             };
             let keeps_subscriptions =
                 || session.inbox.subscriptions.borrow().iter().all(may_subscribe);
             let keeps_monitor = || {
                 let call = self.table.find(b"monitor").map(|spec| touched(spec, &[]));
                 !session.inbox.is_monitor.get()
-                    || call.is_some_and(|call| rules.rights.check(&call).is_ok())
+                    || call.is_some_and(|call| rules.permissions.check(&call).is_ok())
             };
             !rules.is_on || !keeps_subscriptions() || !keeps_monitor()
         });
@@ -144,7 +146,7 @@ pub(crate) fn with_user_rules(user: &User, args: Vec<Bytes>) -> Vec<Bytes> {
     if user.is_unrestricted() {
         args
     } else {
-        script::for_user(&args, user.name(), &user.rules().rights)
+        script::for_user(&args, user.name(), &user.rules().permissions)
     }
 }
 

@@ -5,16 +5,13 @@ use bytes::Bytes;
 use simpledynamo_actors::transaction::AtomicCommand;
 use simpledynamo_data::{
     WatchedKey,
-    commands::execution::Publication,
+    commands::{execution::Publication, spec::ReplyShape},
     common::args::Failure,
-    dispatch::table::{self, Shape},
+    dispatch::table,
     exec_arguments,
     frame::Frame,
-    operation::{Command, Reply},
-    value::{
-        Datum, Key,
-        intent::{self, TxnReply},
-    },
+    operation::{Command, Reply, TxnReply},
+    value::{Datum, Key, intent},
 };
 use simpledynamo_protocol::{message::Topic, transaction::TxnResult};
 
@@ -55,7 +52,7 @@ impl Executor {
         let expired: Vec<Key> = expired.map(|(key, _)| key.clone()).collect();
         for key in &expired {
             if let Frame::Error(text) =
-                self.execute_on_key(key.clone(), Command::Exists, Shape::Plain).await
+                self.execute_on_key(key.clone(), Command::Exists, ReplyShape::Plain).await
             {
                 return Err(text);
             }
@@ -94,7 +91,7 @@ impl Executor {
         let result = self
             .shared
             .transactions
-            .go_on(key, &command, txn_reply, options, self.waiter_callback())
+            .resume(key, &command, txn_reply, options, self.waiter_callback())
             .await;
         result.map(|result| self.publish(result).into())
     }

@@ -3,7 +3,6 @@
 
 pub(super) mod acl;
 mod atomic;
-mod key_events;
 mod multi_key;
 pub(super) mod notifications;
 mod router_client;
@@ -16,14 +15,17 @@ use bytes::Bytes;
 use notifications::written_keys;
 use simpledynamo_actors::messages::{Completed, Verdict, errors};
 use simpledynamo_data::{
-    commands::execution::{Execution, Stop},
+    commands::{
+        execution::{Execution, Stop},
+        spec::{CommandHandler, ReplyShape},
+    },
     common::args::Failure,
-    dispatch::table::{self, How, Shape},
+    dispatch::table,
     frame::Frame,
-    operation::{self, Command, Context, Reply},
-    value::{Key, database::Database, intent::TxnReply},
+    operation::{self, Command, Context, Reply, TxnReply},
+    value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::status::COLLECTIONS;
+use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 use std::rc::Rc;
 
 pub(crate) const UPGRADE_NEEDED: Failure = Failure::Borrowed(
@@ -69,11 +71,11 @@ impl Executor {
     async fn try_execute(&self, args: &[Bytes]) -> Result<Frame, Failure> {
         let spec = args.first().and_then(|name| table::find(name));
         let spec = spec.ok_or("ERR unknown command")?;
-        if let (How::Alone(parse, shape), Some(key)) = (spec.run, args.get(1)) {
+        if let (CommandHandler::Native(parse, shape), Some(key)) = (spec.run, args.get(1)) {
             let command = parse(args, self.context())?;
             return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
         }
-        if !self.shared.node.peers.all_read(COLLECTIONS) {
+        if !self.shared.node.peers.all_read(FORMAT_COLLECTIONS) {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
@@ -82,14 +84,19 @@ impl Executor {
             // A coordinator resolves the key names of a command in the database of its own key.
             [key] if Database::of(key).0 == self.database => {
                 let typed = operation::TypedCommand::new(args, self.shared.random());
-                Ok(self.execute_on_key(key.clone(), Command::Call(typed), Shape::Plain).await)
+                Ok(self.execute_on_key(key.clone(), Command::Call(typed), ReplyShape::Plain).await)
             }
             _ => self.execute_atomically(args, keys).await,
         }
     }
 
     /// Executes one command on one stored key.
-    pub(crate) async fn execute_on_key(&self, key: Key, command: Command, shape: Shape) -> Frame {
+    pub(crate) async fn execute_on_key(
+        &self,
+        key: Key,
+        command: Command,
+        shape: ReplyShape,
+    ) -> Frame {
         if let Err(text) = errors::check_key(&key) {
             return Frame::Error(text);
         }
@@ -97,7 +104,7 @@ impl Executor {
         let completed = self.router.start(key.clone(), command.clone()).await.ok();
         self.router.record_last(completed.as_ref());
         let reply = match completed {
-            Some(Completed { verdict: Verdict::Reply(Reply::Word(txn_reply)), .. }) => {
+            Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
                 self.clone().resume(key.clone(), command.clone(), *txn_reply, shape).await
             }
             completed => reply_of(completed, shape, read),
@@ -120,7 +127,7 @@ impl Executor {
         key: Key,
         command: Command,
         txn_reply: TxnReply,
-        shape: Shape,
+        shape: ReplyShape,
     ) -> Frame {
         match self.continue_as_transaction(&key, command, txn_reply).await {
             Ok(reply) => shape.of(reply.into()),
@@ -139,17 +146,17 @@ impl Executor {
                 Ok(reply)
             }
             Err(Stop::Error(text)) => Err(text),
-            Err(Stop::Look(keys)) => self.execute_atomically(args, keys).await,
+            Err(Stop::Fetch(keys)) => self.execute_atomically(args, keys).await,
             Err(Stop::Unsupported) => Err("ERR this node does not support the command".into()),
-            Err(Stop::Alone) => self.execute_atomically(args, Vec::new()).await,
+            Err(Stop::Standalone) => self.execute_atomically(args, Vec::new()).await,
         }
     }
 }
 
 /// Converts a request's result to a reply. `None` means that a stopping node has dropped the
 /// request.
-pub(crate) fn reply_of(completed: Option<Completed>, shape: Shape, read: bool) -> Frame {
-    match errors::told(completed, read) {
+pub(crate) fn reply_of(completed: Option<Completed>, shape: ReplyShape, read: bool) -> Frame {
+    match errors::into_reply(completed, read) {
         Ok(reply) => shape.of(reply.into()),
         Err(text) => Frame::Error(text),
     }

@@ -3,7 +3,7 @@
 use super::Executor;
 use futures::{StreamExt, stream};
 use simpledynamo_data::{
-    common::args::Failure, dispatch::table::Shape, frame::Frame, operation::Command, value::Key,
+    commands::spec::ReplyShape, common::args::Failure, frame::Frame, operation::Command, value::Key,
 };
 
 /// How many keys of one multi-key command are in flight at a time.
@@ -19,7 +19,7 @@ pub(crate) fn each(
     stream::iter(commands)
         .map(move |(key, command)| {
             let executor = executor.clone();
-            async move { executor.execute_on_key(key, command, Shape::Plain).await }
+            async move { executor.execute_on_key(key, command, ReplyShape::Plain).await }
         })
         .buffered(KEYS_IN_FLIGHT)
 }

@@ -6,10 +6,7 @@
 //!
 //! Every replica of a key sees it expire, and only the first replica publishes the event.
 
-use super::{
-    Executor,
-    key_events::{Event, Looked, events_of},
-};
+use super::Executor;
 use crate::resp::state::{
     Shared,
     notifications::{EventMask, Notifications},
@@ -17,6 +14,7 @@ use crate::resp::state::{
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
+    commands::notifications::{KeyPresence, KeyspaceEvent},
     common::args,
     dispatch::table,
     frame::Frame,
@@ -31,7 +29,7 @@ impl Shared {
     /// Whether commands must report their events. This needs transactions, which older nodes lack.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
-            && self.node.peers.all_read(simpledynamo_protocol::message::status::COLLECTIONS)
+            && self.node.peers.all_read(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
     }
 
     /// Applies a new `notify-keyspace-events`.
@@ -58,9 +56,7 @@ impl Shared {
                     let ring = &self.settings.ring;
                     let replicas = ring.preference_list(ring.range_of(&key));
                     if replicas.first() == Some(&self.settings.me) {
-                        let (database, key) = Database::of(&key);
-                        let event = (b'x', "expired".into(), Bytes::copy_from_slice(key));
-                        self.publish_event(database, &event);
+                        self.publish_key_event(b'x', "expired", &key);
                     }
                 }
                 // The broadcast buffer has overflowed, and the oldest events are lost.
@@ -70,17 +66,25 @@ impl Shared {
         }
     }
 
-    fn publish_event(&self, database: Database, (class, event, key): &Event) {
+    fn publish_key_event(&self, class: u8, name: &'static str, stored_key: &Key) {
+        let (database, key) = Database::of(stored_key);
+        let (name, key) = (name.into(), Bytes::copy_from_slice(key));
+        self.publish_event(database, &KeyspaceEvent { class, name, key, database: None });
+    }
+
+    fn publish_event(&self, selected: Database, event: &KeyspaceEvent) {
+        let KeyspaceEvent { class, name, key, database } = event;
+        let database = database.unwrap_or(selected);
         let mask = self.notifications.mask();
         if !mask.has(*class) {
             return;
         }
         if mask.has(b'K') {
             let channel = [format!("__keyspace@{database}__:").as_bytes(), key].concat();
-            self.publish(Topic::Channel, &channel, event.as_bytes());
+            self.publish(Topic::Channel, &channel, name.as_bytes());
         }
         if mask.has(b'E') {
-            let channel = format!("__keyevent@{database}__:{event}");
+            let channel = format!("__keyevent@{database}__:{name}");
             self.publish(Topic::Channel, channel.as_bytes(), key);
         }
     }
@@ -92,8 +96,7 @@ impl Shared {
             (Command::Set { .. }, Frame::Ok) => (b'$', "set"),
             _ => return,
         };
-        let (database, key) = Database::of(key);
-        self.publish_event(database, &(class, event.into(), Bytes::copy_from_slice(key)));
+        self.publish_key_event(class, event, key);
     }
 }
 
@@ -141,16 +144,14 @@ impl Executor {
             let reply = parts.next().unwrap_or(Frame::Nil);
             let after = parts.by_ref().take(keys.len());
             let exists = |reply: Frame| reply == Frame::Int(1);
-            let looked = keys.into_iter().zip(before.into_iter().zip(after));
-            let looked = looked.map(|(key, (before, after))| Looked {
+            let presence = keys.into_iter().zip(before.into_iter().zip(after));
+            let presence = presence.map(|(key, (before, after))| KeyPresence {
                 key,
                 before: exists(before),
                 after: exists(after),
             });
-            for event in events_of(command, &reply, &looked.collect::<Vec<_>>()) {
-                let is_cross_database = ["move_to", "copy_to"].contains(&&*event.1);
-                let target = is_cross_database.then(|| target(command)).flatten();
-                self.shared.publish_event(target.unwrap_or(database), &event);
+            for event in events_of(command, &reply, &presence.collect::<Vec<_>>()) {
+                self.shared.publish_event(database, &event);
             }
             if let ([name, raw], Frame::Ok) = (&command[..], &reply)
                 && args::is(name, "SELECT")
@@ -165,9 +166,9 @@ impl Executor {
     /// Publishes the events of a `SORT` that was executed key by key.
     pub(crate) fn notify_sorted(&self, args: &[Bytes], reply: &Frame) {
         if self.shared.tracks_key_events() {
-            let existing = |key| Looked { key, before: true, after: true };
-            let looked: Vec<_> = written_keys(args).into_iter().map(existing).collect();
-            events_of(args, reply, &looked)
+            let existing = |key| KeyPresence { key, before: true, after: true };
+            let presence: Vec<_> = written_keys(args).into_iter().map(existing).collect();
+            events_of(args, reply, &presence)
                 .iter()
                 .for_each(|event| self.shared.publish_event(self.database, event));
         }
@@ -182,11 +183,7 @@ impl Executor {
     }
 }
 
-/// Returns the destination database of `MOVE` or `COPY`.
-fn target(args: &[Bytes]) -> Option<Database> {
-    let raw = match args {
-        [name, _, raw] if args::is(name, "MOVE") => raw,
-        _ => args.get(args.iter().rposition(|arg| args::is(arg, "DB"))? + 1)?,
-    };
-    Database::parse(raw).ok()
+fn events_of(args: &[Bytes], reply: &Frame, keys: &[KeyPresence]) -> Vec<KeyspaceEvent> {
+    let spec = args.first().and_then(|name| table::find(name));
+    spec.map(|spec| spec.events(args, reply, keys)).unwrap_or_default()
 }

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use simpledynamo_actors::{messages::errors::check_length, settings::KEY_BYTES_MAX};
 use simpledynamo_data::{
+    commands::spec::ReplyShape,
     common::args::{self, Failure},
-    dispatch::table::Shape,
     frame::Frame,
     operation::{Command, Context},
     value::{Key, database::Database},
@@ -57,7 +57,7 @@ impl Call<'_> {
         &self,
         bytes: &[u8],
         command: Command,
-        shape: Shape,
+        shape: ReplyShape,
     ) -> Result<Action, Failure> {
         // `SET … IFEQ` has two values. Each may be within its limit while both exceed a frame.
         const ENVELOPE_BYTES: usize = 1_024;
@@ -83,7 +83,7 @@ pub(crate) enum Action {
     /// Closes the connection without a reply.
     Disconnect,
     /// A single-key command for the key's coordinator.
-    Single { key: Key, command: Command, shape: Shape },
+    Single { key: Key, command: Command, shape: ReplyShape },
     /// A task that starts after all earlier commands of the connection have finished.
     Task(LocalBoxFuture<'static, Frame>),
     /// Like `Task`, but it may block until the connection closes.

@@ -5,7 +5,7 @@
 
 use super::{Shared, Spec, increment};
 use bytes::Bytes;
-use simpledynamo_actors::common::metrics::{Histogram, Reading};
+use simpledynamo_actors::common::metrics::{Histogram, HistogramSnapshot};
 use simpledynamo_data::{frame::Frame, operation::Command};
 use std::{
     cell::{Cell, RefCell},
@@ -96,7 +96,7 @@ pub(crate) struct CommandCounters {
 
 impl CommandCounters {
     /// Returns the histogram of durations, in microseconds.
-    pub(crate) fn times(&self) -> Reading {
+    pub(crate) fn times(&self) -> HistogramSnapshot {
         self.times.read()
     }
 }

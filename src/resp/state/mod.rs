@@ -38,7 +38,7 @@ use simpledynamo_actors::{
     common::{clock::Clock, log_limit::LogLimiter},
     messages::{AskStatus, NodeHandle, Phase},
     settings::Limits,
-    transaction::{Maker, Transactions},
+    transaction::{Initiator, Transactions},
 };
 use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
 use simpledynamo_protocol::{
@@ -167,7 +167,7 @@ impl Shared {
     ) -> Shared {
         let clock = Clock::system();
         let (me, execute) = (settings.me, node.execute.clone());
-        let transactions = Transactions::new(me, execute, clock.clone(), Maker::Clients);
+        let transactions = Transactions::new(me, execute, clock.clone(), Initiator::Clients);
         let clients_max = settings.limits.clients;
         let backlog = Backlog::new(settings.limits.client_output_bytes, settings.registry_bytes());
         Shared {

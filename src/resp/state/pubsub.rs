@@ -12,7 +12,7 @@ use super::{
     inbox::{Backlog, Inbox, Subscription, SubscriptionCounts},
 };
 use bytes::Bytes;
-use simpledynamo_actors::messages::TellAll;
+use simpledynamo_actors::messages::Broadcast;
 use simpledynamo_data::{
     common::{args::Failure, glob},
     frame::Frame,
@@ -178,7 +178,7 @@ impl Shared {
     pub(crate) fn publish(&self, topic: Topic, channel: &[u8], body: &[u8]) -> u64 {
         let body = Value::from(body);
         let receivers = self.pubsub.deliver(topic, channel, &body);
-        self.node.tell_all.do_send(TellAll(News { topic, name: channel.into(), body }));
+        self.node.broadcast.do_send(Broadcast(News { topic, name: channel.into(), body }));
         receivers
     }
 

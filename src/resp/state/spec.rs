@@ -6,8 +6,8 @@
 use super::{Action, Call};
 use bytes::Bytes;
 use simpledynamo_data::{
+    commands::spec::{CommandHandler, CommandSpec},
     common::args::{self, Failure},
-    dispatch::table::{CommandSpec, How},
 };
 
 pub(crate) type Spec = CommandSpec<Handler>;
@@ -18,7 +18,7 @@ type HandlerFn = fn(&mut Call<'_>) -> Result<Action, Failure>;
 pub(crate) enum Handler {
     Function(HandlerFn),
     /// A data command, with its entry in the data package's table.
-    Data(&'static CommandSpec<How>),
+    Data(&'static CommandSpec<CommandHandler>),
 }
 
 /// A command that reads the key in its first argument.
@@ -57,7 +57,7 @@ pub(crate) const fn container(name: &'static str, subcommands: &'static [Spec]) 
 }
 
 /// The server's spec of a data command.
-pub(crate) fn data(data: &'static CommandSpec<How>) -> Spec {
+pub(crate) fn data(data: &'static CommandSpec<CommandHandler>) -> Spec {
     let spec = Spec::read(data.name, data.arity, Handler::Data(data)).flags(data.flags);
     Spec { keys: data.keys, ..spec.about(data.group, data.since, data.summary) }
 }

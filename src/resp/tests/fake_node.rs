@@ -7,9 +7,9 @@ use simpledynamo_actors::{
     common::peer_status::PeerStatuses,
     flow::Reader,
     messages::{
-        AskChosen, AskStatus, AskTable, AskTraffic, ChosenPage, Completed, CountKeys, Execute,
-        LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase, RequestFigures, ScanPage,
-        Status, Table, TellAll, Traffic, Verdict, VoterState,
+        AskStatus, AskTable, AskTraffic, Broadcast, Completed, CountKeys, Execute, ExportKeys,
+        ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, NodeHandle, Page, Phase,
+        RequestStats, ScanPage, Status, Table, Traffic, Verdict,
     },
 };
 use simpledynamo_data::value::database::Database;
@@ -71,7 +71,7 @@ impl FakeState {
         if let Some(datum) = next {
             let version = current.map_or(0, |record| record.stamp.version) + 1;
             let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5554) }, version };
-            self.rows.insert(row, Record { stamp, datum, recent: DedupTable::default() });
+            self.rows.insert(row, Record { stamp, datum, dedup: DedupTable::default() });
         }
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(result), took: self.takes });
     }
@@ -105,7 +105,7 @@ impl FakeNode {
         let state = Rc::new(RefCell::new(state));
         let address = Actor::start(FakeNode { state: Rc::clone(&state), ring });
         let peers = PeerStatuses::default();
-        peers.allow(simpledynamo_protocol::message::status::CONTENTS);
+        peers.allow(simpledynamo_protocol::message::status::DATA_FORMAT);
         let handle = NodeHandle {
             execute: address.clone().recipient().into(),
             scan: address.clone().recipient(),
@@ -116,7 +116,7 @@ impl FakeNode {
             table: address.clone().recipient(),
             status: address.clone().recipient(),
             traffic: address.clone().recipient(),
-            tell_all: address.recipient(),
+            broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
             news: broadcast::channel(16).0,
             expired,
@@ -145,9 +145,9 @@ impl Handler<Execute> for FakeNode {
     }
 }
 
-impl Handler<TellAll> for FakeNode {
+impl Handler<Broadcast> for FakeNode {
     type Result = ();
-    fn handle(&mut self, _: TellAll, _: &mut Self::Context) {}
+    fn handle(&mut self, _: Broadcast, _: &mut Self::Context) {}
 }
 
 impl Handler<ScanPage> for FakeNode {
@@ -160,9 +160,13 @@ impl Handler<ScanPage> for FakeNode {
     }
 }
 
-impl Handler<AskChosen> for FakeNode {
-    type Result = Result<ChosenPage, Reason>;
-    fn handle(&mut self, AskChosen { from, to }: AskChosen, _: &mut Self::Context) -> Self::Result {
+impl Handler<ExportKeys> for FakeNode {
+    type Result = Result<ExportPage, Reason>;
+    fn handle(
+        &mut self,
+        ExportKeys { from, to }: ExportKeys,
+        _: &mut Self::Context,
+    ) -> Self::Result {
         let state = self.state.borrow();
         let mut found = state.live(from).filter(|(at, _)| *at <= to).peekable();
         let (mut chosen, mut doubtful) = (Vec::new(), Vec::new());
@@ -174,7 +178,7 @@ impl Handler<AskChosen> for FakeNode {
                 chosen.push((key, record.datum.clone()));
             }
         }
-        Ok(ChosenPage { chosen, doubtful, next: found.next().map(|(at, _)| at) })
+        Ok(ExportPage { chosen, doubtful, next: found.next().map(|(at, _)| at) })
     }
 }
 
@@ -223,7 +227,7 @@ impl Handler<AskTable> for FakeNode {
             peer: simpledynamo_actors::settings::address::Address::read("127.0.0.1:12108").unwrap(),
             position: format!("{:?}", self.ring.position(id).unwrap()),
             share: self.ring.share(id),
-            standing: if id == me { VoterState::Me } else { VoterState::Trusted },
+            standing: if id == me { Liveness::Me } else { Liveness::Trusted },
         };
         MessageResult(Table { me, nodes: self.ring.nodes().map(member).collect() })
     }
@@ -247,7 +251,7 @@ impl Handler<AskStatus> for FakeNode {
             rows: state.rows.len() as u64,
             live: state.live(0).count() as u64,
             level: true,
-            requests: RequestFigures { operations: state.operations, ..Default::default() },
+            requests: RequestStats { operations: state.operations, ..Default::default() },
             ..Status::default()
         })
     }

@@ -152,7 +152,7 @@ async fn multi_key_commands_are_atomic() {
     }
     // No intent or refusal of a transaction remains.
     let is_free = |row: &Record| match &row.datum {
-        Datum::Held(held) => held.intentions.is_empty() && held.refused.is_empty(),
+        Datum::Locked(held) => held.intents.is_empty() && held.refused.is_empty(),
         _ => true,
     };
     until(|| server.state.borrow().rows.values().all(is_free)).await;

@@ -8,7 +8,7 @@ use std::path::Path;
 /// Creates a certificate authority and a node certificate.
 fn files(folder: &Path) -> TlsFiles {
     let tls = folder.join("tls");
-    authority::found(&tls, &[Host::read("127.0.0.1").unwrap()]).unwrap();
+    authority::create(&tls, &[Host::read("127.0.0.1").unwrap()]).unwrap();
     TlsFiles {
         certificate: tls.join(authority::CERTIFICATE),
         key: tls.join(authority::KEY),

@@ -229,7 +229,7 @@ with tempfile.TemporaryDirectory() as home:
         def a_backup_is_restored():
             told = run("backup", file)
             assert f" keys in {file}, " in told, told
-            assert f"{file} is whole: " in run("verify", file)
+            assert f"{file} is intact: " in run("verify", file)
             assert "--replace restores over them" in run("restore", file, code=1)
             for ring in rings:
                 ring.flushdb()

@@ -1,6 +1,6 @@
 //! The Rust interface of release 0.2.0, as its README, `docs/actors.md` and `docs/harness.md` show.
 
-use crate::support::{LONG_DEADLINE, PATIENCE, free_ports};
+use crate::support::{LONG_DEADLINE, WAIT_TIMEOUT, free_ports};
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
     Cx, EntityRef, Failed, Handle, JoinError, Joining, Look, Ring, entity,
@@ -69,7 +69,7 @@ fn open(dir: &Path) -> Result<Joining, JoinError> {
 
 /// Repeats a message with an idempotency key until it is handled.
 async fn add_once(counter: EntityRef<Counter>, id: &str, n: u64) -> u64 {
-    let counter = counter.once(id).within(PATIENCE);
+    let counter = counter.once(id).within(WAIT_TIMEOUT);
     loop {
         match counter.ask(Add(n)).await {
             Ok(sum) => return sum,
@@ -99,7 +99,7 @@ async fn messages_timers_jobs_and_watches() -> Result<(), Box<dyn Error>> {
         assert_eq!(mails.recv().await.as_deref(), Some("17"));
         Ok(())
     };
-    tokio::time::timeout(PATIENCE, program).await?
+    tokio::time::timeout(WAIT_TIMEOUT, program).await?
 }
 
 fn count(_client: u32, n: u64, _: &mut Rng) -> (Key, Command) {

@@ -5,7 +5,8 @@ mod numbers;
 mod values;
 
 use simpledynamo_data::{
-    operation::{Applied, Command, Context, Reply, apply},
+    dispatch::apply,
+    operation::{Applied, Command, Context, Reply},
     value::Datum,
 };
 

@@ -9,11 +9,11 @@ use crate::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects, Write},
     message::{
-        Ask, Message, Outcome, Request,
+        Message, Outcome, Request, RpcId,
         chain::{Announce, ConfigRound, RegisterMessage},
     },
     record::{Key, Record, ballot::Ballot, dedup::OpId},
-    register::proposer::{self, Known, Proposer},
+    register::proposer::{self, CachedState, Proposer},
     ring::{NodeId, RangeId, chain_config::Config, quorum::Quorum},
     time::Time,
 };
@@ -60,9 +60,9 @@ impl ConfigRegister {
             // All surviving members notice a failure at about the same time.
             contended: true,
         };
-        let ask = Ask { n: u64::from(id.0) << 32, ..core.next_rpc() };
+        let rpc = RpcId { n: u64::from(id.0) << 32, ..core.next_rpc() };
         let seed = core.incarnation << 32 ^ u64::from(core.me.0) << 8 ^ u64::from(id.0);
-        let proposer = Proposer::new(key.clone(), config, Known::default(), ask, seed);
+        let proposer = Proposer::new(key.clone(), config, CachedState::default(), rpc, seed);
         ConfigRegister { key, row, proposer, in_progress: None }
     }
 
@@ -137,7 +137,7 @@ impl RangeChain {
             record: false,
             key: self.register.key.clone(),
             command,
-            patience: u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
             expires: u64::MAX,
         };
         self.register.in_progress = Some((op, purpose));
@@ -154,9 +154,9 @@ impl RangeChain {
         io: &mut ChainIo<'_>,
     ) {
         if let RegisterMessage::State(state) = &body
-            && self.is_learning(state.ask)
+            && self.is_learning(state.rpc)
         {
-            return self.on_learner_response(core, from, state.held.clone(), io);
+            return self.on_learner_response(core, from, state.stored.clone(), io);
         }
         let mut effects = Effects::new();
         let row = self.register.row.as_ref();
@@ -181,7 +181,7 @@ impl RangeChain {
     /// Resends the current round's request after a reconnect to `node`.
     pub(super) fn resend_round(&mut self, core: &mut Core, node: NodeId, io: &mut ChainIo<'_>) {
         let mut effects = Effects::new();
-        self.register.proposer.repeat(node, &mut effects);
+        self.register.proposer.resend(node, &mut effects);
         self.apply_effects(core, effects, io);
     }
 

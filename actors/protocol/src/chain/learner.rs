@@ -11,7 +11,7 @@ use super::{Chain, ChainIo, Core, RangeChain};
 use crate::{
     effect::{Effect, Effects, Write},
     message::{
-        Ask, Held, Query,
+        Query, RpcId, StoredRecord,
         chain::{ConfigRound, RegisterMessage},
     },
     record::{Record, ballot::Stamp, stamp_of},
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 /// The other replicas' records of a range's configuration register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Learning {
-    ask: Ask,
+    rpc: RpcId,
     answers: BTreeMap<NodeId, Option<Record>>,
     until: Time,
 }
@@ -52,8 +52,8 @@ impl Chain {
                 range.state = MemberState::lost();
                 out.push(Effect::Persist(Write::MemberState(range.id, MemberState::lost())));
             }
-            let ask = self.core.next_rpc();
-            range.learning = Some(Learning { ask, answers: BTreeMap::new(), until: now });
+            let rpc = self.core.next_rpc();
+            range.learning = Some(Learning { rpc, answers: BTreeMap::new(), until: now });
         }
         self.vote_if_learned();
     }
@@ -72,7 +72,7 @@ impl Chain {
     }
 
     pub(super) fn vote_if_learned(&mut self) {
-        let learner = self.standing() == VoterState::Learner;
+        let learner = self.voter_state() == VoterState::Learner;
         if learner && self.ranges.values().all(|range| range.learning.is_none()) {
             self.core.acceptor.vote();
         }
@@ -80,8 +80,8 @@ impl Chain {
 }
 
 impl RangeChain {
-    pub(super) fn is_learning(&self, ask: Ask) -> bool {
-        self.learning.as_ref().is_some_and(|learning| learning.ask == ask)
+    pub(super) fn is_learning(&self, rpc: RpcId) -> bool {
+        self.learning.as_ref().is_some_and(|learning| learning.rpc == rpc)
     }
 
     /// Queries the replicas that have not responded. If all have responded and they differ, asks
@@ -95,15 +95,15 @@ impl RangeChain {
         learning.until = now + core.settings.request_timeout;
         if learning.answers.len() == others.len() {
             learning.answers.clear();
-            learning.ask = core.next_rpc();
-            let at = usize::try_from(learning.ask.n).unwrap_or(0) % others.len().max(1);
+            learning.rpc = core.next_rpc();
+            let at = usize::try_from(learning.rpc.n).unwrap_or(0) % others.len().max(1);
             if let Some(to) = others.get(at) {
                 let body = RegisterMessage::Settle;
                 return io.send(**to, ConfigRound { range: self.id, body });
             }
         }
         for to in others.into_iter().filter(|node| !learning.answers.contains_key(node)) {
-            let query = Query { key: self.register.key().clone(), ask: learning.ask, have: None };
+            let query = Query { key: self.register.key().clone(), rpc: learning.rpc, cached: None };
             let body = RegisterMessage::Query(query);
             io.send(*to, ConfigRound { range: self.id, body });
         }
@@ -113,14 +113,14 @@ impl RangeChain {
         &mut self,
         core: &mut Core,
         from: NodeId,
-        held: Held,
+        held: StoredRecord,
         io: &mut ChainIo<'_>,
     ) {
         let others = self.replicas.len().saturating_sub(1);
         let Some(learning) = &mut self.learning else { return };
         let record = match held {
-            Held::Record(record) => Some(record),
-            Held::Nothing | Held::Same(_) => None,
+            StoredRecord::Record(record) => Some(record),
+            StoredRecord::Nothing | StoredRecord::Same(_) => None,
         };
         learning.answers.insert(from, record);
         let stamps: Vec<Option<Stamp>> =

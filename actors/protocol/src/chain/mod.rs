@@ -41,10 +41,10 @@ mod write;
 use crate::{
     command::Context,
     effect::{Effect, Effects, Write},
-    message::{self, Ask, Collect, Message, askers},
+    message::{self, Collect, Message, RpcId, callers},
     node::headroom::Headroom,
     record::{Key, Record, ballot::Stamp},
-    register::acceptor::{Acceptor, Durable, VoterState},
+    register::acceptor::{Acceptor, AcceptorState, VoterState},
     ring::{
         NodeId, RangeId, Ring,
         chain_config::{Config, MemberState},
@@ -76,19 +76,19 @@ impl Settings {
 
 /// A node's persistent chain state. Empty for a new node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Kept {
+pub struct StoredChains {
     /// The record that the local acceptor has accepted in each configuration register.
     pub configs: BTreeMap<RangeId, Record>,
-    pub seats: BTreeMap<RangeId, MemberState>,
+    pub member_states: BTreeMap<RangeId, MemberState>,
 }
 
-impl Kept {
+impl StoredChains {
     /// The state of a node in a new cluster: a member of the first chain of each of its ranges.
     #[must_use]
-    pub fn first(ring: &Ring, me: NodeId) -> Kept {
+    pub fn first(ring: &Ring, me: NodeId) -> StoredChains {
         let state = |range| (range, MemberState::first(&ring.preference_list(range)));
-        let seats = ring.ranges_of(me).into_iter().map(state).collect();
-        Kept { configs: BTreeMap::new(), seats }
+        let member_states = ring.ranges_of(me).into_iter().map(state).collect();
+        StoredChains { configs: BTreeMap::new(), member_states }
     }
 }
 
@@ -118,12 +118,12 @@ struct Core {
 
 impl Core {
     fn votes(&self) -> bool {
-        self.acceptor.standing() == VoterState::Voter
+        self.acceptor.voter_state() == VoterState::Voter
     }
 
-    fn next_rpc(&mut self) -> Ask {
+    fn next_rpc(&mut self) -> RpcId {
         self.last_rpc += 1;
-        Ask { incarnation: self.incarnation, asker: askers::CHAIN, n: self.last_rpc }
+        RpcId { incarnation: self.incarnation, caller: callers::CHAIN, n: self.last_rpc }
     }
 }
 
@@ -198,14 +198,14 @@ impl Chain {
     pub fn new(
         settings: Settings,
         incarnation: u64,
-        durable: Durable,
-        kept: &Kept,
-        standing: VoterState,
+        durable: AcceptorState,
+        kept: &StoredChains,
+        voter_state: VoterState,
         now: Time,
     ) -> Chain {
         let me = settings.me;
-        let register = Durable { ceiling: durable.ceiling, absent_floor: 0 };
-        let acceptor = Acceptor::new(me, register, standing);
+        let register = AcceptorState { ceiling: durable.ceiling, absent_floor: 0 };
+        let acceptor = Acceptor::new(me, register, voter_state);
         let absent_floor = durable.absent_floor;
         let (last_rpc, last_op, headroom) = Default::default();
         let mut core =
@@ -232,8 +232,8 @@ impl Chain {
 
     /// Whether the node votes on configurations. Only a voter serves in chains.
     #[must_use]
-    pub fn standing(&self) -> VoterState {
-        self.core.acceptor.standing()
+    pub fn voter_state(&self) -> VoterState {
+        self.core.acceptor.voter_state()
     }
 
     /// The durable ceiling of the configuration registers.
@@ -249,16 +249,16 @@ impl Chain {
 
     /// Returns `None` if this node is not a replica of the range.
     #[must_use]
-    pub fn seat(&self, range: RangeId) -> Option<&MemberState> {
+    pub fn member_state(&self, range: RangeId) -> Option<&MemberState> {
         self.ranges.get(&range).map(|range| &range.state)
     }
 
     /// Whether the node votes and holds every committed write of all its ranges. A learner is never
     /// in sync, because its member states may be left over from an earlier incarnation.
     #[must_use]
-    pub fn is_level(&self) -> bool {
-        let votes = self.standing() == VoterState::Voter;
-        votes && self.ranges.values().all(|range| range.state.is_level(self.core.me))
+    pub fn is_in_sync(&self) -> bool {
+        let votes = self.voter_state() == VoterState::Voter;
+        votes && self.ranges.values().all(|range| range.state.is_in_sync(self.core.me))
     }
 
     /// The ballot promised in a range's configuration register.
@@ -273,12 +273,12 @@ impl Chain {
     /// Makes a node that its peers have welcomed as new a voter, and a member of the first chain of
     /// each of its ranges. Has no effect on a voter or a learner.
     pub fn vote(&mut self, out: &mut Effects) {
-        if self.standing() != VoterState::Outside {
+        if self.voter_state() != VoterState::Unconfirmed {
             return;
         }
         self.core.acceptor.vote();
-        let first = Kept::first(&self.core.settings.ring, self.core.me);
-        for (id, state) in first.seats {
+        let first = StoredChains::first(&self.core.settings.ring, self.core.me);
+        for (id, state) in first.member_states {
             // An earlier incarnation may already have stored this epoch or a later one.
             let new = |range: &&mut RangeChain| range.state.config.epoch < state.config.epoch;
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
@@ -294,7 +294,7 @@ impl Chain {
     /// As head, the node applies no write until another replica has responded. If its store is an
     /// older copy, it finds out by then. Otherwise it could reuse versions for different states.
     pub fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() != VoterState::Voter {
+        if self.voter_state() != VoterState::Voter {
             return;
         }
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
@@ -322,13 +322,14 @@ impl Chain {
         out: &mut Effects,
     ) {
         // A request must still be refused, because its router waits for an answer.
-        if self.standing() == VoterState::Outside && !matches!(message, Message::Request(_)) {
+        if self.voter_state() == VoterState::Unconfirmed && !matches!(message, Message::Request(_))
+        {
             return;
         }
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
         match message {
             Message::Request(mut request) => {
-                request.key.place();
+                request.key.cache_prefix();
                 let id = self.core.settings.ring.range_of_key(&request.key);
                 if let Some(range) = self.ranges.get_mut(&id) {
                     range.on_request(&mut self.core, from, request, io);
@@ -340,10 +341,10 @@ impl Chain {
                 }
             }
             Message::Collect(collect) => self.core.collect(&collect, io),
-            Message::AskDigests(message::AskDigests { range, ask })
-            | Message::AskList(message::AskList { range, ask, .. }) => {
+            Message::AskDigests(message::AskDigests { range, rpc })
+            | Message::AskList(message::AskList { range, rpc, .. }) => {
                 if let Some(range) = self.ranges.get_mut(&range) {
-                    range.on_listing(&mut self.core, from, (ask, message), io);
+                    range.on_listing(&mut self.core, from, (rpc, message), io);
                 }
             }
             message => self.dispatch(from, message, io),
@@ -383,8 +384,8 @@ impl Chain {
 
     /// Resends the unanswered messages to `node` after a reconnect, which may have lost them or
     /// their responses. Timeouts are not extended, and extra calls are harmless.
-    pub fn repeat(&mut self, now: Now, node: NodeId, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() == VoterState::Outside {
+    pub fn resend(&mut self, now: Now, node: NodeId, rows: Rows<'_>, out: &mut Effects) {
+        if self.voter_state() == VoterState::Unconfirmed {
             return;
         }
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
@@ -407,7 +408,7 @@ impl Chain {
 
     /// Handles timeouts. Call at or after [`Chain::next_wake`].
     pub fn wake(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
-        if self.standing() == VoterState::Outside {
+        if self.voter_state() == VoterState::Unconfirmed {
             return;
         }
         let io = &mut ChainIo { now, rows, written: BTreeMap::new(), out };
@@ -419,7 +420,7 @@ impl Chain {
 
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
-        if self.standing() == VoterState::Outside {
+        if self.voter_state() == VoterState::Unconfirmed {
             return None;
         }
         self.ranges.values().filter_map(|range| range.next_wake(&self.core)).min()
@@ -444,10 +445,10 @@ impl Core {
 }
 
 impl RangeChain {
-    fn new(core: &mut Core, id: RangeId, kept: &Kept, now: Time) -> RangeChain {
+    fn new(core: &mut Core, id: RangeId, kept: &StoredChains, now: Time) -> RangeChain {
         let replicas = core.settings.ring.preference_list(id);
         // A welcomed node has stored its member states, so a missing one means lost data.
-        let state = kept.seats.get(&id).cloned().unwrap_or_else(MemberState::lost);
+        let state = kept.member_states.get(&id).cloned().unwrap_or_else(MemberState::lost);
         let row = kept.configs.get(&id).cloned();
         RangeChain {
             id,

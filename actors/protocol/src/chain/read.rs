@@ -22,7 +22,7 @@ use crate::{
     command::{Context, apply},
     effect::Effect,
     message::{
-        Answer, Ask, Message, Outcome, Reason,
+        Answer, Message, Outcome, Reason, RpcId,
         chain::{Confirm, Confirmed},
     },
     ring::NodeId,
@@ -54,7 +54,7 @@ pub(super) struct Reads {
     /// The earliest time for the next confirmation request.
     not_before: Time,
     /// Recent scan requests that this node ignored because it is not the tail.
-    left_to_tail: VecDeque<(NodeId, Ask)>,
+    left_to_tail: VecDeque<(NodeId, RpcId)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -66,7 +66,7 @@ enum Unconfirmed {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Confirmation {
-    ask: Ask,
+    rpc: RpcId,
     /// When to ask the next replica.
     until: Time,
     covers: VecDeque<Unconfirmed>,
@@ -110,14 +110,14 @@ impl Reads {
     }
 
     /// Records a scan request that the tail must answer. Returns whether it was seen before.
-    fn is_repeated(&mut self, from: NodeId, ask: Ask) -> bool {
-        if self.left_to_tail.contains(&(from, ask)) {
+    fn is_repeated(&mut self, from: NodeId, rpc: RpcId) -> bool {
+        if self.left_to_tail.contains(&(from, rpc)) {
             return true;
         }
         if self.left_to_tail.len() >= LISTINGS_MAX {
             self.left_to_tail.pop_front();
         }
-        self.left_to_tail.push_back((from, ask));
+        self.left_to_tail.push_back((from, rpc));
         false
     }
 
@@ -155,13 +155,13 @@ impl RangeChain {
         &mut self,
         core: &mut Core,
         from: NodeId,
-        (ask, request): (Ask, Message),
+        (rpc, request): (RpcId, Message),
         io: &mut ChainIo<'_>,
     ) {
         if self.serves(core) && self.state.config.tail() == Some(core.me) {
             let deadline = io.now.mono + core.settings.request_timeout * LISTING_TIMEOUTS;
             self.reads.push_listing(from, request, deadline);
-        } else if self.reads.is_repeated(from, ask) {
+        } else if self.reads.is_repeated(from, rpc) {
             self.start_survey(core, io);
         }
     }
@@ -188,7 +188,7 @@ impl RangeChain {
             return all.into_iter().for_each(|waiting| self.answer(core, waiting, io));
         }
         let covers = std::mem::take(&mut self.reads.waiting);
-        self.reads.confirmation = Some(Confirmation { ask: core.next_rpc(), until: now, covers });
+        self.reads.confirmation = Some(Confirmation { rpc: core.next_rpc(), until: now, covers });
         self.send_confirm(core, io);
     }
 
@@ -202,9 +202,9 @@ impl RangeChain {
     fn send_confirm(&mut self, core: &Core, io: &mut ChainIo<'_>) {
         let Some(confirmation) = &mut self.reads.confirmation else { return };
         confirmation.until = io.now.mono + core.settings.request_timeout / RETRY_DIVISOR;
-        let (config, ask) = (self.state.config.clone(), confirmation.ask);
+        let (config, rpc) = (self.state.config.clone(), confirmation.rpc);
         if let Some(to) = self.confirmer(core) {
-            io.send(to, Confirm { range: self.id, config, ask });
+            io.send(to, Confirm { range: self.id, config, rpc });
         }
     }
 
@@ -217,9 +217,9 @@ impl RangeChain {
     pub(super) fn resend_confirm(&self, core: &Core, node: NodeId, io: &mut ChainIo<'_>) {
         let confirmation =
             self.reads.confirmation.as_ref().filter(|_| self.confirmer(core) == Some(node));
-        if let Some(Confirmation { ask, .. }) = confirmation {
-            let (config, ask) = (self.state.config.clone(), *ask);
-            io.send(node, Confirm { range: self.id, config, ask });
+        if let Some(Confirmation { rpc, .. }) = confirmation {
+            let (config, rpc) = (self.state.config.clone(), *rpc);
+            io.send(node, Confirm { range: self.id, config, rpc });
         }
     }
 
@@ -238,7 +238,7 @@ impl RangeChain {
             return self.start_register_op(core, RegisterOp::Settle, io);
         }
         let epoch = self.state.config.epoch;
-        io.send(from, Confirmed { range: self.id, epoch, ask: request.ask });
+        io.send(from, Confirmed { range: self.id, epoch, rpc: request.rpc });
     }
 
     pub(super) fn on_confirmed(
@@ -249,7 +249,7 @@ impl RangeChain {
         io: &mut ChainIo<'_>,
     ) {
         let other = from != core.me && self.replicas.contains(&from);
-        let matches = |confirmation: &mut Confirmation| other && confirmation.ask == body.ask;
+        let matches = |confirmation: &mut Confirmation| other && confirmation.rpc == body.rpc;
         let Some(confirmation) = self.reads.confirmation.take_if(matches) else { return };
         let isolated = self.reads.is_failing(self.replicas.len());
         self.reads.failed = 0;
@@ -277,7 +277,7 @@ impl RangeChain {
         let parked = match waiting {
             Unconfirmed::Answer { answer, .. } => return io.send(answer.op.router, answer),
             Unconfirmed::Listing { from: to, request, .. } => {
-                return io.out.push(Effect::List { to, question: request });
+                return io.out.push(Effect::List { to, request });
             }
             Unconfirmed::Read(parked) => parked,
         };

@@ -15,7 +15,7 @@ use super::{ChainIo, Core, RangeChain, config_register::RegisterOp};
 use crate::{
     effect::Write,
     message::{
-        Ask,
+        RpcId,
         chain::{Fitness, Present},
     },
     ring::{NodeId, chain_config::Config, quorum::Quorum},
@@ -39,7 +39,7 @@ pub(super) enum SurveyState {
     Idle,
     /// Waiting for responses. `present` holds those received so far.
     Collecting {
-        ask: Ask,
+        rpc: RpcId,
         until: Time,
         present: BTreeMap<NodeId, Fitness>,
     },
@@ -75,7 +75,7 @@ impl RangeChain {
             self.survey_after = now + SURVEY_PAUSE;
             return self.start_register_op(core, RegisterOp::Settle, io);
         }
-        let ask = core.next_rpc();
+        let rpc = core.next_rpc();
         let until = now + core.settings.request_timeout * SURVEY_TIMEOUTS;
         let mut present = BTreeMap::new();
         for node in &self.replicas {
@@ -83,10 +83,10 @@ impl RangeChain {
                 present.insert(core.me, self.fitness(core));
             } else {
                 let config = self.state.config.clone();
-                io.send(*node, crate::message::chain::Survey { range: self.id, config, ask });
+                io.send(*node, crate::message::chain::Survey { range: self.id, config, rpc });
             }
         }
-        self.survey = SurveyState::Collecting { ask, until, present };
+        self.survey = SurveyState::Collecting { rpc, until, present };
         self.check_survey(core, io);
     }
 
@@ -101,7 +101,7 @@ impl RangeChain {
             return;
         }
         let (epoch, fitness) = (self.state.config.epoch, self.fitness(core));
-        io.send(from, Present { range: self.id, epoch, ask: survey.ask, fitness });
+        io.send(from, Present { range: self.id, epoch, rpc: survey.rpc, fitness });
     }
 
     pub(super) fn on_present(
@@ -111,8 +111,8 @@ impl RangeChain {
         body: &Present,
         io: &mut ChainIo<'_>,
     ) {
-        if let SurveyState::Collecting { ask, present, .. } = &mut self.survey
-            && *ask == body.ask
+        if let SurveyState::Collecting { rpc, present, .. } = &mut self.survey
+            && *rpc == body.rpc
             && body.epoch == self.state.config.epoch
         {
             present.insert(from, body.fitness);
@@ -123,11 +123,11 @@ impl RangeChain {
 
     /// Resends the survey after a reconnect to `node`.
     pub(super) fn resend_survey(&self, node: NodeId, io: &mut ChainIo<'_>) {
-        if let SurveyState::Collecting { ask, present, .. } = &self.survey
+        if let SurveyState::Collecting { rpc, present, .. } = &self.survey
             && !present.contains_key(&node)
         {
-            let (config, ask) = (self.state.config.clone(), *ask);
-            io.send(node, crate::message::chain::Survey { range: self.id, config, ask });
+            let (config, rpc) = (self.state.config.clone(), *rpc);
+            io.send(node, crate::message::chain::Survey { range: self.id, config, rpc });
         }
     }
 
@@ -178,7 +178,7 @@ impl RangeChain {
     /// Withdraws an accepted loss if the chain works without this node, and so has better data.
     fn revoke_accepted_loss(&mut self, core: &Core, io: &mut ChainIo<'_>) {
         if self.state.is_loss_accepted() && self.state.config.since(core.me).is_none() {
-            self.state.level = 0;
+            self.state.in_sync_since = 0;
             io.persist(Write::MemberState(self.id, self.state.clone()));
         }
     }

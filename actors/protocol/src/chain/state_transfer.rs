@@ -23,7 +23,7 @@ use super::{ChainIo, Core, RangeChain};
 use crate::{
     effect::Write,
     message::{
-        Ask, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row,
+        AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId,
         chain::{Attach, Attached},
     },
     record::{Key, Record, ballot::Stamp, stamp_of},
@@ -68,7 +68,7 @@ pub(super) struct Transfer {
     stage: TransferStage,
     kind: TransferKind,
     source: NodeId,
-    ask: Ask,
+    rpc: RpcId,
     /// When the current stage times out or, while idle, when the next pass starts.
     until: Time,
     intervals: VecDeque<(u64, u64)>,
@@ -86,7 +86,7 @@ impl Transfer {
             stage: TransferStage::Idle,
             kind: TransferKind::CatchUp,
             source: NodeId(0),
-            ask: Ask::default(),
+            rpc: RpcId::default(),
             until: now,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
@@ -115,7 +115,7 @@ impl RangeChain {
     /// Abandons the current pass and schedules the next. With `soon`, a member starts immediately.
     pub(super) fn plan_copy(&mut self, core: &Core, soon: bool, now: Time) {
         let member = self.state.config.since(core.me).is_some();
-        let pause = match (member, soon || !self.state.is_level(core.me)) {
+        let pause = match (member, soon || !self.state.is_in_sync(core.me)) {
             (true, true) => Duration::ZERO,
             (true, false) => PASS_EVERY,
             (false, _) => RETRY_EVERY,
@@ -162,11 +162,11 @@ impl RangeChain {
         }
         self.copy.until = now + RETRY_EVERY;
         let Some((kind, source)) = self.next_transfer(core) else { return };
-        let ask = core.next_rpc();
-        (self.copy.kind, self.copy.source, self.copy.ask) = (kind, source, ask);
+        let rpc = core.next_rpc();
+        (self.copy.kind, self.copy.source, self.copy.rpc) = (kind, source, rpc);
         (self.copy.changed, self.copy.skipped_values) = (0, false);
         self.copy.stage = TransferStage::Attaching;
-        io.send(source, Attach { range: self.id, config: self.state.config.clone(), ask });
+        io.send(source, Attach { range: self.id, config: self.state.config.clone(), rpc });
     }
 
     /// Grants a replica's request to copy, if this node is in sync and is its proper source.
@@ -186,7 +186,7 @@ impl RangeChain {
             None => config.tail(),
         };
         if source == Some(core.me) {
-            io.send(from, Attached { range: self.id, epoch: config.epoch, ask: request.ask });
+            io.send(from, Attached { range: self.id, epoch: config.epoch, rpc: request.rpc });
         }
     }
 
@@ -197,21 +197,21 @@ impl RangeChain {
         body: &Attached,
         io: &mut ChainIo<'_>,
     ) {
-        let matches = self.copy.stage == TransferStage::Attaching && self.copy.ask == body.ask;
+        let matches = self.copy.stage == TransferStage::Attaching && self.copy.rpc == body.rpc;
         if !matches || self.copy.source != from || body.epoch != self.state.config.epoch {
             return;
         }
         self.copy.stage = TransferStage::Digests { mine: None, theirs: None };
-        let (ask, range) = (self.start_rpc(core, io.now.mono), self.id);
+        let (rpc, range) = (self.start_rpc(core, io.now.mono), self.id);
         for to in [core.me, from] {
-            io.send(to, AskDigests { ask, range });
+            io.send(to, AskDigests { rpc, range });
         }
     }
 
-    fn start_rpc(&mut self, core: &mut Core, now: Time) -> Ask {
-        self.copy.ask = core.next_rpc();
+    fn start_rpc(&mut self, core: &mut Core, now: Time) -> RpcId {
+        self.copy.rpc = core.next_rpc();
         self.copy.until = now + ASK_TIMEOUT;
-        self.copy.ask
+        self.copy.rpc
     }
 
     /// Handles digests, a listing or records that the current pass requested.
@@ -222,24 +222,24 @@ impl RangeChain {
         message: &Message,
         io: &mut ChainIo<'_>,
     ) {
-        let (ask, me, source) = (self.copy.ask, core.me, self.copy.source);
+        let (rpc, me, source) = (self.copy.rpc, core.me, self.copy.source);
         match (&mut self.copy.stage, message) {
             (TransferStage::Digests { mine, theirs }, Message::Digests(body))
-                if body.ask == ask =>
+                if body.rpc == rpc =>
             {
                 let slot = if from == me { mine } else { theirs };
                 *slot = Some(body.clone());
                 self.compare(core, io);
             }
             (TransferStage::Listing { mine, theirs, .. }, Message::Listed(body))
-                if body.ask == ask =>
+                if body.rpc == rpc =>
             {
                 let slot = if from == me { mine } else { theirs };
                 *slot = Some(body.clone());
                 self.merge(core, io);
             }
             (TransferStage::Fetching { .. }, Message::Records(body))
-                if body.ask == ask && from == source =>
+                if body.rpc == rpc && from == source =>
             {
                 self.on_records(core, body, io);
             }
@@ -275,9 +275,9 @@ impl RangeChain {
 
     fn list(&mut self, core: &mut Core, from: u64, to: u64, io: &mut ChainIo<'_>) {
         self.copy.stage = TransferStage::Listing { to, mine: None, theirs: None };
-        let (ask, range) = (self.start_rpc(core, io.now.mono), self.id);
+        let (rpc, range) = (self.start_rpc(core, io.now.mono), self.id);
         for node in [core.me, self.copy.source] {
-            io.send(node, AskList { ask, range, from, to, rows: LIST_ROWS });
+            io.send(node, AskList { rpc, range, from, to, rows: LIST_ROWS });
         }
     }
 
@@ -326,8 +326,8 @@ impl RangeChain {
         let (next, to) = (*next, *to);
         if !self.copy.wanted.is_empty() {
             let keys = self.copy.wanted.keys().cloned().collect();
-            let ask = self.start_rpc(core, io.now.mono);
-            return io.send(self.copy.source, Fetch { ask, keys });
+            let rpc = self.start_rpc(core, io.now.mono);
+            return io.send(self.copy.source, Fetch { rpc, keys });
         }
         match next {
             Some(next) if next <= to => self.list(core, next, to, io),
@@ -391,8 +391,8 @@ impl RangeChain {
         match self.copy.kind {
             TransferKind::CatchUp => {
                 self.copy.schedule(now + PASS_EVERY);
-                if !self.state.is_level(core.me) {
-                    self.state.level = self.state.config.since(core.me).unwrap_or(0);
+                if !self.state.is_in_sync(core.me) {
+                    self.state.in_sync_since = self.state.config.since(core.me).unwrap_or(0);
                     io.persist(Write::MemberState(self.id, self.state.clone()));
                     self.release(core, io);
                 }

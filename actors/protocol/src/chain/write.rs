@@ -61,7 +61,7 @@ impl Parked {
     pub(super) fn forwarded(&self, now: Time) -> Request {
         let left = self.deadline.since(now).as_millis();
         let patience = u32::try_from(left).unwrap_or(u32::MAX);
-        Request { patience, ..self.request.clone() }
+        Request { timeout_ms: patience, ..self.request.clone() }
     }
 
     pub(super) fn refuse(&self, reason: Reason, io: &mut ChainIo<'_>) {
@@ -79,7 +79,7 @@ impl RangeChain {
         request: Request,
         io: &mut ChainIo<'_>,
     ) {
-        let deadline = io.now.mono + Duration::from_millis(u64::from(request.patience));
+        let deadline = io.now.mono + Duration::from_millis(u64::from(request.timeout_ms));
         let parked = Parked { from, request, deadline };
         if parked.request.expires < io.now.steady {
             return parked.refuse(Reason::Stale, io);
@@ -94,7 +94,7 @@ impl RangeChain {
 
     /// Whether this member may act as head or tail.
     pub(super) fn serves(&self, core: &Core) -> bool {
-        core.votes() && self.state.is_level(core.me)
+        core.votes() && self.state.is_in_sync(core.me)
     }
 
     pub(super) fn is_alone(&self) -> bool {

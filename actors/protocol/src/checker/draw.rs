@@ -31,7 +31,7 @@ struct TimelineRow {
 
 /// Draws the timeline and its legend. `operations` must be sorted by call time.
 #[must_use]
-pub fn time_line(operations: &[Operation]) -> String {
+pub fn timeline(operations: &[Operation]) -> String {
     let scale = Scale::of(operations);
     let mut rows: Vec<TimelineRow> = Vec::new();
     for (index, operation) in operations.iter().enumerate() {

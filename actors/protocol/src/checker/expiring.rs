@@ -93,7 +93,7 @@ fn content_after(content: &Content, op: &ClockedOp, wall: u64) -> Option<Content
     Some(match applied.next {
         Some(Datum::Live { value, expires_at }) => Some((value, expires_at)),
         // These histories contain no collections or transactions.
-        Some(Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Held(_)) => None,
+        Some(Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Locked(_)) => None,
         None => content.clone(),
     })
 }
@@ -101,7 +101,7 @@ fn content_after(content: &Content, op: &ClockedOp, wall: u64) -> Option<Content
 /// Whether the operations of one key are linearizable, or `None` if the search reached its limit.
 /// `wall_range` maps a time of the history to the earliest and latest time that any node's wall
 /// clock may have shown then.
-pub fn explains<'a>(
+pub fn is_linearizable<'a>(
     operations: impl Iterator<Item = &'a Operation>,
     wall_range: impl Fn(u64) -> (WallMillis, WallMillis),
 ) -> Option<bool> {

@@ -145,7 +145,7 @@ pub(super) fn depends_on_clock(command: &Command) -> bool {
         | Command::ExpireAt { .. }
         | Command::Ttl(_)
         | Command::Step(_) => true,
-        Command::Call(call) => !call.is_certain(),
+        Command::Call(call) => !call.is_deterministic(),
         Command::Get
         | Command::Set { .. }
         | Command::GetDel

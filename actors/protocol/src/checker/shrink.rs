@@ -54,7 +54,7 @@ impl fmt::Display for Violation {
             self.operations.len(),
             self.of
         )?;
-        f.write_str(&draw::time_line(&self.operations))
+        f.write_str(&draw::timeline(&self.operations))
     }
 }
 

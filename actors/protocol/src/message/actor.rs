@@ -27,7 +27,7 @@ names! {
 }
 
 /// Caller ids, which route the response to an [RPC](super::Ask) back to the right actor.
-pub mod askers {
+pub mod callers {
     use super::Actor;
 
     /// The failure detector.
@@ -44,21 +44,21 @@ pub mod askers {
     /// RPC's number identifies the operation.
     pub const ROUTER: u64 = 6;
     /// The exchange of peer status.
-    pub const CONDITION: u64 = 7;
+    pub const PEER_STATUS: u64 = 7;
     /// The first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
     /// The actor that uses a caller id.
     #[must_use]
     #[inline]
-    pub fn actor(asker: u64) -> Actor {
-        match asker {
+    pub fn actor(caller: u64) -> Actor {
+        match caller {
             DETECTOR => Actor::Detector,
             CATCH_UP | SWEEP => Actor::Sync,
             SCAN => Actor::Scan,
             CHAIN => Actor::Replica,
             ROUTER => Actor::Router,
-            CONDITION => Actor::Membership,
+            PEER_STATUS => Actor::Membership,
             _ => Actor::Coordinator,
         }
     }

@@ -1,6 +1,6 @@
 //! Messages of anti-entropy, scans and the tombstone sweep.
 
-use super::Ask;
+use super::RpcId;
 use crate::{
     record::{Key, Record, ballot::Stamp},
     ring::RangeId,
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskDigests {
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The range.
     pub range: RangeId,
 }
@@ -20,7 +20,7 @@ pub struct AskDigests {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Digests {
     /// The RPC id of the request.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The range.
     pub range: RangeId,
     /// One [digest](crate::register::digest) per bucket. A scan gets [key
@@ -36,7 +36,7 @@ pub struct Digests {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskList {
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The range.
     pub range: RangeId,
     /// First prefix, inclusive.
@@ -51,7 +51,7 @@ pub struct AskList {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Listed {
     /// The RPC id of the request.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The rows, sorted by ring position.
     pub rows: Vec<Row>,
     /// The prefix at which the next page starts, or `None` after the last page.
@@ -70,8 +70,8 @@ pub struct Row {
     /// The stamp of the stored record.
     pub stamp: Stamp,
     /// The expiry time, if any. A key with transaction state has
-    /// [`ASK_ABSENT`](simpledynamo_data::value::intent::ASK_ABSENT) or
-    /// [`ASK_PRESENT`](simpledynamo_data::value::intent::ASK_PRESENT) instead.
+    /// [`LOCKED_ABSENT`](simpledynamo_data::value::intent::LOCKED_ABSENT) or
+    /// [`LOCKED_PRESENT`](simpledynamo_data::value::intent::LOCKED_PRESENT) instead.
     pub expires_at: Option<u64>,
     /// The time of deletion, if the record is a tombstone.
     pub deleted_at: Option<u64>,
@@ -81,7 +81,7 @@ pub struct Row {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fetch {
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The response has as many records as fit in a frame. The caller asks again for the rest.
     pub keys: Vec<Key>,
 }
@@ -90,7 +90,7 @@ pub struct Fetch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Records {
     /// The RPC id of the request.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The stored records.
     pub records: Vec<(Key, Record)>,
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     message::{
-        Accept, Accepted, Answer, Ask, Message, NoVote, Prepare, Promise, Query, Refused, State,
+        Accept, Accepted, Answer, Message, NoVote, Prepare, Promise, Query, Refused, RpcId, State,
     },
     record::{Key, Record, ballot::Stamp},
     ring::{RangeId, chain_config::Config},
@@ -95,7 +95,7 @@ pub struct Confirm {
     /// The sender's configuration.
     pub config: Config,
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// Replica → tail: the sender had accepted no later configuration when it sent this.
@@ -106,7 +106,7 @@ pub struct Confirmed {
     /// The confirmed epoch.
     pub epoch: u64,
     /// The RPC id of the [`Confirm`].
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// Replica → all replicas: a health check by a node that suspects a broken chain.
@@ -117,7 +117,7 @@ pub struct Survey {
     /// The sender's configuration.
     pub config: Config,
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// The response to a [`Survey`].
@@ -128,7 +128,7 @@ pub struct Present {
     /// The sender's epoch.
     pub epoch: u64,
     /// The RPC id of the survey.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The state of the sender's data.
     pub fitness: Fitness,
 }
@@ -163,7 +163,7 @@ pub struct Attach {
     /// The sender's configuration.
     pub config: Config,
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// Member → replica: the sender is in sync in this epoch. From now on its responses include every
@@ -175,7 +175,7 @@ pub struct Attached {
     /// The sender's epoch.
     pub epoch: u64,
     /// The RPC id of the [`Attach`].
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 impl fmt::Display for ConfigRound {

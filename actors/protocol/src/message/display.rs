@@ -1,7 +1,7 @@
 //! Display of messages: the short form used in logs, test scripts and flow records. It omits some
 //! fields, so different messages can look the same.
 
-use super::{Held, Message, Outcome, chain::Fitness};
+use super::{Message, Outcome, StoredRecord, chain::Fitness};
 use crate::record::Record;
 use std::fmt;
 
@@ -26,13 +26,13 @@ impl fmt::Display for Message {
             Message::Accept(m) => write!(f, " key={} {}", m.key, m.record),
             Message::Accepted(m) => write!(f, " key={} {}", m.key, m.stamp),
             Message::Refused(m) => {
-                write!(f, " key={} ballot={} for {}", m.key, m.asked, m.promised)
+                write!(f, " key={} ballot={} for {}", m.key, m.ballot, m.promised)
             }
             Message::Query(m) => write!(f, " key={}", m.key),
-            Message::State(m) => match &m.held {
-                Held::Nothing => write!(f, " key={} holds nothing", m.key),
-                Held::Same(stamp) => write!(f, " key={} holds the same {stamp}", m.key),
-                Held::Record(record) => write!(f, " key={} holds {record}", m.key),
+            Message::State(m) => match &m.stored {
+                StoredRecord::Nothing => write!(f, " key={} holds nothing", m.key),
+                StoredRecord::Same(stamp) => write!(f, " key={} holds the same {stamp}", m.key),
+                StoredRecord::Record(record) => write!(f, " key={} holds {record}", m.key),
             },
             Message::NoVote(m) => write!(f, " key={} {:?}", m.key, m.reason),
             Message::AskDigests(m) => write!(f, " range={}", m.range),

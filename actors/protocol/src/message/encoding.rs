@@ -11,8 +11,8 @@ use crate::{
     codec::{Encoded, Sink},
     command::{Command, Reply},
     message::{
-        Accept, Accepted, Answer, Ask, Held, Kind, Message, Outcome, Promise, Query, Request,
-        State, chain::Forward,
+        Accept, Accepted, Answer, Message, MessageKind, Outcome, Promise, Query, Request, RpcId,
+        State, StoredRecord, chain::Forward,
     },
     record::{
         Datum, Record,
@@ -46,15 +46,15 @@ structs! {
     Ballot { round, node }
     Stamp { ballot, version }
     OpId { router, incarnation, seq }
-    Ask { incarnation, asker, n }
-    Record { stamp, datum, recent }
-    Request { op, attempt, done_below, record, key, command, patience, expires }
+    RpcId { incarnation, caller, n }
+    Record { stamp, datum, dedup }
+    Request { op, attempt, done_below, record, key, command, timeout_ms, expires }
     Answer { op, attempt, outcome }
     Promise { key, ballot, record }
     Accept { key, record }
     Accepted { key, stamp }
-    Query { key, ask, have }
-    State { key, ask, held }
+    Query { key, rpc, cached }
+    State { key, rpc, stored }
     Forward { range, config, key, record, answers }
 }
 
@@ -89,7 +89,7 @@ enums! {
     Datum { 0 Live { value: bytes, expires_at: at } }
     Reply { 0 Ok {} }
     Outcome { 0 Done { reply: result, recorded: is_recorded } }
-    Held { 1 Same { 0: stamp } 2 Record { 0: record } }
+    StoredRecord { 1 Same { 0: stamp } 2 Record { 0: record } }
     Command {}
     RangeId {}
     Config {}

@@ -18,12 +18,12 @@ pub mod status;
 mod table;
 
 pub use crate::record::dedup::Finished;
-pub use actor::{Actor, askers};
+pub use actor::{Actor, callers};
 pub use anti_entropy::*;
 pub use peers::*;
 pub use request::*;
 pub use rounds::*;
-pub use table::{Family, Kind, Message};
+pub use table::{Message, MessageClass, MessageKind};
 
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
@@ -33,11 +33,11 @@ use std::fmt;
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Ask {
+pub struct RpcId {
     /// The incarnation of the calling node.
     pub incarnation: u64,
-    /// The calling actor, one of the [`askers`].
-    pub asker: u64,
+    /// The calling actor, one of the [`callers`].
+    pub caller: u64,
     /// The caller's sequence number.
     pub n: u64,
 }

@@ -1,6 +1,6 @@
 //! Messages for failure detection, membership, flow records and client notifications.
 
-use super::Ask;
+use super::RpcId;
 use crate::record::{Key, Value, dedup::OpId};
 use serde::{Deserialize, Serialize};
 
@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Probe {
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// The response to a [`Probe`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Alive {
     /// The RPC id of the probe.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// Tells a node that messages for it were dropped, so that it starts anti-entropy.

@@ -24,7 +24,7 @@ pub struct Request {
     /// The command.
     pub command: Command,
     /// Milliseconds within which the coordinator should answer, by its own clock.
-    pub patience: u32,
+    pub timeout_ms: u32,
     /// The time after which no coordinator may start the request, because its deduplication entry
     /// may have been collected with a tombstone. It refers to the steady clock of the node that
     /// holds the request, so a sender converts it to the receiver's clock.

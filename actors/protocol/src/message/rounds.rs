@@ -1,6 +1,6 @@
 //! Messages of the quorum register: the two phases of Paxos, and reads.
 
-use super::{Ask, Reason};
+use super::{Reason, RpcId};
 use crate::record::{
     Key, Record,
     ballot::{Ballot, Stamp},
@@ -51,7 +51,7 @@ pub struct Refused {
     /// The key.
     pub key: Key,
     /// The rejected ballot.
-    pub asked: Ballot,
+    pub ballot: Ballot,
     /// The ballot that the replica has promised.
     pub promised: Ballot,
 }
@@ -62,9 +62,9 @@ pub struct Query {
     /// The key.
     pub key: Key,
     /// The RPC id.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The stamp of a record that the caller already has, and that the response can omit.
-    pub have: Option<Stamp>,
+    pub cached: Option<Stamp>,
 }
 
 /// The response to a [`Query`].
@@ -73,14 +73,14 @@ pub struct State {
     /// The key.
     pub key: Key,
     /// The RPC id of the query.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The replica's durable record.
-    pub held: Held,
+    pub stored: StoredRecord,
 }
 
 /// A replica's record of a key, as reported in a [`State`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Held {
+pub enum StoredRecord {
     /// The key has no row.
     Nothing,
     /// The record that the caller already has.
@@ -89,14 +89,14 @@ pub enum Held {
     Record(Record),
 }
 
-impl Held {
+impl StoredRecord {
     /// The record's stamp, if there is a record.
     #[must_use]
     pub fn stamp(&self) -> Option<Stamp> {
         match self {
-            Held::Nothing => None,
-            Held::Same(stamp) => Some(*stamp),
-            Held::Record(record) => Some(record.stamp),
+            StoredRecord::Nothing => None,
+            StoredRecord::Same(stamp) => Some(*stamp),
+            StoredRecord::Record(record) => Some(record.stamp),
         }
     }
 }
@@ -120,5 +120,5 @@ pub enum Round {
     /// A prepare or an accept with this ballot.
     Ballot(Ballot),
     /// The query with this RPC id.
-    Query(Ask),
+    Query(RpcId),
 }

@@ -9,7 +9,7 @@
 //! A status may be out of date when it arrives, so safety must not depend on it. The exception is
 //! the steady clock, which never falls behind a time that it has reported.
 
-use crate::{message::Ask, time::WallMillis};
+use crate::{message::RpcId, time::WallMillis};
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
@@ -21,14 +21,14 @@ pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskCondition {
     /// The RPC id. Its sequence number is the time of the caller's steady clock.
-    pub ask: Ask,
+    pub rpc: RpcId,
 }
 
 /// A node's status: the response to [`AskCondition`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Condition {
     /// The RPC id of the request.
-    pub ask: Ask,
+    pub rpc: RpcId,
     /// The wall clock, in Unix milliseconds.
     pub wall: WallMillis,
     /// The steady clock, in Unix milliseconds.
@@ -55,9 +55,9 @@ pub struct Condition {
     /// Whether the node serves clients and votes.
     pub ready: bool,
     /// Whether the node has copied all writes that it missed.
-    pub level: bool,
+    pub in_sync: bool,
     /// The newest data format that the node can read: [`DATA_FORMAT`] of its version.
-    pub contents: u32,
+    pub data_format: u32,
     /// The program's version, such as `0.3.0`.
     pub version: String,
 }

@@ -1,8 +1,8 @@
 //! Message table: each message's tag, sender, receiver, metric label and ordering requirement.
 
 use super::{
-    Ask, Finished,
-    actor::{Actor, askers},
+    Finished, RpcId,
+    actor::{Actor, callers},
     anti_entropy::*,
     peers::*,
     request::*,
@@ -23,7 +23,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 names! {
     /// The protocol step under which metrics count a message.
-    Family {
+    MessageClass {
         /// Client requests and their answers.
         Request = "request",
         /// Phase 1, and refusals in any round.
@@ -44,7 +44,7 @@ const ANY_ORDER: bool = true;
 const IN_ORDER: bool = false;
 
 /// A message struct. Lets generic code name a message type without having a message.
-pub trait Kind: Into<Message> {
+pub trait MessageKind: Into<Message> {
     /// The message's stable tag.
     const TAG: u16;
 }
@@ -52,7 +52,7 @@ pub trait Kind: Into<Message> {
 /// A message's sender or receiver. `Caller` stands for the actor that the RPC id names.
 macro_rules! endpoint {
     ($message:ident Caller) => {
-        $message.asker().map_or(Actor::Coordinator, askers::actor)
+        $message.caller().map_or(Actor::Coordinator, callers::actor)
     };
     ($message:ident $actor:ident) => {
         Actor::$actor
@@ -112,15 +112,15 @@ macro_rules! messages {
             /// The message's metric label.
             #[must_use]
             #[inline]
-            pub fn family(&self) -> Family {
+            pub fn family(&self) -> MessageClass {
                 match self {
-                    $(Message::$name(_) => Family::$family,)+
+                    $(Message::$name(_) => MessageClass::$family,)+
                 }
             }
 
             /// Whether the protocol tolerates duplication and reordering of this message.
             #[must_use]
-            pub fn bears_disorder(&self) -> bool {
+            pub fn tolerates_reordering(&self) -> bool {
                 match self {
                     $(Message::$name(_) => $order,)+
                 }
@@ -151,7 +151,7 @@ macro_rules! messages {
             }
         }
 
-        $(impl Kind for $name {
+        $(impl MessageKind for $name {
             const TAG: u16 = $tag;
         }
 
@@ -213,20 +213,20 @@ impl Message {
     /// The [caller id](askers) of a request for stored data, or of its response.
     #[must_use]
     #[inline]
-    pub fn asker(&self) -> Option<u64> {
-        let ask: &Ask = match self {
-            Message::Query(m) => &m.ask,
-            Message::State(m) => &m.ask,
-            Message::NoVote(NoVote { round: Round::Query(ask), .. }) => ask,
-            Message::AskDigests(m) => &m.ask,
-            Message::Digests(m) => &m.ask,
-            Message::AskList(m) => &m.ask,
-            Message::Listed(m) => &m.ask,
-            Message::Fetch(m) => &m.ask,
-            Message::Records(m) => &m.ask,
+    pub fn caller(&self) -> Option<u64> {
+        let rpc: &RpcId = match self {
+            Message::Query(m) => &m.rpc,
+            Message::State(m) => &m.rpc,
+            Message::NoVote(NoVote { round: Round::Query(rpc), .. }) => rpc,
+            Message::AskDigests(m) => &m.rpc,
+            Message::Digests(m) => &m.rpc,
+            Message::AskList(m) => &m.rpc,
+            Message::Listed(m) => &m.rpc,
+            Message::Fetch(m) => &m.rpc,
+            Message::Records(m) => &m.rpc,
             _ => return None,
         };
-        Some(ask.asker)
+        Some(rpc.caller)
     }
 
     /// The message's key, if it concerns exactly one.

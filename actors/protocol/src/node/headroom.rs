@@ -153,7 +153,7 @@ impl Headroom {
             Headroom::Exhausted => false,
             Headroom::Low => record.datum.value().is_none_or(|new| {
                 let old = stored.and_then(|stored| stored.datum.value());
-                let intends = |stored: &Record| matches!(&stored.datum, Datum::Held(held) if held.intends(new));
+                let intends = |stored: &Record| matches!(&stored.datum, Datum::Locked(held) if held.intends(new));
                 // A transaction may finish, because its intent already holds the new value.
                 old.is_some_and(|old| new.len() < old.len() || new == old)
                     || stored.is_some_and(intends)
@@ -176,7 +176,7 @@ mod tests {
     fn record(value: Option<&str>) -> Record {
         let live = |value: &str| Datum::Live { value: Value::from(value), expires_at: None };
         let datum = value.map_or(Datum::Tombstone { at: 1 }, live);
-        Record { stamp: Default::default(), datum, recent: Default::default() }
+        Record { stamp: Default::default(), datum, dedup: Default::default() }
     }
 
     #[test]

@@ -97,9 +97,9 @@ pub struct PeerIncarnations {
     /// The largest incarnation seen, with any store.
     pub incarnation: u64,
     /// The most recently seen store.
-    pub latest: u64,
+    pub latest_store: u64,
     /// The latest incarnation of that store.
-    pub life: u64,
+    pub latest_incarnation: u64,
     /// Stores that were replaced by others.
     pub former: Vec<u64>,
 }
@@ -110,23 +110,23 @@ impl PeerIncarnations {
         PeerIncarnations {
             store,
             incarnation,
-            latest: store,
-            life: incarnation,
+            latest_store: store,
+            latest_incarnation: incarnation,
             former: Vec::new(),
         }
     }
 
     /// Records that the peer was seen with this store and incarnation.
-    pub fn meet(&mut self, store: u64, incarnation: u64) {
-        if store == self.latest {
-            self.life = self.life.max(incarnation);
+    pub fn observe(&mut self, store: u64, incarnation: u64) {
+        if store == self.latest_store {
+            self.latest_incarnation = self.latest_incarnation.max(incarnation);
         } else {
             self.former.retain(|former| *former != store);
-            self.former.push(self.latest);
+            self.former.push(self.latest_store);
             if self.former.len() > FORMER_MAX {
                 self.former.remove(0);
             }
-            (self.latest, self.life) = (store, incarnation);
+            (self.latest_store, self.latest_incarnation) = (store, incarnation);
         }
         self.incarnation = self.incarnation.max(incarnation);
     }
@@ -138,17 +138,18 @@ impl PeerIncarnations {
         if self.former.contains(&store) {
             return Some(self.incarnation);
         }
-        (store == self.latest && self.life > incarnation).then_some(self.life)
+        (store == self.latest_store && self.latest_incarnation > incarnation)
+            .then_some(self.latest_incarnation)
     }
 
     /// What to tell the peer when it connects with `store`. `commits` is the last commit that its
     /// latest incarnation reported.
     #[must_use]
-    pub fn past(&self, store: u64, commits: u64) -> PeerRecollection {
+    pub fn recollection(&self, store: u64, commits: u64) -> PeerRecollection {
         if self.former.contains(&store) {
             PeerRecollection { incarnation: self.incarnation, commits: 0, replaced: true }
-        } else if store == self.latest {
-            PeerRecollection { incarnation: self.life, commits, replaced: false }
+        } else if store == self.latest_store {
+            PeerRecollection { incarnation: self.latest_incarnation, commits, replaced: false }
         } else {
             PeerRecollection::default()
         }
@@ -232,11 +233,11 @@ mod tests {
     #[test]
     fn a_peers_latest_incarnation_supersedes_earlier_ones() {
         let mut peer = PeerIncarnations::new(1, 10);
-        peer.meet(1, 20);
+        peer.observe(1, 20);
         assert_eq!((peer.later_than(1, 10), peer.later_than(1, 20)), (Some(20), None));
-        assert_eq!(peer.past(1, 7), recollection(20, 7));
+        assert_eq!(peer.recollection(1, 7), recollection(20, 7));
         assert_eq!(
-            (peer.later_than(2, 5), peer.past(2, 7)),
+            (peer.later_than(2, 5), peer.recollection(2, 7)),
             (None, PeerRecollection::default()),
             "a new store"
         );
@@ -245,12 +246,12 @@ mod tests {
     #[test]
     fn a_replaced_store_counts_as_rolled_back() {
         let mut peer = PeerIncarnations::new(1, 10);
-        peer.meet(2, 30);
+        peer.observe(2, 30);
         assert_eq!(peer.later_than(1, 40), Some(30));
-        assert!(peer.past(1, 7).replaced);
-        assert_eq!((peer.store, peer.latest, peer.later_than(2, 30)), (1, 2, None));
+        assert!(peer.recollection(1, 7).replaced);
+        assert_eq!((peer.store, peer.latest_store, peer.later_than(2, 30)), (1, 2, None));
         // If the replaced store is admitted anyway, it replaces the other one.
-        peer.meet(1, 50);
+        peer.observe(1, 50);
         assert_eq!((peer.former.as_slice(), peer.later_than(1, 50)), (&[2][..], None));
     }
 }

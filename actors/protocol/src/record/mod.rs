@@ -17,14 +17,14 @@ pub struct Record {
     /// The key's contents: a value or a tombstone.
     pub datum: Datum,
     /// The results of recent operations that this state contains.
-    pub recent: DedupTable,
+    pub dedup: DedupTable,
 }
 
 impl Record {
     /// The size of the value and the deduplication table.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.datum.value().map_or(0, |value| value.len()) + self.recent.bytes()
+        self.datum.value().map_or(0, |value| value.len()) + self.dedup.bytes()
     }
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for Record {
                 write!(f, "{} {} of {} B", self.stamp, kind.name(), value.len())
             }
             Datum::Tombstone { .. } => write!(f, "{} deleted", self.stamp),
-            Datum::Held(held) => {
+            Datum::Locked(held) => {
                 write!(f, "{} {} in a transaction", self.stamp, held.datum.kind_name())
             }
         }

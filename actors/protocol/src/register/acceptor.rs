@@ -18,21 +18,19 @@ use super::promises::PromiseTable;
 use crate::{
     effect::{Effect, Effects, Write},
     message::{
-        Accept, Accepted, Collect, Held, Message, NoVote, Prepare, Promise, Query, Reason, Refused,
-        Round, State,
+        Accept, Accepted, Collect, Message, NoVote, Prepare, Promise, Query, Reason, Refused,
+        Round, State, StoredRecord,
     },
     node::headroom::Headroom,
     record::{Key, Record, ballot::Ballot},
     ring::NodeId,
 };
 
-pub use super::promises::{CEILING_STEP, PROMISES_MAX}; // TEMPORARY
-
 /// The acceptor's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoterState {
     /// Stores nothing until the peers confirm whether this store is new or has lost data.
-    Outside,
+    Unconfirmed,
     /// Stores records, but does not vote.
     Learner,
     Voter,
@@ -40,7 +38,7 @@ pub enum VoterState {
 
 /// The acceptor's persistent state, apart from the records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Durable {
+pub struct AcceptorState {
     /// No round above this one was promised or used.
     pub ceiling: u64,
     /// The largest round of a collected tombstone.
@@ -50,7 +48,7 @@ pub struct Durable {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Acceptor {
     me: NodeId,
-    standing: VoterState,
+    voter_state: VoterState,
     promises: PromiseTable,
     absent_floor: u64,
     headroom: Headroom,
@@ -58,10 +56,10 @@ pub struct Acceptor {
 
 impl Acceptor {
     #[must_use]
-    pub fn new(me: NodeId, durable: Durable, standing: VoterState) -> Acceptor {
+    pub fn new(me: NodeId, durable: AcceptorState, voter_state: VoterState) -> Acceptor {
         Acceptor {
             me,
-            standing,
+            voter_state,
             promises: PromiseTable::new(durable.ceiling),
             absent_floor: durable.absent_floor,
             headroom: Headroom::default(),
@@ -73,8 +71,8 @@ impl Acceptor {
     }
 
     #[must_use]
-    pub fn standing(&self) -> VoterState {
-        self.standing
+    pub fn voter_state(&self) -> VoterState {
+        self.voter_state
     }
 
     /// The ceiling, which is durable once the effects returned so far have been executed.
@@ -91,19 +89,19 @@ impl Acceptor {
     /// Becomes a learner. `peers_ceiling` must be the largest ceiling of **all** peers, so that the
     /// floor covers every promise that this node has forgotten.
     pub fn learn(&mut self, peers_ceiling: u64, out: &mut Effects) {
-        self.standing = VoterState::Learner;
+        self.voter_state = VoterState::Learner;
         self.promises.raise_floor(peers_ceiling, out);
     }
 
     /// Becomes a voter. The node must be new to all peers, or have caught up with the other
     /// replicas of each of its ranges.
     pub fn vote(&mut self) {
-        self.standing = VoterState::Voter;
+        self.voter_state = VoterState::Voter;
     }
 
     /// Allocates a ballot with a round above `above` for the local coordinator, and promises it.
     pub fn begin(&mut self, key: &Key, above: u64, stored: Option<&Record>, out: &mut Effects) {
-        if self.standing != VoterState::Voter {
+        if self.voter_state != VoterState::Voter {
             return self.no_vote(self.me, key, Round::Begin, out);
         }
         let round = self.promises.next_round(above.max(self.promised(key, stored).round));
@@ -119,7 +117,7 @@ impl Acceptor {
         out: &mut Effects,
     ) {
         let Prepare { key, ballot } = request;
-        if self.standing != VoterState::Voter {
+        if self.voter_state != VoterState::Voter {
             return self.no_vote(from, key, Round::Ballot(*ballot), out);
         }
         let promised = self.promised(key, stored);
@@ -141,7 +139,7 @@ impl Acceptor {
     ) {
         let Accept { key, record } = request;
         let stamp = record.stamp;
-        if self.standing == VoterState::Outside {
+        if self.voter_state == VoterState::Unconfirmed {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
         }
         let promised = self.promised(&key, stored);
@@ -158,7 +156,7 @@ impl Acceptor {
             self.promises.release(&key, stamp.ballot);
             out.push(Effect::Persist(Write::Put(key.clone(), record)));
         }
-        if self.standing == VoterState::Learner {
+        if self.voter_state == VoterState::Learner {
             return self.no_vote(from, &key, Round::Ballot(stamp.ballot), out);
         }
         out.push(Effect::Send { to: from, message: Accepted { key, stamp }.into() });
@@ -166,8 +164,8 @@ impl Acceptor {
 
     /// Responds with the durable record.
     pub fn query(&self, from: NodeId, request: &Query, stored: Option<&Record>, out: &mut Effects) {
-        if self.standing != VoterState::Voter {
-            return self.no_vote(from, &request.key, Round::Query(request.ask), out);
+        if self.voter_state != VoterState::Voter {
+            return self.no_vote(from, &request.key, Round::Query(request.rpc), out);
         }
         let message = Self::answer_to(request, stored).into();
         out.push(Effect::Send { to: from, message });
@@ -177,11 +175,13 @@ impl Acceptor {
     #[must_use]
     pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
         let held = match stored {
-            None => Held::Nothing,
-            Some(record) if request.have == Some(record.stamp) => Held::Same(record.stamp),
-            Some(record) => Held::Record(record.clone()),
+            None => StoredRecord::Nothing,
+            Some(record) if request.cached == Some(record.stamp) => {
+                StoredRecord::Same(record.stamp)
+            }
+            Some(record) => StoredRecord::Record(record.clone()),
         };
-        State { key: request.key.clone(), ask: request.ask, held }
+        State { key: request.key.clone(), rpc: request.rpc, stored: held }
     }
 
     /// Stores a record that [catch-up](super::catchup) has **proved to be chosen**, regardless of
@@ -193,7 +193,7 @@ impl Acceptor {
         stored: Option<&Record>,
         out: &mut Effects,
     ) {
-        if self.standing == VoterState::Outside
+        if self.voter_state == VoterState::Unconfirmed
             || (stored.is_none() && self.may_be_collected(&record))
         {
             return;
@@ -250,7 +250,7 @@ impl Acceptor {
     }
 
     fn refuse(to: NodeId, key: &Key, asked: Ballot, promised: Ballot, out: &mut Effects) {
-        let message = Message::from(Refused { key: key.clone(), asked, promised });
+        let message = Message::from(Refused { key: key.clone(), ballot: asked, promised });
         out.push(Effect::Send { to, message });
     }
 

@@ -31,7 +31,7 @@
 
 use super::digest;
 use crate::{
-    message::{Ask, AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row},
+    message::{AskDigests, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId},
     record::{Key, Record, ballot::Stamp},
     ring::{NodeId, RangeId, Ring},
     time::Time,
@@ -76,15 +76,15 @@ pub enum Step {
     /// then call [`CatchUp::repaired`].
     Repair { key: Key },
     /// The pass is complete: the node is in sync, and a learner may now vote.
-    Level { copied: u64, repaired: u64 },
+    InSync { copied: u64, repaired: u64 },
 }
 
 #[derive(Clone, Debug)]
 enum CatchUpStage {
     Idle,
-    Digests { ask: Ask, answers: BTreeMap<NodeId, Digests>, learners: BTreeSet<NodeId> },
-    Listing { ask: Ask, to: u64, answers: BTreeMap<NodeId, Listed> },
-    Copying { ask: Ask, from: Option<NodeId>, next: Option<u64>, to: u64 },
+    Digests { rpc: RpcId, answers: BTreeMap<NodeId, Digests>, learners: BTreeSet<NodeId> },
+    Listing { rpc: RpcId, to: u64, answers: BTreeMap<NodeId, Listed> },
+    Copying { rpc: RpcId, from: Option<NodeId>, next: Option<u64>, to: u64 },
 }
 
 #[derive(Clone, Debug)]
@@ -92,7 +92,7 @@ pub struct CatchUp {
     me: NodeId,
     ring: Ring,
     learner: bool,
-    ask: Ask,
+    rpc: RpcId,
     /// Ranges that remain in this pass, starting with the current one.
     ranges: VecDeque<RangeId>,
     stage: CatchUpStage,
@@ -126,12 +126,12 @@ pub struct CatchUp {
 impl CatchUp {
     /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
     #[must_use]
-    pub fn new(me: NodeId, ring: Ring, learner: bool, ask: Ask) -> CatchUp {
+    pub fn new(me: NodeId, ring: Ring, learner: bool, rpc: RpcId) -> CatchUp {
         CatchUp {
             me,
             ring,
             learner,
-            ask,
+            rpc,
             ranges: VecDeque::new(),
             stage: CatchUpStage::Idle,
             until: Time::default(),
@@ -155,7 +155,7 @@ impl CatchUp {
     }
 
     /// Sets whether the disk is nearly full, in which case only tombstones are copied.
-    pub fn spare_disk(&mut self, disk_full: bool) {
+    pub fn set_disk_full(&mut self, disk_full: bool) {
         self.disk_full = disk_full;
     }
 
@@ -213,8 +213,8 @@ impl CatchUp {
 
     pub fn message(&mut self, now: Time, from: NodeId, message: Message, out: &mut Vec<Step>) {
         match (&mut self.stage, message) {
-            (CatchUpStage::Digests { ask, answers, learners }, Message::Digests(body))
-                if *ask == body.ask =>
+            (CatchUpStage::Digests { rpc, answers, learners }, Message::Digests(body))
+                if *rpc == body.rpc =>
             {
                 // Another learner's rows cannot be trusted.
                 if body.votes || from == self.me {
@@ -228,8 +228,8 @@ impl CatchUp {
                     self.compare(now, out);
                 }
             }
-            (CatchUpStage::Listing { ask, answers, .. }, Message::Listed(body))
-                if *ask == body.ask =>
+            (CatchUpStage::Listing { rpc, answers, .. }, Message::Listed(body))
+                if *rpc == body.rpc =>
             {
                 if !body.votes && from != self.me {
                     return self.give_up_range(now, out);
@@ -239,8 +239,8 @@ impl CatchUp {
                     self.merge(now, out);
                 }
             }
-            (CatchUpStage::Copying { ask, from: source, .. }, Message::Records(body))
-                if *ask == body.ask && *source == Some(from) =>
+            (CatchUpStage::Copying { rpc, from: source, .. }, Message::Records(body))
+                if *rpc == body.rpc && *source == Some(from) =>
             {
                 self.copy(now, from, body, out);
             }
@@ -274,10 +274,10 @@ impl CatchUp {
         self.advance(now, out);
     }
 
-    fn start_rpc(&mut self, now: Time) -> Ask {
-        self.ask.n += 1;
+    fn start_rpc(&mut self, now: Time) -> RpcId {
+        self.rpc.n += 1;
         self.until = now + ASK_TIMEOUT;
-        self.ask
+        self.rpc
     }
 
     fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
@@ -287,11 +287,11 @@ impl CatchUp {
     }
 
     fn ask_digests(&mut self, now: Time, range: RangeId, out: &mut Vec<Step>) {
-        let ask = self.start_rpc(now);
+        let rpc = self.start_rpc(now);
         self.stage =
-            CatchUpStage::Digests { ask, answers: BTreeMap::new(), learners: BTreeSet::new() };
+            CatchUpStage::Digests { rpc, answers: BTreeMap::new(), learners: BTreeSet::new() };
         for to in self.ring.preference_list(range) {
-            out.push(Step::Send { to, message: AskDigests { ask, range }.into() });
+            out.push(Step::Send { to, message: AskDigests { rpc, range }.into() });
         }
     }
 
@@ -333,17 +333,17 @@ impl CatchUp {
 
     fn list(&mut self, now: Time, from: u64, to: u64, out: &mut Vec<Step>) {
         let Some(range) = self.ranges.front().copied() else { return };
-        let ask = self.start_rpc(now);
-        self.stage = CatchUpStage::Listing { ask, to, answers: BTreeMap::new() };
+        let rpc = self.start_rpc(now);
+        self.stage = CatchUpStage::Listing { rpc, to, answers: BTreeMap::new() };
         for to_node in self.participants.clone() {
-            let message = AskList { ask, range, from, to, rows: LIST_ROWS }.into();
+            let message = AskList { rpc, range, from, to, rows: LIST_ROWS }.into();
             out.push(Step::Send { to: to_node, message });
         }
     }
 
     /// Compares the listings up to the end of the shortest one. The next page covers the rest.
     fn merge(&mut self, now: Time, out: &mut Vec<Step>) {
-        let CatchUpStage::Listing { to, answers, ask, .. } =
+        let CatchUpStage::Listing { to, answers, rpc, .. } =
             std::mem::replace(&mut self.stage, CatchUpStage::Idle)
         else {
             return;
@@ -359,7 +359,7 @@ impl CatchUp {
         for (key, rows) in keys {
             self.reconcile(key, &rows, &answers);
         }
-        self.stage = CatchUpStage::Copying { ask, from: None, next, to };
+        self.stage = CatchUpStage::Copying { rpc, from: None, next, to };
         self.advance(now, out);
     }
 
@@ -413,7 +413,7 @@ impl CatchUp {
 
     /// Continues the repairs and fetches of the current page, and then lists the next page.
     fn advance(&mut self, now: Time, out: &mut Vec<Step>) {
-        let CatchUpStage::Copying { ask, from, next, to } = &mut self.stage else { return };
+        let CatchUpStage::Copying { rpc, from, next, to } = &mut self.stage else { return };
         while self.repairing.len() < REPAIRS_MAX {
             let Some(key) = self.to_repair.pop_front() else { break };
             self.repairing.insert(key.clone());
@@ -424,10 +424,10 @@ impl CatchUp {
         }
         if let Some((source, keys)) = self.wanted.iter().find(|(_, keys)| !keys.is_empty()) {
             let source = *source;
-            self.ask.n += 1;
+            self.rpc.n += 1;
             self.until = now + ASK_TIMEOUT;
-            (*ask, *from) = (self.ask, Some(source));
-            let fetch = Fetch { ask: self.ask, keys: keys.keys().cloned().collect() };
+            (*rpc, *from) = (self.rpc, Some(source));
+            let fetch = Fetch { rpc: self.rpc, keys: keys.keys().cloned().collect() };
             out.push(Step::Send { to: source, message: fetch.into() });
             return;
         }
@@ -499,7 +499,7 @@ impl CatchUp {
         if self.complete {
             let (copied, repaired) = (self.copied, self.repaired);
             self.learner = false;
-            out.push(Step::Level { copied, repaired });
+            out.push(Step::InSync { copied, repaired });
         } else {
             self.rerun = true;
         }

@@ -18,7 +18,7 @@ use simpledynamo_data::{
     common::splitmix,
     value::{
         database::{DATABASES, Database},
-        intent::{ASK_ABSENT, ASK_PRESENT},
+        intent::{LOCKED_ABSENT, LOCKED_PRESENT},
     },
 };
 use std::collections::BTreeMap;
@@ -96,8 +96,8 @@ impl Digests {
             *sum = sum.wrapping_add(self::row(prefix, row.stamp));
         }
         summary.rows += 1;
-        let live = row.deleted_at.is_none() && row.expires_at != Some(ASK_ABSENT);
-        let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > ASK_PRESENT;
+        let live = row.deleted_at.is_none() && row.expires_at != Some(LOCKED_ABSENT);
+        let expires = |at: &WallMillis| row.deleted_at.is_none() && *at > LOCKED_PRESENT;
         let new = (u64::from(live), row.expires_at.filter(expires));
         summary.live += new.0;
         if let Some(rows) = summary.database_rows(&row.key) {
@@ -198,7 +198,7 @@ mod tests {
         Record {
             stamp: Stamp { ballot: Ballot { round: 1, node: NodeId(5554) }, version },
             datum: Datum::Live { value: Value::from("v"), expires_at: None },
-            recent: crate::record::dedup::DedupTable::default(),
+            dedup: crate::record::dedup::DedupTable::default(),
         }
     }
 

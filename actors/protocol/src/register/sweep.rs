@@ -24,12 +24,12 @@
 //! stay until the clocks catch up.
 
 use crate::{
-    message::{Ask, AskList, Collect, Listed, Message, Row},
+    message::{AskList, Collect, Listed, Message, Row, RpcId},
     record::{Key, ballot::Stamp},
     ring::{NodeId, RangeId, Ring},
     time::{Now, Time},
 };
-use simpledynamo_data::value::intent::ASK_PRESENT;
+use simpledynamo_data::value::intent::LOCKED_PRESENT;
 use std::{collections::BTreeMap, time::Duration};
 
 use super::catchup::{ASK_TIMEOUT, LIST_ROWS};
@@ -57,11 +57,11 @@ enum SweepStage {
     Idle,
     /// Listing a page of the local rows.
     ListingLocal {
-        ask: Ask,
+        rpc: RpcId,
     },
     /// Listing the same page at all replicas, because it has old tombstones.
     ListingAll {
-        ask: Ask,
+        rpc: RpcId,
         old: BTreeMap<Key, Stamp>,
         answers: BTreeMap<NodeId, Listed>,
         next: Option<u64>,
@@ -78,7 +78,7 @@ pub struct Sweep {
     watch: Duration,
     /// Old tombstones by key prefix, each with the time since which all replicas hold it.
     watched: BTreeMap<u64, (Stamp, Time)>,
-    ask: Ask,
+    rpc: RpcId,
     /// Intervals that remain in this round. The current one is last.
     intervals: Vec<(u64, u64)>,
     stage: SweepStage,
@@ -93,7 +93,7 @@ impl Sweep {
         me: NodeId,
         ring: Ring,
         (grace, lifetime): (Duration, Duration),
-        ask: Ask,
+        rpc: RpcId,
     ) -> Option<Sweep> {
         let range =
             ring.ranges().find(|range| ring.preference_list(*range).first() == Some(&me))?;
@@ -106,7 +106,7 @@ impl Sweep {
             // within another.
             watch: lifetime * 2,
             watched: BTreeMap::new(),
-            ask,
+            rpc,
             intervals: Vec::new(),
             stage: SweepStage::Idle,
             until: Time::default(),
@@ -137,17 +137,17 @@ impl Sweep {
             self.intervals.reverse();
         }
         let Some((from, to)) = self.intervals.last().copied() else { return };
-        let ask = self.start_rpc(now);
-        self.stage = SweepStage::ListingLocal { ask };
-        self.send_list(self.me, ask, from, to, out);
+        let rpc = self.start_rpc(now);
+        self.stage = SweepStage::ListingLocal { rpc };
+        self.send_list(self.me, rpc, from, to, out);
     }
 
     pub fn message(&mut self, now: Now, from: NodeId, body: Listed, out: &mut Vec<Step>) {
         match &mut self.stage {
-            SweepStage::ListingLocal { ask } if *ask == body.ask && from == self.me => {
+            SweepStage::ListingLocal { rpc } if *rpc == body.rpc && from == self.me => {
                 self.on_local_listing(now, &body, out)
             }
-            SweepStage::ListingAll { ask, answers, .. } if *ask == body.ask => {
+            SweepStage::ListingAll { rpc, answers, .. } if *rpc == body.rpc => {
                 answers.insert(from, body);
                 if answers.len() == self.ring.replicas() {
                     self.collect(now, out);
@@ -159,7 +159,7 @@ impl Sweep {
 
     fn on_local_listing(&mut self, now: Now, body: &Listed, out: &mut Vec<Step>) {
         out.extend(body.rows.iter().filter_map(|row| match row.expires_at? {
-            ..=ASK_PRESENT => Some(Step::Recover { key: row.key.clone() }),
+            ..=LOCKED_PRESENT => Some(Step::Recover { key: row.key.clone() }),
             at => (at <= now.wall).then(|| Step::Expire { key: row.key.clone() }),
         }));
         let Some((from, to)) = self.intervals.last().copied() else { return };
@@ -168,10 +168,10 @@ impl Sweep {
         if old.is_empty() {
             return self.page_done(now, body.next);
         }
-        let ask = self.start_rpc(now);
-        self.stage = SweepStage::ListingAll { ask, old, answers: BTreeMap::new(), next: body.next };
+        let rpc = self.start_rpc(now);
+        self.stage = SweepStage::ListingAll { rpc, old, answers: BTreeMap::new(), next: body.next };
         for node in self.ring.preference_list(self.range) {
-            self.send_list(node, ask, from, to, out);
+            self.send_list(node, rpc, from, to, out);
         }
     }
 
@@ -263,14 +263,14 @@ impl Sweep {
         self.until = now.mono + pause;
     }
 
-    fn start_rpc(&mut self, now: Now) -> Ask {
-        self.ask.n += 1;
+    fn start_rpc(&mut self, now: Now) -> RpcId {
+        self.rpc.n += 1;
         self.until = now.mono + ASK_TIMEOUT;
-        self.ask
+        self.rpc
     }
 
-    fn send_list(&self, to_node: NodeId, ask: Ask, from: u64, to: u64, out: &mut Vec<Step>) {
-        let message = AskList { ask, range: self.range, from, to, rows: LIST_ROWS }.into();
+    fn send_list(&self, to_node: NodeId, rpc: RpcId, from: u64, to: u64, out: &mut Vec<Step>) {
+        let message = AskList { rpc, range: self.range, from, to, rows: LIST_ROWS }.into();
         out.push(Step::Send { to: to_node, message });
     }
 }
@@ -278,19 +278,20 @@ impl Sweep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_data::value::intent::ASK_ABSENT;
+    use simpledynamo_data::value::intent::LOCKED_ABSENT;
 
     #[test]
     fn keys_with_transaction_state_are_handed_to_recovery() {
         let (me, key) = (NodeId(5554), Key::from("k"));
         let now = Now { wall: 1_000, ..Now::default() };
-        for marker in [ASK_ABSENT, ASK_PRESENT] {
-            let mut sweep = Sweep::new(me, Ring::new([me], 1), Default::default(), Ask::default());
+        for marker in [LOCKED_ABSENT, LOCKED_PRESENT] {
+            let mut sweep =
+                Sweep::new(me, Ring::new([me], 1), Default::default(), RpcId::default());
             let (sweep, mut out) = (sweep.as_mut().unwrap(), Vec::new());
             sweep.wake(now, &mut Vec::new());
             let (stamp, expires_at) = (Stamp::default(), Some(marker));
             let rows = vec![Row { key: key.clone(), stamp, expires_at, deleted_at: None }];
-            let listed = Listed { ask: sweep.ask, rows, next: None, votes: true, absent_floor: 0 };
+            let listed = Listed { rpc: sweep.rpc, rows, next: None, votes: true, absent_floor: 0 };
             sweep.message(now, me, listed, &mut out);
             assert_eq!(out, [Step::Recover { key: key.clone() }]);
         }

@@ -127,7 +127,7 @@ pub struct MemberState {
     pub config: Config,
     /// The join epoch of the membership in which the replica holds every committed write. Otherwise
     /// 0 or [`LOSS_ACCEPTED`].
-    pub level: u64,
+    pub in_sync_since: u64,
     /// Whether every row is committed or was received in the current membership. A former member
     /// may still hold uncommitted writes that the chain has dropped.
     pub clean: bool,
@@ -137,30 +137,30 @@ impl MemberState {
     /// The state of a replica in a new cluster.
     #[must_use]
     pub fn first(replicas: &[NodeId]) -> MemberState {
-        MemberState { config: Config::first(replicas), level: 1, clean: true }
+        MemberState { config: Config::first(replicas), in_sync_since: 1, clean: true }
     }
 
     /// The state of a replica that has lost an unknown amount of data.
     #[must_use]
     pub fn lost() -> MemberState {
-        MemberState { config: Config::default(), level: 0, clean: false }
+        MemberState { config: Config::default(), in_sync_since: 0, clean: false }
     }
 
     /// The state after an operator has accepted the replica's loss.
     #[must_use]
     pub fn loss_accepted() -> MemberState {
-        MemberState { level: LOSS_ACCEPTED, ..MemberState::lost() }
+        MemberState { in_sync_since: LOSS_ACCEPTED, ..MemberState::lost() }
     }
 
     #[must_use]
     pub fn is_loss_accepted(&self) -> bool {
-        self.level == LOSS_ACCEPTED
+        self.in_sync_since == LOSS_ACCEPTED
     }
 
     /// Whether `me` holds every committed write, and so may act as head or tail.
     #[must_use]
-    pub fn is_level(&self, me: NodeId) -> bool {
-        self.level > 0 && self.config.since(me) == Some(self.level)
+    pub fn is_in_sync(&self, me: NodeId) -> bool {
+        self.in_sync_since > 0 && self.config.since(me) == Some(self.in_sync_since)
     }
 
     /// The state after adopting a newer configuration.
@@ -173,7 +173,11 @@ impl MemberState {
         if stays {
             return MemberState { config, ..self.clone() };
         }
-        MemberState { config, level: 0, clean: self.clean && self.config.since(me).is_none() }
+        MemberState {
+            config,
+            in_sync_since: 0,
+            clean: self.clean && self.config.since(me).is_none(),
+        }
     }
 
     /// Adopts a configuration while the loss is accepted. If this node restarts the chain alone,
@@ -186,7 +190,7 @@ impl MemberState {
             () if since.is_some() || self.config.epoch == 0 => (LOSS_ACCEPTED, self.clean),
             () => (0, false),
         };
-        MemberState { config, level, clean }
+        MemberState { config, in_sync_since: level, clean }
     }
 }
 
@@ -210,27 +214,27 @@ mod tests {
     fn a_node_with_accepted_loss_is_in_sync_only_if_it_restarts_the_chain() {
         let me = NODES[1];
         let accepted = MemberState::loss_accepted().moved_to(Config::first(&NODES), me);
-        assert!(accepted.is_loss_accepted() && !accepted.is_level(me));
+        assert!(accepted.is_loss_accepted() && !accepted.is_in_sync(me));
         let alone = accepted.moved_to(accepted.config.restarted_from(me), me);
-        assert!(alone.is_level(me) && alone.clean);
+        assert!(alone.is_in_sync(me) && alone.clean);
         let other = accepted.moved_to(accepted.config.restarted_from(NODES[0]), me);
-        assert!(!other.is_loss_accepted() && !other.is_level(me) && !other.clean);
-        assert!(!other.moved_to(other.config.joined_by(me), me).is_level(me));
+        assert!(!other.is_loss_accepted() && !other.is_in_sync(me) && !other.clean);
+        assert!(!other.moved_to(other.config.joined_by(me), me).is_in_sync(me));
     }
 
     #[test]
     fn a_removed_member_is_out_of_sync_even_if_it_missed_its_removal() {
         let me = NODES[0];
         let state = MemberState::first(&NODES);
-        assert!(state.is_level(me));
+        assert!(state.is_in_sync(me));
         let without = state.config.keeping(|node| node != NODES[1]);
-        assert!(state.moved_to(without, me).is_level(me));
+        assert!(state.moved_to(without, me).is_in_sync(me));
         let removed = state.config.keeping(|node| node != me);
         let back = removed.joined_by(me);
         let missed_removal = state.moved_to(back.clone(), me);
-        assert!(!missed_removal.is_level(me) && !missed_removal.clean);
+        assert!(!missed_removal.is_in_sync(me) && !missed_removal.clean);
         let saw_removal =
             MemberState { clean: true, ..state.moved_to(removed, me) }.moved_to(back, me);
-        assert!(!saw_removal.is_level(me) && saw_removal.clean);
+        assert!(!saw_removal.is_in_sync(me) && saw_removal.clean);
     }
 }

@@ -246,7 +246,7 @@ mod tests {
             for number in 5_000..6_000 {
                 let bare = Key::from(number.to_string().as_str());
                 let mut placed = bare.clone();
-                placed.place();
+                placed.cache_prefix();
                 assert_eq!((&placed, placed.prefix()), (&bare, Position::of(&bare).prefix()));
                 assert_eq!(ring.range_of_key(&placed), ring.range_of(&bare));
                 assert_eq!(ring.replicas_of_key(&placed), ring.replicas_of(&bare));

@@ -18,7 +18,7 @@ mod step;
 mod window;
 
 pub use quorum_read::answers_router;
-pub use step::{Asked, Step, Verdict};
+pub use step::{PeerRole, Step, Verdict};
 
 use crate::{
     command::Command,
@@ -42,10 +42,10 @@ use window::Window;
 pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A coordinator's deadline is at least this much earlier than its router's.
-pub const LAST_WORD: Duration = Duration::from_millis(25);
+pub const ANSWER_MARGIN: Duration = Duration::from_millis(25);
 
 /// Limit on how far stalls of this node extend an operation's deadline.
-pub const STANDSTILL_MAX: Duration = Duration::from_secs(30);
+pub const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// The largest `deadline` setting. Nodes may have different ones.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 /// short grace period, as in tests, the lifetime is at most half of that period.
 #[must_use]
 pub fn request_lifetime(deadline: Duration, grace: Duration) -> Duration {
-    (deadline + STANDSTILL_MAX).min(grace / 2)
+    (deadline + STALL_MAX).min(grace / 2)
 }
 
 /// Limit on resends of one attempt after reconnects. Either direction may break, repeatedly.
@@ -87,7 +87,7 @@ pub struct Config {
 struct Unanswered {
     since: Time,
     seq: u64,
-    by: Asked,
+    role: PeerRole,
 }
 
 #[derive(Clone, Debug)]
@@ -147,7 +147,7 @@ impl Routing {
     /// Makes this one of a node's `routers` routers. It uses the sequence numbers that are
     /// congruent to `remainder`.
     #[must_use]
-    pub fn one_of(self, routers: u64, remainder: u64) -> Routing {
+    pub fn sharded(self, routers: u64, remainder: u64) -> Routing {
         let step = routers.max(1);
         Routing { seq: remainder, step, pending: Window::new(step), ..self }
     }
@@ -217,7 +217,7 @@ impl Routing {
         let expires = now.steady.saturating_add(lifetime);
         let now = now.mono;
         let deadline = now + self.config.deadline;
-        key.place();
+        key.cache_prefix();
         let replicas = SmallVec::from_slice(self.ring.replicas_of_key(&key));
         self.by_key.insert((key.prefix(), seq));
         let pending = Pending {
@@ -228,7 +228,7 @@ impl Routing {
             reading: None,
             next: now,
             deadline,
-            deadline_max: deadline + STANDSTILL_MAX,
+            deadline_max: deadline + STALL_MAX,
             expires,
         };
         self.pending.push(seq, pending);
@@ -323,7 +323,7 @@ impl Routing {
                     continue;
                 }
                 let (op, node, sent) = (self.op(seq), open.to, open.sent);
-                out.push(Step::TimedOut { op, node, by: Asked::Coordinator, sent });
+                out.push(Step::TimedOut { op, node, role: PeerRole::Coordinator, sent });
             }
             if pending.deadline <= now {
                 let verdict = pending.verdict();
@@ -409,11 +409,11 @@ impl Routing {
     fn report_timeouts(&mut self, now: Time, out: &mut Vec<Step>) {
         let timeout = self.config.request_timeout;
         let (router, incarnation) = (self.me, self.incarnation);
-        self.unanswered.retain(|node, Unanswered { since, seq, by }| {
+        self.unanswered.retain(|node, Unanswered { since, seq, role }| {
             let due = now.since(*since) >= timeout;
             if due {
                 let op = OpId { router, incarnation, seq: *seq };
-                out.push(Step::TimedOut { op, node: *node, by: *by, sent: *since });
+                out.push(Step::TimedOut { op, node: *node, role: *role, sent: *since });
             }
             !due
         });
@@ -463,8 +463,8 @@ impl Routing {
 
     /// Discounts a stall of this node, such as a suspension or CPU starvation. Responses may be
     /// waiting unread, so the stall counts against neither peers nor operations. A deadline moves
-    /// by at most [`STANDSTILL_MAX`] in total.
-    pub fn stood_still(&mut self, span: Duration) {
+    /// by at most [`STALL_MAX`] in total.
+    pub fn discount_stall(&mut self, span: Duration) {
         let unanswered = self.unanswered.values_mut().map(|unanswered| &mut unanswered.since);
         for time in self.heard.values_mut().chain(unanswered) {
             *time = *time + span;
@@ -477,7 +477,7 @@ impl Routing {
                 attempt.sent = attempt.sent + span;
             }
             if let Some(reading) = &mut pending.reading {
-                reading.stood_still(span);
+                reading.discount_stall(span);
             }
             self.timers.insert((pending.next, seq));
         }
@@ -547,7 +547,7 @@ impl Routing {
         let done_below = oldest(&self.by_key, &pending.key);
         // The coordinator gives up a little earlier, so that its answer arrives in time.
         let left = pending.deadline.since(now);
-        let left = left.saturating_sub((left / 10).max(LAST_WORD));
+        let left = left.saturating_sub((left / 10).max(ANSWER_MARGIN));
         let patience = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         // The timeout doubles with each cycle through the replicas, to ease an overload.
         let rounds = pending.distinct_attempts() / pending.replicas.len().max(1);
@@ -561,15 +561,15 @@ impl Routing {
             record: pending.attempts.len() > 1 && !pending.command.is_read(),
             key: pending.key.clone(),
             command: pending.command.clone(),
-            patience,
+            timeout_ms: patience,
             expires: pending.expires,
         };
-        out.push(Step::Ask { to, request, why });
+        out.push(Step::Request { to, request, why });
         if to != self.me {
             self.unanswered.entry(to).or_insert(Unanswered {
                 since: now,
                 seq,
-                by: Asked::Coordinator,
+                role: PeerRole::Coordinator,
             });
         }
         if resend {

@@ -11,10 +11,10 @@
 //! Like a coordinator, a router must [discard](Routing::forget) the responses of a node that has
 //! lost its store.
 
-use super::{Asked, Routing, Step, Unanswered, Verdict, pending::Pending};
+use super::{PeerRole, Routing, Step, Unanswered, Verdict, pending::Pending};
 use crate::{
     command::{Context, apply},
-    message::{Ask, Held, Message, NoVote, Query, Round, State, askers},
+    message::{Message, NoVote, Query, Round, RpcId, State, StoredRecord, callers},
     record::{Record, ballot::Stamp, stamp_of},
     register::proposer::LAST_REPLICA_WAIT,
     ring::{NodeId, quorum::Quorum},
@@ -45,7 +45,7 @@ pub(super) struct QuorumRead {
 
 impl QuorumRead {
     /// Discounts a stall of this node.
-    pub(super) fn stood_still(&mut self, span: Duration) {
+    pub(super) fn discount_stall(&mut self, span: Duration) {
         self.sent = self.sent + span;
     }
 
@@ -103,7 +103,7 @@ impl QuorumRead {
 /// Whether `message` responds to a router's query, rather than a coordinator's.
 #[must_use]
 pub fn answers_router(message: &Message) -> bool {
-    message.asker() == Some(askers::ROUTER)
+    message.caller() == Some(callers::ROUTER)
 }
 
 impl Pending {
@@ -152,11 +152,15 @@ impl Routing {
 
     fn query(&mut self, now: Time, seq: u64, to: NodeId, first: bool, out: &mut Vec<Step>) {
         let Some(pending) = self.pending.get(seq) else { return };
-        let have = pending.reading.as_ref().and_then(|reading| stamp_of(reading.own.as_ref()));
-        let query = Query { key: pending.key.clone(), ask: self.rpc_id(seq), have };
+        let cached = pending.reading.as_ref().and_then(|reading| stamp_of(reading.own.as_ref()));
+        let query = Query { key: pending.key.clone(), rpc: self.rpc_id(seq), cached };
         out.push(Step::Query { to, op: self.op(seq), query, first });
         if to != self.me {
-            self.unanswered.entry(to).or_insert(Unanswered { since: now, seq, by: Asked::Replica });
+            self.unanswered.entry(to).or_insert(Unanswered {
+                since: now,
+                seq,
+                role: PeerRole::Replica,
+            });
         }
     }
 
@@ -173,12 +177,12 @@ impl Routing {
         }
     }
 
-    fn rpc_id(&self, seq: u64) -> Ask {
-        Ask { incarnation: self.incarnation, asker: askers::ROUTER, n: seq }
+    fn rpc_id(&self, seq: u64) -> RpcId {
+        RpcId { incarnation: self.incarnation, caller: callers::ROUTER, n: seq }
     }
 
     /// Handles a replica's response, as selected by [`answers_router`].
-    pub fn told(
+    pub fn on_read_response(
         &mut self,
         now: Now,
         from: NodeId,
@@ -203,19 +207,19 @@ impl Routing {
     ) {
         self.heard(now.mono, from);
         let Some(size) = self.config.reads else { return };
-        let seq = body.ask.n;
-        let is_ours = self.rpc_id(seq) == body.ask;
+        let seq = body.rpc.n;
+        let is_ours = self.rpc_id(seq) == body.rpc;
         let Some(pending) = self.pending.get_mut(seq).filter(|it| is_ours && it.key == body.key)
         else {
             return;
         };
         let Some(reading) = &mut pending.reading else { return };
-        let stamp = body.held.stamp();
+        let stamp = body.stored.stamp();
         if !reading.record_response(from, ReadResponse::Holds(stamp)) {
             return;
         }
         if from == self.me
-            && let Held::Record(record) = &body.held
+            && let StoredRecord::Record(record) = &body.stored
         {
             reading.own = Some(record.clone());
         }
@@ -228,10 +232,10 @@ impl Routing {
         if pending.attempts.is_empty() && reading.first_agree_on(stamp, quorum) {
             self.read_hedge.sample(now.mono.since(reading.sent));
         }
-        let record = match &body.held {
-            Held::Nothing => None,
-            Held::Record(record) => Some(record),
-            Held::Same(_) => match &reading.own {
+        let record = match &body.stored {
+            StoredRecord::Nothing => None,
+            StoredRecord::Record(record) => Some(record),
+            StoredRecord::Same(_) => match &reading.own {
                 Some(own) if Some(own.stamp) == stamp => Some(own),
                 _ => return,
             },
@@ -262,12 +266,12 @@ impl Routing {
         out: &mut Vec<Step>,
     ) {
         self.heard(now, from);
-        let Round::Query(ask) = body.round else { return };
-        let is_ours = self.rpc_id(ask.n) == ask;
-        let pending = self.pending.get_mut(ask.n).filter(|it| is_ours && it.key == body.key);
+        let Round::Query(rpc) = body.round else { return };
+        let is_ours = self.rpc_id(rpc.n) == rpc;
+        let pending = self.pending.get_mut(rpc.n).filter(|it| is_ours && it.key == body.key);
         let Some(reading) = pending.and_then(|pending| pending.reading.as_mut()) else { return };
         if reading.record_response(from, ReadResponse::Void) {
-            self.check_read(now, ask.n, suspected, out);
+            self.check_read(now, rpc.n, suspected, out);
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Send a request to a coordinator.
-    Ask {
+    Request {
         to: NodeId,
         request: Request,
         /// The reason for this attempt, for flow records, if it is a fallback or a resend.
@@ -34,12 +34,12 @@ pub enum Step {
         agreed: Option<Stamp>,
     },
     /// `node` did not answer in time a request that was sent at `sent`.
-    TimedOut { op: OpId, node: NodeId, by: Asked, sent: Time },
+    TimedOut { op: OpId, node: NodeId, role: PeerRole, sent: Time },
 }
 
 /// The role in which a node received a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum PeerRole {
     Coordinator,
     Replica,
 }
@@ -52,7 +52,7 @@ pub enum Verdict {
     /// The operation did not take effect, and never will.
     NotApplied(Reason),
     /// The operation was not attempted, because the disks of these replicas are nearly full.
-    NoRoom(Vec<NodeId>),
+    DiskFull(Vec<NodeId>),
     /// The operation may have taken effect, or may take effect later.
     Unknown,
 }

@@ -19,7 +19,7 @@ mod recovery;
 pub use recovery::{Conflict, ConflictTracker, recover};
 
 use crate::{
-    routing::{DEADLINE_MAX, STANDSTILL_MAX},
+    routing::{DEADLINE_MAX, STALL_MAX},
     time::{Now, WallMillis},
 };
 use bytes::Bytes;
@@ -27,11 +27,11 @@ use simpledynamo_data::{
     commands::execution::{Execution, Publication, Stop},
     common::args::Failure,
     frame::Frame,
-    operation::{Command, Context, Reply},
+    operation::{Command, Context, Reply, TxnReply, TxnStep},
     value::{
         Datum, Key,
         database::Database,
-        intent::{ANY_VERSION, Intent, TxnId, TxnReply, TxnStep, fingerprint},
+        intent::{ANY_VERSION, Intent, TxnId, fingerprint},
     },
 };
 use std::{
@@ -48,10 +48,10 @@ const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
 /// The minimum time for which commit markers and refusals stay at their keys after an attempt's
 /// votes were requested, unless its own router removes them. That router needs them for the
 /// duration of two operations.
-pub const REMEMBERED: Duration = DEADLINE_MAX.saturating_add(STANDSTILL_MAX).saturating_mul(3);
+pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).saturating_mul(3);
 /// The maximum age of an attempt's reads. After longer, a key may have been deleted, its tombstone
 /// collected, and its version reached again.
-pub const READS_VALID: Duration = STANDSTILL_MAX;
+pub const READ_AGE_MAX: Duration = STALL_MAX;
 /// The number of attempts before a transaction reserves its keys.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
@@ -59,7 +59,7 @@ const OPTIMISTIC_ATTEMPTS: u32 = 2;
 #[derive(Clone, Debug, PartialEq)]
 pub enum KeyAnswer {
     /// The key's reply to a transaction step, or its report of a conflict.
-    Word(TxnReply),
+    Txn(TxnReply),
     /// The command took effect, with an ordinary reply.
     Reply(Reply),
     /// The command did not take effect, and never will.
@@ -71,16 +71,16 @@ pub enum KeyAnswer {
 /// A transaction's access to keys, clocks and computation. Implemented by nodes and by tests.
 pub trait Registers {
     /// Executes each command on its key, concurrently and at most once. Answers in the same order.
-    fn ask(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
+    fn execute_all(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
     /// Runs the computation of an attempt. A long script must not block other work.
-    fn compute(&self, work: TxnWork) -> impl Future<Output = Done>;
+    fn compute(&self, work: TxnWork) -> impl Future<Output = TxnOutput>;
 
     /// Returns an id that no attempt has had.
-    fn name(&self) -> TxnId;
+    fn new_txn_id(&self) -> TxnId;
 
     /// Backs off for a time that grows with `tries`. Returns false after the deadline.
-    fn pause(&self, tries: u32) -> impl Future<Output = bool>;
+    fn back_off(&self, tries: u32) -> impl Future<Output = bool>;
 
     fn now(&self) -> Now;
 
@@ -112,7 +112,7 @@ pub struct TxnWork {
 
 /// The output of an attempt's computation.
 #[derive(Clone, Debug)]
-pub struct Done {
+pub struct TxnOutput {
     reply: Result<Frame, Stop>,
     changes: Vec<(Key, Datum)>,
     published: Vec<Publication>,
@@ -123,47 +123,49 @@ pub struct Done {
 pub struct TxnResult {
     pub reply: Frame,
     /// Set if the transaction wrote anything. Pass it to [`finish`], preferably after replying.
-    pub committed: Option<CommittedRun>,
+    pub committed: Option<CommittedTxn>,
     /// Pub/sub messages that the caller must now publish.
     pub published: Vec<Publication>,
 }
 
-impl CommittedRun {
+impl CommittedTxn {
     #[must_use]
     pub fn keys(&self) -> &[Key] {
         &self.keys
     }
 }
 
-impl Done {
+impl TxnOutput {
     /// Whether a script exceeded its budget of steps.
     #[must_use]
-    pub fn takes_too_long(&self) -> bool {
-        self.reply == Err(Stop::Alone)
+    pub fn exceeded_steps(&self) -> bool {
+        self.reply == Err(Stop::Standalone)
     }
 }
 
 impl TxnWork {
     /// Runs the computation on this thread. A script may take up to `steps` steps.
     #[must_use]
-    pub fn carry_out(&self, steps: u64) -> Done {
+    pub fn compute(&self, steps: u64) -> TxnOutput {
         let exec = Execution::new(self.context, self.seed).in_database(self.database);
         let mut exec = exec.with_steps(steps).publishing();
         for (key, (datum, version)) in &self.seen {
-            exec.found(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
+            exec.load(key.clone(), datum.clone(), fingerprint(datum.as_ref(), *version));
         }
         let reply = exec.execute(&self.args);
         // A command that fails has no effect.
         match reply.and_then(|reply| Ok((reply, exec.changes()?))) {
-            Ok((reply, changes)) => Done { reply: Ok(reply), changes, published: exec.published() },
-            Err(stop) => Done { reply: Err(stop), changes: Vec::new(), published: Vec::new() },
+            Ok((reply, changes)) => {
+                TxnOutput { reply: Ok(reply), changes, published: exec.published() }
+            }
+            Err(stop) => TxnOutput { reply: Err(stop), changes: Vec::new(), published: Vec::new() },
         }
     }
 }
 
 /// A committed attempt whose intents have not all been applied yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommittedRun {
+pub struct CommittedTxn {
     txn: TxnId,
     keys: Vec<Key>,
     is_reserved: bool,
@@ -247,7 +249,7 @@ async fn attempt(
         seen.extend(read);
         let done = registers.compute(TxnWork { seen: seen.clone(), context, ..work.clone() }).await;
         match done.reply {
-            Err(Stop::Look(keys)) => wanted.extend(keys),
+            Err(Stop::Fetch(keys)) => wanted.extend(keys),
             _ => break done,
         }
     };
@@ -263,15 +265,15 @@ async fn attempt(
         };
         let unchanged = seen.len() < 2 || {
             let again = read_keys(registers, seen.keys().cloned().collect()).await?;
-            states(&again) == states(&seen) && since(registers, began) < READS_VALID
+            states(&again) == states(&seen) && since(registers, began) < READ_AGE_MAX
         };
         let result = TxnResult { reply, committed: None, published };
         return Ok(if unchanged { Ok(result) } else { Err(Vec::new()) });
     }
-    if since(registers, began) >= READS_VALID {
+    if since(registers, began) >= READ_AGE_MAX {
         return Ok(Err(Vec::new()));
     }
-    let txn = reserved.unwrap_or_else(|| registers.name());
+    let txn = reserved.unwrap_or_else(|| registers.new_txn_id());
     // Older nodes refuse a tombstone's fingerprint. They accept the plain version, which is safe to
     // send for reserved keys.
     let expected = seen.into_iter().map(|(key, (datum, version))| {
@@ -280,7 +282,7 @@ async fn attempt(
     });
     let voted = vote(registers, txn, &expected.collect(), done.changes).await?;
     Ok(voted.map(|keys| {
-        let committed = CommittedRun { txn, keys, is_reserved: reserved.is_some() };
+        let committed = CommittedTxn { txn, keys, is_reserved: reserved.is_some() };
         TxnResult { reply, committed: Some(committed), published }
     }))
 }
@@ -296,30 +298,30 @@ fn client_reply(reply: Result<Frame, Stop>) -> Option<Frame> {
         Ok(reply) => Some(reply),
         Err(Stop::Error(text)) => Some(Frame::Error(text)),
         Err(Stop::Unsupported) => Some(Frame::Error(UNSUPPORTED)),
-        Err(Stop::Alone | Stop::Look(_)) => None,
+        Err(Stop::Standalone | Stop::Fetch(_)) => None,
     }
 }
 
 /// Reserves each key as soon as it is free. Returns the id for the attempt, or `None` on failure.
 async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
-    let txn = registers.name();
+    let txn = registers.new_txn_id();
     let (name, first) = (txn.reservation(), keys.first()?);
     let (mut left, mut tracker) = (keys.to_vec(), ConflictTracker::default());
     for tries in 1.. {
         let answers = step_all(registers, &left, |key| {
             let keys = if key == first { keys.to_vec() } else { Vec::new() };
             let (first, write, finished) = (first.clone(), None, false);
-            let intention = Intent { run: name, first, keys, write, finished };
-            TxnStep::Vote { intention, seen: ANY_VERSION }
+            let intent = Intent { txn: name, primary: first, keys, write, finished };
+            TxnStep::Vote { intent, seen: ANY_VERSION }
         })
         .await;
         let (mut conflicts, mut gives_up) = (Vec::new(), false);
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
-                KeyAnswer::Word(TxnReply::Yes { .. }) => {}
-                KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
+                KeyAnswer::Txn(TxnReply::Yes { .. }) => {}
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
                     // The younger of two reservations yields, which prevents a deadlock.
-                    gives_up |= name.gives_way_to(txn);
+                    gives_up |= name.yields_to(txn);
                     left.push(key.clone());
                     conflicts.push(Conflict { key, txn, first });
                 }
@@ -339,7 +341,7 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
 
 /// Ends a reservation. A delayed vote may recreate it at a key, until recovery removes it.
 async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -> Vec<KeyAnswer> {
-    step_all(registers, keys, |_| TxnStep::Finish { run: reservation, committed: false }).await
+    step_all(registers, keys, |_| TxnStep::Finish { txn: reservation, committed: false }).await
 }
 
 /// Reads each key separately, waiting for any intent to write it.
@@ -349,19 +351,19 @@ async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -
 pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<KeyReads, Failure> {
     let (mut seen, mut left, mut tracker) = (KeyReads::new(), keys, ConflictTracker::default());
     for tries in 1.. {
-        let commands = left.iter().map(|key| (key.clone(), TxnStep::Look.into())).collect();
-        let answers = registers.ask(commands).await;
+        let commands = left.iter().map(|key| (key.clone(), TxnStep::Read.into())).collect();
+        let answers = registers.execute_all(commands).await;
         let mut busy = Vec::new();
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
-                KeyAnswer::Word(TxnReply::Found { datum, version }) => {
+                KeyAnswer::Txn(TxnReply::Found { datum, version }) => {
                     seen.insert(key, (datum, version));
                 }
-                KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
                     left.push(key.clone());
                     busy.push(Conflict { key, txn, first });
                 }
-                KeyAnswer::Word(_) | KeyAnswer::Reply(_) => {
+                KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
                     return Err("ERR a key's coordinator does not support transactions".into());
                 }
                 // Nothing has been written yet.
@@ -384,7 +386,7 @@ async fn step_all(
     step: impl Fn(&Key) -> TxnStep,
 ) -> Vec<KeyAnswer> {
     let commands = keys.iter().map(|key| (key.clone(), step(key).into())).collect();
-    registers.ask(commands).await
+    registers.execute_all(commands).await
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -397,8 +399,8 @@ enum Vote {
 impl From<&KeyAnswer> for Vote {
     fn from(answer: &KeyAnswer) -> Vote {
         match answer {
-            KeyAnswer::Word(TxnReply::Yes { .. }) => Vote::Yes,
-            KeyAnswer::Word(_) | KeyAnswer::Reply(_) | KeyAnswer::NotApplied(_) => Vote::No,
+            KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
+            KeyAnswer::Txn(_) | KeyAnswer::Reply(_) | KeyAnswer::NotApplied(_) => Vote::No,
             KeyAnswer::Unknown(_) => Vote::Unknown,
         }
     }
@@ -415,15 +417,15 @@ async fn vote(
     let keys: Vec<Key> = seen.keys().cloned().collect();
     let Some(first) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
     let mut writes: BTreeMap<Key, Datum> = changes.into_iter().collect();
-    let ask = |(key, version): (&Key, &u64)| {
+    let execute_all = |(key, version): (&Key, &u64)| {
         let keys = if *key == first { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
-        let intention = Intent { run: txn, first: first.clone(), keys, write, finished: false };
-        (key.clone(), TxnStep::Vote { intention, seen: *version }.into())
+        let intent = Intent { txn, primary: first.clone(), keys, write, finished: false };
+        (key.clone(), TxnStep::Vote { intent, seen: *version }.into())
     };
-    let commands = seen.iter().map(ask).collect();
+    let commands = seen.iter().map(execute_all).collect();
     let sent = registers.now().steady;
-    let answers = registers.ask(commands).await;
+    let answers = registers.execute_all(commands).await;
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
     let is_open = |(_, vote): &(&Key, &Vote)| **vote == Vote::Unknown;
     let open: Vec<Key> =
@@ -432,15 +434,15 @@ async fn vote(
     let settled = step_all(registers, &open, |_| TxnStep::Settle(txn)).await;
     let why = settled.iter().find_map(|answer| match answer {
         KeyAnswer::Unknown(text) | KeyAnswer::NotApplied(text) => Some(text.clone()),
-        KeyAnswer::Word(_) | KeyAnswer::Reply(_) => None,
+        KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => None,
     });
-    let is_recent = since(registers, sent) < REMEMBERED;
+    let is_recent = since(registers, sent) < MARKER_RETENTION;
     let unknown = votes.iter_mut().filter(|vote| **vote == Vote::Unknown);
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
-            KeyAnswer::Word(TxnReply::Yes { .. }) => Vote::Yes,
+            KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
             // After longer, recovery may have committed the attempt and removed its commit marker.
-            KeyAnswer::Word(TxnReply::No) if is_recent => Vote::No,
+            KeyAnswer::Txn(TxnReply::No) if is_recent => Vote::No,
             _ => Vote::Unknown,
         };
     }
@@ -451,13 +453,13 @@ async fn vote(
     }
     if votes.contains(&Vote::No) {
         let conflicts = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
-            KeyAnswer::Word(TxnReply::Busy { run: txn, first }) => {
+            KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
                 Some(Conflict { key: key.clone(), txn, first })
             }
             _ => None,
         });
         let conflicts = conflicts.collect();
-        step_all(registers, &keys, |_| TxnStep::Finish { run: txn, committed: false }).await;
+        step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
         // A key that answered its vote request holds no refusal, or one that recovery will remove.
         registers.forget_later(txn, open);
         return Ok(Err(conflicts));
@@ -469,8 +471,8 @@ async fn vote(
 /// Applies a committed attempt's intents at all its keys, and schedules the removal of its commit
 /// markers. Only the router that executed the attempt may call this: other nodes cannot know
 /// whether that router still needs the markers.
-pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
-    let CommittedRun { txn, keys, is_reserved } = committed;
+pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
+    let CommittedTxn { txn, keys, is_reserved } = committed;
     let mut unfinished = keys.clone();
     for tries in 1.. {
         // Release the reservation in the same batch, so that each key needs only one write.
@@ -478,15 +480,15 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
         let drop = keys.iter().filter(|_| *is_reserved && tries == 1);
         let drop = drop.map(|key| (key, txn.reservation(), false));
         let step = |(key, txn, committed): (&Key, _, _)| {
-            (Key::clone(key), TxnStep::Finish { run: txn, committed }.into())
+            (Key::clone(key), TxnStep::Finish { txn, committed }.into())
         };
-        let answers = registers.ask(put.chain(drop).map(step).collect()).await;
+        let answers = registers.execute_all(put.chain(drop).map(step).collect()).await;
         unfinished = without_answer(unfinished, &answers);
         if unfinished.is_empty() {
             // The commit markers were needed until now, for recovery from an unfinished key.
             return registers.forget_soon(*txn, keys);
         }
-        if !registers.pause(tries).await {
+        if !registers.back_off(tries).await {
             return;
         }
     }
@@ -494,14 +496,14 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedRun) {
 
 /// Removes the refusals and commit markers of attempts. Returns the pairs that got no answer.
 pub async fn forget(registers: &impl Registers, markers: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
-    let ask = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
-    let answers = registers.ask(markers.iter().map(ask).collect()).await;
+    let execute_all = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
+    let answers = registers.execute_all(markers.iter().map(execute_all).collect()).await;
     without_answer(markers, &answers)
 }
 
 /// The items whose step got no reply.
 fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
-    let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(_));
+    let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(_));
     asked
         .into_iter()
         .zip(answers)
@@ -514,11 +516,11 @@ fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
 mod tests {
     use super::*;
     use crate::time::Time;
-    use simpledynamo_data::{WatchedKey, commands::execution::STEPS_ALONE, exec_arguments};
+    use simpledynamo_data::{WatchedKey, commands::execution::STEPS_OFFLOADED, exec_arguments};
     use std::{cell::Cell, task};
 
     const TOMBSTONE: Datum = Datum::Tombstone { at: 5 };
-    const PAUSE_MILLIS: u64 = READS_VALID.as_secs() * 1_000;
+    const PAUSE_MILLIS: u64 = READ_AGE_MAX.as_secs() * 1_000;
 
     /// Keys `a` and `b` at version 2. They vote yes only after they have been reserved.
     #[derive(Default)]
@@ -545,8 +547,8 @@ mod tests {
             let string = Datum::Live { value: "1".into(), expires_at: None };
             let datum = if self.rounds.get() < self.deleted_rounds { TOMBSTONE } else { string };
             match **step {
-                TxnStep::Look if self.absent => TxnReply::Found { datum: None, version: 0 },
-                TxnStep::Look => TxnReply::Found { datum: Some(datum), version: 2 },
+                TxnStep::Read if self.absent => TxnReply::Found { datum: None, version: 0 },
+                TxnStep::Read => TxnReply::Found { datum: Some(datum), version: 2 },
                 _ if self.reserved.get() => TxnReply::Yes { keys: Vec::new(), finished: false },
                 _ => TxnReply::No,
             }
@@ -562,19 +564,19 @@ mod tests {
     }
 
     impl Registers for FakeKeys {
-        async fn ask(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-            let answers = commands.iter().map(|(_, it)| KeyAnswer::Word(self.reply(it))).collect();
+        async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+            let answers = commands.iter().map(|(_, it)| KeyAnswer::Txn(self.reply(it))).collect();
             self.rounds.update(|rounds| rounds + 1);
             self.clock.update(|now| now + self.round_millis);
             answers
         }
-        async fn compute(&self, work: TxnWork) -> Done {
-            work.carry_out(STEPS_ALONE)
+        async fn compute(&self, work: TxnWork) -> TxnOutput {
+            work.compute(STEPS_OFFLOADED)
         }
-        fn name(&self) -> TxnId {
+        fn new_txn_id(&self) -> TxnId {
             TxnId(0, self.rounds.get().into())
         }
-        async fn pause(&self, tries: u32) -> bool {
+        async fn back_off(&self, tries: u32) -> bool {
             tries <= OPTIMISTIC_ATTEMPTS
         }
         fn now(&self) -> Now {

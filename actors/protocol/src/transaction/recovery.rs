@@ -5,9 +5,12 @@
 //! request uses.
 
 use super::{KeyAnswer, Registers, Vote, release, step_all};
-use simpledynamo_data::value::{
-    Key,
-    intent::{LockedKey, TxnId, TxnReply, TxnStep},
+use simpledynamo_data::{
+    operation::{TxnReply, TxnStep},
+    value::{
+        Key,
+        intent::{LockedKey, TxnId},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +53,7 @@ impl ConflictTracker {
                 others.push((txn, first, blocked));
             }
         }
-        let has_time = registers.pause(tries).await;
+        let has_time = registers.back_off(tries).await;
         if !has_time {
             // Recover the rest now: on a slow system, requests may never get enough tries.
             for (txn, first, blocked) in others {
@@ -65,13 +68,13 @@ impl ConflictTracker {
 /// commit markers and refusals. That state may be out of date, or may never have been chosen.
 pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, txn: TxnId) {
     let blocked = std::slice::from_ref(key);
-    if let Some(intention) = locked.intentions.iter().find(|intention| intention.run == txn) {
-        return resolve(registers, txn, &intention.first, blocked).await;
+    if let Some(intent) = locked.intents.iter().find(|intent| intent.txn == txn) {
+        return resolve(registers, txn, &intent.primary, blocked).await;
     }
     // Only the register can confirm a refusal. If this one was never chosen, the key may hold a
     // commit marker that other keys still need.
     if step_all(registers, blocked, |_| TxnStep::Settle(txn)).await
-        == [KeyAnswer::Word(TxnReply::No)]
+        == [KeyAnswer::Txn(TxnReply::No)]
     {
         registers.forget_later(txn, blocked.to_vec());
     }
@@ -84,7 +87,7 @@ async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &
     if txn.is_reservation() {
         // A reservation has no outcome. Its primary key lists the other keys when it is released.
         for answer in release(registers, txn, &known_keys).await {
-            if let KeyAnswer::Word(TxnReply::Yes { keys, .. }) = answer {
+            if let KeyAnswer::Txn(TxnReply::Yes { keys, .. }) = answer {
                 release(registers, txn, &keys).await;
             }
         }
@@ -93,10 +96,10 @@ async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &
     let mut answers =
         step_all(registers, std::slice::from_ref(first), |_| TxnStep::Settle(txn)).await;
     let (keys, committed) = match answers.pop() {
-        Some(KeyAnswer::Word(TxnReply::Yes { keys, finished: true })) => (keys, true),
-        Some(KeyAnswer::Word(TxnReply::Yes { keys, .. })) => {
+        Some(KeyAnswer::Txn(TxnReply::Yes { keys, finished: true })) => (keys, true),
+        Some(KeyAnswer::Txn(TxnReply::Yes { keys, .. })) => {
             let answers = step_all(registers, &keys, |_| TxnStep::Settle(txn)).await;
-            let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Word(TxnReply::No));
+            let is_no = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(TxnReply::No));
             if answers.iter().all(|answer| Vote::from(answer) == Vote::Yes) {
                 (keys, true)
             } else if answers.iter().any(is_no) {
@@ -105,12 +108,12 @@ async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &
                 return;
             }
         }
-        Some(KeyAnswer::Word(TxnReply::No)) => (known_keys, false),
+        Some(KeyAnswer::Txn(TxnReply::No)) => (known_keys, false),
         _ => return,
     };
-    let answers = step_all(registers, &keys, |_| TxnStep::Finish { run: txn, committed }).await;
+    let answers = step_all(registers, &keys, |_| TxnStep::Finish { txn, committed }).await;
     // Commit markers must stay until every key has applied its intent. An abort is final.
-    if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Word(_))) {
+    if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Txn(_))) {
         registers.forget_later(txn, keys);
     }
 }

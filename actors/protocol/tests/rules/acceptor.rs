@@ -2,14 +2,17 @@
 
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
-    message::{Accept, Ask, Collect, Held, Message, Prepare, Promise, Query, Refused},
+    message::{Accept, Collect, Message, Prepare, Promise, Query, Refused, RpcId, StoredRecord},
     node::headroom::Headroom,
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     },
-    register::acceptor::{Acceptor, CEILING_STEP, Durable, PROMISES_MAX, VoterState},
+    register::{
+        acceptor::{Acceptor, AcceptorState, VoterState},
+        promises::{CEILING_STEP, PROMISES_MAX},
+    },
     ring::NodeId,
 };
 
@@ -21,12 +24,12 @@ const B: NodeId = NodeId(5558);
 struct Replica {
     acceptor: Acceptor,
     stored: Option<Record>,
-    durable: Durable,
+    durable: AcceptorState,
 }
 
 impl Replica {
     fn new(voter_state: VoterState) -> Replica {
-        let durable = Durable::default();
+        let durable = AcceptorState::default();
         Replica { acceptor: Acceptor::new(ME, durable, voter_state), stored: None, durable }
     }
 
@@ -54,13 +57,13 @@ impl Replica {
     }
 
     fn prepare(&mut self, ballot: Ballot) -> Effects {
-        let ask = Prepare { key: key(), ballot };
-        self.act(|acceptor, stored, out| acceptor.prepare(ballot.node, &ask, stored, out))
+        let rpc = Prepare { key: key(), ballot };
+        self.act(|acceptor, stored, out| acceptor.prepare(ballot.node, &rpc, stored, out))
     }
 
     fn accept(&mut self, record: Record) -> Effects {
-        let (from, ask) = (record.stamp.ballot.node, Accept { key: key(), record });
-        self.act(|acceptor, stored, out| acceptor.accept(from, ask, stored, out))
+        let (from, rpc) = (record.stamp.ballot.node, Accept { key: key(), record });
+        self.act(|acceptor, stored, out| acceptor.accept(from, rpc, stored, out))
     }
 
     fn begin(&mut self, above: u64) -> Effects {
@@ -71,14 +74,14 @@ impl Replica {
         self.act(|acceptor, stored, out| acceptor.install(key(), record, stored, out))
     }
 
-    fn query(&mut self, have: Option<Stamp>) -> Effects {
-        let ask = Query { key: key(), ask: Ask::default(), have };
-        self.act(|acceptor, stored, out| acceptor.query(A, &ask, stored, out))
+    fn query(&mut self, cached: Option<Stamp>) -> Effects {
+        let rpc = Query { key: key(), rpc: RpcId::default(), cached };
+        self.act(|acceptor, stored, out| acceptor.query(A, &rpc, stored, out))
     }
 
     fn collect(&mut self, stamp: Stamp) -> Effects {
-        let ask = Collect { key: key(), stamp };
-        self.act(|acceptor, stored, out| acceptor.collect(&ask, stored, out))
+        let rpc = Collect { key: key(), stamp };
+        self.act(|acceptor, stored, out| acceptor.collect(&rpc, stored, out))
     }
 
     fn restart(&mut self) {
@@ -100,7 +103,7 @@ fn ballot(round: u64, node: NodeId) -> Ballot {
 
 fn state(ballot: Ballot, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: Stamp { ballot, version }, datum, recent: DedupTable::default() }
+    Record { stamp: Stamp { ballot, version }, datum, dedup: DedupTable::default() }
 }
 
 fn tombstone(ballot: Ballot, version: u64) -> Record {
@@ -142,7 +145,7 @@ fn only_a_higher_ballot_or_the_current_promise_is_promised() {
     let mut replica = Replica::voter();
     replica.prepare(ballot(2, A));
     assert_eq!(names(&replica.prepare(ballot(2, A))), ["Promise"], "a duplicate prepare");
-    let refused = Refused { key: key(), asked: ballot(1, B), promised: ballot(2, A) };
+    let refused = Refused { key: key(), ballot: ballot(1, B), promised: ballot(2, A) };
     assert_eq!(answer(&replica.prepare(ballot(1, B))), &Message::Refused(refused));
     assert_eq!(names(&replica.prepare(ballot(2, B))), ["Promise"]);
     assert_eq!(names(&replica.prepare(ballot(2, A))), ["Refused"], "the promise was superseded");
@@ -241,7 +244,7 @@ fn a_local_ballot_is_above_all_promises() {
 
 #[test]
 fn a_node_that_is_not_admitted_neither_stores_nor_votes() {
-    let mut replica = Replica::new(VoterState::Outside);
+    let mut replica = Replica::new(VoterState::Unconfirmed);
     assert_eq!(names(&replica.prepare(ballot(1, A))), ["NoVote"]);
     assert_eq!(names(&replica.accept(state(ballot(1, A), 1))), ["NoVote"]);
     assert_eq!(names(&replica.begin(0)), ["NoVote"]);
@@ -251,7 +254,7 @@ fn a_node_that_is_not_admitted_neither_stores_nor_votes() {
 
 #[test]
 fn a_learner_stores_above_its_floor_and_does_not_vote() {
-    let mut replica = Replica::new(VoterState::Outside);
+    let mut replica = Replica::new(VoterState::Unconfirmed);
     let entered = replica.act(|acceptor, _, out| acceptor.learn(10, out));
     assert_eq!(names(&entered), ["ceiling"], "the floor must survive a restart");
     assert!(replica.durable.ceiling >= 10);
@@ -271,17 +274,17 @@ fn a_learner_stores_above_its_floor_and_does_not_vote() {
 #[test]
 fn a_query_returns_the_record_unless_the_caller_has_it() {
     let content = |effects: &Effects| match answer(effects) {
-        Message::State(state) => state.held.clone(),
+        Message::State(state) => state.stored.clone(),
         other => panic!("{other}"),
     };
     let mut replica = Replica::voter();
-    assert_eq!(content(&replica.query(None)), Held::Nothing);
+    assert_eq!(content(&replica.query(None)), StoredRecord::Nothing);
     let record = state(ballot(1, A), 1);
     replica.accept(record.clone());
-    assert_eq!(content(&replica.query(None)), Held::Record(record.clone()));
-    assert_eq!(content(&replica.query(Some(record.stamp))), Held::Same(record.stamp));
+    assert_eq!(content(&replica.query(None)), StoredRecord::Record(record.clone()));
+    assert_eq!(content(&replica.query(Some(record.stamp))), StoredRecord::Same(record.stamp));
     let other = Stamp { version: 2, ..record.stamp };
-    assert_eq!(content(&replica.query(Some(other))), Held::Record(record));
+    assert_eq!(content(&replica.query(Some(other))), StoredRecord::Record(record));
 }
 
 #[test]
@@ -327,8 +330,8 @@ fn evicted_promises_are_covered_by_the_floor() {
     let mut out = Effects::new();
     for n in 0..=PROMISES_MAX {
         let key = Key::from(format!("k{n}").as_str());
-        let ask = Prepare { key, ballot: ballot(5 + n as u64, A) };
-        replica.acceptor.prepare(A, &ask, None, &mut out);
+        let rpc = Prepare { key, ballot: ballot(5 + n as u64, A) };
+        replica.acceptor.prepare(A, &rpc, None, &mut out);
     }
     let last = 5 + PROMISES_MAX as u64;
     let forgotten = replica.acceptor.promised(&Key::from("k0"), None);
@@ -349,7 +352,7 @@ fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     let live = |version, value: &str| {
         let stamp = Stamp { ballot: Ballot { round: 1, node: A }, version };
         let datum = Datum::Live { value: Value::from(value), expires_at: None };
-        Record { stamp, datum, recent: DedupTable::default() }
+        Record { stamp, datum, dedup: DedupTable::default() }
     };
     let mut replica = Replica::voter();
     replica.prepare(Ballot { round: 1, node: A });
@@ -367,7 +370,7 @@ fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     let next = Ballot { round: 2, node: B };
     assert!(matches!(last_message(&replica.prepare(next)), Some(Message::Promise(_))));
     let stamp = Stamp { ballot: next, version: 3 };
-    let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, recent: DedupTable::default() };
+    let gone = Record { stamp, datum: Datum::Tombstone { at: 1 }, dedup: DedupTable::default() };
     assert!(matches!(last_message(&replica.accept(gone.clone())), Some(Message::Accepted(_))));
     assert_eq!(replica.stored, Some(gone));
 }

@@ -7,10 +7,10 @@ use crate::{
 };
 use simpledynamo_protocol::{
     effect::Effects,
-    message::{Ask, Message},
+    message::{Message, RpcId},
     record::{Key, Record},
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
+        acceptor::{Acceptor, AcceptorState, VoterState},
         catchup::{CatchUp, LIST_ROWS, Step},
         digest,
     },
@@ -36,7 +36,7 @@ impl Fixture {
     fn new(stores: Stores, learner: bool) -> Fixture {
         let mut fx = Fixture {
             stores,
-            catch_up: CatchUp::new(A, ring(), learner, Ask::default()),
+            catch_up: CatchUp::new(A, ring(), learner, RpcId::default()),
             now: Time(0),
             sent: Vec::new(),
             installed: Vec::new(),
@@ -45,7 +45,7 @@ impl Fixture {
         if learner {
             let mut out = Effects::new();
             let a = fx.stores.get_mut(&A).expect("A");
-            a.acceptor = Acceptor::new(A, Durable::default(), VoterState::Outside);
+            a.acceptor = Acceptor::new(A, AcceptorState::default(), VoterState::Unconfirmed);
             a.acceptor.learn(1 << 20, &mut out);
         }
         fx
@@ -82,7 +82,8 @@ impl Fixture {
                         self.stores.get_mut(&A).expect("A").install(&key, record);
                     }
                     Step::Repair { key } => {
-                        let votes = |store: &&Store| store.acceptor.standing() == VoterState::Voter;
+                        let votes =
+                            |store: &&Store| store.acceptor.voter_state() == VoterState::Voter;
                         let voters = self.stores.values().filter(votes);
                         let records = voters.filter_map(|store| store.get(&key));
                         let state = records.max_by_key(|record| record.stamp).cloned();
@@ -92,7 +93,7 @@ impl Fixture {
                         self.repaired.push(key.clone());
                         self.catch_up.repaired(self.now, &key, true, &mut out);
                     }
-                    Step::Level { copied, repaired } => return Some((copied, repaired)),
+                    Step::InSync { copied, repaired } => return Some((copied, repaired)),
                 }
                 steps.extend(std::mem::take(&mut out));
             }
@@ -191,7 +192,7 @@ fn a_learner_cannot_catch_up_from_another_learner() {
         let mut stores = stores();
         hold(&mut stores, holders, &key(), &live(1, 1));
         let c = &mut stores.get_mut(&C).expect("C").acceptor;
-        *c = Acceptor::new(C, Durable::default(), VoterState::Learner);
+        *c = Acceptor::new(C, AcceptorState::default(), VoterState::Learner);
         assert_eq!(Fixture::new(stores, true).run(), None);
     }
 }
@@ -319,12 +320,12 @@ fn a_nearly_full_disk_copies_only_deletions_and_is_not_in_sync() {
         // This record is not known to be chosen.
         hold(&mut stores, &[B], &key(), &live(1, 3));
         let mut fx = Fixture::new(stores, learner);
-        fx.catch_up.spare_disk(true);
+        fx.catch_up.set_disk_full(true);
         assert_eq!(fx.run(), None, "not in sync, learner: {learner}");
         assert_eq!(fx.repaired, []);
         assert!(fx.installed.iter().all(|(key, _)| deleted.contains(key)));
         assert_eq!(fx.installed.len(), deleted.len());
-        fx.catch_up.spare_disk(false);
+        fx.catch_up.set_disk_full(false);
         assert!(fx.run().is_some(), "with free space it catches up");
         assert_eq!(fx.repaired, [key()]);
         assert!(keys.iter().all(|key| fx.stored(A, key) == fx.stored(B, key)));

@@ -20,10 +20,10 @@ fn pass(learner: bool, votes: impl Fn(NodeId) -> bool) -> Vec<Step> {
     loop {
         let mut next = Vec::new();
         for step in &steps {
-            if let Step::Send { to, message: Message::AskDigests(AskDigests { ask, range }) } = step
+            if let Step::Send { to, message: Message::AskDigests(AskDigests { rpc, range }) } = step
             {
                 let answer = Digests {
-                    ask: *ask,
+                    rpc: *rpc,
                     range: *range,
                     buckets: Vec::new(),
                     votes: votes(*to),
@@ -41,7 +41,7 @@ fn pass(learner: bool, votes: impl Fn(NodeId) -> bool) -> Vec<Step> {
 
 #[test]
 fn a_voter_compares_only_with_voters() {
-    let in_sync = Some(&Step::Level { copied: 0, repaired: 0 });
+    let in_sync = Some(&Step::InSync { copied: 0, repaired: 0 });
     assert_eq!(pass(false, |_| true).last(), in_sync);
     assert_eq!(pass(false, |node| node != LEARNER).last(), in_sync);
     assert_eq!(pass(false, |node| node == ME).last(), in_sync);
@@ -68,5 +68,5 @@ fn a_silent_peer_is_not_taken_for_a_learner() {
 }
 
 fn is_in_sync(step: &Step) -> bool {
-    matches!(step, Step::Level { .. })
+    matches!(step, Step::InSync { .. })
 }

@@ -2,7 +2,7 @@
 //! incomplete, and the next pass compares the range again.
 
 use simpledynamo_protocol::{
-    message::{Ask, Message},
+    message::{Message, RpcId},
     register::catchup::{CatchUp, Step},
     ring::{NodeId, RangeId, Ring},
     time::Time,
@@ -14,7 +14,7 @@ fn requested_ranges(steps: &[Step]) -> Vec<RangeId> {
     let mut ranges: Vec<_> = steps
         .iter()
         .filter_map(|step| match step {
-            Step::Send { message: Message::AskDigests(ask), .. } => Some(ask.range),
+            Step::Send { message: Message::AskDigests(rpc), .. } => Some(rpc.range),
             _ => None,
         })
         .collect();
@@ -26,8 +26,8 @@ fn requested_ranges(steps: &[Step]) -> Vec<RangeId> {
 fn a_range_of_the_wiped_peer_is_skipped_and_retried() {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let ranges = ring.ranges_of(ME);
-    let ask = Ask { incarnation: 1, asker: 1, n: 0 };
-    let mut catch_up = CatchUp::new(ME, ring, false, ask);
+    let rpc = RpcId { incarnation: 1, caller: 1, n: 0 };
+    let mut catch_up = CatchUp::new(ME, ring, false, rpc);
     let (mut steps, now) = (Vec::new(), Time(0));
     catch_up.start(now, &mut steps);
     assert_eq!(requested_ranges(&steps), ranges[..1]);
@@ -49,7 +49,7 @@ fn a_range_without_the_wiped_peer_continues() {
     let ring = Ring::new(ids, 3);
     let range = ring.ranges_of(ME)[0];
     let other = ids.into_iter().find(|id| !ring.preference_list(range).contains(id));
-    let mut catch_up = CatchUp::new(ME, ring, false, Ask::default());
+    let mut catch_up = CatchUp::new(ME, ring, false, RpcId::default());
     let mut steps = Vec::new();
     catch_up.start(Time(0), &mut steps);
     steps.clear();

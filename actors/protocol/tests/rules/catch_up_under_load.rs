@@ -38,13 +38,13 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
                     _ => u64::from(to == AHEAD && MISSING.contains(&bucket)),
                 };
                 let buckets = (0..BUCKETS).map(digest).collect();
-                Digests { ask: request.ask, range: request.range, buckets, votes, live: 1 << 20 }
+                Digests { rpc: request.rpc, range: request.range, buckets, votes, live: 1 << 20 }
                     .into()
             }
             Message::AskList(request) => {
                 listed.push((request.range, bucket_of(&ring, request.range, request.from)));
                 Listed {
-                    ask: request.ask,
+                    rpc: request.rpc,
                     rows: Vec::new(),
                     next: None,
                     votes: true,

@@ -3,9 +3,9 @@
 
 use crate::fixtures::chain_settings;
 use simpledynamo_protocol::{
-    chain::{Chain, Kept},
+    chain::{Chain, StoredChains},
     effect::{Effect, Effects, Write},
-    register::acceptor::{Durable, VoterState},
+    register::acceptor::{AcceptorState, VoterState},
     ring::{NodeId, Ring},
     time::Time,
 };
@@ -16,8 +16,15 @@ fn ring() -> Ring {
     Ring::new([ME, NodeId(5556), NodeId(5558)], 3)
 }
 
-fn chain(stored: &Kept, state: VoterState) -> Chain {
-    Chain::new(chain_settings(ME, ring()), 2, Durable::default(), stored, state, Time::default())
+fn chain(stored: &StoredChains, state: VoterState) -> Chain {
+    Chain::new(
+        chain_settings(ME, ring()),
+        2,
+        AcceptorState::default(),
+        stored,
+        state,
+        Time::default(),
+    )
 }
 
 fn persisted_members(effects: &Effects) -> usize {
@@ -27,40 +34,43 @@ fn persisted_members(effects: &Effects) -> usize {
 
 #[test]
 fn only_a_voter_is_in_sync() {
-    let stored = Kept::first(&ring(), ME);
-    assert!(chain(&stored, VoterState::Voter).is_level());
-    let mut learner = chain(&stored, VoterState::Outside);
-    assert!(!learner.is_level());
+    let stored = StoredChains::first(&ring(), ME);
+    assert!(chain(&stored, VoterState::Voter).is_in_sync());
+    let mut learner = chain(&stored, VoterState::Unconfirmed);
+    assert!(!learner.is_in_sync());
     // A later incarnation keeps the member states of an earlier one.
     learner.learn(Time::default(), 0, true, &mut Effects::new());
-    assert!(!learner.is_level());
+    assert!(!learner.is_in_sync());
 }
 
 #[test]
 fn admission_does_not_make_a_learner_a_voter() {
-    let mut learner = chain(&Kept::default(), VoterState::Outside);
+    let mut learner = chain(&StoredChains::default(), VoterState::Unconfirmed);
     learner.learn(Time::default(), 0, false, &mut Effects::new());
     let mut effects = Effects::new();
     learner.vote(&mut effects);
-    assert_eq!((learner.standing(), persisted_members(&effects)), (VoterState::Learner, 0));
+    assert_eq!((learner.voter_state(), persisted_members(&effects)), (VoterState::Learner, 0));
 }
 
 #[test]
 fn admission_adds_missing_member_states_and_keeps_newer_ones() {
-    let mut stored = Kept::first(&ring(), ME);
-    let mut ranges = stored.seats.keys().copied().collect::<Vec<_>>().into_iter();
+    let mut stored = StoredChains::first(&ring(), ME);
+    let mut ranges = stored.member_states.keys().copied().collect::<Vec<_>>().into_iter();
     let (Some(later), Some(missing)) = (ranges.next(), ranges.next()) else {
         panic!("three ranges");
     };
-    stored.seats.remove(&missing);
-    let moved = stored.seats.get_mut(&later).map(|member| {
+    stored.member_states.remove(&missing);
+    let moved = stored.member_states.get_mut(&later).map(|member| {
         member.config = member.config.keeping(|node| node != NodeId(5556));
         member.clone()
     });
-    let mut node = chain(&stored, VoterState::Outside);
+    let mut node = chain(&stored, VoterState::Unconfirmed);
     let mut effects = Effects::new();
     node.vote(&mut effects);
-    assert_eq!((node.standing(), persisted_members(&effects)), (VoterState::Voter, 1));
-    assert_eq!(node.seat(later), moved.as_ref());
-    assert_eq!(node.seat(missing), Kept::first(&ring(), ME).seats.get(&missing));
+    assert_eq!((node.voter_state(), persisted_members(&effects)), (VoterState::Voter, 1));
+    assert_eq!(node.member_state(later), moved.as_ref());
+    assert_eq!(
+        node.member_state(missing),
+        StoredChains::first(&ring(), ME).member_states.get(&missing)
+    );
 }

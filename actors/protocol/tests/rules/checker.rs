@@ -282,7 +282,7 @@ fn diagram_fits_its_width() {
         lost: 9,
         distinct: true,
     });
-    for line in checker::draw::time_line(&history.operations).lines() {
+    for line in checker::draw::timeline(&history.operations).lines() {
         assert!(line.chars().count() <= checker::draw::COLUMNS_MAX, "{line}");
     }
 }

@@ -12,11 +12,11 @@ use crate::{
 use simpledynamo_protocol::{
     command::{Command, Reply},
     effect::{Effect, Effects},
-    message::{Ask, Message, Outcome, Request},
+    message::{Message, Outcome, Request, RpcId},
     record::{Key, Record, dedup::OpId},
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
-        proposer::{Config, Known, Proposer},
+        acceptor::{Acceptor, AcceptorState, VoterState},
+        proposer::{CachedState, Config, Proposer},
         sweep::{ROUND_EVERY, Step, Sweep},
     },
     ring::NodeId,
@@ -59,13 +59,13 @@ impl Scenario {
         let mut stores = stores();
         hold(&mut stores, &replicas[..2], &key(), &deletion());
         hold(&mut stores, &[lagging], &key(), &live(3, 1));
-        let durable = Durable { ceiling: 100, absent_floor: 0 };
+        let durable = AcceptorState { ceiling: 100, absent_floor: 0 };
         stores.get_mut(&lagging).unwrap().acceptor =
             Acceptor::new(lagging, durable, VoterState::Voter);
         let ages = (Duration::ZERO, ROUND_EVERY / 2);
-        let sweep = Sweep::new(first, ring(), ages, Ask::default()).unwrap();
+        let sweep = Sweep::new(first, ring(), ages, RpcId::default()).unwrap();
         let config = Config { round_timeout: ROUND_TIMEOUT, ..proposer_config(lagging, &replicas) };
-        let proposer = Proposer::new(key(), config, Known::default(), Ask::default(), 1);
+        let proposer = Proposer::new(key(), config, CachedState::default(), RpcId::default(), 1);
         Scenario { stores, sweep, proposer, lagging, waits_from_first_copy }
     }
 
@@ -117,7 +117,7 @@ impl Scenario {
             record: false,
             key: key(),
             command: Command::Append("+".into()),
-            patience: 2_000,
+            timeout_ms: 2_000,
             expires: u64::MAX,
         };
         let (mut begin, mut delayed) = (Effects::new(), VecDeque::new());

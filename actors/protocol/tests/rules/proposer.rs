@@ -7,15 +7,15 @@ use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     effect::{Effect, Effects},
     message::{
-        Accept, Accepted, Ask, Held, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused,
-        Request, Round, State,
+        Accept, Accepted, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused, Request,
+        Round, RpcId, State, StoredRecord,
     },
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
         dedup::{DedupTable, OpId},
     },
-    register::proposer::{Known, LAST_REPLICA_WAIT, Proposer},
+    register::proposer::{CachedState, LAST_REPLICA_WAIT, Proposer},
     ring::{NodeId, Ring},
     routing::{self, Routing, Step, Verdict},
     time::{Now, Time},
@@ -50,7 +50,7 @@ fn request(patience: u32) -> Request {
         record: false,
         key: key(),
         command: set("a"),
-        patience,
+        timeout_ms: patience,
         expires: WALL + 1_000_000,
     }
 }
@@ -68,15 +68,15 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(known: Known) -> Fixture {
+    fn new(known: CachedState) -> Fixture {
         let config = proposer_config(ME, &[ME, B, C]);
-        let proposer = Proposer::new(key(), config, known, Ask::default(), 7);
+        let proposer = Proposer::new(key(), config, known, RpcId::default(), 7);
         Fixture { proposer, sent: Vec::new(), begins: 0, answers: Vec::new() }
     }
 
     /// A write that waits for promises of ballot 1, and has the local one.
     fn preparing() -> Fixture {
-        let mut fx = Fixture::new(Known::default());
+        let mut fx = Fixture::new(CachedState::default());
         fx.request(0, request(2_000));
         assert_eq!(fx.begins, 1);
         fx.message(0, ME, Promise { key: key(), ballot: ballot(1), record: None });
@@ -85,7 +85,7 @@ impl Fixture {
 
     /// A write that was proposed under ballot 1.
     fn accepting() -> Fixture {
-        let owned = Known { owned: Some(ballot(1)), record: None, chosen: true };
+        let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
         let mut fx = Fixture::new(owned);
         fx.request(0, request(2_000));
         assert!(fx.sent.iter().all(|(_, message)| matches!(message, Message::Accept(_))));
@@ -113,7 +113,7 @@ impl Fixture {
 
     fn repeat(&mut self, node: NodeId) {
         let mut out = Effects::new();
-        self.proposer.repeat(node, &mut out);
+        self.proposer.resend(node, &mut out);
         self.apply(out);
     }
 
@@ -139,7 +139,7 @@ impl Fixture {
 
     fn refused(&mut self, ms: u64, from: NodeId) {
         let promised = Ballot { round: 5, node: C };
-        self.message(ms, from, Refused { key: key(), asked: ballot(1), promised });
+        self.message(ms, from, Refused { key: key(), ballot: ballot(1), promised });
     }
 
     /// Refuses the accept of this round. Returns whether a new ballot begins immediately.
@@ -147,7 +147,7 @@ impl Fixture {
         let (begun, asked) = (self.begins, ballot(round));
         for from in [B, C] {
             let promised = Ballot { round, node: C };
-            self.message(5, from, Refused { key: key(), asked, promised });
+            self.message(5, from, Refused { key: key(), ballot: asked, promised });
         }
         self.begins > begun
     }
@@ -186,13 +186,13 @@ fn a_non_voter_does_not_shorten_the_round() {
 
 #[test]
 fn only_replicas_that_have_not_answered_get_a_message_again() {
-    let owned = Known { owned: Some(ballot(1)), record: None, chosen: true };
+    let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
     let get = || Request { command: Command::Get, ..request(2_000) };
     for (known, request) in [
-        (Known::default(), request(2_000)),
+        (CachedState::default(), request(2_000)),
         (owned.clone(), request(2_000)),
         (owned, get()),
-        (Known::default(), get()),
+        (CachedState::default(), get()),
     ] {
         let mut fx = Fixture::new(known);
         fx.request(0, request);
@@ -225,8 +225,8 @@ fn only_replicas_that_have_not_answered_get_a_message_again() {
 
 #[test]
 fn a_reconnect_does_not_query_a_replica_that_a_thrifty_read_skipped() {
-    let mut fx = Fixture::new(Known::default());
-    fx.proposer.be_thrifty(true);
+    let mut fx = Fixture::new(CachedState::default());
+    fx.proposer.set_thrifty(true);
     fx.request(0, Request { command: Command::Get, ..request(2_000) });
     assert!(fx.sent.iter().all(|(to, _)| *to != C));
     fx.repeat(C);
@@ -269,7 +269,7 @@ fn a_preempted_owner_retries_immediately_once_and_then_backs_off() {
     assert!(fx.sent.iter().all(|(_, message)| matches!(message, Message::Accept(_))));
     for from in [B, C] {
         let promised = Ballot { round: 7, node: C };
-        fx.message(5, from, Refused { key: key(), asked: ballot(6), promised });
+        fx.message(5, from, Refused { key: key(), ballot: ballot(6), promised });
     }
     assert_eq!(fx.begins, 1, "the second retry backs off");
     let backoff = fx.proposer.next_wake().expect("a backoff");
@@ -313,7 +313,7 @@ fn a_late_no_vote_does_not_cancel_a_vote() {
 
 #[test]
 fn an_expired_request_is_refused_as_stale() {
-    let mut fx = Fixture::new(Known::default());
+    let mut fx = Fixture::new(CachedState::default());
     fx.request(10, Request { expires: WALL + 9, ..request(2_000) });
     assert_eq!(fx.answers, [Outcome::NotProposed(Reason::Stale)]);
     assert!(fx.sent.is_empty() && fx.begins == 0 && fx.proposer.is_idle());
@@ -327,7 +327,7 @@ fn an_expired_request_is_refused_as_stale() {
 
 #[test]
 fn a_request_that_runs_out_of_time_before_its_accept_is_not_proposed() {
-    let mut fx = Fixture::new(Known::default());
+    let mut fx = Fixture::new(CachedState::default());
     fx.request(0, request(30));
     fx.message(0, ME, Promise { key: key(), ballot: ballot(1), record: None });
     assert_eq!(fx.proposer.next_wake(), Some(at(30).mono));
@@ -336,7 +336,7 @@ fn a_request_that_runs_out_of_time_before_its_accept_is_not_proposed() {
 }
 
 /// Runs a write through a router and the only surviving replica of three, in simulated time.
-fn with_two_dead(known: Known, deadline: Duration, latency: u64) -> Verdict {
+fn with_two_dead(known: CachedState, deadline: Duration, latency: u64) -> Verdict {
     let ring = Ring::new([ME, B, C], 3);
     let config = routing::Config { hedge: TIMEOUT, ..router_config(deadline) };
     let mut routing = Routing::new(ROUTER, 1, ring, config);
@@ -351,7 +351,7 @@ fn with_two_dead(known: Known, deadline: Duration, latency: u64) -> Verdict {
     while us < 10_000_000 {
         for step in std::mem::take(&mut steps) {
             match step {
-                Step::Ask { to, request, .. } => {
+                Step::Request { to, request, .. } => {
                     assert_eq!(to, ME);
                     requests.push((us + latency, request));
                 }
@@ -408,7 +408,8 @@ fn with_two_dead(known: Known, deadline: Duration, latency: u64) -> Verdict {
 fn with_two_replicas_dead_an_unproposed_write_is_not_applied() {
     for deadline in [250, 2_000, 5_000] {
         for latency in [0, 1_000, 5_000] {
-            let verdict = with_two_dead(Known::default(), Duration::from_millis(deadline), latency);
+            let verdict =
+                with_two_dead(CachedState::default(), Duration::from_millis(deadline), latency);
             let expected = Verdict::NotApplied(Reason::NoQuorum);
             assert_eq!(verdict, expected, "deadline {deadline} ms, latency {latency} µs");
         }
@@ -417,7 +418,7 @@ fn with_two_replicas_dead_an_unproposed_write_is_not_applied() {
 
 #[test]
 fn with_two_replicas_dead_an_owners_write_has_an_unknown_outcome() {
-    let owned = Known { owned: Some(ballot(1)), record: None, chosen: true };
+    let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
     assert_eq!(with_two_dead(owned, Duration::from_millis(2_000), 1_000), Verdict::Unknown);
 }
 
@@ -436,15 +437,15 @@ fn an_old_acknowledgment_does_not_confirm_a_later_write_back() {
     let newer = Record {
         stamp: Stamp { ballot: Ballot { round: 5, node: C }, version: 2 },
         datum: Datum::Tombstone { at: WALL },
-        recent: DedupTable::default(),
+        dedup: DedupTable::default(),
     };
     let Some((_, Message::Query(query))) = fx.sent.first().cloned() else {
         panic!("expected a query: {:?}", fx.sent)
     };
-    let state = |held| State { key: key(), ask: query.ask, held };
+    let state = |held| State { key: key(), rpc: query.rpc, stored: held };
     let old = Stamp { ballot: ballot(1), version: 1 };
-    fx.message(4, ME, state(Held::Same(old)));
-    fx.message(4, B, state(Held::Record(newer)));
+    fx.message(4, ME, state(StoredRecord::Same(old)));
+    fx.message(4, B, state(StoredRecord::Record(newer)));
     fx.wake(at(4).mono + LAST_REPLICA_WAIT);
     let proposed: Vec<_> = fx
         .sent
@@ -467,29 +468,29 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
     let record = Record {
         stamp: Stamp { ballot: ballot(1), version: 2 },
         datum: Datum::Tombstone { at: WALL },
-        recent: DedupTable::default(),
+        dedup: DedupTable::default(),
     };
-    let mut fx = Fixture::new(Known { owned: None, record: Some(record), chosen: true });
-    fx.proposer.be_thrifty(true);
+    let mut fx = Fixture::new(CachedState { owned: None, record: Some(record), chosen: true });
+    fx.proposer.set_thrifty(true);
     fx.request(0, Request { command: Command::Get, ..request(2_000) });
     let Some((_, Message::Query(query))) = fx.sent.first().cloned() else {
         panic!("expected a query: {:?}", fx.sent)
     };
     let queried = |fx: &Fixture| fx.sent.iter().map(|(to, _)| *to).collect::<Vec<_>>();
     assert_eq!(queried(&fx), [ME, B]);
-    let state = |held| State { key: key(), ask: query.ask, held };
-    fx.message(1, ME, state(Held::Same(Stamp { ballot: ballot(1), version: 2 })));
-    fx.message(2, B, state(Held::Nothing));
+    let state = |held| State { key: key(), rpc: query.rpc, stored: held };
+    fx.message(1, ME, state(StoredRecord::Same(Stamp { ballot: ballot(1), version: 2 })));
+    fx.message(2, B, state(StoredRecord::Nothing));
     assert_eq!(queried(&fx), [C], "two differ, so the third is queried");
     assert_eq!(fx.proposer.next_wake(), Some(at(2).mono + LAST_REPLICA_WAIT));
     let begun = fx.begins;
     fx.wake(at(2).mono + LAST_REPLICA_WAIT);
     assert_eq!(fx.begins, begun + 1, "a ballot begins for the write-back");
     // If one of the first two is silent, the quorum needs the third, so it gets the full timeout.
-    let mut silent = Fixture::new(Known::default());
-    silent.proposer.be_thrifty(true);
+    let mut silent = Fixture::new(CachedState::default());
+    silent.proposer.set_thrifty(true);
     silent.request(0, Request { command: Command::Get, ..request(2_000) });
-    silent.message(1, ME, state(Held::Nothing));
+    silent.message(1, ME, state(StoredRecord::Nothing));
     let late = silent.proposer.next_wake().expect("a timer for querying the third replica");
     silent.wake(late);
     assert_eq!(silent.proposer.next_wake(), Some(late + TIMEOUT));

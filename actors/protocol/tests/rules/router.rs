@@ -7,7 +7,7 @@ use simpledynamo_protocol::{
     message::{Answer, Outcome, Reason, Request},
     record::{Key, Value, dedup::OpId},
     ring::{NodeId, Ring},
-    routing::{Asked, Config, RETRY_PAUSE, Routing, Step, Verdict},
+    routing::{Config, PeerRole, RETRY_PAUSE, Routing, Step, Verdict},
     time::{Now, Time},
 };
 use std::time::Duration;
@@ -66,11 +66,11 @@ impl Router {
 }
 
 fn requests(steps: &[Step]) -> Vec<(NodeId, Request)> {
-    let ask = |step: &Step| match step {
-        Step::Ask { to, request, .. } => Some((*to, request.clone())),
+    let rpc = |step: &Step| match step {
+        Step::Request { to, request, .. } => Some((*to, request.clone())),
         _ => None,
     };
-    steps.iter().filter_map(ask).collect()
+    steps.iter().filter_map(rpc).collect()
 }
 
 fn verdict(steps: &[Step]) -> Option<Verdict> {
@@ -151,9 +151,9 @@ fn the_timeout_doubles_after_each_cycle_through_the_replicas() {
 fn coordinators_give_up_before_the_router_does() {
     let mut router = Router::new();
     let (_, first) = router.submit("x", Command::Get);
-    assert_eq!(requests(&first)[0].1.patience, 900);
-    assert_eq!(requests(&router.wake_at(100))[0].1.patience, 810);
-    assert_eq!(requests(&router.wake_at(900))[0].1.patience, 75);
+    assert_eq!(requests(&first)[0].1.timeout_ms, 900);
+    assert_eq!(requests(&router.wake_at(100))[0].1.timeout_ms, 810);
+    assert_eq!(requests(&router.wake_at(900))[0].1.timeout_ms, 75);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_timeout_is_reported_with_the_send_time() {
     let [(_, ref request)] = requests(&steps)[..] else { panic!("{steps:?}") };
     assert_eq!(
         steps[0],
-        Step::TimedOut { op: request.op, node, by: Asked::Coordinator, sent: Time(0) }
+        Step::TimedOut { op: request.op, node, role: PeerRole::Coordinator, sent: Time(0) }
     );
 }
 
@@ -311,7 +311,7 @@ fn a_stall_of_the_router_extends_its_timeouts() {
     let mut router = Router::new();
     router.submit("x", Command::Get);
     router.now = Time(5_000_000);
-    router.routing.stood_still(Duration::from_millis(4_900));
+    router.routing.discount_stall(Duration::from_millis(4_900));
     assert!(router.wake_at(4_999).is_empty(), "nothing times out");
     assert_eq!(requests(&router.wake_at(5_000)).len(), 1);
     assert_eq!(verdict(&router.wake_at(5_900)), Some(Verdict::NotApplied(Reason::NoQuorum)));

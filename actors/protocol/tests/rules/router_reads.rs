@@ -4,14 +4,14 @@
 use crate::fixtures::{TIMEOUT, router_config};
 use simpledynamo_protocol::{
     command::{Command, Reply},
-    message::{Answer, Held, Message, NoVote, Outcome, Query, Reason, Round, State},
+    message::{Answer, Message, NoVote, Outcome, Query, Reason, Round, State, StoredRecord},
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
     ring::{NodeId, Ring},
-    routing::{Asked, Config, Routing, Step, Verdict},
+    routing::{Config, PeerRole, Routing, Step, Verdict},
     time::{Now, Time},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -43,13 +43,13 @@ fn stamp(version: u64) -> Stamp {
 }
 
 /// A replica's state after `version` writes.
-fn state_at(version: u64) -> Held {
+fn state_at(version: u64) -> StoredRecord {
     let value = Value::from(version.to_string().as_str());
     state_with(version, Datum::Live { value, expires_at: None })
 }
 
-fn state_with(version: u64, datum: Datum) -> Held {
-    Held::Record(Record { stamp: stamp(version), datum, recent: Default::default() })
+fn state_with(version: u64, datum: Datum) -> StoredRecord {
+    StoredRecord::Record(Record { stamp: stamp(version), datum, dedup: Default::default() })
 }
 
 fn value(version: u64) -> Option<Verdict> {
@@ -99,15 +99,15 @@ impl Fixture {
     fn receive(&mut self, from: NodeId, message: Message) {
         let now = Now { mono: self.now, wall: WALL, steady: WALL };
         let suspected = |node| self.suspected.contains(&node);
-        self.routing.told(now, from, message, suspected, &mut self.steps);
+        self.routing.on_read_response(now, from, message, suspected, &mut self.steps);
     }
 
-    fn reply_state(&mut self, from: NodeId, query: &Query, held: Held) {
-        self.receive(from, State { key: query.key.clone(), ask: query.ask, held }.into());
+    fn reply_state(&mut self, from: NodeId, query: &Query, held: StoredRecord) {
+        self.receive(from, State { key: query.key.clone(), rpc: query.rpc, stored: held }.into());
     }
 
     fn refuses(&mut self, from: NodeId, query: &Query) {
-        let round = Round::Query(query.ask);
+        let round = Round::Query(query.rpc);
         self.receive(
             from,
             NoVote { key: query.key.clone(), round, reason: Reason::Learning }.into(),
@@ -138,7 +138,7 @@ impl Fixture {
     /// The coordinators that received a request.
     fn coordinators(&mut self) -> Vec<NodeId> {
         let queries = self.steps.iter().filter_map(|step| match step {
-            Step::Ask { to, .. } => Some(*to),
+            Step::Request { to, .. } => Some(*to),
             _ => None,
         });
         queries.collect()
@@ -147,7 +147,7 @@ impl Fixture {
     /// The reason for falling back to a coordinator.
     fn fallback_reason(&self) -> Option<&'static str> {
         self.steps.iter().find_map(|step| match step {
-            Step::Ask { why, .. } => *why,
+            Step::Request { why, .. } => *why,
             _ => None,
         })
     }
@@ -181,14 +181,14 @@ fn the_local_replica_is_queried_first_and_its_stamp_is_passed_on() {
     for me in replicas() {
         let mut fx = Fixture::new(me);
         let other = replicas().into_iter().find(|node| *node != me).unwrap();
-        for remote in [Held::Same(stamp(3)), state_at(3)] {
+        for remote in [StoredRecord::Same(stamp(3)), state_at(3)] {
             fx.submit(Command::Get);
             let own = fx.take_queries();
-            assert_eq!((own.len(), own[0].0, own[0].1.have), (1, me, None));
+            assert_eq!((own.len(), own[0].0, own[0].1.cached), (1, me, None));
             fx.reply_state(me, &own[0].1, state_at(3));
             let queries = fx.take_queries();
             assert_eq!(
-                (queries.len(), queries[0].0, queries[0].1.have),
+                (queries.len(), queries[0].0, queries[0].1.cached),
                 (1, other, Some(stamp(3)))
             );
             fx.reply_state(other, &queries[0].1, remote);
@@ -202,7 +202,7 @@ fn same_counts_only_for_the_stamp_that_was_sent() {
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     for (to, query) in fx.take_queries() {
-        fx.reply_state(to, &query, Held::Same(stamp(3)));
+        fx.reply_state(to, &query, StoredRecord::Same(stamp(3)));
     }
     assert_eq!(fx.take_verdict(), None);
 
@@ -215,7 +215,7 @@ fn same_counts_only_for_the_stamp_that_was_sent() {
     let other = fx.take_queries().remove(0);
     fx.reply_state(other.0, &other.1, state_at(4));
     let third = fx.take_queries().remove(0);
-    fx.reply_state(third.0, &third.1, Held::Same(stamp(4)));
+    fx.reply_state(third.0, &third.1, StoredRecord::Same(stamp(4)));
     assert_eq!(fx.take_verdict(), None);
 }
 
@@ -282,7 +282,7 @@ fn a_key_absent_at_a_quorum_reads_as_nil() {
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     for (to, query) in fx.take_queries() {
-        fx.reply_state(to, &query, Held::Nothing);
+        fx.reply_state(to, &query, StoredRecord::Nothing);
     }
     assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Nil)));
 }
@@ -416,9 +416,9 @@ fn answers_to_other_queries_do_not_count() {
     let queries = fx.take_queries();
     let right = queries[0].1.clone();
     let mut wrong = vec![right.clone(); 4];
-    wrong[0].ask.incarnation += 1;
-    wrong[1].ask.asker += 1;
-    wrong[2].ask.n += 1;
+    wrong[0].rpc.incarnation += 1;
+    wrong[1].rpc.caller += 1;
+    wrong[2].rpc.n += 1;
     wrong[3].key = Key::from("y");
     for query in wrong {
         for (to, _) in &queries {
@@ -602,7 +602,7 @@ fn timeouts_lead_to_the_third_replica_and_then_to_a_responsive_coordinator() {
     // The second replica answered too long ago for the read to count as merely slow.
     fx.wake_at(100);
     let third = fx.take_queries();
-    let silent = Step::TimedOut { op, node: queries[0].0, by: Asked::Replica, sent: Time(0) };
+    let silent = Step::TimedOut { op, node: queries[0].0, role: PeerRole::Replica, sent: Time(0) };
     assert_eq!(fx.steps, [silent], "only the silent replica times out");
     assert_eq!((third[0].0, fx.routing.hedges()), (replicas()[2], 0));
     fx.wake_at(199);
@@ -674,7 +674,7 @@ fn a_stall_of_the_router_extends_its_timeouts() {
     let mut fx = Fixture::new(non_replica());
     fx.submit(Command::Get);
     let queries = fx.take_queries();
-    fx.routing.stood_still(Duration::from_secs(5));
+    fx.routing.discount_stall(Duration::from_secs(5));
     fx.wake_at(5_099);
     assert_eq!(fx.steps, []);
     fx.reply_state(queries[1].0, &queries[1].1, state_at(3));

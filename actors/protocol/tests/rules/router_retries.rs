@@ -6,7 +6,7 @@ use simpledynamo_protocol::{
     message::{Answer, Outcome, Reason, Request},
     record::{Key, Value},
     ring::{NodeId, Ring},
-    routing::{Asked, Config, LAST_WORD, RETRY_PAUSE, Routing, STANDSTILL_MAX, Step, Verdict},
+    routing::{ANSWER_MARGIN, Config, PeerRole, RETRY_PAUSE, Routing, STALL_MAX, Step, Verdict},
     time::{Now, Time},
 };
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl Fixture {
     /// Takes the requests sent since the last call.
     fn take_requests(&mut self) -> Vec<(NodeId, Request)> {
         let request = |step| match step {
-            Step::Ask { to, request, .. } => Some((to, request)),
+            Step::Request { to, request, .. } => Some((to, request)),
             _ => None,
         };
         std::mem::take(&mut self.steps).into_iter().filter_map(request).collect()
@@ -75,10 +75,10 @@ impl Fixture {
         })
     }
 
-    fn answer(&mut self, now: Time, ask: &(NodeId, Request), outcome: Outcome) {
-        let Request { op, attempt, .. } = ask.1;
+    fn answer(&mut self, now: Time, rpc: &(NodeId, Request), outcome: Outcome) {
+        let Request { op, attempt, .. } = rpc.1;
         let answer = Answer { op, attempt, outcome };
-        self.routing.answer(now, ask.0, answer, |_| false, &mut self.steps);
+        self.routing.answer(now, rpc.0, answer, |_| false, &mut self.steps);
     }
 
     /// Fires timers until the operation ends. Returns all attempts and the end time.
@@ -93,7 +93,7 @@ impl Fixture {
             self.routing.wake(now, suspected, &mut self.steps);
             for step in std::mem::take(&mut self.steps) {
                 match step {
-                    Step::Ask { to, request, .. } => attempts.push((now, request, to)),
+                    Step::Request { to, request, .. } => attempts.push((now, request, to)),
                     Step::Finish { .. } => return (attempts, now),
                     Step::Query { .. } | Step::TimedOut { .. } => {}
                 }
@@ -142,9 +142,12 @@ fn a_coordinator_gives_up_before_its_router() {
         assert_eq!(ended, Time(0) + deadline);
         for (sent, request, _) in attempts {
             let left = ended.since(sent);
-            let patience = Duration::from_millis(u64::from(request.patience));
+            let patience = Duration::from_millis(u64::from(request.timeout_ms));
             let early = left.saturating_sub(patience);
-            assert!(early >= LAST_WORD.min(left) && early >= left / 10, "{left:?} {patience:?}");
+            assert!(
+                early >= ANSWER_MARGIN.min(left) && early >= left / 10,
+                "{left:?} {patience:?}"
+            );
         }
     }
 }
@@ -159,7 +162,7 @@ fn every_attempt_carries_the_same_wall_clock_expiry() {
 fn a_stall_extends_the_timeout_and_the_deadline() {
     let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
     let first = fx.take_requests();
-    fx.routing.stood_still(Duration::from_secs(5));
+    fx.routing.discount_stall(Duration::from_secs(5));
     // The timeout is not due right after the stall: the answer may be waiting unread.
     fx.routing.wake(ms(5_099), |_| false, &mut fx.steps);
     assert!(fx.steps.is_empty());
@@ -167,7 +170,7 @@ fn a_stall_extends_the_timeout_and_the_deadline() {
     assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Ok)));
 
     let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
-    fx.routing.stood_still(Duration::from_secs(5));
+    fx.routing.discount_stall(Duration::from_secs(5));
     assert_eq!(fx.run(|_| false).1, ms(7_000));
 }
 
@@ -175,7 +178,7 @@ fn a_stall_extends_the_timeout_and_the_deadline() {
 fn a_stall_does_not_count_as_silence_of_the_coordinator() {
     let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
     fx.take_requests();
-    fx.routing.stood_still(Duration::from_secs(5));
+    fx.routing.discount_stall(Duration::from_secs(5));
     fx.routing.wake(ms(5_100), |_| false, &mut fx.steps);
     let [Step::TimedOut { node, sent, .. }, ..] = fx.steps[..] else { panic!("{:?}", fx.steps) };
     assert_eq!((node, sent), (fx.replicas[0], ms(5_000)));
@@ -185,15 +188,15 @@ fn a_stall_does_not_count_as_silence_of_the_coordinator() {
 fn the_extension_for_stalls_is_limited() {
     let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
     for _ in 1..=10 {
-        fx.routing.stood_still(Duration::from_secs(10));
+        fx.routing.discount_stall(Duration::from_secs(10));
     }
     let now = ms(100_000);
     fx.routing.wake(now, |_| false, &mut fx.steps);
     assert_eq!(fx.take_verdict(), Some(Verdict::Unknown));
 
     let mut fx = Fixture::new(Duration::from_secs(2), |_| false);
-    fx.routing.stood_still(Duration::from_secs(3_600));
-    assert_eq!(fx.run(|_| false).1, Time(0) + Duration::from_secs(2) + STANDSTILL_MAX);
+    fx.routing.discount_stall(Duration::from_secs(3_600));
+    assert_eq!(fx.run(|_| false).1, Time(0) + Duration::from_secs(2) + STALL_MAX);
 }
 
 #[test]
@@ -226,13 +229,13 @@ fn not_applied_is_reported_only_if_every_attempt_was_not_proposed() {
             let mut requests = Vec::new();
             for step in std::mem::take(&mut fx.steps) {
                 match step {
-                    Step::Ask { to, request, .. } => requests.push((to, request)),
+                    Step::Request { to, request, .. } => requests.push((to, request)),
                     Step::Finish { verdict, .. } => result = Some(verdict),
                     Step::Query { .. } | Step::TimedOut { .. } => {}
                 }
             }
-            if let Some(ask) = requests.first() {
-                fx.answer(now, ask, outcome.clone());
+            if let Some(rpc) = requests.first() {
+                fx.answer(now, rpc, outcome.clone());
             } else if let Some(at) = fx.routing.next_wake() {
                 now = at;
                 fx.routing.wake(now, |_| true, &mut fx.steps);
@@ -246,15 +249,15 @@ fn not_applied_is_reported_only_if_every_attempt_was_not_proposed() {
 fn measured() -> (Fixture, (NodeId, Request)) {
     let mut fx = Fixture::hedging(Duration::from_millis(10), DEADLINE, |_| false);
     for at in 0..10 {
-        let ask = fx.take_requests().pop().unwrap();
-        assert_eq!(ask.0, fx.replicas[0]);
-        fx.answer(ms(at * 10 + 1), &ask, done());
+        let rpc = fx.take_requests().pop().unwrap();
+        assert_eq!(rpc.0, fx.replicas[0]);
+        fx.answer(ms(at * 10 + 1), &rpc, done());
         fx.steps.clear();
         let now = Now { mono: ms(at * 10 + 10), wall: WALL, steady: WALL };
         fx.routing.submit(now, Key::from("x"), write(), |_| false, &mut fx.steps);
     }
-    let ask = fx.take_requests().pop().unwrap();
-    (fx, ask)
+    let rpc = fx.take_requests().pop().unwrap();
+    (fx, rpc)
 }
 
 fn done() -> Outcome {
@@ -276,8 +279,12 @@ fn a_late_request_at_a_silent_node_is_hedged_once() {
     assert_eq!(fx.take_verdict(), Some(Verdict::Reply(Reply::Ok)));
     assert_eq!(fx.routing.next_wake(), Some(ms(200)), "the first attempt can still time out");
     fx.routing.wake(ms(200), |_| false, &mut fx.steps);
-    let timed_out =
-        Step::TimedOut { op: first.1.op, node: first.0, by: Asked::Coordinator, sent: ms(100) };
+    let timed_out = Step::TimedOut {
+        op: first.1.op,
+        node: first.0,
+        role: PeerRole::Coordinator,
+        sent: ms(100),
+    };
     assert_eq!(std::mem::take(&mut fx.steps), [timed_out]);
     fx.routing.wake(ms(900), |_| false, &mut fx.steps);
     assert!(fx.steps.is_empty(), "each timeout is reported once");
@@ -382,9 +389,9 @@ fn a_coordinator_that_rejects_every_attempt_is_abandoned_immediately() {
     fx.routing.reconnected(ms(121), first.0, &mut fx.steps);
     let third = fx.take_requests().pop().expect("a third attempt");
     assert_eq!(third.1.attempt, 3, "as many as there are replicas");
-    for ask in [&first, &again, &third] {
+    for rpc in [&first, &again, &third] {
         assert!(fx.take_requests().is_empty());
-        fx.answer(ms(122), ask, Outcome::NotProposed(Reason::Overloaded));
+        fx.answer(ms(122), rpc, Outcome::NotProposed(Reason::Overloaded));
     }
     assert_eq!(fx.take_requests().pop().map(|(to, _)| to), Some(fx.replicas[1]));
 }
@@ -422,15 +429,15 @@ fn repeated_reconnects_give_a_silent_node_no_more_time() {
 
 fn unmeasured() -> (Fixture, (NodeId, Request)) {
     let mut fx = Fixture::new(DEADLINE, |_| false);
-    let ask = fx.take_requests().pop().unwrap();
-    (fx, ask)
+    let rpc = fx.take_requests().pop().unwrap();
+    (fx, rpc)
 }
 
 #[test]
 fn a_stall_extends_both_of_two_attempts() {
     let (mut fx, first, _) = sent_twice();
     fx.routing.heard(ms(215), first.0);
-    fx.routing.stood_still(Duration::from_secs(6));
+    fx.routing.discount_stall(Duration::from_secs(6));
     fx.routing.wake(ms(6_230), |_| false, &mut fx.steps);
     assert!(fx.take_requests().is_empty(), "{} was abandoned", first.0);
 }
@@ -452,8 +459,12 @@ fn an_answer_to_another_local_router_counts_from_its_arrival() {
     let (mut fx, first) = measured();
     fx.routing.heard_elsewhere(ms(99), first.0);
     fx.routing.wake(ms(200), |_| false, &mut fx.steps);
-    let timed_out =
-        Step::TimedOut { op: first.1.op, node: first.0, by: Asked::Coordinator, sent: ms(100) };
+    let timed_out = Step::TimedOut {
+        op: first.1.op,
+        node: first.0,
+        role: PeerRole::Coordinator,
+        sent: ms(100),
+    };
     assert_eq!(
         fx.steps.first(),
         Some(&timed_out),

@@ -6,10 +6,10 @@ use crate::{
     stores::{A, B, C, Stores, hold, live, stores, tombstone},
 };
 use simpledynamo_protocol::{
-    message::{Ask, Message},
+    message::{Message, RpcId},
     record::{Datum, Key, Record, Value},
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
+        acceptor::{Acceptor, AcceptorState, VoterState},
         sweep::{ROUND_EVERY, Step, Sweep},
     },
     ring::NodeId,
@@ -53,7 +53,7 @@ fn sweep_while(
 ) -> Vec<Key> {
     let me = ring().replicas_of(&key())[0];
     let mut sweep =
-        Sweep::new(me, ring(), (GRACE, lifetime), Ask::default()).expect("a node of the ring");
+        Sweep::new(me, ring(), (GRACE, lifetime), RpcId::default()).expect("a node of the ring");
     let (mut out, mut expired) = (Vec::new(), Vec::new());
     let end = Time(0) + ROUND_EVERY * rounds;
     let round = u64::try_from(ROUND_EVERY.as_micros()).expect("short");
@@ -168,7 +168,7 @@ fn a_learners_copy_does_not_count() {
     let mut stores = stores();
     hold(&mut stores, &[A, B, C], &key(), &tombstone(4, 2, OLD));
     let last = ring().replicas_of(&key())[2];
-    let learner = Acceptor::new(last, Durable::default(), VoterState::Learner);
+    let learner = Acceptor::new(last, AcceptorState::default(), VoterState::Learner);
     stores.get_mut(&last).expect("the third").acceptor = learner;
     sweep(&mut stores, |_, _, _| true);
     assert_eq!(holders(&stores), [A, B, C]);

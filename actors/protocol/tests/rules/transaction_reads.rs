@@ -3,19 +3,22 @@
 
 use bytes::Bytes;
 use simpledynamo_data::{
-    commands::execution::STEPS_ALONE,
+    commands::execution::STEPS_OFFLOADED,
     exec_arguments,
     frame::Frame,
+    operation::{TxnReply, TxnStep},
     value::{
         database::Database,
-        intent::{Intent, LockedKey, TxnId, TxnReply, TxnStep, is_of_tombstone},
+        intent::{Intent, LockedKey, TxnId, is_of_tombstone},
     },
 };
 use simpledynamo_protocol::{
     command::{Command, Context, Reply, apply},
     record::{Datum, Key},
     time::{Now, Time},
-    transaction::{Done, KeyAnswer, READS_VALID, Registers, TxnWork, execute, finish, recover},
+    transaction::{
+        KeyAnswer, READ_AGE_MAX, Registers, TxnOutput, TxnWork, execute, finish, recover,
+    },
 };
 use std::{
     cell::{Cell, RefCell},
@@ -97,23 +100,23 @@ impl Scenario {
 
     fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
         if let Command::Step(step) = &mut command
-            && let TxnStep::Vote { seen, intention } = &mut **step
+            && let TxnStep::Vote { seen, intent } = &mut **step
             && is_of_tombstone(*seen)
-            && !intention.run.is_reservation()
+            && !intent.txn.is_reservation()
         {
             match self.fingerprints {
                 Fingerprints::Compared => {}
                 Fingerprints::Ignored => *seen = 2,
-                Fingerprints::Refused => return KeyAnswer::Word(TxnReply::No),
+                Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
             }
         }
-        let Reply::Word(word) = self.apply(key, &command) else { panic!("{command}") };
-        KeyAnswer::Word(*word)
+        let Reply::Txn(word) = self.apply(key, &command) else { panic!("{command}") };
+        KeyAnswer::Txn(*word)
     }
 }
 
 impl Registers for Scenario {
-    async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let answers = asks.into_iter().map(|(key, command)| self.answer(key, command)).collect();
         self.clock.set(self.clock.get() + self.latency);
         if let Some(event) = self.after_reads.take() {
@@ -122,16 +125,16 @@ impl Registers for Scenario {
         answers
     }
 
-    async fn compute(&self, work: TxnWork) -> Done {
-        work.carry_out(STEPS_ALONE)
+    async fn compute(&self, work: TxnWork) -> TxnOutput {
+        work.compute(STEPS_OFFLOADED)
     }
 
-    fn name(&self) -> TxnId {
+    fn new_txn_id(&self) -> TxnId {
         self.last_id.set(self.last_id.get() + 1);
         TxnId(0, self.last_id.get())
     }
 
-    async fn pause(&self, tries: u32) -> bool {
+    async fn back_off(&self, tries: u32) -> bool {
         tries < 10
     }
 
@@ -165,7 +168,7 @@ fn a_transaction_commits_at_a_node_without_fingerprint_support() {
 fn a_router_that_was_paused_reads_again() {
     let noticed: fn(&Scenario) = |scenario| {
         scenario.collect_and_rewrite();
-        scenario.clock.set(u64::try_from(READS_VALID.as_millis()).unwrap());
+        scenario.clock.set(u64::try_from(READ_AGE_MAX.as_millis()).unwrap());
     };
     // In the control the router's clock does not show the pause, and two increments are lost.
     for (pause, count) in [(noticed, 101), (Scenario::collect_and_rewrite, 3)] {
@@ -197,12 +200,12 @@ fn a_refusal_that_was_never_chosen_does_not_remove_a_commit_marker() {
     let (scenario, key) = (Scenario::default(), Key::from("n"));
     let (committed, refused) = (TxnId(1, 1), TxnId(1, 2));
     let (first, keys) = (key.clone(), vec![key.clone()]);
-    let intention = Intent { run: committed, first, keys, write: None, finished: false };
-    scenario.apply(key.clone(), &TxnStep::Vote { intention, seen: 0 }.into());
-    scenario.apply(key.clone(), &TxnStep::Finish { run: committed, committed: true }.into());
-    let (datum, intentions) = (Datum::Tombstone { at: 0 }, Vec::new());
-    let local = LockedKey { datum, written: 0, intentions, refused: vec![committed, refused] };
-    for txn in local.runs() {
+    let intent = Intent { txn: committed, primary: first, keys, write: None, finished: false };
+    scenario.apply(key.clone(), &TxnStep::Vote { intent, seen: 0 }.into());
+    scenario.apply(key.clone(), &TxnStep::Finish { txn: committed, committed: true }.into());
+    let (datum, intents) = (Datum::Tombstone { at: 0 }, Vec::new());
+    let local = LockedKey { datum, written: 0, intents, refused: vec![committed, refused] };
+    for txn in local.txns() {
         let recovery = pin!(recover(&scenario, &key, &local, txn));
         assert!(recovery.poll(&mut Poller::from_waker(Waker::noop())).is_ready());
     }

@@ -12,9 +12,10 @@ use simpledynamo_data::{
     common::splitmix,
     exec_arguments,
     frame::Frame,
+    operation::{TxnReply, TxnStep},
     value::{
         database::Database,
-        intent::{ANY_VERSION, TxnId, TxnReply, TxnStep},
+        intent::{ANY_VERSION, TxnId},
     },
 };
 use simpledynamo_protocol::{
@@ -22,8 +23,8 @@ use simpledynamo_protocol::{
     record::{Datum, Key},
     time::{Now, Time},
     transaction::{
-        CommittedRun, Done, KeyAnswer, REMEMBERED, Registers, TxnResult, TxnWork, execute, finish,
-        recover,
+        CommittedTxn, KeyAnswer, MARKER_RETENTION, Registers, TxnOutput, TxnResult, TxnWork,
+        execute, finish, recover,
     },
 };
 use std::{
@@ -128,17 +129,17 @@ impl World {
     fn perform(&self, key: &Key, command: Command) -> Reply {
         let mut command = command;
         if let Command::Step(step) = &mut command
-            && let TxnStep::Vote { intention, seen } = &mut **step
+            && let TxnStep::Vote { intent, seen } = &mut **step
         {
-            if self.broken == Broken::ReadersDoNotVote && intention.write.is_none() {
+            if self.broken == Broken::ReadersDoNotVote && intent.write.is_none() {
                 return TxnReply::Yes { keys: Vec::new(), finished: false }.into();
             }
             if self.broken == Broken::NoReservations && *seen == ANY_VERSION {
                 return TxnReply::No.into();
             }
             if self.broken == Broken::AnyVersion {
-                let reply = self.apply(key, &TxnStep::Look.into());
-                let Reply::Word(word) = &reply else { return reply };
+                let reply = self.apply(key, &TxnStep::Read.into());
+                let Reply::Txn(word) = &reply else { return reply };
                 let TxnReply::Found { version, .. } = **word else { return reply };
                 *seen = version;
             }
@@ -148,13 +149,13 @@ impl World {
         match *step {
             TxnStep::Vote { .. } if self.broken == Broken::ConflictNotNamed => {
                 let busy =
-                    matches!(&reply, Reply::Word(word) if matches!(**word, TxnReply::Busy { .. }));
+                    matches!(&reply, Reply::Txn(word) if matches!(**word, TxnReply::Busy { .. }));
                 return if busy { TxnReply::No.into() } else { reply };
             }
             TxnStep::Settle(txn) if self.broken == Broken::NoVoteNotStored => {
                 self.apply(key, &TxnStep::Forget(txn).into());
             }
-            TxnStep::Finish { run: txn, .. } if self.broken == Broken::NoCommitMarkers => {
+            TxnStep::Finish { txn, .. } if self.broken == Broken::NoCommitMarkers => {
                 self.apply(key, &TxnStep::Forget(txn).into());
             }
             _ => {}
@@ -171,16 +172,16 @@ impl World {
         let (txn, keys) = self.to_forget.borrow_mut().swap_remove(usize::try_from(at).unwrap());
         let is_about = |command: &Command| match command {
             Command::Step(step) => match &**step {
-                TxnStep::Vote { intention, .. } => intention.run == txn,
+                TxnStep::Vote { intent, .. } => intent.txn == txn,
                 TxnStep::Settle(other) | TxnStep::Forget(other) => *other == txn,
-                TxnStep::Finish { run: other, .. } => *other == txn,
-                TxnStep::Look => false,
+                TxnStep::Finish { txn: other, .. } => *other == txn,
+                TxnStep::Read => false,
             },
             _ => false,
         };
-        let is_over = !self.open.borrow().contains(&txn)
+        let is_finished = !self.open.borrow().contains(&txn)
             && !self.late.borrow().iter().any(|(_, command)| is_about(command));
-        if is_over || self.broken == Broken::EarlyCleanup {
+        if is_finished || self.broken == Broken::EarlyCleanup {
             for key in keys {
                 self.apply(&key, &TxnStep::Forget(txn).into());
             }
@@ -215,8 +216,9 @@ impl Node {
         self.begin(None);
         Delay(400).await;
         if self.world.broken != Broken::PauseUnnoticed {
-            self.steady_clock
-                .set(self.steady_clock.get() + u64::try_from(2 * REMEMBERED.as_millis()).unwrap());
+            self.steady_clock.set(
+                self.steady_clock.get() + u64::try_from(2 * MARKER_RETENTION.as_millis()).unwrap(),
+            );
         }
     }
 
@@ -237,13 +239,13 @@ impl Drop for Node {
 
 fn to_answer(reply: Reply) -> KeyAnswer {
     match reply {
-        Reply::Word(word) => KeyAnswer::Word(*word),
+        Reply::Txn(word) => KeyAnswer::Txn(*word),
         reply => KeyAnswer::Reply(reply),
     }
 }
 
 impl Registers for Node {
-    async fn ask(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let world = &self.world;
         let mut order: Vec<usize> = (0..asks.len()).collect();
         for at in 1..order.len() {
@@ -258,7 +260,7 @@ impl Registers for Node {
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {
                 self.stall().await;
             }
-            if world.broken == Broken::SingleRead && command == TxnStep::Look.into() {
+            if world.broken == Broken::SingleRead && command == TxnStep::Read.into() {
                 // The second read repeats the result of the first.
                 let known = self.reads.borrow_mut().remove(&key);
                 let reply = known.unwrap_or_else(|| {
@@ -285,11 +287,11 @@ impl Registers for Node {
         answers.into_iter().map(Option::unwrap).collect()
     }
 
-    async fn compute(&self, work: TxnWork) -> Done {
-        work.carry_out(1_000)
+    async fn compute(&self, work: TxnWork) -> TxnOutput {
+        work.compute(1_000)
     }
 
-    fn name(&self) -> TxnId {
+    fn new_txn_id(&self) -> TxnId {
         self.world.last_id.set(self.world.last_id.get() + 1);
         let txn = TxnId(0, self.world.last_id.get() + self.id_offset);
         self.begin(Some(txn));
@@ -312,7 +314,7 @@ impl Registers for Node {
         self.world.to_forget.borrow_mut().push((txn, keys.to_vec()));
     }
 
-    async fn pause(&self, tries: u32) -> bool {
+    async fn back_off(&self, tries: u32) -> bool {
         Delay(1 + self.world.rng.next() % u64::from(4 * tries.min(8))).await;
         // Without faults there is no deadline.
         !self.world.faults.get() || tries < 60
@@ -365,7 +367,7 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
         let args = exec_arguments(&[], &commands);
         let wanted = keys.iter().map(|key| Key::from(&key[..]));
         let result = execute(&node, &args, Database::ZERO, wanted, World::context(0), id).await;
-        let committed: Option<CommittedRun> = match result {
+        let committed: Option<CommittedTxn> = match result {
             Ok(TxnResult { reply, committed, .. }) => {
                 let Frame::Array(parts) = reply else { panic!("{reply:?}") };
                 if let (Some(key), Frame::Int(count)) = (&counted, &parts[0]) {
@@ -406,8 +408,8 @@ async fn sweep(world: Rc<World>, rounds: u64) {
         let key = Key::from(&key(number % KEYS)[..]);
         let datum = world.rows.borrow().get(&key).and_then(|(datum, _)| datum.clone());
         Delay(world.rng.next() % 40).await;
-        let Some(Datum::Held(locked)) = datum else { continue };
-        for txn in locked.runs().collect::<Vec<_>>() {
+        let Some(Datum::Locked(locked)) = datum else { continue };
+        for txn in locked.txns().collect::<Vec<_>>() {
             recover(&node, &key, &locked, txn).await;
         }
     }
@@ -421,7 +423,7 @@ fn sweep_all(world: &Rc<World>, poller: &mut Poller<'_>) -> Result<(), String> {
         world.forget_one();
     }
     for (key, (datum, _)) in world.rows.borrow().iter() {
-        if matches!(datum, Some(Datum::Held(locked)) if locked.runs().next().is_some()) {
+        if matches!(datum, Some(Datum::Locked(locked)) if locked.txns().next().is_some()) {
             return Err(format!("{key} keeps {datum:?}"));
         }
     }

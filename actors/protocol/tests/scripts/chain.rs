@@ -21,7 +21,7 @@ use simpledynamo_protocol::{
     message::{Digests, Envelope, Listed, Message, Records, Row},
     record::Key,
     register::{
-        acceptor::{Durable, VoterState},
+        acceptor::{AcceptorState, VoterState},
         digest,
     },
     ring::{NodeId, Position, chain_config::MemberState},
@@ -30,14 +30,15 @@ use simpledynamo_protocol::{
 
 struct Member {
     chain: Chain,
-    stored: chain::Kept,
+    stored: chain::StoredChains,
 }
 
 impl Strategy for Member {
     fn new(id: NodeId) -> Member {
-        let (settings, stored) = (chain_settings(id, ring()), chain::Kept::first(&ring(), id));
+        let (settings, stored) =
+            (chain_settings(id, ring()), chain::StoredChains::first(&ring(), id));
         let chain =
-            Chain::new(settings, 1, Durable::default(), &stored, VoterState::Voter, Time(0));
+            Chain::new(settings, 1, AcceptorState::default(), &stored, VoterState::Voter, Time(0));
         Member { chain, stored }
     }
 
@@ -86,7 +87,7 @@ impl Strategy for Member {
                 node.state.stored.configs.insert(range, record);
             }
             Effect::Persist(Write::MemberState(range, member)) => {
-                node.state.stored.seats.insert(range, member.clone());
+                node.state.stored.member_states.insert(range, member.clone());
                 if range == chain_range() {
                     cluster.print(format!("  {id} {}", membership(id, &member)));
                 }
@@ -100,10 +101,10 @@ impl Strategy for Member {
         let ceiling = peers.map(|peer| peer.state.chain.ceiling()).max().unwrap_or(0);
         if start == Start::Wiped {
             cluster.nodes.values_mut().for_each(|node| node.state.chain.forget(id));
-            cluster.node(id).state.stored = chain::Kept::default();
+            cluster.node(id).state.stored = chain::StoredChains::default();
         }
         let (now, node, mut out) = (cluster.now, cluster.node(id), Effects::new());
-        let state = if start == Start::Voter { VoterState::Voter } else { VoterState::Outside };
+        let state = if start == Start::Voter { VoterState::Voter } else { VoterState::Unconfirmed };
         let (settings, Member { chain, stored }) = (chain_settings(id, ring()), &mut node.state);
         *chain = Chain::new(settings, node.incarnation, node.durable, stored, state, now.mono);
         if start == Start::Voter {
@@ -115,7 +116,7 @@ impl Strategy for Member {
     }
 
     fn describe(node: &Node<Self>, _: &Key) -> String {
-        membership(node.id, node.state.chain.seat(chain_range()).expect("a replica"))
+        membership(node.id, node.state.chain.member_state(chain_range()).expect("a replica"))
     }
 
     fn run(
@@ -128,7 +129,7 @@ impl Strategy for Member {
             "reconnect" => {
                 let (one, other) = (parse_node(args)?, parse_node(args)?);
                 for (id, peer) in [(one, other), (other, one)] {
-                    cluster.act(id, |chain, now, rows, out| chain.repeat(now, peer, rows, out));
+                    cluster.act(id, |chain, now, rows, out| chain.resend(now, peer, rows, out));
                 }
             }
             "pause" => _ = cluster.paused.insert(parse_node(args)?),
@@ -141,32 +142,32 @@ impl Strategy for Member {
 }
 
 fn membership(id: NodeId, member: &MemberState) -> String {
-    format!("is in {}{}", member.config, if member.is_level(id) { ", in sync" } else { "" })
+    format!("is in {}{}", member.config, if member.is_in_sync(id) { ", in sync" } else { "" })
 }
 
 impl Node<Member> {
     /// Answers the requests of a copy, which the store handles instead of the chain.
     fn answer_from_store(&self, message: &Message) -> Option<Message> {
-        let member = self.state.chain.seat(chain_range());
-        let votes = member.is_some_and(|member| member.is_level(self.id));
+        let member = self.state.chain.member_state(chain_range());
+        let votes = member.is_some_and(|member| member.is_in_sync(self.id));
         let rows = self.rows.iter().map(|(key, record)| row(key, record));
         Some(match message {
-            Message::AskDigests(ask) => {
+            Message::AskDigests(rpc) => {
                 let mut digests = digest::Digests::new(ring());
                 rows.for_each(|row| digests.add_row(&row));
-                let buckets = digests.of(ask.range).map(|tally| tally.buckets.clone());
-                let (ask, range, buckets) = (ask.ask, ask.range, buckets.unwrap_or_default());
-                Digests { ask, range, buckets, votes, live: 0 }.into()
+                let buckets = digests.of(rpc.range).map(|tally| tally.buckets.clone());
+                let (rpc, range, buckets) = (rpc.rpc, rpc.range, buckets.unwrap_or_default());
+                Digests { rpc, range, buckets, votes, live: 0 }.into()
             }
-            Message::AskList(ask) => {
+            Message::AskList(rpc) => {
                 let within =
-                    |row: &Row| (ask.from..=ask.to).contains(&Position::of(&row.key).prefix());
+                    |row: &Row| (rpc.from..=rpc.to).contains(&Position::of(&row.key).prefix());
                 let rows = rows.filter(within).collect();
-                Listed { ask: ask.ask, rows, next: None, votes, absent_floor: 0 }.into()
+                Listed { rpc: rpc.rpc, rows, next: None, votes, absent_floor: 0 }.into()
             }
-            Message::Fetch(ask) => {
+            Message::Fetch(rpc) => {
                 let entry = |key: &Key| Some((key.clone(), self.rows.get(key)?.clone()));
-                Records { ask: ask.ask, records: ask.keys.iter().filter_map(entry).collect() }
+                Records { rpc: rpc.rpc, records: rpc.keys.iter().filter_map(entry).collect() }
                     .into()
             }
             _ => return None,

@@ -23,7 +23,7 @@ use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
     message::{Envelope, Message, Request},
     record::{Key, Record, Value, dedup::OpId},
-    register::acceptor::Durable,
+    register::acceptor::AcceptorState,
     ring::NodeId,
     time::{Now, Time},
 };
@@ -89,7 +89,7 @@ pub struct Node<S> {
     pub up: bool,
     pub incarnation: u64,
     pub rows: BTreeMap<Key, Record>,
-    pub durable: Durable,
+    pub durable: AcceptorState,
     pub state: S,
 }
 
@@ -216,7 +216,7 @@ impl<S: Strategy> Cluster<S> {
             record: attempt > 1 && !command.is_read(),
             key,
             command,
-            patience: 2_000,
+            timeout_ms: 2_000,
             expires: u64::MAX,
         };
         self.deliver(Envelope { from: ROUTER, to, message: request.into() });

@@ -17,11 +17,11 @@ use crate::{
 use goldenscript::ArgumentConsumer;
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Write},
-    message::{Ask, Collect, Envelope, Message},
+    message::{Collect, Envelope, Message, RpcId},
     record::Key,
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
-        proposer::{Known, Proposer},
+        acceptor::{Acceptor, AcceptorState, VoterState},
+        proposer::{CachedState, Proposer},
     },
     ring::NodeId,
 };
@@ -34,16 +34,16 @@ struct Register {
 
 impl Node<Register> {
     fn proposer(&mut self, key: &Key) -> &mut Proposer {
-        let ask = Ask { incarnation: self.incarnation, asker: 1, n: 0 };
+        let rpc = RpcId { incarnation: self.incarnation, caller: 1, n: 0 };
         let config = proposer_config(self.id, &NODES);
-        let new = || Proposer::new(key.clone(), config, Known::default(), ask, 7);
+        let new = || Proposer::new(key.clone(), config, CachedState::default(), rpc, 7);
         self.state.proposers.entry(key.clone()).or_insert_with(new)
     }
 }
 
 impl Strategy for Register {
     fn new(id: NodeId) -> Register {
-        let acceptor = Acceptor::new(id, Durable::default(), VoterState::Voter);
+        let acceptor = Acceptor::new(id, AcceptorState::default(), VoterState::Voter);
         Register { acceptor, proposers: BTreeMap::new() }
     }
 
@@ -91,7 +91,7 @@ impl Strategy for Register {
     }
 
     fn restart(cluster: &mut Cluster<Self>, id: NodeId, start: Start) {
-        let state = if start == Start::Voter { VoterState::Voter } else { VoterState::Outside };
+        let state = if start == Start::Voter { VoterState::Voter } else { VoterState::Unconfirmed };
         let mut acceptor = Acceptor::new(id, cluster.node(id).durable, state);
         let mut out = Effects::new();
         if start == Start::Wiped {
@@ -128,7 +128,7 @@ impl Strategy for Register {
                     }
                 }
             }
-            "thrifty" => node.proposer(&Self::key(args)?).be_thrifty(true),
+            "thrifty" => node.proposer(&Self::key(args)?).set_thrifty(true),
             "vote" => node.state.acceptor.vote(),
             "install" => {
                 let key = Self::key(args)?;

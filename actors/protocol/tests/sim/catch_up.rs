@@ -16,7 +16,7 @@ use super::{
 use simpledynamo_protocol::{
     command::Command,
     effect::Effects,
-    message::{Ask, Fetch, Greet, Records, Welcome},
+    message::{Fetch, Greet, Records, RpcId, Welcome},
     record::{Key, Record, stamp_of},
     register::acceptor::VoterState,
     ring::NodeId,
@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
 pub struct AntiEntropy {
-    comparisons: BTreeMap<Ask, Comparison>,
+    comparisons: BTreeMap<RpcId, Comparison>,
     /// Ceilings of the peers that have welcomed this learner.
     welcomes: BTreeMap<NodeId, u64>,
     /// Keys that the learner still has to copy.
@@ -54,15 +54,15 @@ impl Node {
             return Vec::new();
         }
         let replicas = self.setup.ring.replicas_of(key);
-        if !replicas.contains(&self.id) || self.voter_state() == VoterState::Outside {
+        if !replicas.contains(&self.id) || self.voter_state() == VoterState::Unconfirmed {
             return Vec::new();
         }
-        let ask = self.ask();
+        let rpc = self.next_rpc();
         self.anti_entropy
             .comparisons
-            .insert(ask, Comparison { key: key.clone(), seen: BTreeMap::new() });
+            .insert(rpc, Comparison { key: key.clone(), seen: BTreeMap::new() });
         let others = replicas.into_iter().filter(|id| *id != self.id);
-        others.map(|to| (to, Fetch { ask, keys: vec![key.clone()] })).collect()
+        others.map(|to| (to, Fetch { rpc, keys: vec![key.clone()] })).collect()
     }
 
     /// The keys to compare next: all missing keys for a learner, otherwise `any`.
@@ -75,7 +75,7 @@ impl Node {
     }
 
     pub(super) fn on_records(&mut self, from: NodeId, got: Records, cx: &mut StepContext<'_>) {
-        let Some(compare) = self.anti_entropy.comparisons.get_mut(&got.ask) else { return };
+        let Some(compare) = self.anti_entropy.comparisons.get_mut(&got.rpc) else { return };
         let record = got.records.into_iter().map(|(_, record)| record).next();
         compare.seen.insert(from, record);
         let larger = self.tamper.breaks(Rule::InstallChosen);
@@ -86,7 +86,7 @@ impl Node {
         let stamps: BTreeSet<_> = seen.values().map(|record| stamp_of(record.as_ref())).collect();
         let agreed = stamps.len() == 1;
         if seen.len() == 2 {
-            self.anti_entropy.comparisons.remove(&got.ask);
+            self.anti_entropy.comparisons.remove(&got.rpc);
         }
         if agreed || larger {
             let record = seen.into_values().flatten().max_by_key(|record| record.stamp);
@@ -118,7 +118,7 @@ impl Node {
 
     /// Greets the peers that have not yet welcomed this node.
     pub fn greet(&mut self, cx: &mut StepContext<'_>) {
-        if self.voter_state() != VoterState::Outside {
+        if self.voter_state() != VoterState::Unconfirmed {
             return;
         }
         for to in
@@ -129,7 +129,7 @@ impl Node {
     }
 
     pub(super) fn on_welcome(&mut self, from: NodeId, got: &Welcome, cx: &mut StepContext<'_>) {
-        if self.voter_state() != VoterState::Outside || got.store != self.incarnation {
+        if self.voter_state() != VoterState::Unconfirmed || got.store != self.incarnation {
             return;
         }
         self.anti_entropy.welcomes.insert(from, got.ceiling);

@@ -72,10 +72,10 @@ impl Tamper {
 
 fn forget_results(effect: &mut Effect) {
     match effect {
-        Effect::Persist(Write::Put(_, record)) => record.recent = Default::default(),
+        Effect::Persist(Write::Put(_, record)) => record.dedup = Default::default(),
         Effect::Send { message: Message::Forward(forward), .. } => {
             if let Some(record) = &mut forward.record {
-                record.recent = Default::default();
+                record.dedup = Default::default();
             }
         }
         _ => {}
@@ -106,7 +106,7 @@ impl Node {
             (Some(Rule::JoinerCopies), Message::Digests(digests)) if from != self.id => {
                 // Replace the source's digests by the local ones, so that nothing seems to differ.
                 let mine = simpledynamo_protocol::message::AskDigests {
-                    ask: digests.ask,
+                    rpc: digests.rpc,
                     range: digests.range,
                 };
                 let mut same = digests;
@@ -128,8 +128,8 @@ impl Node {
         if !self.tamper.breaks(Rule::TailConfirms) {
             return false;
         }
-        let (range, epoch, ask) = (confirm.range, confirm.config.epoch, confirm.ask);
-        let confirmed = Confirmed { range, epoch, ask };
+        let (range, epoch, rpc) = (confirm.range, confirm.config.epoch, confirm.rpc);
+        let confirmed = Confirmed { range, epoch, rpc };
         self.act(cx, |chain, now, rows, out| {
             chain.message(now, to, confirmed.into(), rows, out);
         });
@@ -138,7 +138,7 @@ impl Node {
 
     /// Stores, forwards and answers a write from an older epoch. Returns any other write unhandled.
     fn accept_old_epoch(&mut self, forward: Forward, cx: &mut StepContext<'_>) -> Option<Forward> {
-        let member = self.chain.as_ref()?.seat(forward.range)?.clone();
+        let member = self.chain.as_ref()?.member_state(forward.range)?.clone();
         if forward.config.epoch >= member.config.epoch || member.config.since(self.id).is_none() {
             return Some(forward);
         }
@@ -171,10 +171,11 @@ impl Node {
             return;
         }
         for range in self.setup.ring.ranges_of(self.id) {
-            let Some(member) = self.chain.as_ref().and_then(|chain| chain.seat(range)) else {
+            let Some(member) = self.chain.as_ref().and_then(|chain| chain.member_state(range))
+            else {
                 return;
             };
-            let me = member.is_level(self.id) && member.config.since(node).is_some();
+            let me = member.is_in_sync(self.id) && member.config.since(node).is_some();
             if me && node != self.id {
                 let config = member.config.keeping(|other| other != node);
                 let id = self.id;

@@ -17,7 +17,7 @@ use simpledynamo_protocol::{
     },
     record::Key,
     register::{
-        acceptor::{Durable, VoterState},
+        acceptor::{AcceptorState, VoterState},
         digest,
     },
     ring::{NodeId, Position, RangeId},
@@ -32,7 +32,7 @@ pub fn config_key(range: RangeId) -> Key {
 impl Node {
     pub(super) fn start_chain(
         &mut self,
-        durable: Durable,
+        durable: AcceptorState,
         voter_state: VoterState,
         cx: &mut StepContext<'_>,
     ) {
@@ -42,7 +42,8 @@ impl Node {
         let settings = chain_settings(self.id, self.setup.ring.clone());
         let mut stored = self.disk.synced().chain.clone();
         if self.tamper.breaks(Rule::DurableSeat) {
-            stored.seats = chain::Kept::first(&self.setup.ring, self.id).seats;
+            stored.member_states =
+                chain::StoredChains::first(&self.setup.ring, self.id).member_states;
         }
         let now = cx.now.mono;
         self.chain =
@@ -85,9 +86,9 @@ impl Node {
             return Some(message);
         }
         match message {
-            Message::AskDigests(ask) => self.digests(from, &ask, cx),
-            Message::AskList(ask) => self.list(from, &ask, cx),
-            Message::Fetch(ask) => self.fetch(from, &ask, cx),
+            Message::AskDigests(rpc) => self.digests(from, &rpc, cx),
+            Message::AskList(rpc) => self.list(from, &rpc, cx),
+            Message::Fetch(rpc) => self.fetch(from, &rpc, cx),
             Message::Request(ref request) if !self.is_replica_of(&request.key) => {}
             message => {
                 if let Message::Announce(announce) = &message {
@@ -125,35 +126,35 @@ impl Node {
     }
 
     fn is_in_sync_in(&self, range: RangeId) -> bool {
-        let member = self.chain.as_ref().and_then(|chain| chain.seat(range));
-        member.is_some_and(|member| member.is_level(self.id))
+        let member = self.chain.as_ref().and_then(|chain| chain.member_state(range));
+        member.is_some_and(|member| member.is_in_sync(self.id))
     }
 
-    pub(super) fn buckets(&self, ask: &AskDigests) -> Vec<u64> {
+    pub(super) fn buckets(&self, rpc: &AskDigests) -> Vec<u64> {
         let mut digests = digest::Digests::new(self.setup.ring.clone());
-        self.rows_of(ask.range).iter().for_each(|row| digests.add_row(row));
-        digests.of(ask.range).map(|tally| tally.buckets.clone()).unwrap_or_default()
+        self.rows_of(rpc.range).iter().for_each(|row| digests.add_row(row));
+        digests.of(rpc.range).map(|tally| tally.buckets.clone()).unwrap_or_default()
     }
 
-    fn digests(&mut self, from: NodeId, ask: &AskDigests, cx: &mut StepContext<'_>) {
-        let buckets = self.buckets(ask);
-        let message::AskDigests { ask, range } = *ask;
+    fn digests(&mut self, from: NodeId, rpc: &AskDigests, cx: &mut StepContext<'_>) {
+        let buckets = self.buckets(rpc);
+        let message::AskDigests { rpc, range } = *rpc;
         let votes = self.is_in_sync_in(range);
-        self.release(from, Digests { ask, range, buckets, votes, live: 0 }.into(), cx);
+        self.release(from, Digests { rpc, range, buckets, votes, live: 0 }.into(), cx);
     }
 
-    fn list(&mut self, from: NodeId, ask: &AskList, cx: &mut StepContext<'_>) {
-        let within = |row: &Row| (ask.from..=ask.to).contains(&Position::of(&row.key).prefix());
-        let rows = self.rows_of(ask.range).into_iter().filter(within).collect();
-        let votes = self.is_in_sync_in(ask.range);
-        let listed = Listed { ask: ask.ask, rows, next: None, votes, absent_floor: 0 };
+    fn list(&mut self, from: NodeId, rpc: &AskList, cx: &mut StepContext<'_>) {
+        let within = |row: &Row| (rpc.from..=rpc.to).contains(&Position::of(&row.key).prefix());
+        let rows = self.rows_of(rpc.range).into_iter().filter(within).collect();
+        let votes = self.is_in_sync_in(rpc.range);
+        let listed = Listed { rpc: rpc.rpc, rows, next: None, votes, absent_floor: 0 };
         self.release(from, listed.into(), cx);
     }
 
-    fn fetch(&mut self, from: NodeId, ask: &Fetch, cx: &mut StepContext<'_>) {
+    fn fetch(&mut self, from: NodeId, rpc: &Fetch, cx: &mut StepContext<'_>) {
         let record_of = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
-        let records = ask.keys.iter().filter_map(record_of).collect();
-        self.release(from, Records { ask: ask.ask, records }.into(), cx);
+        let records = rpc.keys.iter().filter_map(record_of).collect();
+        self.release(from, Records { rpc: rpc.rpc, records }.into(), cx);
     }
 
     // --- facts ----------------------------------------------------------------------------------
@@ -162,7 +163,7 @@ impl Node {
     pub(super) fn chain_synced(&mut self, write: Write, cx: &mut StepContext<'_>) {
         let (at, ring) = (self.id, &self.setup.ring);
         let is_tail = |range: &RangeId| {
-            let member = self.disk.synced().chain.seats.get(range);
+            let member = self.disk.synced().chain.member_states.get(range);
             member.is_some_and(|member| member.config.tail() == Some(at))
         };
         match write {
@@ -176,7 +177,7 @@ impl Node {
                 cx.facts.push(Fact::Accepted { at, key: config_key(range), record });
             }
             Write::MemberState(range, member) => {
-                let tail = member.is_level(at) && member.config.tail() == Some(at);
+                let tail = member.is_in_sync(at) && member.config.tail() == Some(at);
                 cx.facts.push(Fact::Configured { at, range, config: member.config });
                 // Every record of a new tail is committed.
                 let rows = self.disk.synced().rows.iter();

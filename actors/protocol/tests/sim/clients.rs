@@ -169,7 +169,7 @@ impl Clients {
         operation.returned = Some(now);
         operation.outcome = match verdict {
             Verdict::Reply(reply) => Outcome::Reply(reply),
-            Verdict::NotApplied(_) | Verdict::NoRoom(_) => Outcome::NotApplied,
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) => Outcome::NotApplied,
             Verdict::Unknown => Outcome::Unknown,
         };
         if let Outcome::Reply(Reply::Bulk(value)) = &operation.outcome {
@@ -221,7 +221,7 @@ impl Clients {
             let of_key = self.operations.iter().filter(|o| o.key == *key);
             let wall = |at: u64| WALL_START + at / 1000;
             let shown = |at: u64| (wall(at), wall(at) + self.skew);
-            if expiring::explains(of_key, shown) == Some(false) {
+            if expiring::is_linearizable(of_key, shown) == Some(false) {
                 let text = self
                     .operations
                     .iter()

@@ -3,9 +3,9 @@
 
 use simpledynamo_protocol::{
     effect::Effect,
-    message::{Ask, Held, Message, Outcome, Reason, Request, State},
+    message::{Message, Outcome, Reason, Request, RpcId, State, StoredRecord},
     record::{Key, ballot::Ballot},
-    register::proposer::{Known, Proposer},
+    register::proposer::{CachedState, Proposer},
     ring::NodeId,
     routing::Verdict,
 };
@@ -58,9 +58,9 @@ pub enum Rule {
 pub struct Tamper {
     pub broken: Option<Rule>,
     /// The first answer to each query.
-    answers: BTreeMap<Ask, (NodeId, State)>,
+    answers: BTreeMap<RpcId, (NodeId, State)>,
     /// Each coordinator's state before its last proposal under an owned ballot.
-    before: BTreeMap<Key, (Ballot, Known)>,
+    before: BTreeMap<Key, (Ballot, CachedState)>,
     /// Unanswered requests.
     open: BTreeMap<Key, Vec<Request>>,
     pub(super) in_flight: super::chain_controls::InFlight,
@@ -99,16 +99,17 @@ impl Tamper {
 
     /// Replaces two differing answers by two copies of the newer one.
     fn agree(&mut self, from: NodeId, state: State) -> Vec<(NodeId, Message)> {
-        let stamp = |state: &State| state.held.stamp();
-        match self.answers.remove(&state.ask) {
+        let stamp = |state: &State| state.stored.stamp();
+        match self.answers.remove(&state.rpc) {
             Some((first, other)) if first != from && stamp(&other) != stamp(&state) => {
                 let larger = if stamp(&other) > stamp(&state) { other } else { state };
-                let has_record = matches!(larger.held, Held::Record(_) | Held::Same(_));
+                let has_record =
+                    matches!(larger.stored, StoredRecord::Record(_) | StoredRecord::Same(_));
                 assert!(has_record, "the newer of two answers has a record");
                 vec![(first, larger.clone().into()), (from, larger.into())]
             }
             _ => {
-                self.answers.insert(state.ask, (from, state.clone()));
+                self.answers.insert(state.rpc, (from, state.clone()));
                 vec![(from, state.into())]
             }
         }
@@ -125,19 +126,19 @@ impl Tamper {
     }
 
     /// Alters a coordinator's outgoing messages.
-    pub fn outgoing(&mut self, key: &Key, known: &Known, effects: &mut [Effect]) {
+    pub fn outgoing(&mut self, key: &Key, known: &CachedState, effects: &mut [Effect]) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
                 Message::Accept(accept) => {
                     if self.breaks(Rule::ExactlyOnce) {
-                        accept.record.recent = Default::default();
+                        accept.record.dedup = Default::default();
                     }
                     if self.breaks(Rule::FinishedIsStale) {
-                        let mut recent = serde_json::to_value(&accept.record.recent).unwrap();
-                        let routers = recent["routers"].as_array_mut().unwrap();
+                        let mut dedup = serde_json::to_value(&accept.record.dedup).unwrap();
+                        let routers = dedup["routers"].as_array_mut().unwrap();
                         routers.retain(|router| !router["results"][0].is_null());
-                        accept.record.recent = serde_json::from_value(recent).unwrap();
+                        accept.record.dedup = serde_json::from_value(dedup).unwrap();
                     }
                     let ballot = accept.record.stamp.ballot;
                     if known.owned == Some(ballot) {
@@ -161,14 +162,15 @@ impl Tamper {
     pub fn state_to_reuse(
         &mut self,
         key: &Key,
-        known: &Known,
+        known: &CachedState,
         proposer: &Proposer,
-    ) -> Option<(Known, Vec<Request>)> {
+    ) -> Option<(CachedState, Vec<Request>)> {
         if !self.breaks(Rule::FreshBallot) || proposer.is_idle() {
             return None;
         }
         let (ballot, before) = self.before.get(key)?;
-        let gave_up = known.owned == Some(*ballot) && proposer.clone().into_known().owned.is_none();
+        let gave_up =
+            known.owned == Some(*ballot) && proposer.clone().into_cached().owned.is_none();
         gave_up.then(|| (before.clone(), self.open.get(key).cloned().unwrap_or_default()))
     }
 

@@ -5,7 +5,7 @@ use simpledynamo_protocol::{
     chain,
     effect::Write,
     record::{Key, Record},
-    register::acceptor::Durable,
+    register::acceptor::AcceptorState,
 };
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,8 +21,8 @@ pub enum Origin {
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     pub rows: BTreeMap<Key, Record>,
-    pub durable: Durable,
-    pub chain: chain::Kept,
+    pub durable: AcceptorState,
+    pub chain: chain::StoredChains,
 }
 
 impl Contents {
@@ -40,7 +40,7 @@ impl Contents {
                 self.chain.configs.insert(*range, record.clone());
             }
             Write::MemberState(range, member) => {
-                self.chain.seats.insert(*range, member.clone());
+                self.chain.member_states.insert(*range, member.clone());
             }
         }
     }

@@ -164,7 +164,7 @@ impl World {
         let replicas = self.nodes[&id].setup.ring.preference_list(range);
         let stored = |node: &NodeId| &self.nodes[node].disk.view().chain;
         let member = |node: &NodeId| {
-            stored(node).seats.get(&range).cloned().unwrap_or_else(MemberState::lost)
+            stored(node).member_states.get(&range).cloned().unwrap_or_else(MemberState::lost)
         };
         let changing = |node: &NodeId| {
             self.nodes[node].chain.as_ref().is_some_and(|chain| chain.is_changing(range))
@@ -176,7 +176,7 @@ impl World {
         let installed = replicas.iter().map(|node| member(node).config);
         let mut current = accepted.chain(installed).filter(|config| config.epoch >= newest);
         let holds = |config: &Config, node: &NodeId| {
-            node != &id && config.since(*node) == Some(member(node).level)
+            node != &id && config.since(*node) == Some(member(node).in_sync_since)
         };
         !replicas.iter().any(changing)
             && current.all(|config| replicas.iter().any(|node| holds(&config, node)))
@@ -193,10 +193,12 @@ impl World {
             let range = ring.range_of(key);
             let replicas = ring.preference_list(range);
             for before in &replicas {
-                let Some(member) = self.nodes[before].disk.synced().chain.seats.get(&range) else {
+                let Some(member) = self.nodes[before].disk.synced().chain.member_states.get(&range)
+                else {
                     continue;
                 };
-                let Some(after) = member.config.after(*before).filter(|_| member.is_level(*before))
+                let Some(after) =
+                    member.config.after(*before).filter(|_| member.is_in_sync(*before))
                 else {
                     continue;
                 };
@@ -205,7 +207,7 @@ impl World {
                     .disk
                     .synced()
                     .chain
-                    .seats
+                    .member_states
                     .get(&range)
                     .is_some_and(|other| other.config == member.config);
                 if same && stamp_of(record_of(before)) < stamp_of(record_of(&after)) {

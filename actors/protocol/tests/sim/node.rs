@@ -11,15 +11,15 @@ use simpledynamo_protocol::{
     chain::{self, Chain},
     command::Command,
     effect::{Effect, Effects, Write},
-    message::{Alive, Ask, Fetch, Message, Probe, Query, Records, Welcome, askers},
+    message::{Alive, Fetch, Message, Probe, Query, Records, RpcId, Welcome, callers},
     node::suspicion::Suspicion,
     record::{
         Key,
         dedup::{OpId, Watermarks},
     },
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
-        proposer::{self, Known, Proposer},
+        acceptor::{Acceptor, AcceptorState, VoterState},
+        proposer::{self, CachedState, Proposer},
     },
     ring::{NodeId, Ring},
     routing::{self, Routing, Step, Verdict},
@@ -85,18 +85,18 @@ pub struct Node {
     /// For each peer that lost its store, its first incarnation after the loss.
     reset_in: BTreeMap<NodeId, u64>,
     proposers: BTreeMap<Key, Proposer>,
-    known: BTreeMap<Key, Known>,
+    known: BTreeMap<Key, CachedState>,
     watermarks: Watermarks,
-    /// The last `Ask::asker` assigned. It starts at the router's id, so no coordinator gets that.
-    askers: u64,
+    /// The last `RpcId::caller` assigned. It starts at the router's id, so no coordinator gets that.
+    callers: u64,
     pub(super) anti_entropy: super::catch_up::AntiEntropy,
 }
 
 impl Node {
     pub fn new(id: NodeId, setup: Setup, broken: Option<Rule>) -> Node {
-        let acceptor = Acceptor::new(id, Durable::default(), VoterState::Voter);
+        let acceptor = Acceptor::new(id, AcceptorState::default(), VoterState::Voter);
         let disk = Disk::of(Contents {
-            chain: chain::Kept::first(&setup.ring, id),
+            chain: chain::StoredChains::first(&setup.ring, id),
             ..Contents::default()
         });
         let routing = Routing::new(id, 0, setup.ring.clone(), setup.routing.clone());
@@ -111,7 +111,7 @@ impl Node {
             proposers: BTreeMap::new(),
             known: BTreeMap::new(),
             watermarks: Watermarks::default(),
-            askers: askers::ROUTER,
+            callers: callers::ROUTER,
             anti_entropy: super::catch_up::AntiEntropy::default(),
             setup,
             acceptor,
@@ -121,12 +121,12 @@ impl Node {
     }
 
     pub fn voter_state(&self) -> VoterState {
-        self.chain.as_ref().map_or(self.acceptor.standing(), Chain::standing)
+        self.chain.as_ref().map_or(self.acceptor.voter_state(), Chain::voter_state)
     }
 
     /// Whether the node votes and is in sync in all its chains.
     pub fn is_healthy(&self) -> bool {
-        self.voter_state() == VoterState::Voter && self.chain.as_ref().is_none_or(Chain::is_level)
+        self.voter_state() == VoterState::Voter && self.chain.as_ref().is_none_or(Chain::is_in_sync)
     }
 
     pub fn ceiling(&self) -> u64 {
@@ -155,13 +155,13 @@ impl Node {
         if self.tamper.breaks(Rule::DurableCeiling) {
             durable.ceiling = 0;
         }
-        let voter_state = if wiped { VoterState::Outside } else { VoterState::Voter };
+        let voter_state = if wiped { VoterState::Unconfirmed } else { VoterState::Voter };
         self.acceptor = Acceptor::new(self.id, durable, voter_state);
         self.start_chain(durable, voter_state, cx);
         let Setup { ring, routing, .. } = &self.setup;
         self.routing = Routing::new(self.id, self.incarnation, ring.clone(), routing.clone());
         self.suspicion = Suspicion::new(self.others());
-        self.askers = askers::ROUTER;
+        self.callers = callers::ROUTER;
         if wiped {
             self.start_learning(cx);
         }
@@ -179,7 +179,7 @@ impl Node {
 
     /// Resets the node to a non-voter after its store was wiped.
     pub fn lose_store(&mut self) {
-        self.acceptor = Acceptor::new(self.id, Durable::default(), VoterState::Outside);
+        self.acceptor = Acceptor::new(self.id, AcceptorState::default(), VoterState::Unconfirmed);
         self.chain = None;
     }
 
@@ -239,19 +239,19 @@ impl Node {
                 self.routing.answer(cx.now.mono, from, answer, suspected, &mut steps);
                 self.route(steps, cx);
             }
-            Message::Prepare(ask) => {
-                self.acceptor.prepare(from, &ask, self.disk.get(&ask.key), &mut effects);
+            Message::Prepare(rpc) => {
+                self.acceptor.prepare(from, &rpc, self.disk.get(&rpc.key), &mut effects);
             }
-            Message::Accept(ask) => {
-                let stored = self.disk.get(&ask.key).cloned();
-                self.acceptor.accept(from, ask, stored.as_ref(), &mut effects);
+            Message::Accept(rpc) => {
+                let stored = self.disk.get(&rpc.key).cloned();
+                self.acceptor.accept(from, rpc, stored.as_ref(), &mut effects);
             }
-            Message::Query(ask) => self.query(from, &ask, cx),
+            Message::Query(rpc) => self.query(from, &rpc, cx),
             ref reply if routing::answers_router(reply) => {
                 let mut steps = Vec::new();
                 let suspicion = &self.suspicion;
                 let suspected = |node| suspicion.is_suspected(node);
-                self.routing.told(cx.now, from, message, suspected, &mut steps);
+                self.routing.on_read_response(cx.now, from, message, suspected, &mut steps);
                 self.route(steps, cx);
             }
             Message::Promise(_)
@@ -263,8 +263,8 @@ impl Node {
                     self.coordinate(&key, from, message, cx);
                 }
             }
-            Message::Probe(Probe { ask }) => self.release(from, Alive { ask }.into(), cx),
-            Message::Fetch(ask) => self.on_fetch(from, &ask, cx),
+            Message::Probe(Probe { rpc }) => self.release(from, Alive { rpc }.into(), cx),
+            Message::Fetch(rpc) => self.on_fetch(from, &rpc, cx),
             Message::Records(records) => self.on_records(from, records, cx),
             Message::Greet(greet) => {
                 self.forget_votes_before(from, greet.store, cx.now.mono);
@@ -300,13 +300,13 @@ impl Node {
     }
 
     /// A voter answers from its durable state, without waiting for unsynced writes.
-    fn query(&mut self, from: NodeId, ask: &Query, cx: &mut StepContext<'_>) {
+    fn query(&mut self, from: NodeId, rpc: &Query, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Voter || self.tamper.breaks(Rule::AnswerAfterSync) {
             let mut effects = Effects::new();
-            self.acceptor.query(from, ask, self.disk.get(&ask.key), &mut effects);
+            self.acceptor.query(from, rpc, self.disk.get(&rpc.key), &mut effects);
             return self.replicate(effects, Origin::Accepted, cx);
         }
-        let answer = Acceptor::answer_to(ask, self.disk.synced().rows.get(&ask.key));
+        let answer = Acceptor::answer_to(rpc, self.disk.synced().rows.get(&rpc.key));
         self.send_now(from, answer.into(), cx);
     }
 
@@ -349,12 +349,12 @@ impl Node {
         let keys: Vec<_> = self.proposers.keys().cloned().collect();
         for key in keys {
             let Some(proposer) = self.proposers.get(&key) else { continue };
-            let before = proposer.clone().into_known();
+            let before = proposer.clone().into_cached();
             let mut effects = Effects::new();
-            proposer.repeat(peer, &mut effects);
+            proposer.resend(peer, &mut effects);
             self.apply_coordinator_effects(&key, &before, effects, cx);
         }
-        self.act(cx, |chain, now, rows, out| chain.repeat(now, peer, rows, out));
+        self.act(cx, |chain, now, rows, out| chain.resend(now, peer, rows, out));
     }
 
     pub fn next_wake(&self) -> Option<u64> {
@@ -366,8 +366,8 @@ impl Node {
     /// Probes the suspected peers.
     pub fn probe(&mut self, cx: &mut StepContext<'_>) {
         for to in self.suspicion.due(cx.now.mono) {
-            let ask = self.ask();
-            cx.out.push(Output::Send { to, message: Probe { ask }.into() });
+            let rpc = self.next_rpc();
+            cx.out.push(Output::Send { to, message: Probe { rpc }.into() });
         }
     }
 
@@ -432,7 +432,7 @@ impl Node {
 
     /// Reports the promises in force to the invariants.
     pub fn report_promises(&self, facts: &mut Vec<Fact>) {
-        if !self.up || self.voter_state() == VoterState::Outside {
+        if !self.up || self.voter_state() == VoterState::Unconfirmed {
             return;
         }
         if self.chain.is_some() {
@@ -447,7 +447,7 @@ impl Node {
     fn route(&mut self, steps: Vec<Step>, cx: &mut StepContext<'_>) {
         for next in steps {
             match next {
-                Step::Ask { to, request, .. } => {
+                Step::Request { to, request, .. } => {
                     cx.out.push(Output::Send { to, message: request.into() });
                 }
                 Step::Query { to, query, .. } => {
@@ -475,9 +475,9 @@ impl Node {
 
     // --- coordinators ---------------------------------------------------------------------------
 
-    pub(super) fn ask(&mut self) -> Ask {
-        self.askers += 1;
-        Ask { incarnation: self.incarnation, asker: self.askers, n: 0 }
+    pub(super) fn next_rpc(&mut self) -> RpcId {
+        self.callers += 1;
+        RpcId { incarnation: self.incarnation, caller: self.callers, n: 0 }
     }
 
     fn ensure_proposer(&mut self, key: &Key) {
@@ -488,21 +488,21 @@ impl Node {
         }
     }
 
-    fn proposer(&mut self, key: &Key, known: Known) -> Proposer {
+    fn proposer(&mut self, key: &Key, known: CachedState) -> Proposer {
         let quorum = if self.tamper.breaks(Rule::Majority) { 1 } else { 2 };
         let config = proposer_config(self.id, &self.setup.ring.replicas_of(key));
         let config = proposer::Config { read_quorum: quorum, write_quorum: quorum, ..config };
-        let ask = self.ask();
-        let seed = u64::from(self.id.0) << 32 | ask.asker;
-        let mut proposer = Proposer::new(key.clone(), config, known, ask, seed);
+        let rpc = self.next_rpc();
+        let seed = u64::from(self.id.0) << 32 | rpc.caller;
+        let mut proposer = Proposer::new(key.clone(), config, known, rpc, seed);
         // In production this depends on suspicions. Here half of the coordinators are thrifty.
-        proposer.be_thrifty(ask.asker % 2 == 1);
+        proposer.set_thrifty(rpc.caller % 2 == 1);
         proposer
     }
 
     fn coordinate(&mut self, key: &Key, from: NodeId, message: Message, cx: &mut StepContext<'_>) {
         let Some(proposer) = self.proposers.get_mut(key) else { return };
-        let before = proposer.clone().into_known();
+        let before = proposer.clone().into_cached();
         let mut effects = Effects::new();
         proposer.set_watermarks(self.watermarks.clone());
         proposer.message(cx.now, from, message, &mut effects);
@@ -511,7 +511,7 @@ impl Node {
 
     fn wake_coordinator(&mut self, key: &Key, cx: &mut StepContext<'_>) {
         let Some(proposer) = self.proposers.get_mut(key) else { return };
-        let before = proposer.clone().into_known();
+        let before = proposer.clone().into_cached();
         let mut effects = Effects::new();
         proposer.wake(cx.now, &mut effects);
         if let Some((known, requests)) = self.tamper.state_to_reuse(key, &before, proposer) {
@@ -527,7 +527,7 @@ impl Node {
     fn apply_coordinator_effects(
         &mut self,
         key: &Key,
-        before: &Known,
+        before: &CachedState,
         mut effects: Effects,
         cx: &mut StepContext<'_>,
     ) {
@@ -550,7 +550,7 @@ impl Node {
             return;
         };
         if cx.rng.chance(self.setup.drop_idle) {
-            let known = proposer.clone().into_known();
+            let known = proposer.clone().into_cached();
             self.proposers.remove(key);
             if !cx.rng.chance(self.setup.forget) {
                 self.known.insert(key.clone(), known);
@@ -564,12 +564,12 @@ impl Node {
         self.replicate(effects, Origin::Accepted, cx);
     }
 
-    fn on_fetch(&mut self, from: NodeId, ask: &Fetch, cx: &mut StepContext<'_>) {
+    fn on_fetch(&mut self, from: NodeId, rpc: &Fetch, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Voter {
             return;
         }
         let record_of = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
-        let records = ask.keys.iter().filter_map(record_of).collect();
-        self.release(from, Records { ask: ask.ask, records }.into(), cx);
+        let records = rpc.keys.iter().filter_map(record_of).collect();
+        self.release(from, Records { rpc: rpc.rpc, records }.into(), cx);
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     flow::Cause,
     settings::{Peer, Settings, address::Address},
 };
-use simpledynamo_protocol::{node::incarnation::Past, ring::NodeId};
+use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::net::SocketAddr;
 
 const ONE: NodeId = NodeId(1);
@@ -57,7 +57,7 @@ fn a_name_is_resolved_again_when_its_host_has_changed() {
 }
 
 /// Starts node 2 on another host than node 1 is configured with. Returns whether node 1 accepts it.
-async fn accepts_moved_peer(one: Settings, two: PeerIdentity, known: Past) -> bool {
+async fn accepts_moved_peer(one: Settings, two: PeerIdentity, known: PeerRecollection) -> bool {
     let net = MemoryNet::default();
     let secrets = one.secrets.clone();
     let (one, at_one) = start(&net, &one).await;
@@ -77,13 +77,13 @@ async fn accepts_moved_peer(one: Settings, two: PeerIdentity, known: Past) -> bo
 #[test]
 fn a_moved_peer_needs_its_known_store_and_a_secret() {
     run(async {
-        let known = Past { incarnation: 1, ..Past::default() };
+        let known = PeerRecollection { incarnation: 1, ..PeerRecollection::default() };
         assert!(accepts_moved_peer(settings(1), identity(2, 2), known).await);
         assert!(
-            !accepts_moved_peer(settings(1), identity(2, 2), Past::default()).await,
+            !accepts_moved_peer(settings(1), identity(2, 2), PeerRecollection::default()).await,
             "an unknown store"
         );
-        let replaced = Past { replaced: true, ..known };
+        let replaced = PeerRecollection { replaced: true, ..known };
         assert!(
             !accepts_moved_peer(settings(1), identity(2, 2), replaced).await,
             "a store that was replaced"
@@ -98,7 +98,7 @@ fn a_peer_may_move_while_it_runs() {
     run(async {
         let net = MemoryNet::default();
         let (one, at_one) = start(&net, &settings(1)).await;
-        at_one.remembers(Past { incarnation: 1, ..Past::default() });
+        at_one.remembers(PeerRecollection { incarnation: 1, ..PeerRecollection::default() });
         let (two, _) = start_as(&net, &settings(2), identity(2, 2)).await;
         until(|| one.identity(TWO) == Some(identity(2, 2)) && one.counters().accepts > 0).await;
         two.stop();
@@ -116,7 +116,7 @@ fn a_peer_that_answers_at_its_configured_address_has_not_moved() {
     run(async {
         let net = MemoryNet::default();
         let (one, at_one) = start(&net, &settings(1)).await;
-        at_one.remembers(Past { incarnation: 1, ..Past::default() });
+        at_one.remembers(PeerRecollection { incarnation: 1, ..PeerRecollection::default() });
         let (_two, _) = start_as(&net, &settings(2), identity(2, 2)).await;
         until(|| one.identity(TWO) == Some(identity(2, 2))).await;
         let copy = Settings { listen: SocketAddr::from(([10, 0, 0, 9], 2)), ..settings(2) };
@@ -131,7 +131,7 @@ fn a_peer_at_its_configured_address_may_dial_from_another() {
     run(async {
         let net = MemoryNet::default();
         let (one, at_one) = start(&net, &settings(1)).await;
-        at_one.remembers(Past { incarnation: 1, ..Past::default() });
+        at_one.remembers(PeerRecollection { incarnation: 1, ..PeerRecollection::default() });
         // The second address of node 2's host does not answer, as if behind a firewall.
         let _silent = net.bind(SocketAddr::from(([10, 0, 0, 9], 2))).await.unwrap();
         let (_two, _) = start_as(&net.from([10, 0, 0, 9]), &settings(2), identity(2, 2)).await;

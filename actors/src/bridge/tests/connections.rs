@@ -14,7 +14,7 @@ use bytes::BytesMut;
 use simpledynamo_protocol::{
     command::Command,
     message::{Message, Prepare, Request},
-    node::incarnation::Past,
+    node::incarnation::PeerRecollection,
     record::dedup::OpId,
     ring::NodeId,
 };
@@ -222,7 +222,7 @@ fn a_node_with_outdated_state_aborts_the_handshake() {
     run(async {
         let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
-        at_two.remembers(Past { incarnation: 8, commits: 9, replaced: false });
+        at_two.remembers(PeerRecollection { incarnation: 8, commits: 9, replaced: false });
         let (one, at_one) = start(&net, &settings(1)).await;
         connected(&one, TWO).await;
         drop(one);
@@ -345,7 +345,7 @@ fn request_deadlines_are_converted_to_the_receivers_clock() {
                 record: false,
                 key,
                 command: Command::Get,
-                patience: 1_000,
+                timeout_ms: 1_000,
                 expires,
             })
         };

@@ -23,14 +23,14 @@ use simpledynamo_protocol::{
 pub(super) fn examples() -> Vec<Message> {
     let key = Key::from("k");
     let op = OpId { router: NodeId(5554), incarnation: 2, seq: 300 };
-    let ask = Ask { incarnation: 2, asker: 7, n: 300 };
+    let rpc = RpcId { incarnation: 2, caller: 7, n: 300 };
     let ballot = Ballot { round: 3, node: NodeId(5554) };
     let stamp = Stamp { ballot, version: 9 };
     let range = RangeId(4);
     let mut recent = DedupTable::default();
-    recent.note(op, 299, &Reply::Int(-1));
+    recent.record(op, 299, &Reply::Int(-1));
     let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000) };
-    let record = Record { stamp, datum, recent };
+    let record = Record { stamp, datum, dedup: recent };
     let command = Command::Set {
         value: "v".into(),
         condition: command::Condition::IfEquals("w".into()),
@@ -48,7 +48,7 @@ pub(super) fn examples() -> Vec<Message> {
             record: true,
             key: key.clone(),
             command,
-            patience: 2_000,
+            timeout_ms: 2_000,
             expires: 1_700_000_000_000,
         }
         .into(),
@@ -57,35 +57,35 @@ pub(super) fn examples() -> Vec<Message> {
         Promise { key: key.clone(), ballot, record: Some(record.clone()) }.into(),
         Accept { key: key.clone(), record: record.clone() }.into(),
         Accepted { key: key.clone(), stamp }.into(),
-        Refused { key: key.clone(), asked: Ballot::ZERO, promised: ballot }.into(),
-        Query { key: key.clone(), ask, have: Some(stamp) }.into(),
-        State { key: key.clone(), ask, held: Held::Same(stamp) }.into(),
-        NoVote { key: key.clone(), round: Round::Query(ask), reason: Reason::Learning }.into(),
-        Probe { ask }.into(),
-        Alive { ask }.into(),
+        Refused { key: key.clone(), ballot: Ballot::ZERO, promised: ballot }.into(),
+        Query { key: key.clone(), rpc, cached: Some(stamp) }.into(),
+        State { key: key.clone(), rpc, stored: StoredRecord::Same(stamp) }.into(),
+        NoVote { key: key.clone(), round: Round::Query(rpc), reason: Reason::Learning }.into(),
+        Probe { rpc }.into(),
+        Alive { rpc }.into(),
         Missed {}.into(),
-        AskDigests { ask, range }.into(),
-        Digests { ask, range, buckets: vec![0, u64::MAX], votes: true, live: 5 }.into(),
-        AskList { ask, range, from: 1, to: u64::MAX, rows: 1_000 }.into(),
-        Listed { ask, rows: vec![row], next: Some(2), votes: false, absent_floor: 6 }.into(),
-        Fetch { ask, keys: vec![key.clone(), "l".into()] }.into(),
-        Records { ask, records: vec![(key.clone(), record.clone())] }.into(),
+        AskDigests { rpc, range }.into(),
+        Digests { rpc, range, buckets: vec![0, u64::MAX], votes: true, live: 5 }.into(),
+        AskList { rpc, range, from: 1, to: u64::MAX, rows: 1_000 }.into(),
+        Listed { rpc, rows: vec![row], next: Some(2), votes: false, absent_floor: 6 }.into(),
+        Fetch { rpc, keys: vec![key.clone(), "l".into()] }.into(),
+        Records { rpc, records: vec![(key.clone(), record.clone())] }.into(),
         Collect { key: key.clone(), stamp }.into(),
         Greet { store: u64::MAX }.into(),
         Welcome { store: 1, known_store: 2, incarnation: 3, ceiling: 4 }.into(),
         Keep { key: key.clone(), op, ago: 1_000 }.into(),
-        AskCondition { ask }.into(),
-        condition(ask).into(),
+        AskCondition { rpc }.into(),
+        condition(rpc).into(),
         News { topic: Topic::Channel, name: "c".into(), body: "m".into() }.into(),
         Finished { incarnation: 2, routers: 1, below: 300 }.into(),
     ];
-    all.extend(of_chains(range, ask, (key, record), answer));
+    all.extend(of_chains(range, rpc, (key, record), answer));
     all
 }
 
-fn condition(ask: Ask) -> Condition {
+fn condition(rpc: RpcId) -> Condition {
     Condition {
-        ask,
+        rpc,
         wall: 1_700_000_000_000,
         steady: 1_700_000_000_001,
         store: 1,
@@ -98,15 +98,15 @@ fn condition(ask: Ask) -> Condition {
         frame_bytes: 7,
         tombstone_grace: 8,
         ready: true,
-        level: false,
-        contents: 1,
+        in_sync: false,
+        data_format: 1,
         version: "0.1.0".to_owned(),
     }
 }
 
 fn of_chains(
     range: RangeId,
-    ask: Ask,
+    rpc: RpcId,
     (key, record): (Key, Record),
     answer: Answer,
 ) -> Vec<Message> {
@@ -120,13 +120,13 @@ fn of_chains(
         Forward { range, config: config.clone(), key, record: Some(record), answers: vec![answer] }
             .into(),
         Acked { range, epoch, entries }.into(),
-        Confirm { range, config: config.clone(), ask }.into(),
-        Confirmed { range, epoch, ask }.into(),
-        Survey { range, config: config.clone(), ask }.into(),
-        Present { range, epoch, ask, fitness }.into(),
+        Confirm { range, config: config.clone(), rpc }.into(),
+        Confirmed { range, epoch, rpc }.into(),
+        Survey { range, config: config.clone(), rpc }.into(),
+        Present { range, epoch, rpc, fitness }.into(),
         Announce { range, config: config.clone() }.into(),
-        Attach { range, config, ask }.into(),
-        Attached { range, epoch, ask }.into(),
+        Attach { range, config, rpc }.into(),
+        Attached { range, epoch, rpc }.into(),
     ]
 }
 
@@ -289,7 +289,7 @@ fn mutated_bodies_decode_as_in_postcard() {
             let (at, byte) = (usize::from(at) % (body.len() + 1), byte >> (shift % 8));
             let removed = at..body.len().min(at + usize::from(how % 2));
             body.splice(removed, (how > 64).then_some(byte));
-            simpledynamo_protocol::encoding::fuzz(message.tag(), &body);
+            simpledynamo_protocol::message::encoding::fuzz(message.tag(), &body);
         }
     }
 }

@@ -15,8 +15,8 @@ use crate::{
     },
 };
 use simpledynamo_protocol::{
-    message::{Alive, Ask, Message, Probe},
-    node::incarnation::Past,
+    message::{Alive, Message, Probe, RpcId},
+    node::incarnation::PeerRecollection,
     ring::{NodeId, Ring},
 };
 use std::{
@@ -233,7 +233,7 @@ struct InboxState {
     answers: OnceCell<BridgeHandle>,
     later: Cell<Option<u64>>,
     admitted: RefCell<Vec<PeerIdentity>>,
-    past: Cell<Past>,
+    past: Cell<PeerRecollection>,
     forgetful: Cell<bool>,
 }
 
@@ -243,8 +243,8 @@ impl Inbox {
         let received = self.0.received.borrow();
         let numbers = received.iter().filter(|(from, _)| from.0 == id).filter_map(
             |(_, message)| match message {
-                Message::Probe(probe) => Some(probe.ask.n),
-                Message::Alive(alive) => Some(alive.ask.n),
+                Message::Probe(probe) => Some(probe.rpc.n),
+                Message::Alive(alive) => Some(alive.rpc.n),
                 _ => None,
             },
         );
@@ -261,7 +261,7 @@ impl Inbox {
     }
 
     /// Sets the recorded past of every peer.
-    pub(super) fn remembers(&self, past: Past) {
+    pub(super) fn remembers(&self, past: PeerRecollection) {
         self.0.past.set(past);
     }
 
@@ -286,7 +286,7 @@ impl Inbox {
 impl Inbound for Inbox {
     fn deliver(&self, from: NodeId, message: Message, cause: Cause) {
         if let (Some(bridge), Message::Probe(probe)) = (self.0.answers.get(), &message) {
-            bridge.send(from, &Alive { ask: probe.ask }.into(), cause);
+            bridge.send(from, &Alive { rpc: probe.rpc }.into(), cause);
         }
         self.0.received.borrow_mut().push((from, message));
     }
@@ -299,12 +299,12 @@ impl Inbound for Inbox {
         self.0.admitted.borrow_mut().push(peer);
     }
 
-    fn past(&self, _: NodeId, _: u64) -> Past {
+    fn past(&self, _: NodeId, _: u64) -> PeerRecollection {
         self.0.past.get()
     }
 
-    fn has_forgotten(&self, _: PeerIdentity, past: Past) -> bool {
-        past != Past::default() && self.0.forgetful.get()
+    fn has_forgotten(&self, _: PeerIdentity, past: PeerRecollection) -> bool {
+        past != PeerRecollection::default() && self.0.forgetful.get()
     }
 
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64> {
@@ -319,7 +319,7 @@ pub(super) async fn answer_dial_backs<N: Net>(net: &N, credentials: &Credentials
     let (mut listener, _) = net.bind(address(u16_of(credentials.me.id))).await.unwrap();
     spawn_local(async move {
         while let Ok((mut stream, _)) = net.accept(&mut listener).await {
-            let remembers = async |_: &Hello| Some(Past::default());
+            let remembers = async |_: &Hello| Some(PeerRecollection::default());
             handshake::accept_hello(&mut stream, &credentials, remembers).await.ok();
         }
     });
@@ -346,7 +346,7 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 pub(super) fn probe(n: u64) -> Message {
-    Probe { ask: Ask { incarnation: 1, asker: 1, n } }.into()
+    Probe { rpc: RpcId { incarnation: 1, caller: 1, n } }.into()
 }
 
 /// Starts a node's bridge as incarnation 1.

@@ -202,7 +202,7 @@ mod tests {
             let shards = numbered(count);
             for index in 0..count {
                 let routing = Routing::new(me, 1, Ring::new([me], 1), config.clone());
-                let mut routing = routing.one_of(count as u64, index as u64);
+                let mut routing = routing.sharded(count as u64, index as u64);
                 for _ in 0..5 {
                     let (key, get) = (Key::from("k"), Command::Get);
                     let op = routing.submit(Now::default(), key, get, |_| false, &mut Vec::new());

@@ -72,12 +72,12 @@ pub(super) fn with_time_limit(
                 }
             }
         }
-        Waiter::Asker => {
+        Waiter::Caller => {
             let refused = |why: &str| {
                 let text = format!("REFUSED {type_name}/{}: {name} {why}", handling.name);
                 Err(HandlingError::Refused(text.into()))
             };
-            if figures.given_up.load(Relaxed) >= GIVEN_UP_MAX {
+            if figures.abandoned.load(Relaxed) >= GIVEN_UP_MAX {
                 return refused("timed out earlier, and some of those handlers are still running");
             }
             match run_on_thread(handling, handler, HANDLER_MAX) {
@@ -150,17 +150,17 @@ fn run_on_thread(handling: &Handling<'_>, handler: Handler, most: Duration) -> T
         // `Err`: the caller has stopped waiting, which `over` shows too.
         let _ = sender.send(HandlerProgress::Begun);
         let began = Instant::now();
-        let end = work.carry_out(handler);
+        let end = work.execute(handler);
         figures.ended(end.is_ok(), began.elapsed());
         if is_over.swap(true, Relaxed) {
-            figures.given_up.fetch_sub(1, Relaxed);
+            figures.abandoned.fetch_sub(1, Relaxed);
         } else {
             let _ = sender.send(HandlerProgress::Ended(end));
         }
     };
     let begun = thread::Builder::new().name("handler".to_owned()).spawn(thread_main).is_ok();
     let wait = || receiver.recv_timeout(most);
-    let given_up = &handling.message.figures.given_up;
+    let given_up = &handling.message.figures.abandoned;
     let mut progress = if begun { wait() } else { Err(RecvTimeoutError::Disconnected) };
     let has_begun = matches!(progress, Ok(HandlerProgress::Begun));
     if has_begun {
@@ -191,7 +191,7 @@ struct HandlerWork {
 }
 
 impl HandlerWork {
-    fn carry_out(&self, handler: Handler) -> Result<Handled, HandlingError> {
+    fn execute(&self, handler: Handler) -> Result<Handled, HandlingError> {
         let HandlerWork { name, now, state, body, form, message } = self;
         let state = state.as_ref().map(|(version, state)| (*version, state));
         let (now, form, waiter) = (*now, *form, Waiter::Nobody);

@@ -57,8 +57,7 @@ mod tests {
 
     fn accept(key: &str) -> Message {
         let stamp = Stamp { ballot: BALLOT, version: 1 };
-        let record =
-            Record { stamp, datum: Datum::Tombstone { at: 1 }, recent: Default::default() };
+        let record = Record { stamp, datum: Datum::Tombstone { at: 1 }, dedup: Default::default() };
         Accept { key: Key::from(key), record }.into()
     }
 

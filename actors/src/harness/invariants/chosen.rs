@@ -10,7 +10,7 @@ use simpledynamo_protocol::{
     record::{
         Key, Record,
         ballot::Stamp,
-        dedup::{OpId, Seen},
+        dedup::{DedupStatus, OpId},
     },
     ring::NodeId,
 };
@@ -72,15 +72,15 @@ impl Chosen {
 }
 
 fn contains(key: &Key, old: &Record, new: &Record, ops: &VecDeque<OpId>) -> Result<(), String> {
-    let same = (&old.datum, &old.recent) == (&new.datum, &new.recent);
+    let same = (&old.datum, &old.dedup) == (&new.datum, &new.dedup);
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
         return Err(format!("each chosen state extends the previous one: {key} {new} after {old}"));
     }
     for op in ops {
-        let kept = match (old.recent.seen(*op), new.recent.seen(*op)) {
-            (Seen::New, _) | (_, Seen::Stale) => true,
-            (Seen::Applied(old), Seen::Applied(new)) => old == new,
-            (Seen::Applied(_) | Seen::Stale, _) => false,
+        let kept = match (old.dedup.lookup(*op), new.dedup.lookup(*op)) {
+            (DedupStatus::New, _) | (_, DedupStatus::Stale) => true,
+            (DedupStatus::Applied(old), DedupStatus::Applied(new)) => old == new,
+            (DedupStatus::Applied(_) | DedupStatus::Stale, _) => false,
         };
         if !kept {
             return Err(format!(

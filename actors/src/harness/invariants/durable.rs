@@ -2,7 +2,7 @@
 
 use crate::{harness::disk::SimDisk, storage::Store};
 use simpledynamo_protocol::{
-    message::{Held, Message},
+    message::{Message, StoredRecord},
     record::{Key, ballot::Stamp},
     ring::NodeId,
 };
@@ -13,10 +13,10 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
         Message::Promise(promise) => {
             promise.record.as_ref().map(|record| (&promise.key, record.stamp))
         }
-        Message::State(state) => match &state.held {
-            Held::Record(record) => Some((&state.key, record.stamp)),
-            Held::Same(stamp) => Some((&state.key, *stamp)),
-            Held::Nothing => None,
+        Message::State(state) => match &state.stored {
+            StoredRecord::Record(record) => Some((&state.key, record.stamp)),
+            StoredRecord::Same(stamp) => Some((&state.key, *stamp)),
+            StoredRecord::Nothing => None,
         },
         Message::Forward(forward) => {
             forward.record.as_ref().map(|record| (&forward.key, record.stamp))

@@ -1,7 +1,7 @@
 //! Invariant: a stamp (ballot and version) is never used for two different records of a key.
 
 use simpledynamo_protocol::{
-    message::{Held, Message},
+    message::{Message, StoredRecord},
     record::{Key, Record, ballot::Stamp},
 };
 use std::collections::BTreeMap;
@@ -16,9 +16,9 @@ impl Stamps {
             Message::Promise(promise) => {
                 promise.record.as_ref().map_or(Ok(()), |record| self.seen(&promise.key, record))
             }
-            Message::State(state) => match &state.held {
-                Held::Record(record) => self.seen(&state.key, record),
-                Held::Nothing | Held::Same(_) => Ok(()),
+            Message::State(state) => match &state.stored {
+                StoredRecord::Record(record) => self.seen(&state.key, record),
+                StoredRecord::Nothing | StoredRecord::Same(_) => Ok(()),
             },
             Message::Forward(forward) => {
                 forward.record.as_ref().map_or(Ok(()), |record| self.seen(&forward.key, record))

@@ -26,7 +26,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{
-        Accept, Accepted, Answer, Kind, Prepare, Promise, Query, Records, Request, State,
+        Accept, Accepted, Answer, MessageKind, Prepare, Promise, Query, Records, Request, State,
         chain::{Acked, Announce, ConfigRound, Confirm, Confirmed, Forward},
     },
     ring::NodeId,

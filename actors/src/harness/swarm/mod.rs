@@ -296,7 +296,7 @@ impl Case {
             by_key.entry(&operation.key).or_default().push(operation);
         }
         for (key, operations) in by_key {
-            match expiring::explains(operations.iter().copied(), clock_range) {
+            match expiring::is_linearizable(operations.iter().copied(), clock_range) {
                 Some(true) => {}
                 Some(false) => {
                     let text = format!("the history of the expiring key {key} is not linearizable");

@@ -10,7 +10,7 @@
 //! behind.
 
 use super::{MergedListing, Scan};
-use crate::messages::{AskChosen, ChosenPage, LocalPage};
+use crate::messages::{ExportKeys, ExportPage, LocalPage};
 use actix::{ActorFutureExt, Context, Handler, ResponseActFuture, WrapFuture};
 use simpledynamo_protocol::{
     message::Reason,
@@ -24,15 +24,15 @@ const RECORDS: u32 = 512;
 /// Rows per listing. Other replicas may have rows that the local one lacks.
 const LISTED: u32 = 2 * RECORDS;
 
-impl Handler<AskChosen> for Scan {
-    type Result = ResponseActFuture<Scan, Result<ChosenPage, Reason>>;
+impl Handler<ExportKeys> for Scan {
+    type Result = ResponseActFuture<Scan, Result<ExportPage, Reason>>;
 
-    fn handle(&mut self, ask: AskChosen, _: &mut Context<Self>) -> Self::Result {
-        let segment = self.segment(ask.from).filter(|(from, ..)| *from <= ask.to);
+    fn handle(&mut self, rpc: ExportKeys, _: &mut Context<Self>) -> Self::Result {
+        let segment = self.segment(rpc.from).filter(|(from, ..)| *from <= rpc.to);
         let Some((from, to, range)) = segment else {
-            return Box::pin(std::future::ready(Ok(ChosenPage::default())).into_actor(self));
+            return Box::pin(std::future::ready(Ok(ExportPage::default())).into_actor(self));
         };
-        let to = to.min(ask.to);
+        let to = to.min(rpc.to);
         let own = self.deps.replica.send(LocalPage { from, rows: RECORDS });
         let page = own.into_actor(self).then(move |own, scan, _| {
             let own = own.unwrap_or_default();
@@ -53,7 +53,7 @@ impl Handler<AskChosen> for Scan {
                 doubtful.extend(live.into_keys());
                 doubtful.sort_by_cached_key(|key| Position::of(key));
                 let next = merged.next.or_else(|| to.checked_add(1));
-                Ok(ChosenPage { chosen, doubtful, next: next.filter(|next| *next <= ask.to) })
+                Ok(ExportPage { chosen, doubtful, next: next.filter(|next| *next <= rpc.to) })
             };
             page.into_actor(scan)
         });

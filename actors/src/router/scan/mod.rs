@@ -22,13 +22,13 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Recipient, ResponseFuture};
 use futures::{StreamExt, TryStreamExt, stream};
-use simpledynamo_data::{frame::Frame, value::intent::ASK_PRESENT};
+use simpledynamo_data::{frame::Frame, value::intent::LOCKED_PRESENT};
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
-    message::{self, Ask, AskDigests, AskList, Digests, Listed, Reason, Row},
+    message::{self, AskDigests, AskList, Digests, Listed, Reason, Row, RpcId},
     record::{Key, ballot::Stamp},
     register::counts::{self, KeyCounts},
-    ring::{NodeId, Position, RangeId, Ring},
+    ring::{NodeId, Position, RangeId, Ring, quorum::Quorum},
     time::{Time, WallMillis},
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -79,18 +79,18 @@ struct PendingQuery {
 pub struct Scan {
     deps: ScanDeps,
     config: Config,
-    ask: Ask,
-    questions: BTreeMap<Ask, PendingQuery>,
+    rpc: RpcId,
+    questions: BTreeMap<RpcId, PendingQuery>,
     transactions: Transactions,
 }
 
 impl Scan {
     /// `ask` is the id of its queries.
     #[must_use]
-    pub fn new(deps: ScanDeps, config: Config, ask: Ask) -> Scan {
+    pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
         let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
         let transactions = Transactions::new(deps.me, routers, clock, Initiator::Recovery);
-        Scan { deps, config, ask, questions: BTreeMap::new(), transactions }
+        Scan { deps, config, rpc, questions: BTreeMap::new(), transactions }
     }
 
     /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
@@ -99,18 +99,18 @@ impl Scan {
         &mut self,
         range: RangeId,
         needed: usize,
-        message: impl Fn(Ask) -> message::Message,
+        message: impl Fn(RpcId) -> message::Message,
     ) -> oneshot::Receiver<Vec<message::Message>> {
-        self.ask.n += 1;
-        let ask = self.ask;
+        self.rpc.n += 1;
+        let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
-        let (now, message) = (self.deps.clock.mono(), message(ask));
+        let (now, message) = (self.deps.clock.mono(), message(rpc));
         let (ends, again) = (now + self.config.deadline, now + ASK_AGAIN_FIRST);
         let answers_of = BTreeMap::new();
         let question =
             PendingQuery { needed, ends, again, range, message, answers: answers_of, back };
         self.send(&question);
-        self.questions.insert(ask, question);
+        self.questions.insert(rpc, question);
         answers
     }
 
@@ -130,8 +130,8 @@ impl Scan {
         (from, to): (u64, u64),
         rows: u32,
     ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
-        let ask = |ask| AskList { ask, range, from, to, rows }.into();
-        let answers = self.question(range, needed, ask);
+        let rpc = |rpc| AskList { rpc, range, from, to, rows }.into();
+        let answers = self.question(range, needed, rpc);
         async move {
             let answers = answers.await.map_err(|_| Reason::NoQuorum)?;
             let listings = answers.into_iter().filter_map(|answer| match answer {
@@ -181,17 +181,18 @@ impl Handler<FromNode> for Scan {
     type Result = ();
 
     fn handle(&mut self, FromNode { from, message, .. }: FromNode, _: &mut Context<Self>) {
-        let (ask, votes) = match &message {
-            message::Message::Listed(Listed { ask, votes, .. })
-            | message::Message::Digests(Digests { ask, votes, .. }) => (*ask, *votes),
+        let (rpc, votes) = match &message {
+            message::Message::Listed(Listed { rpc, votes, .. })
+            | message::Message::Digests(Digests { rpc, votes, .. }) => (*rpc, *votes),
             other => return log::debug!("from {from}: not for a scan: {other}"),
         };
-        let Some(question) = self.questions.get_mut(&ask).filter(|_| votes) else { return };
+        let Some(question) = self.questions.get_mut(&rpc).filter(|_| votes) else { return };
         question.answers.insert(from, message);
-        if question.answers.len() < question.needed {
+        let replicas = self.config.ring.preference_list(question.range);
+        if !Quorum::new(&replicas, question.needed).is_met_by(question.answers.keys().copied()) {
             return;
         }
-        if let Some(question) = self.questions.remove(&ask) {
+        if let Some(question) = self.questions.remove(&rpc) {
             // The caller may be gone.
             let _ = question.back.send(question.answers.into_values().collect());
         }
@@ -233,7 +234,7 @@ impl Handler<CountKeys> for Scan {
             .config
             .ring
             .ranges()
-            .map(|range| self.question(range, needed, |ask| AskDigests { ask, range }.into()))
+            .map(|range| self.question(range, needed, |rpc| AskDigests { rpc, range }.into()))
             .collect();
         Box::pin(async move {
             let mut all = KeyCounts::default();
@@ -241,11 +242,11 @@ impl Handler<CountKeys> for Scan {
                 let answers = question.await.map_err(|_| Reason::NoQuorum)?;
                 let per_replica = answers.iter().filter_map(|answer| match answer {
                     message::Message::Digests(digests) => {
-                        Some(counts::read(digests.live, &digests.buckets))
+                        Some(counts::decode_counts(digests.live, &digests.buckets))
                     }
                     _ => None,
                 });
-                all = counts::added(&all, &counts::merged(per_replica));
+                all = counts::add_counts(&all, &counts::merge_replicas(per_replica));
             }
             Ok(all)
         })
@@ -262,7 +263,7 @@ async fn exists(
     routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
     let exists = match end.await {
         // The key has an intent. Wait for its transaction, and recover it if necessary.
-        Ok(Completed { verdict: Verdict::Reply(Reply::Word(word)), .. }) => {
+        Ok(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) => {
             // `EXISTS` does not use the context.
             let unused = (command::Context::new(0, 0), false);
             let end = transactions.resume(&key, &Command::Exists, *word, unused, |_| {}).await;
@@ -271,7 +272,7 @@ async fn exists(
         }
         Ok(Completed { verdict: Verdict::Reply(reply), .. }) => reply == Reply::Int(1),
         Ok(Completed { verdict: Verdict::NotApplied(reason), .. }) => return Err(reason),
-        Ok(Completed { verdict: Verdict::Unknown | Verdict::NoRoom(_), .. }) | Err(_) => {
+        Ok(Completed { verdict: Verdict::Unknown | Verdict::DiskFull(_), .. }) | Err(_) => {
             return Err(Reason::NoQuorum);
         }
     };
@@ -316,6 +317,6 @@ impl MergedListing {
 
 /// `None` if a transaction has locked the key.
 fn is_live(row: &Row, wall: WallMillis) -> Option<bool> {
-    let known = row.deleted_at.is_some() || row.expires_at.is_none_or(|at| at > ASK_PRESENT);
+    let known = row.deleted_at.is_some() || row.expires_at.is_none_or(|at| at > LOCKED_PRESENT);
     known.then(|| row.deleted_at.is_none() && row.expires_at.is_none_or(|at| at > wall))
 }

@@ -162,7 +162,7 @@ impl SegmentPath {
         keep_filling: &dyn Fn() -> bool,
     ) -> Result<SpareSegment, StoreError> {
         match Segment::create(&self.0, capacity, SegmentHeader::new(checkpoint)?, keep_filling) {
-            Err(error) if capacity > 0 && error.room_needed().is_some() => {
+            Err(error) if capacity > 0 && error.space_needed().is_some() => {
                 Segment::create(&self.0, 0, SegmentHeader::new(checkpoint)?, keep_filling)
             }
             created => created,

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use simpledynamo_protocol::{
     chain,
     effect::Write,
-    node::headroom::DiskFigures,
+    node::headroom::DiskUsage,
     record::{Key, Record},
     ring::RangeId,
 };
@@ -89,8 +89,8 @@ impl EngineStore {
         let last = commit_log::read(&dir, engine.checkpoint(), lenient, &mut add)?;
         found.last = last;
         if last > engine.checkpoint() {
-            let no_space = || StoreError::NoRoom { path: dir.clone(), bytes: found.bytes as u64 };
-            engine.flush(&found).map_err(|error| match error.room_needed() {
+            let no_space = || StoreError::NoSpace { path: dir.clone(), bytes: found.bytes as u64 };
+            engine.flush(&found).map_err(|error| match error.space_needed() {
                 Some(_) => no_space(),
                 None => error,
             })?;
@@ -326,12 +326,12 @@ impl Store for EngineStore {
         self.last_commit.load(Ordering::SeqCst)
     }
 
-    fn number_above(&self, number: u64) {
+    fn skip_commit_numbers(&self, number: u64) {
         self.above.fetch_max(number, Ordering::SeqCst);
     }
 
-    fn chains(&self) -> Result<chain::Kept, StoreError> {
-        let mut chains = chain::Kept::default();
+    fn chains(&self) -> Result<chain::StoredChains, StoreError> {
+        let mut chains = chain::StoredChains::default();
         for name in [chain_row::CONFIG, chain_row::MEMBER_STATE] {
             let add = |row_key: &[u8], value: &[u8]| chain_row::add(&mut chains, row_key, value);
             self.scan(chain_row::row_range(name), add, |()| ControlFlow::Continue(()))?;
@@ -355,8 +355,8 @@ impl Store for EngineStore {
         self.engine().disk_bytes() + commit_log::disk_bytes(&log_of(&self.path))
     }
 
-    fn disk_figures(&self) -> DiskFigures {
-        let mut stats = self.engine().disk_figures();
+    fn disk_stats(&self) -> DiskUsage {
+        let mut stats = self.engine().disk_stats();
         if stats.size > 0 {
             stats.memory += self.flusher.shared.memtables.read().bytes() as u64;
         }

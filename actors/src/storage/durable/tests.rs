@@ -13,7 +13,7 @@ fn add_key(store: &EngineStore, durability: Durability) {
     let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
     let datum = Datum::Live { value: Value::from("value"), expires_at: None };
     let key = Key::from(format!("key {}", keys(store)).as_str());
-    let record = Record { stamp, datum, recent: DedupTable::default() };
+    let record = Record { stamp, datum, dedup: DedupTable::default() };
     store.commit(&[Write::Put(key, record)], durability).unwrap();
 }
 
@@ -108,7 +108,7 @@ fn a_log_that_continues_from_a_zeroed_number_is_replayed() {
     store.engine().zero_number();
     store.writer.lock().log.clear(0).unwrap();
     store.last_commit.store(0, Ordering::SeqCst);
-    store.number_above(1);
+    store.skip_commit_numbers(1);
     add_key(&store, Durability::Sync);
     drop(store);
     let store = EngineStore::open(&path).unwrap();
@@ -182,7 +182,7 @@ fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
         let store = EngineStore::open(&dir.path().join("store")).unwrap();
         // Large enough to force a rotation.
         let datum = Datum::Live { value: Value::from(vec![b'v'; 64 << 20]), expires_at: None };
-        let record = Record { stamp: Stamp::default(), datum, recent: DedupTable::default() };
+        let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
         store.commit(&[Write::Put(Key::from("large"), record)], Durability::Os).unwrap();
         store.commit(batch, Durability::Sync).unwrap();
         assert_eq!(store.engine().checkpoint(), 1, "{batch:?}");
@@ -193,13 +193,13 @@ fn a_synced_commit_waits_for_the_flush_of_an_unsynced_segment() {
 fn a_background_failure_after_a_long_uptime_allows_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut engine = Engine::open(&dir.path().join("store"), None).unwrap();
-    assert!(engine.background_error_after_probation().room_needed().is_some());
+    assert!(engine.background_error_after_probation().space_needed().is_some());
 }
 
 #[test]
 fn a_background_failure_right_after_a_start_with_free_space_is_permanent() {
     let restarts = |seconds, free| {
-        let disk = DiskFigures { size: 1 << 40, free, files: 0, memory: 0 };
+        let disk = DiskUsage { size: 1 << 40, free, files: 0, memory: 0 };
         crate::storage::engine::should_restart(std::time::Duration::from_secs(seconds), &disk)
     };
     assert_eq!(

@@ -13,7 +13,7 @@ use crate::resp::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
-use simpledynamo_actors::messages::TellAll;
+use simpledynamo_actors::messages::Broadcast;
 use simpledynamo_data::{frame::Frame, types::stream::EntryId, value::database::Database};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -90,7 +90,7 @@ async fn send_messages(shared: &Shared) {
             // A timeout means that the next sweep is due.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
-            messages.into_iter().for_each(|news| shared.node.tell_all.do_send(TellAll(news)));
+            messages.into_iter().for_each(|news| shared.node.broadcast.do_send(Broadcast(news)));
             sleep(BATCH_PAUSE).await;
         }
     }

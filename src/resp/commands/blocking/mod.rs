@@ -29,7 +29,7 @@ use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// The longest time that `DYNAMO WATCH` blocks.
-pub(crate) const WATCHED_FOR: Duration = Duration::from_secs(1);
+pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial polling interval of `DYNAMO WATCH`. It polls because the replicas may not know of
 /// the watcher yet.
 const WATCH_POLL: Duration = Duration::from_millis(5);
@@ -48,7 +48,7 @@ pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     // Informs this node's replica; the wait queue informs the other nodes. Sending fails only if
     // there is no receiver.
     let _ = call.shared.node.news.send(News { topic: Topic::Awaited, name, body: "".into() });
-    let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCHED_FOR);
+    let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCH_TIMEOUT);
     start(call, plan, owned(call.args))
 }
 

@@ -268,7 +268,7 @@ impl WaitPlan {
     /// Validates a pop's arguments by executing it locally on an empty key.
     fn check_syntax(&self, executor: &Executor) -> Result<(), Failure> {
         let mut exec = Execution::new(executor.context(), 0);
-        exec.found(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
+        exec.load(Key::from(&self.keys.first().ok_or(SYNTAX)?[..]), None, 0);
         match exec.execute(&self.command(0..1)) {
             Err(Stop::Error(text)) => Err(text),
             _ => Ok(()),

@@ -18,7 +18,7 @@ use super::{
     queues::{Demand, QueueId},
 };
 use bytes::Bytes;
-use simpledynamo_actors::replica::watchers::AWAITED_FOR;
+use simpledynamo_actors::replica::watchers::WATCH_TTL;
 use simpledynamo_data::value::{Key, Value};
 use simpledynamo_protocol::ring::NodeId;
 use std::{collections::BTreeMap, time::Duration};
@@ -127,7 +127,7 @@ impl Leases {
                 self.notifications.push(key);
             }
         }
-        let until = now + if is_over { LINGER } else { AWAITED_FOR };
+        let until = now + if is_over { LINGER } else { WATCH_TTL };
         let since = waited.and_then(|waited| now.checked_sub(waited));
         self.leases.insert(id, Lease { until, since, grace_until: None });
     }

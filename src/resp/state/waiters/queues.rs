@@ -12,7 +12,7 @@ use super::{
     leases::{Announcement, GRACE, Leases},
 };
 use bytes::Bytes;
-use simpledynamo_actors::replica::watchers::AWAITED_FOR;
+use simpledynamo_actors::replica::watchers::WATCH_TTL;
 use simpledynamo_data::{
     common::args::Failure,
     types::stream::EntryId,
@@ -36,7 +36,7 @@ const POLL_MIN: Duration = Duration::from_secs(1);
 const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
 /// The longest probe interval, and the age at which an announcement is repeated. Their sum is
 /// shorter than a lease.
-const POLL_MAX: Duration = Duration::from_secs(AWAITED_FOR.as_secs() / 3);
+const POLL_MAX: Duration = Duration::from_secs(WATCH_TTL.as_secs() / 3);
 /// A queue backs off after this many consecutive rounds of turns that serve no waiter.
 const FUTILE_MAX: u32 = 3;
 /// The waiters get the error after this many consecutive failed probes. One slow read must not

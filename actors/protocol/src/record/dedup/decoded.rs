@@ -1,6 +1,6 @@
 //! Decoded deduplication table: the form that a coordinator uses while it applies requests.
 
-use super::{OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Seen, Watermarks};
+use super::{DedupStatus, OpId, RESULT_BYTES, RESULTS_BYTES_MAX, RESULTS_MAX, Watermarks};
 use crate::{
     codec::{Encoded, Sink},
     command::Reply,
@@ -73,25 +73,25 @@ impl DecodedTable {
         Some(input)
     }
 
-    pub(crate) fn seen(&self, op: OpId) -> Seen {
+    pub(crate) fn lookup(&self, op: OpId) -> DedupStatus {
         let Some(entry) = self.routers.iter().find(|entry| entry.router == op.router) else {
-            return Seen::New;
+            return DedupStatus::New;
         };
         if op.incarnation > entry.incarnation {
-            return Seen::New;
+            return DedupStatus::New;
         }
         if op.incarnation < entry.incarnation || op.seq < entry.done_below {
-            return Seen::Stale;
+            return DedupStatus::Stale;
         }
         let known = entry.results.iter().find(|(seq, _)| *seq == op.seq);
-        known.map_or(Seen::New, |(_, reply)| Seen::Applied(reply.clone()))
+        known.map_or(DedupStatus::New, |(_, reply)| DedupStatus::Applied(reply.clone()))
     }
 
     /// Records the result of `op`, after dropping the results that its router has finished. Records
     /// nothing if `op` is stale or already recorded.
-    pub(crate) fn note(&mut self, op: OpId, done_below: u64, reply: &Reply) {
+    pub(crate) fn record(&mut self, op: OpId, done_below: u64, reply: &Reply) {
         self.forget(op, done_below);
-        if self.seen(op) != Seen::New {
+        if self.lookup(op) != DedupStatus::New {
             return;
         }
         let kept = self.results_bytes() + RESULT_BYTES + reply.size() <= RESULTS_BYTES_MAX;
@@ -109,7 +109,7 @@ impl DecodedTable {
                 .results
                 .iter()
                 .map(|(seq, _)| *seq)
-                .filter(|seq| watermarks.is_over(op(*seq)));
+                .filter(|seq| watermarks.is_finished(op(*seq)));
             if let Some(last) = over.max() {
                 entry.done_below = entry.done_below.max(last.saturating_add(1));
                 entry.results.retain(|(seq, _)| *seq > last);

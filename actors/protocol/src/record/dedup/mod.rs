@@ -60,7 +60,7 @@ impl fmt::Display for OpId {
 
 /// The result of looking up an operation in a [`DedupTable`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum DedupStatus {
     /// The operation has not been applied.
     New,
     /// The operation was applied with this reply. `None` if the reply was too large to keep.
@@ -85,14 +85,14 @@ impl Default for DedupTable {
 impl DedupTable {
     /// Looks up `op`.
     #[must_use]
-    pub fn seen(&self, op: OpId) -> Seen {
-        self.decode().seen(op)
+    pub fn lookup(&self, op: OpId) -> DedupStatus {
+        self.decode().lookup(op)
     }
 
     /// Records that `op` was applied with `reply`, and drops its router's finished results.
-    pub fn note(&mut self, op: OpId, done_below: u64, reply: &Reply) {
+    pub fn record(&mut self, op: OpId, done_below: u64, reply: &Reply) {
         let mut decoded = self.decode();
-        decoded.note(op, done_below, reply);
+        decoded.record(op, done_below, reply);
         *self = DedupTable::from(&decoded);
     }
 
@@ -178,13 +178,13 @@ mod tests {
     fn table_with(ops: &[(OpId, u64)]) -> DedupTable {
         let mut table = DedupTable::default();
         for (op, done_below) in ops {
-            table.note(*op, *done_below, &Reply::Int(op.seq as i64));
+            table.record(*op, *done_below, &Reply::Int(op.seq as i64));
         }
         table
     }
 
-    fn applied(seq: i64) -> Seen {
-        Seen::Applied(Some(Reply::Int(seq)))
+    fn applied(seq: i64) -> DedupStatus {
+        DedupStatus::Applied(Some(Reply::Int(seq)))
     }
 
     #[test]
@@ -199,21 +199,21 @@ mod tests {
 
     #[test]
     fn an_unrecorded_operation_is_new() {
-        assert_eq!(DedupTable::default().seen(op(1, 1, 1)), Seen::New);
+        assert_eq!(DedupTable::default().lookup(op(1, 1, 1)), DedupStatus::New);
         let table = table_with(&[(op(1, 1, 5), 3)]);
         for new in [op(2, 1, 5), op(1, 1, 3), op(1, 1, 4), op(1, 1, 6), op(1, 2, 1)] {
-            assert_eq!(table.seen(new), Seen::New, "{new}");
+            assert_eq!(table.lookup(new), DedupStatus::New, "{new}");
         }
     }
 
     #[test]
     fn a_recorded_operation_keeps_its_first_result() {
         let mut table = table_with(&[(op(1, 1, 5), 0), (op(2, 1, 5), 0), (op(1, 1, 4), 0)]);
-        assert_eq!(table.seen(op(1, 1, 4)), applied(4));
-        assert_eq!(table.seen(op(1, 1, 5)), applied(5));
+        assert_eq!(table.lookup(op(1, 1, 4)), applied(4));
+        assert_eq!(table.lookup(op(1, 1, 5)), applied(5));
         assert_eq!(table.len(), 3);
-        table.note(op(1, 1, 5), 0, &Reply::Nil);
-        assert_eq!(table.seen(op(1, 1, 5)), applied(5));
+        table.record(op(1, 1, 5), 0, &Reply::Nil);
+        assert_eq!(table.lookup(op(1, 1, 5)), applied(5));
         assert_eq!(table.len(), 3);
     }
 
@@ -226,9 +226,9 @@ mod tests {
             (op(1, 1, 7), 6),
             (op(1, 1, 8), 2),
         ]);
-        assert_eq!(table.seen(op(1, 1, 5)), Seen::Stale, "done_below never decreases");
-        assert_eq!(table.seen(op(1, 1, 6)), applied(6), "done_below is exclusive");
-        assert_eq!(table.seen(op(2, 1, 5)), applied(5));
+        assert_eq!(table.lookup(op(1, 1, 5)), DedupStatus::Stale, "done_below never decreases");
+        assert_eq!(table.lookup(op(1, 1, 6)), applied(6), "done_below is exclusive");
+        assert_eq!(table.lookup(op(2, 1, 5)), applied(5));
         assert_eq!(table.len(), 4);
     }
 
@@ -236,26 +236,30 @@ mod tests {
     fn a_stale_operation_is_not_recorded() {
         let mut table = table_with(&[(op(1, 2, 5), 5)]);
         let before = table.clone();
-        table.note(op(1, 2, 4), 0, &Reply::Ok);
-        table.note(op(1, 1, 9), 9, &Reply::Ok);
+        table.record(op(1, 2, 4), 0, &Reply::Ok);
+        table.record(op(1, 1, 9), 9, &Reply::Ok);
         assert_eq!(table, before);
     }
 
     #[test]
     fn an_older_incarnation_is_stale() {
         let table = table_with(&[(op(1, 2, 5), 0)]);
-        assert_eq!(table.seen(op(1, 1, 5)), Seen::Stale);
-        assert_eq!(table.seen(op(1, 1, 99)), Seen::Stale);
+        assert_eq!(table.lookup(op(1, 1, 5)), DedupStatus::Stale);
+        assert_eq!(table.lookup(op(1, 1, 99)), DedupStatus::Stale);
     }
 
     #[test]
     fn a_newer_incarnation_replaces_the_older_entry() {
         let table = table_with(&[(op(1, 1, 50), 40), (op(1, 2, 3), 2)]);
         assert_eq!(table.len(), 1);
-        assert_eq!(table.seen(op(1, 2, 3)), applied(3));
-        assert_eq!(table.seen(op(1, 2, 2)), Seen::New, "a new incarnation resets done_below");
-        assert_eq!(table.seen(op(1, 2, 1)), Seen::Stale);
-        assert_eq!(table.seen(op(1, 1, 50)), Seen::Stale);
+        assert_eq!(table.lookup(op(1, 2, 3)), applied(3));
+        assert_eq!(
+            table.lookup(op(1, 2, 2)),
+            DedupStatus::New,
+            "a new incarnation resets done_below"
+        );
+        assert_eq!(table.lookup(op(1, 2, 1)), DedupStatus::Stale);
+        assert_eq!(table.lookup(op(1, 1, 50)), DedupStatus::Stale);
     }
 
     #[test]
@@ -271,8 +275,8 @@ mod tests {
         }
         decoded.forget_finished(&watermarks);
         // Finished; in flight; from the node's other router; later incarnation; invalid reports.
-        let expected = [Seen::Stale, applied(6), applied(5), applied(4), applied(4)];
-        assert_eq!(ops.map(|op| decoded.seen(op)), expected);
+        let expected = [DedupStatus::Stale, applied(6), applied(5), applied(4), applied(4)];
+        assert_eq!(ops.map(|op| decoded.lookup(op)), expected);
         assert_eq!(decoded.len(), 4);
     }
 
@@ -282,19 +286,22 @@ mod tests {
     #[test]
     fn an_oversized_result_is_recorded_without_its_reply() {
         let mut table = DedupTable::default();
-        table.note(op(1, 1, 1), 0, &bulk(LARGEST - RESULT_BYTES));
-        table.note(op(2, 1, 1), 0, &bulk(1));
-        table.note(op(2, 1, 2), 0, &bulk(0));
-        assert_eq!(table.seen(op(1, 1, 1)), Seen::Applied(Some(bulk(LARGEST - RESULT_BYTES))));
-        assert_eq!(table.seen(op(2, 1, 1)), Seen::Applied(None));
+        table.record(op(1, 1, 1), 0, &bulk(LARGEST - RESULT_BYTES));
+        table.record(op(2, 1, 1), 0, &bulk(1));
+        table.record(op(2, 1, 2), 0, &bulk(0));
         assert_eq!(
-            table.seen(op(2, 1, 2)),
-            Seen::Applied(None),
+            table.lookup(op(1, 1, 1)),
+            DedupStatus::Applied(Some(bulk(LARGEST - RESULT_BYTES)))
+        );
+        assert_eq!(table.lookup(op(2, 1, 1)), DedupStatus::Applied(None));
+        assert_eq!(
+            table.lookup(op(2, 1, 2)),
+            DedupStatus::Applied(None),
             "an entry without a reply uses space too"
         );
         let mut table = DedupTable::default();
-        table.note(op(1, 1, 1), 0, &bulk(LARGEST + 1));
-        assert_eq!(table.seen(op(1, 1, 1)), Seen::Applied(None));
+        table.record(op(1, 1, 1), 0, &bulk(LARGEST + 1));
+        assert_eq!(table.lookup(op(1, 1, 1)), DedupStatus::Applied(None));
         assert!(!table.is_empty());
     }
 
@@ -302,10 +309,10 @@ mod tests {
     fn dropped_results_free_space_for_the_new_one() {
         for next in [(op(1, 1, 2), 2), (op(1, 2, 1), 0)] {
             let mut table = DedupTable::default();
-            table.note(op(1, 1, 1), 0, &bulk(LARGEST));
-            table.note(next.0, next.1, &bulk(LARGEST));
-            let kept = Seen::Applied(Some(bulk(LARGEST)));
-            assert_eq!(table.seen(next.0), kept, "{}", next.0);
+            table.record(op(1, 1, 1), 0, &bulk(LARGEST));
+            table.record(next.0, next.1, &bulk(LARGEST));
+            let kept = DedupStatus::Applied(Some(bulk(LARGEST)));
+            assert_eq!(table.lookup(next.0), kept, "{}", next.0);
             assert_eq!(table.len(), 1);
         }
     }

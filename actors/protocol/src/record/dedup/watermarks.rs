@@ -66,7 +66,7 @@ impl Watermarks {
     /// Whether `op` and all earlier operations of its router are known to be finished. That
     /// includes all operations of earlier incarnations.
     #[must_use]
-    pub fn is_over(&self, op: OpId) -> bool {
+    pub fn is_finished(&self, op: OpId) -> bool {
         let Some(watermarks) = self.0.as_ref().and_then(|nodes| nodes.get(&op.router)) else {
             return false;
         };

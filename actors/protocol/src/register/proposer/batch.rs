@@ -8,7 +8,7 @@ use crate::{
     record::{
         Datum, Record,
         ballot::{Ballot, Stamp},
-        dedup::{DecodedTable, DedupTable, Seen},
+        dedup::{DecodedTable, DedupStatus, DedupTable},
     },
     time::Now,
 };
@@ -54,7 +54,7 @@ impl StateBuilder {
     pub(crate) fn new(base: Option<&Record>, context: Context) -> StateBuilder {
         StateBuilder {
             datum: base.map(|record| record.datum.clone()),
-            dedup: base.map(|record| record.recent.decode()).unwrap_or_default(),
+            dedup: base.map(|record| record.dedup.decode()).unwrap_or_default(),
             version: base.map_or(0, |record| record.stamp.version),
             writes: 0,
             context,
@@ -63,11 +63,11 @@ impl StateBuilder {
 
     /// Applies one request. `proposed` means that it was part of an accept that may be chosen.
     pub(crate) fn serve(&mut self, request: &Request, proposed: bool) -> Outcome {
-        match self.dedup.seen(request.op) {
-            Seen::Applied(Some(reply)) => return Outcome::Done { reply, recorded: true },
-            Seen::Applied(None) => return Outcome::ResultLost,
-            Seen::Stale => return Outcome::NotProposed(Reason::Stale),
-            Seen::New => {}
+        match self.dedup.lookup(request.op) {
+            DedupStatus::Applied(Some(reply)) => return Outcome::Done { reply, recorded: true },
+            DedupStatus::Applied(None) => return Outcome::ResultLost,
+            DedupStatus::Stale => return Outcome::NotProposed(Reason::Stale),
+            DedupStatus::New => {}
         }
         let read = request.command.is_read();
         // An operation that may have been applied must not be reported as not applied.
@@ -93,7 +93,7 @@ impl StateBuilder {
         }
         let recorded = !read && (changes || record);
         if recorded {
-            self.dedup.note(request.op, request.done_below, &applied.reply);
+            self.dedup.record(request.op, request.done_below, &applied.reply);
         }
         Outcome::Done { reply: applied.reply, recorded }
     }
@@ -109,7 +109,7 @@ impl StateBuilder {
         Record {
             stamp: Stamp { ballot, version },
             datum: self.datum.unwrap_or(Datum::Tombstone { at: self.context.wall }),
-            recent: DedupTable::from(&self.dedup),
+            dedup: DedupTable::from(&self.dedup),
         }
     }
 }
@@ -158,7 +158,7 @@ mod tests {
             record: false,
             key: Key::from("hot"),
             command: Command::IncrBy(1),
-            patience: 2_000,
+            timeout_ms: 2_000,
             expires: u64::MAX,
         }
     }

@@ -32,7 +32,7 @@ mod tally;
 
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
-    message::{Answer, Ask, Message, Outcome, Reason, Request},
+    message::{Answer, Message, Outcome, Reason, Request, RpcId},
     record::{
         Key, Record,
         ballot::{Ballot, Stamp},
@@ -93,7 +93,7 @@ impl Config {
 
 /// A coordinator's knowledge of its key, cached for the key's next coordinator on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Known {
+pub struct CachedState {
     /// The ballot under which this node may write, if any.
     pub owned: Option<Ballot>,
     /// The last state seen to be chosen or, while the key is owned, the state to build on.
@@ -116,7 +116,7 @@ struct QueuedRequest {
 pub struct Proposer {
     key: Key,
     config: Config,
-    known: Known,
+    known: CachedState,
     queue: VecDeque<QueuedRequest>,
     phase: Phase,
     /// When the current phase times out. Meaningless while idle.
@@ -127,7 +127,7 @@ pub struct Proposer {
     failures: u32,
     thrifty: bool,
     watermarks: Watermarks,
-    ask: Ask,
+    rpc: RpcId,
     seed: u64,
 }
 
@@ -135,7 +135,7 @@ impl Proposer {
     /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
     /// `seed` drives the random backoff.
     #[must_use]
-    pub fn new(key: Key, config: Config, known: Known, ask: Ask, seed: u64) -> Proposer {
+    pub fn new(key: Key, config: Config, known: CachedState, rpc: RpcId, seed: u64) -> Proposer {
         Proposer {
             key,
             config,
@@ -147,14 +147,14 @@ impl Proposer {
             failures: 0,
             thrifty: false,
             watermarks: Watermarks::default(),
-            ask,
+            rpc,
             seed: seed | 1,
         }
     }
 
     /// Queues a client's request, and starts a round if none is in progress.
     pub fn request(&mut self, now: Now, request: Request, out: &mut Effects) {
-        let deadline = now.mono + Duration::from_millis(u64::from(request.patience));
+        let deadline = now.mono + Duration::from_millis(u64::from(request.timeout_ms));
         let waiting = QueuedRequest { request, deadline, proposed: false, changes: false };
         if waiting.request.expires < now.steady {
             return answer(&waiting, Outcome::NotProposed(Reason::Stale), out);
@@ -188,7 +188,7 @@ impl Proposer {
 
     /// Sets whether queries go to only a quorum at first. Enable this while no node is suspected:
     /// an unresponsive replica delays a read by [`LAST_REPLICA_WAIT`].
-    pub fn be_thrifty(&mut self, thrifty: bool) {
+    pub fn set_thrifty(&mut self, thrifty: bool) {
         self.thrifty = thrifty;
     }
 
@@ -237,7 +237,7 @@ impl Proposer {
     }
 
     #[must_use]
-    pub fn into_known(self) -> Known {
+    pub fn into_cached(self) -> CachedState {
         self.known
     }
 

@@ -7,7 +7,10 @@ use super::{
 };
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
-    message::{Accept, Ask, Held, Message, NoVote, Prepare, Promise, Query, Refused, Round, State},
+    message::{
+        Accept, Message, NoVote, Prepare, Promise, Query, Refused, Round, RpcId, State,
+        StoredRecord,
+    },
     record::{
         Record,
         ballot::{Ballot, Stamp},
@@ -30,8 +33,8 @@ pub(super) enum Phase {
     Accepting { record: Record, served: Vec<AppliedRequest>, refused: bool, tally: VoteTally },
     /// Waiting for the replicas' stamps.
     Querying {
-        ask: Ask,
-        have: Option<Record>,
+        rpc: RpcId,
+        cached: Option<Record>,
         answers: BTreeMap<NodeId, Option<Stamp>>,
         batch: Vec<QueuedRequest>,
         tally: VoteTally,
@@ -201,9 +204,9 @@ impl Proposer {
         let fits = |waiting: &QueuedRequest| !waiting.changes && (owned || waiting.may_query());
         let count = self.queue.iter().take(BATCH_MAX).take_while(|waiting| fits(waiting)).count();
         let batch: Vec<_> = self.queue.drain(..count).collect();
-        self.ask.n += 1;
-        let (ask, have) = (self.ask, self.known.record.clone());
-        let stamp = stamp_of(have.as_ref()).unwrap_or_default();
+        self.rpc.n += 1;
+        let (rpc, cached) = (self.rpc, self.known.record.clone());
+        let stamp = stamp_of(cached.as_ref()).unwrap_or_default();
         Self::note_round(RoundKind::Query, stamp, batch.iter(), out);
         let mut asked = self.config.replicas.clone();
         let (mut unqueried, mut wait) = (Vec::new(), self.config.round_timeout);
@@ -214,12 +217,12 @@ impl Proposer {
             (unqueried, wait) = (asked.split_off(first), LAST_REPLICA_WAIT);
         }
         for to in asked {
-            let query = Query { key: self.key.clone(), ask, have: stamp_of(have.as_ref()) };
+            let query = Query { key: self.key.clone(), rpc, cached: stamp_of(cached.as_ref()) };
             self.send(to, query, out);
         }
         let (answers, tally) = (BTreeMap::new(), self.tally());
         self.enter(
-            Phase::Querying { ask, have, answers, batch, tally, unqueried },
+            Phase::Querying { rpc, cached, answers, batch, tally, unqueried },
             now.mono + wait,
         );
     }
@@ -227,11 +230,13 @@ impl Proposer {
     /// Queries the remaining replicas. If a quorum has already responded and disagrees, they get
     /// only [`LAST_REPLICA_WAIT`], because they may be dead without being suspected yet.
     fn query_remaining(&mut self, now: Now, out: &mut Effects) {
-        let Phase::Querying { ask, have, unqueried, answers, .. } = &mut self.phase else { return };
-        let (ask, have, unqueried) = (*ask, stamp_of(have.as_ref()), std::mem::take(unqueried));
+        let Phase::Querying { rpc, cached, unqueried, answers, .. } = &mut self.phase else {
+            return;
+        };
+        let (rpc, cached, unqueried) = (*rpc, stamp_of(cached.as_ref()), std::mem::take(unqueried));
         let enough = self.config.write_quorum().is_met_by(answers.keys().copied());
         for to in unqueried {
-            self.send(to, Query { key: self.key.clone(), ask, have }, out);
+            self.send(to, Query { key: self.key.clone(), rpc, cached }, out);
         }
         let phase = std::mem::replace(&mut self.phase, Phase::Idle);
         let wait = if enough { LAST_REPLICA_WAIT } else { self.config.round_timeout };
@@ -239,19 +244,19 @@ impl Proposer {
     }
 
     pub(super) fn on_state(&mut self, now: Now, from: NodeId, body: State, out: &mut Effects) {
-        let Phase::Querying { ask, have, answers, tally, .. } = &mut self.phase else { return };
-        if *ask != body.ask {
+        let Phase::Querying { rpc, cached, answers, tally, .. } = &mut self.phase else { return };
+        if *rpc != body.rpc {
             return;
         }
         tally.vote(from);
-        answers.insert(from, body.held.stamp());
-        let stamp = body.held.stamp();
+        answers.insert(from, body.stored.stamp());
+        let stamp = body.stored.stamp();
         let same = answers.iter().filter(|(_, held)| **held == stamp);
         if self.config.write_quorum().is_met_by(same.map(|(node, _)| *node)) {
-            let record = match body.held {
-                Held::Nothing => None,
-                Held::Same(_) => have.take(),
-                Held::Record(record) => Some(record),
+            let record = match body.stored {
+                StoredRecord::Nothing => None,
+                StoredRecord::Same(_) => cached.take(),
+                StoredRecord::Record(record) => Some(record),
             };
             return self.finish_query(now, record, out);
         }
@@ -329,7 +334,7 @@ impl Proposer {
 
     /// Resends the current round's request after a reconnect to `node`, unless it has responded.
     /// The request is identical, so duplicates and extra calls are harmless.
-    pub fn repeat(&self, node: NodeId, out: &mut Effects) {
+    pub fn resend(&self, node: NodeId, out: &mut Effects) {
         let key = self.key.clone();
         let (message, tally): (Message, _) = match &self.phase {
             Phase::Preparing { ballot, tally, .. } => {
@@ -338,8 +343,8 @@ impl Proposer {
             Phase::Accepting { record, tally, .. } => {
                 (Accept { key, record: record.clone() }.into(), tally)
             }
-            Phase::Querying { ask, have, tally, unqueried, .. } if !unqueried.contains(&node) => {
-                (Query { key, ask: *ask, have: stamp_of(have.as_ref()) }.into(), tally)
+            Phase::Querying { rpc, cached, tally, unqueried, .. } if !unqueried.contains(&node) => {
+                (Query { key, rpc: *rpc, cached: stamp_of(cached.as_ref()) }.into(), tally)
             }
             Phase::Idle | Phase::Beginning | Phase::Querying { .. } | Phase::BackingOff => return,
         };
@@ -351,23 +356,23 @@ impl Proposer {
     pub(super) fn on_refused(&mut self, now: Now, from: NodeId, body: &Refused, out: &mut Effects) {
         let previous_max = self.max_round;
         self.max_round = self.max_round.max(body.promised.round);
-        if self.known.owned == Some(body.asked) && !matches!(self.phase, Phase::Accepting { .. }) {
+        if self.known.owned == Some(body.ballot) && !matches!(self.phase, Phase::Accepting { .. }) {
             self.known.owned = None;
         }
         match &mut self.phase {
-            Phase::Preparing { ballot, tally, .. } if *ballot == body.asked => {
+            Phase::Preparing { ballot, tally, .. } if *ballot == body.ballot => {
                 tally.refuse(from);
                 self.on_ballot_refused(now, out);
             }
             Phase::Accepting { record, tally, refused, .. }
-                if record.stamp.ballot == body.asked =>
+                if record.stamp.ballot == body.ballot =>
             {
                 tally.refuse(from);
                 *refused = true;
                 self.on_ballot_refused(now, out);
             }
             // Only the new ballot exceeds every round seen. Other refusals are for older ballots.
-            Phase::Beginning if from == self.config.me && body.asked.round > previous_max => {
+            Phase::Beginning if from == self.config.me && body.ballot.round > previous_max => {
                 self.give_up(now, out);
             }
             Phase::Preparing { .. }
@@ -392,7 +397,7 @@ impl Proposer {
                 tally.refuse(from);
                 self.check_votes(now, out);
             }
-            (Phase::Querying { ask, tally, .. }, Round::Query(asked)) if *ask == asked => {
+            (Phase::Querying { rpc, tally, .. }, Round::Query(asked)) if *rpc == asked => {
                 tally.refuse(from);
                 self.check_query(now, out);
             }
@@ -426,12 +431,12 @@ impl Proposer {
     /// Another coordinator has taken over the key, usually for just one hedged request.
     fn give_up(&mut self, now: Now, out: &mut Effects) {
         if let Some((kind, ballot)) = self.phase.round() {
-            out.push(Effect::Note(Note::GivenUp { kind, ballot }));
+            out.push(Effect::Note(Note::Abandoned { kind, ballot }));
         }
         let taken_over = matches!(self.phase, Phase::Accepting { refused: true, .. });
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Accepting { served, .. } => {
-                self.known = super::Known::default();
+                self.known = super::CachedState::default();
                 self.requeue(served.into_iter().map(|served| QueuedRequest {
                     proposed: served.waiting.proposed || served.is_in_state(),
                     ..served.waiting

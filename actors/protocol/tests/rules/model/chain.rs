@@ -27,7 +27,7 @@ use simpledynamo_protocol::{
         chain::{ConfigRound, Confirmed, RegisterMessage},
     },
     record::{Record, ballot::Stamp, stamp_of},
-    register::acceptor::{Durable, VoterState},
+    register::acceptor::{AcceptorState, VoterState},
     ring::{NodeId, chain_config::Config},
     time::{Now, Time},
 };
@@ -82,7 +82,8 @@ impl Model for Scenario {
     fn init_states(&self) -> Vec<Cluster> {
         let chain = |me| {
             let settings = chain_settings(me, ring());
-            let (durable, stored) = (Durable::default(), chain::Kept::first(&ring(), me));
+            let (durable, stored) =
+                (AcceptorState::default(), chain::StoredChains::first(&ring(), me));
             // A start time far in the future keeps the periodic comparison with the predecessor out
             // of the model.
             let now = Time(LONG * 1_000);
@@ -173,7 +174,7 @@ impl Scenario {
     fn prune_network(state: &mut Cluster) {
         let Cluster { network, chains, .. } = state;
         let epoch = |node: NodeId| {
-            chains[index(node)].seat(chain_range()).map_or(0, |member| member.config.epoch)
+            chains[index(node)].member_state(chain_range()).map_or(0, |member| member.config.epoch)
         };
         network.retain(|_, envelope| match (&envelope.message, envelope.to) {
             (Message::Survey(survey), to) => survey.config.epoch >= epoch(to),
@@ -204,7 +205,7 @@ impl Scenario {
             match effect {
                 Effect::Persist(Write::Put(_, mut record)) => {
                     if self.broken == Some(Rule::ExactlyOnce) {
-                        record.recent = Default::default();
+                        record.dedup = Default::default();
                     }
                     let first = state.records.entry(record.stamp).or_insert_with(|| record.clone());
                     if *first != record {
@@ -235,13 +236,13 @@ impl Scenario {
                 return;
             }
             Message::Confirm(confirm) if self.broken == Some(Rule::TailConfirms) => {
-                let (range, epoch, ask) = (confirm.range, confirm.config.epoch, confirm.ask);
-                let message = Confirmed { range, epoch, ask }.into();
+                let (range, epoch, rpc) = (confirm.range, confirm.config.epoch, confirm.rpc);
+                let message = Confirmed { range, epoch, rpc }.into();
                 return self.deliver(state, Envelope { from: to, to: from, message });
             }
             Message::Forward(forward) if self.broken == Some(Rule::ExactlyOnce) => {
                 if let Some(record) = &mut forward.record {
-                    record.recent = Default::default();
+                    record.dedup = Default::default();
                 }
             }
             Message::Acked(_) | Message::Attach(_) => return,
@@ -271,10 +272,11 @@ impl Scenario {
     /// Checks that no member is ahead of its predecessor in the same epoch.
     fn check_order(&self, state: &mut Cluster) {
         for (at, node) in NODES.into_iter().enumerate() {
-            let config = &state.chains[at].seat(chain_range()).expect("a replica").config;
+            let config = &state.chains[at].member_state(chain_range()).expect("a replica").config;
             let Some(after) = config.after(node).map(index) else { continue };
-            let same =
-                state.chains[after].seat(chain_range()).is_some_and(|it| it.config == *config);
+            let same = state.chains[after]
+                .member_state(chain_range())
+                .is_some_and(|it| it.config == *config);
             let stamp = |at: usize| stamp_of(state.rows[at].as_ref());
             if same && stamp(at) < stamp(after) {
                 state.violation = Some("a member is ahead of its predecessor");

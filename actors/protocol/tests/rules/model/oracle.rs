@@ -124,7 +124,7 @@ impl Clients {
             record: number > 1 && !command.is_read(),
             key,
             command,
-            patience: u32::MAX,
+            timeout_ms: u32::MAX,
             expires: u64::MAX,
         }
     }

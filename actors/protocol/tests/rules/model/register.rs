@@ -26,15 +26,15 @@ use crate::fixtures::proposer_config;
 use simpledynamo_protocol::{
     command::Command,
     effect::{Effect, Effects, Write},
-    message::{Ask, Envelope, Message, Promise},
+    message::{Envelope, Message, Promise, RpcId},
     record::{
         Key, Record,
         ballot::{Ballot, Stamp},
         stamp_of,
     },
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
-        proposer::{Config, Known, Proposer},
+        acceptor::{Acceptor, AcceptorState, VoterState},
+        proposer::{CachedState, Config, Proposer},
     },
     ring::NodeId,
     time::{Now, Time},
@@ -66,7 +66,7 @@ struct Cluster {
 
     clients: Clients,
     /// For each coordinator: its latest ballot and query, and the number of timers fired.
-    latest: Vec<(Ballot, Ask, u8)>,
+    latest: Vec<(Ballot, RpcId, u8)>,
     /// Each proposed state, with the bit set of the replicas that stored it.
     votes: CopyOnWrite<BTreeMap<Stamp, (CopyOnWrite<Record>, u8)>>,
     violation: Option<&'static str>,
@@ -107,22 +107,23 @@ impl Model for Scenario {
             round_timeout: Duration::ZERO,
             ..proposer_config(me, &NODES)
         };
-        let ask = Ask { incarnation: 1, asker: 1, n: 0 };
-        let voter = |id| Acceptor::new(id, Durable::default(), VoterState::Voter).into();
+        let rpc = RpcId { incarnation: 1, caller: 1, n: 0 };
+        let voter = |id| Acceptor::new(id, AcceptorState::default(), VoterState::Voter).into();
         vec![Cluster {
             acceptors: NODES.into_iter().map(voter).collect(),
             rows: vec![None.into(); NODES.len()],
             proposers: NODES[..COORDINATORS]
                 .iter()
                 .map(|id| {
-                    let mut proposer = Proposer::new(key(), config(*id), Known::default(), ask, 1);
-                    proposer.be_thrifty(*id == NODES[0]);
+                    let mut proposer =
+                        Proposer::new(key(), config(*id), CachedState::default(), rpc, 1);
+                    proposer.set_thrifty(*id == NODES[0]);
                     proposer.into()
                 })
                 .collect(),
             network: BTreeMap::new(),
 
-            latest: vec![(Ballot::ZERO, ask, 0); COORDINATORS],
+            latest: vec![(Ballot::ZERO, rpc, 0); COORDINATORS],
             clients: Clients::new(&self.workload),
             votes: CopyOnWrite::default(),
             violation: None,
@@ -195,9 +196,9 @@ impl Scenario {
         let (acceptor, stored) = (&mut state.acceptors[at], (*state.rows[at]).clone());
         let mut effects = Effects::new();
         match message {
-            Message::Prepare(ask) => acceptor.prepare(from, &ask, stored.as_ref(), &mut effects),
-            Message::Accept(ask) => acceptor.accept(from, ask, stored.as_ref(), &mut effects),
-            Message::Query(ask) => acceptor.query(from, &ask, stored.as_ref(), &mut effects),
+            Message::Prepare(rpc) => acceptor.prepare(from, &rpc, stored.as_ref(), &mut effects),
+            Message::Accept(rpc) => acceptor.accept(from, rpc, stored.as_ref(), &mut effects),
+            Message::Query(rpc) => acceptor.query(from, &rpc, stored.as_ref(), &mut effects),
             Message::Promise(promise) if self.broken == Some(Rule::AdoptHighest) && from != to => {
                 let lower = stamp_of(stored.as_ref()) < stamp_of(promise.record.as_ref());
                 let record = if lower { stored } else { promise.record.clone() };
@@ -218,11 +219,11 @@ impl Scenario {
         let Cluster { network, latest, acceptors, rows, .. } = state;
         network.retain(|_, envelope| {
             let Envelope { from, to, message } = &**envelope;
-            let (ballot, ask, _) = latest[index(*from)];
+            let (ballot, rpc, _) = latest[index(*from)];
             let stored = rows[index(*to)].as_ref();
             let promise = acceptors[index(*to)].promised(&key(), stored);
             match message {
-                Message::Query(m) => m.ask == ask,
+                Message::Query(m) => m.rpc == rpc,
                 Message::Prepare(m) => m.ballot == ballot || m.ballot > promise,
                 Message::Accept(m) => {
                     let stamp = m.record.stamp;
@@ -263,10 +264,10 @@ impl Scenario {
                 state.pruned |= promise.ballot.round > self.rounds;
                 state.latest[index(from)].0 = promise.ballot;
             }
-            Message::Query(query) => state.latest[index(from)].1 = query.ask,
+            Message::Query(query) => state.latest[index(from)].1 = query.rpc,
             Message::Accept(accept) => {
                 if self.broken == Some(Rule::ExactlyOnce) {
-                    accept.record.recent = Default::default();
+                    accept.record.dedup = Default::default();
                 }
                 let record = &accept.record;
                 let first =
@@ -302,7 +303,7 @@ impl Scenario {
         let mut chosen = state.votes.values().filter(|(_, voters)| voters.count_ones() >= 2);
         let Some((mut before, _)) = chosen.next().cloned() else { return };
         for (next, _) in chosen {
-            let same = (&before.datum, &before.recent) == (&next.datum, &next.recent);
+            let same = (&before.datum, &before.dedup) == (&next.datum, &next.dedup);
             let (old, new) = (before.stamp.version, next.stamp.version);
             if new < old || (new == old && !same) {
                 state.violation = Some("a chosen state is not contained in a later one");

@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
         dedup::DedupTable,
     },
     register::{
-        acceptor::{Acceptor, Durable, VoterState},
+        acceptor::{Acceptor, AcceptorState, VoterState},
         digest::Digests,
     },
     ring::{NodeId, Position},
@@ -28,7 +28,7 @@ pub fn stamp(round: u64, version: u64) -> Stamp {
 
 pub fn live(round: u64, version: u64) -> Record {
     let datum = Datum::Live { value: Value::from("v"), expires_at: None };
-    Record { stamp: stamp(round, version), datum, recent: DedupTable::default() }
+    Record { stamp: stamp(round, version), datum, dedup: DedupTable::default() }
 }
 
 pub fn tombstone(round: u64, version: u64, at: u64) -> Record {
@@ -48,7 +48,7 @@ impl Store {
     fn new(id: NodeId) -> Store {
         Store {
             rows: BTreeMap::new(),
-            acceptor: Acceptor::new(id, Durable::default(), VoterState::Voter),
+            acceptor: Acceptor::new(id, AcceptorState::default(), VoterState::Voter),
             digests: Digests::new(ring()),
             rows_max: usize::MAX,
             records_max: usize::MAX,
@@ -84,11 +84,11 @@ impl Store {
         }
     }
 
-    fn list(&self, ask: &message::AskList) -> Listed {
-        let limit = self.rows_max.min(ask.rows as usize);
+    fn list(&self, rpc: &message::AskList) -> Listed {
+        let limit = self.rows_max.min(rpc.rows as usize);
         let (mut rows, mut next, mut last) = (Vec::new(), None, None);
         for ((prefix, key), record) in &self.rows {
-            let within = (ask.from..=ask.to).contains(prefix) && ring().range_of(key) == ask.range;
+            let within = (rpc.from..=rpc.to).contains(prefix) && ring().range_of(key) == rpc.range;
             if !within {
                 continue;
             }
@@ -99,28 +99,28 @@ impl Store {
             last = Some(*prefix);
             rows.push(row(key, record));
         }
-        let votes = self.acceptor.standing() == VoterState::Voter;
-        Listed { ask: ask.ask, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
+        let votes = self.acceptor.voter_state() == VoterState::Voter;
+        Listed { rpc: rpc.rpc, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
     }
 
     pub fn answer(&mut self, message: &Message) -> Option<Message> {
         match message {
-            Message::AskDigests(ask) => {
-                let tally = self.digests.of(ask.range)?;
-                let votes = self.acceptor.standing() == VoterState::Voter;
-                let (ask, range, live) = (ask.ask, ask.range, tally.live);
+            Message::AskDigests(rpc) => {
+                let tally = self.digests.of(rpc.range)?;
+                let votes = self.acceptor.voter_state() == VoterState::Voter;
+                let (rpc, range, live) = (rpc.rpc, rpc.range, tally.live);
                 let buckets = tally.buckets.clone();
-                Some(message::Digests { ask, range, buckets, votes, live }.into())
+                Some(message::Digests { rpc, range, buckets, votes, live }.into())
             }
-            Message::AskList(ask) => Some(self.list(ask).into()),
-            Message::Fetch(ask) => {
+            Message::AskList(rpc) => Some(self.list(rpc).into()),
+            Message::Fetch(rpc) => {
                 let entry = |key: &Key| Some((key.clone(), self.get(key)?.clone()));
-                let records = ask.keys.iter().filter_map(entry).take(self.records_max).collect();
-                Some(Records { ask: ask.ask, records }.into())
+                let records = rpc.keys.iter().filter_map(entry).take(self.records_max).collect();
+                Some(Records { rpc: rpc.rpc, records }.into())
             }
-            Message::Collect(ask) => {
-                let (stored, mut out) = (self.get(&ask.key).cloned(), Effects::new());
-                self.acceptor.collect(ask, stored.as_ref(), &mut out);
+            Message::Collect(rpc) => {
+                let (stored, mut out) = (self.get(&rpc.key).cloned(), Effects::new());
+                self.acceptor.collect(rpc, stored.as_ref(), &mut out);
                 self.persist(out);
                 None
             }

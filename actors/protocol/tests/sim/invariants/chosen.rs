@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
     record::{
         Key, Record,
         ballot::Stamp,
-        dedup::{OpId, Seen},
+        dedup::{DedupStatus, OpId},
     },
     ring::NodeId,
 };
@@ -81,15 +81,15 @@ impl Chosen {
 }
 
 fn contains(key: &Key, old: &Record, new: &Record, ops: &BTreeSet<OpId>) -> Result<(), Violation> {
-    let same = (&old.datum, &old.recent) == (&new.datum, &new.recent);
+    let same = (&old.datum, &old.dedup) == (&new.datum, &new.dedup);
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
         return violation("chosen", format!("{key}: {new} does not follow {old}"));
     }
     for op in known(old, ops) {
-        let kept = match (old.recent.seen(*op), new.recent.seen(*op)) {
-            (_, Seen::Stale) => true,
-            (Seen::Applied(old), Seen::Applied(new)) => old == new,
-            (Seen::Applied(_) | Seen::Stale | Seen::New, _) => false,
+        let kept = match (old.dedup.lookup(*op), new.dedup.lookup(*op)) {
+            (_, DedupStatus::Stale) => true,
+            (DedupStatus::Applied(old), DedupStatus::Applied(new)) => old == new,
+            (DedupStatus::Applied(_) | DedupStatus::Stale | DedupStatus::New, _) => false,
         };
         if !kept {
             return violation("chosen", format!("{key}: {op} is in {old}, but not in {new}"));
