@@ -101,10 +101,16 @@ fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-/// A fake Redis 6.2 in cluster mode that requires the user `reader`. `keys` holds names and TTLs.
-fn serve_shard(listener: TcpListener, slots: String, keys: &'static [(&str, i64)]) {
+/// A fake Redis 6.2 that requires the user `reader`. `info` is a line of its INFO reply. `keys`
+/// holds names and TTLs.
+fn fake_redis(
+    listener: TcpListener,
+    info: &'static str,
+    slots: String,
+    keys: &'static [(&str, i64)],
+) {
     let answer = move |args: &[&str]| match args {
-        ["INFO", ..] => bulk("cluster_enabled:1\r\ndb0:keys=1,expires=0\r\n"),
+        ["INFO", ..] => bulk(&format!("{info}\r\ndb0:keys=1,expires=0\r\n")),
         ["CLUSTER", "SLOTS"] => slots.clone(),
         ["CLUSTER", "NODES"] => bulk("one 127.0.0.1:1@2 myself,master - 0 0 1 connected"),
         ["SELECT", "0"] => "+OK\r\n".to_owned(),
@@ -153,8 +159,8 @@ fn an_import_reads_every_primary_of_a_cluster() {
     // The first shard acts as if behind a tunnel: it announces a port other than its own.
     let ranges = [range(0, 8_000, "one", second), range(8_001, 16_000, "two", second)];
     let slots = format!("*2\r\n{}", ranges.concat());
-    serve_shard(one, slots.clone(), &[("plain", -1), ("expired", -2)]);
-    serve_shard(two, slots, &[("session", 3_600_000), ("secret", -1)]);
+    fake_redis(one, "cluster_enabled:1", slots.clone(), &[("plain", -1), ("expired", -2)]);
+    fake_redis(two, "cluster_enabled:1", slots, &[("session", 3_600_000), ("secret", -1)]);
     let from = format!("127.0.0.1:{first}");
     let (code, text) = node.run(&["import", &from, "--user", "reader", "--password", "word"]);
     assert_eq!(code, 1, "{text}");
@@ -165,4 +171,21 @@ fn an_import_reads_every_primary_of_a_cluster() {
     assert_eq!(node.ask_text("TTL expired"), ":-2");
     let left: i64 = node.ask_text("TTL session")[1..].parse().unwrap();
     assert!((1..=3_600).contains(&left), "{left}");
+}
+
+#[test]
+fn an_import_reports_what_a_running_server_cannot_supply() {
+    let node = OneNode::configure("").start();
+    for (info, expected, part) in [
+        ("role:master", 0, " 0 failed"),
+        ("redis_mode:sentinel", 1, "is a Sentinel"),
+        ("master_link_status:down", 1, "no link to its primary"),
+        ("number_of_libraries:1", 1, "functions are not supported"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let from = listener.local_addr().unwrap().to_string();
+        fake_redis(listener, info, String::new(), &[("plain", -1)]);
+        let (code, text) = node.run(&["import", &from, "--user", "reader", "--password", "word"]);
+        assert!(code == expected && text.contains(part), "{info}: {code}, {text}");
+    }
 }
