@@ -38,7 +38,6 @@ fn env_number<T: FromStr>(name: &str) -> Option<T> {
 }
 
 /// Returns the first run that detects the bug. `last` is the seed that last did.
-
 fn first_detection(rule: Rule, strategy: Replication, last: u64) -> Outcome {
     let name = strategy.name();
     let (count, operations) = (env_number("COUNT"), env_number("OPERATIONS"));
