@@ -70,10 +70,10 @@ fn codec_decode_accept(bencher: Bencher) {
 fn acceptor_accept(bencher: Bencher) {
     let mut acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
     let (stored, mut effects) = (record(1), Vec::new());
-    let rpc = Accept { key: key(), record: record(2) };
-    bencher.with_inputs(|| rpc.clone()).bench_local_values(|rpc| {
+    let request = Accept { key: key(), record: record(2) };
+    bencher.with_inputs(|| request.clone()).bench_local_values(|request| {
         effects.clear();
-        acceptor.accept(PEER, rpc, Some(&stored), &mut effects);
+        acceptor.accept(PEER, request, Some(&stored), &mut effects);
         black_box(effects.len())
     });
 }

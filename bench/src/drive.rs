@@ -29,7 +29,7 @@ pub struct Run {
     pub plan: Plan,
     pub dataset: Rc<Dataset>,
     pub meter: RefCell<Option<Meter>>,
-    /// No new operation may start.
+    /// Set at the end of the run, after which no operation may start.
     pub over: Cell<bool>,
 }
 
@@ -46,7 +46,7 @@ impl Run {
         }
     }
 
-    /// Whether the address is not the victim's.
+    /// Whether the address belongs to a server other than the fault's victim.
     pub fn is_live(&self, address: std::net::SocketAddr) -> bool {
         self.plan.victim != Some(address)
     }
@@ -60,7 +60,6 @@ pub trait Clients {
     fn issue(&self, client: usize, due: Instant);
     /// Closes connections that have timed out.
     fn sweep(&self, now: Instant);
-    /// Whether nothing is in flight.
     fn is_idle(&self) -> bool;
     /// Counts all operations in flight as failed.
     fn give_up(&self, now: Instant);

@@ -23,7 +23,6 @@ const BATCH_KEYS: u64 = 100;
 const BATCH_BYTES: u64 = 1 << 20;
 /// Retries per connection, because a cluster that has just started may refuse some writes.
 const ATTEMPTS: u32 = 50;
-/// Pause between retries.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Timeout of a probe.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -95,7 +95,6 @@ impl From<h2::Error> for CallError {
     }
 }
 
-/// A connection to one server.
 #[derive(Clone)]
 pub struct Channel {
     sender: SendRequest<Bytes>,

@@ -110,11 +110,11 @@ pub fn stalls(time: Duration, processors: usize, synced: Option<&Path>) -> io::R
     let written = synced.map_or(Ok(()), |path| sync_until(path, begun + time));
     let gaps: Vec<_> = spinners.into_iter().filter_map(|one| one.join().ok()).flatten().collect();
     written?;
-    let whole = time.as_secs_f64() * spinning as f64;
+    let total_seconds = time.as_secs_f64() * spinning as f64;
     Ok(Stalls {
         count: gaps.len(),
         longest: gaps.iter().max().copied().unwrap_or_default(),
-        share: gaps.iter().sum::<Duration>().as_secs_f64() / whole,
+        share: gaps.iter().sum::<Duration>().as_secs_f64() / total_seconds,
     })
 }
 

@@ -22,7 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Concurrent clients.
 const CLIENTS: usize = 64;
 const KEYS: usize = 500;
 /// Timeout for the nodes' startup and for each reply.

@@ -75,7 +75,6 @@ pub struct Record {
 }
 
 impl Record {
-    /// A one-line summary.
     pub fn summary(&self) -> String {
         if self.workload.is_none() {
             let name = self.name.as_deref().unwrap_or_default();
@@ -101,7 +100,6 @@ impl Record {
     }
 }
 
-/// Collects statistics during a run.
 pub struct Meter {
     from: Instant,
     until: Instant,

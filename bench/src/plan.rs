@@ -153,7 +153,6 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// A plan with default parameters.
     pub fn new(system: &str, protocol: Protocol, address: &[SocketAddr]) -> Plan {
         Plan {
             system: system.to_owned(),
@@ -181,7 +180,6 @@ impl Plan {
         }
     }
 
-    /// Validates the parameters.
     pub fn check(&self) -> io::Result<()> {
         let wrong = |what: &str| Err(io::Error::new(io::ErrorKind::InvalidInput, what.to_owned()));
         match self {
@@ -265,7 +263,6 @@ pub struct Operation {
     pub offset: usize,
 }
 
-/// Generates one client's operations.
 pub struct Generator {
     rng: SmallRng,
     dataset: Rc<Dataset>,

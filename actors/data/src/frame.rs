@@ -117,7 +117,6 @@ impl Frame {
         Frame::Map(pairs.map(|(name, frame)| (Frame::text(name), frame)).into())
     }
 
-    /// Appends the encoded reply.
     pub fn encode(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let encoding = if protocol == Protocol::Resp3 { Encoding::Resp3 } else { Encoding::Resp2 };
         self.write(encoding, out);
@@ -373,10 +372,10 @@ pub fn merged(mut parts: Vec<Frame>) -> Frame {
         keys = keys.saturating_add(count);
         bodies.extend_from_slice(body);
     }
-    let mut whole = Vec::new();
-    head(&mut whole, b'@', keys);
-    whole.append(&mut bodies);
-    Frame::Packed(whole.into())
+    let mut concatenated = Vec::new();
+    head(&mut concatenated, b'@', keys);
+    concatenated.append(&mut bodies);
+    Frame::Packed(concatenated.into())
 }
 
 fn head(out: &mut Vec<u8>, kind: u8, number: impl std::fmt::Display) {

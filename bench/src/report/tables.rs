@@ -98,7 +98,6 @@ const SWEEPS: [(&str, &str, &str); 4] = [
 const MEASUREMENTS: [(&str, &str); 3] =
     [("start", "Start"), ("catch-up", "Catch-up"), ("cache", "More data than memory: resident")];
 
-/// Renders the report.
 pub fn write(records: &[Record], cells: &Cells, plots: &[String]) -> String {
     let mut text = HEAD.to_owned();
     for record in records.iter().filter(|record| record.kind == "about") {
@@ -219,8 +218,8 @@ fn duels(text: &mut String, records: &[Record]) {
     for duel in duels::DUELS {
         let (name, (metric, unit)) = (duel.name(), duel.scenario.metric());
         let [cluster, baseline] = duels::SIDES.map(|side| {
-            let is_its = |run: &&Record| run.system == side && run.name.as_ref() == Some(&name);
-            records.iter().filter(is_its).cloned().collect::<Vec<_>>()
+            let is_in_duel = |run: &&Record| run.system == side && run.name.as_ref() == Some(&name);
+            records.iter().filter(is_in_duel).cloned().collect::<Vec<_>>()
         });
         let mut ratios: Vec<_> = cluster
             .iter()
@@ -267,8 +266,8 @@ fn throughput(text: &mut String, cells: &Cells) {
         };
         let clients: BTreeSet<_> =
             cells.keys().filter(|key| here(key)).map(|key| key.connections).collect();
-        let deep = if pipeline > 1 { format!(", pipelined by {pipeline}") } else { String::new() };
-        line(text, &format!("\n### {}{deep}", capital(name(workload))));
+        let depth = if pipeline > 1 { format!(", pipelined by {pipeline}") } else { String::new() };
+        line(text, &format!("\n### {}{depth}", capitalized(name(workload))));
         let mut table = |what: &str, show: &dyn Fn(&[Record]) -> String| {
             let mut titles = vec![what.to_owned()];
             titles.extend(clients.iter().map(|clients| match clients {
@@ -293,7 +292,7 @@ fn throughput(text: &mut String, cells: &Cells) {
     }
 }
 
-fn capital(text: &str) -> String {
+fn capitalized(text: &str) -> String {
     let mut rest = text.chars();
     rest.next().map(|first| first.to_uppercase().chain(rest).collect()).unwrap_or_default()
 }
@@ -377,12 +376,12 @@ fn ratios(text: &mut String, cells: &Cells) {
     ];
     for (title, metric) in metrics {
         let mut titles = columns(&["system", "baseline", "operations"]);
-        titles.extend(shapes.iter().map(|(deep, clients)| match deep {
+        titles.extend(shapes.iter().map(|(depth, clients)| match depth {
             1 if *clients == 1 => "1 client".to_owned(),
             1 => format!("{clients} clients"),
-            deep => format!("{clients} × {deep}"),
+            depth => format!("{clients} × {depth}"),
         }));
-        heading(text, &format!("### {}", capital(title)), &titles);
+        heading(text, &format!("### {}", capitalized(title)), &titles);
         for (.., workload, system, baseline) in &rows {
             let mut shown =
                 vec![(*system).clone(), (*baseline).to_owned(), name(*workload).to_owned()];
@@ -428,7 +427,7 @@ fn commands(text: &mut String, cells: &Cells) {
         let measured =
             |it: &Workload| systems.iter().any(|name| runs(name, *it, clients).is_some());
         for workload in Workload::COMMANDS.into_iter().filter(measured) {
-            let mut shown = vec![capital(name(Some(workload)))];
+            let mut shown = vec![capitalized(name(Some(workload)))];
             for system in &systems {
                 let of = |workload| runs(system, workload, clients).map(|it| median(it, metric));
                 let (mine, set) = (of(workload), of(Workload::Write));

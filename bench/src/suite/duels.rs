@@ -13,7 +13,6 @@ pub const KIND: &str = "duel";
 /// The stored names of SimpleDynamo and its baseline.
 pub const SIDES: [&str; 2] = ["ring", "rival"];
 
-/// The scenario that a duel measures.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
     /// Writes per second.

@@ -286,7 +286,6 @@ impl Session {
         Ok(())
     }
 
-    /// Stores a part's results.
     fn store(&mut self, part: &Part, records: Vec<Record>) -> io::Result<()> {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut file = File::options().create(true).append(true).open(&self.file)?;
@@ -383,7 +382,6 @@ impl Session {
     }
 }
 
-/// The first line of a program's output.
 fn first_line(program: &str, arguments: &[&str]) -> String {
     let ended = Command::new(program).args(arguments).output();
     let text = ended.map(|ended| String::from_utf8_lossy(&ended.stdout).into_owned());

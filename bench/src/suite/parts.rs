@@ -29,7 +29,7 @@ use std::{
 /// The default value size in bytes.
 const VALUE: usize = 100;
 /// Delay between the last write and the memory measurement.
-const REST: Duration = Duration::from_secs(5);
+const IDLE_TIME: Duration = Duration::from_secs(5);
 /// Preloading overloads the cluster, so some replicas fall behind. Within this time every node has
 /// started an anti-entropy pass.
 const SETTLING: Duration = Duration::from_secs(45);
@@ -39,7 +39,6 @@ const FAILOVER_TIMEOUT_MS: u64 = 1_000;
 /// Index of the node that loses its disk. With the default ids it has the largest share of keys.
 const WIPED: usize = 2;
 
-/// A block's running servers.
 pub(super) struct Bench {
     pub(super) servers: Option<Servers>,
     pub(super) start_seconds: f64,
@@ -268,7 +267,7 @@ impl Session {
     }
 
     fn memory(&self, bench: &mut Bench, keys: u64) -> io::Result<Vec<Record>> {
-        self.interrupt.sleep(REST)?;
+        self.interrupt.sleep(IDLE_TIME)?;
         let servers = bench.servers()?;
         let mut records = Vec::new();
         for at in 0..servers.pids().len() {

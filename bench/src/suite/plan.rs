@@ -161,7 +161,6 @@ pub struct Block {
     pub parts: Vec<Part>,
 }
 
-/// The smallest selectable unit of the suite.
 pub struct Part {
     /// A path such as `throughput/ring-sync/write/64/1/r2`.
     pub name: String,
@@ -299,8 +298,8 @@ impl Settings {
         let (shapes, workloads) = if group.is_secondary() { SECONDARY } else { all };
         for system in systems(group) {
             // WAIT does not affect reads.
-            let makes_sense = |workload: &&Workload| wait(system) == 0 || **workload != Read;
-            for workload in workloads.iter().filter(makes_sense).copied() {
+            let is_applicable = |workload: &&Workload| wait(system) == 0 || **workload != Read;
+            for workload in workloads.iter().filter(is_applicable).copied() {
                 for (connections, pipeline) in shapes.iter().copied() {
                     let word = word(workload);
                     let name =
@@ -319,7 +318,7 @@ impl Settings {
                 }
             }
             if round == self.rounds && !group.is_secondary() {
-                for workload in [Write, Read].iter().filter(makes_sense).copied() {
+                for workload in [Write, Read].iter().filter(is_applicable).copied() {
                     let name = format!("half-peak/{system}/{}", word(workload));
                     let task = Task::HalfPeak { system, workload };
                     parts.push(part(name, 2.0 * self.run_seconds(), task));
@@ -395,8 +394,8 @@ impl Settings {
     ) -> Vec<Part> {
         let mut parts = Vec::new();
         for (value, workload) in values.iter().flat_map(|value| [(*value, Write), (*value, Read)]) {
-            let (word_of, connections, refill) = shape(value);
-            let name = format!("{kind}/{}/{word_of}/{}", group.name(), word(workload));
+            let (label, connections, refill) = shape(value);
+            let name = format!("{kind}/{}/{label}/{}", group.name(), word(workload));
             // Reads reuse the keys that were preloaded for the writes.
             let (keys, bytes) = refill.filter(|_| workload == Write).unwrap_or_default();
             let seconds = self.run_seconds() + fill_seconds(keys, bytes);

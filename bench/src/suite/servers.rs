@@ -17,9 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The range to search for free ports.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// The node ids of the cluster.
 pub const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
@@ -107,7 +105,6 @@ impl Group {
     }
 }
 
-/// Running servers and their data.
 pub struct Servers {
     pub group: Group,
     /// The client addresses.
@@ -174,7 +171,6 @@ impl Servers {
         self.ready()
     }
 
-    /// Starts one server.
     pub fn launch(&mut self, at: usize) -> io::Result<()> {
         let command = match self.group {
             Group::Etcd => self.etcd(at),

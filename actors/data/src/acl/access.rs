@@ -40,9 +40,9 @@ pub struct CommandAccess {
 /// The reason why a call can read any key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WildcardRead {
-    /// This option of SORT.
+    /// The `BY` or `GET` option of `SORT`.
     Sort(&'static str),
-    /// The command itself.
+    /// The command reads arbitrary keys regardless of its options.
     Command,
 }
 

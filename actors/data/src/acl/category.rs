@@ -72,11 +72,12 @@ impl Categories {
             "info" | "keys" | "restore" | "dynamo|all" | "dynamo|dump" | "dynamo|local"
         );
         // Scripts and keyless commands have read or write flags here, but not in Redis.
-        let is_of_keys = !matches!(group, "scripting" | "connection" | "pubsub") && name != "time";
+        let is_key_command =
+            !matches!(group, "scripting" | "connection" | "pubsub") && name != "time";
         let all = [
             keyspace,
-            has("readonly") && is_of_keys,
-            has("write") && is_of_keys,
+            has("readonly") && is_key_command,
+            has("write") && is_key_command,
             sort || group == "set",
             sort || group == "sorted-set",
             sort || group == "list",
@@ -99,7 +100,6 @@ impl Categories {
         Categories(all.iter().enumerate().fold(0, |bits, (at, is)| bits | u32::from(*is) << at))
     }
 
-    /// Whether the two sets intersect.
     #[must_use]
     pub fn intersects(self, others: Categories) -> bool {
         self.0 & others.0 != 0
@@ -111,7 +111,6 @@ impl Categories {
         Categories(self.0 | others.0)
     }
 
-    /// The category names in Redis's order.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         NAMES
             .into_iter()

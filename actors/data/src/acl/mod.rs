@@ -81,7 +81,6 @@ impl Permissions {
         text
     }
 
-    /// The root selector and the additional selectors.
     #[must_use]
     pub fn selectors(&self) -> (&Selector, &[Selector]) {
         (&self.root, &self.others)
@@ -91,7 +90,6 @@ impl Permissions {
         std::iter::once(&self.root).chain(&self.others)
     }
 
-    /// Whether every call is allowed.
     #[must_use]
     pub fn allow_all(&self) -> bool {
         self.each().any(Selector::allows_all)

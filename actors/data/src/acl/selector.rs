@@ -8,7 +8,6 @@ use super::{
 use crate::common::glob;
 use bytes::Bytes;
 
-/// Why a rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
     /// An unknown command or category.
@@ -51,7 +50,7 @@ pub enum Denial {
     Command,
     Key(Bytes),
     Channel(Bytes),
-    /// This option of `SORT` needs read access to all keys.
+    /// The named option of `SORT` needs read access to all keys.
     SortOption(&'static str),
 }
 
@@ -164,10 +163,10 @@ impl Selector {
             return Err(RuleError::AllKeys);
         }
         let pattern = without_whitespace(pattern)?;
-        match self.keys.iter_mut().find(|known| known.pattern == pattern) {
-            Some(known) => {
-                known.allows.reads |= allows.reads;
-                known.allows.writes |= allows.writes;
+        match self.keys.iter_mut().find(|entry| entry.pattern == pattern) {
+            Some(entry) => {
+                entry.allows.reads |= allows.reads;
+                entry.allows.writes |= allows.writes;
             }
             None => self.keys.push(KeyPattern { pattern, allows }),
         }
@@ -184,7 +183,6 @@ impl Selector {
         self.commands.push(CommandRule { allows, named, category });
     }
 
-    /// Whether every call is allowed.
     #[must_use]
     pub fn allows_all(&self) -> bool {
         self.all_keys
@@ -195,24 +193,23 @@ impl Selector {
 
     #[must_use]
     pub fn reads_all_keys(&self) -> bool {
-        self.all_keys || self.keys.iter().any(|known| known.allows.reads && known.pattern == "*")
+        self.all_keys || self.keys.iter().any(|entry| entry.allows.reads && entry.pattern == "*")
     }
 
-    /// Whether the selector allows a channel or a subscription pattern.
     #[must_use]
     pub fn allows_channel(&self, channel: &Bytes, is_pattern: bool) -> bool {
-        let fits = |known: &Bytes| {
-            if is_pattern { known == channel } else { glob::matches(known, channel, false) }
+        let fits = |entry: &Bytes| {
+            if is_pattern { entry == channel } else { glob::matches(entry, channel, false) }
         };
         self.all_channels || self.channels.iter().any(fits)
     }
 
     fn allows_key(&self, key: &[u8], wanted: KeyAccess) -> bool {
-        let fits = |known: &KeyPattern| {
-            let KeyAccess { reads, writes } = known.allows;
+        let fits = |entry: &KeyPattern| {
+            let KeyAccess { reads, writes } = entry.allows;
             (reads || !wanted.reads)
                 && (writes || !wanted.writes)
-                && glob::matches(&known.pattern, key, false)
+                && glob::matches(&entry.pattern, key, false)
         };
         self.all_keys || self.keys.iter().any(fits)
     }
@@ -262,15 +259,15 @@ impl Selector {
         if self.all_keys {
             return b"~*".to_vec();
         }
-        let word = |known: &KeyPattern| {
-            let sign: &[u8] = match (known.allows.reads, known.allows.writes) {
+        let word = |entry: &KeyPattern| {
+            let sign: &[u8] = match (entry.allows.reads, entry.allows.writes) {
                 (true, false) => b"%R~",
                 (false, true) => b"%W~",
                 // `~*` stands for all keys, and no other pattern may follow it.
-                _ if known.pattern == "*" => b"%RW~",
+                _ if entry.pattern == "*" => b"%RW~",
                 _ => b"~",
             };
-            [sign, &known.pattern].concat()
+            [sign, &entry.pattern].concat()
         };
         self.keys.iter().map(word).collect::<Vec<_>>().join(&b' ')
     }

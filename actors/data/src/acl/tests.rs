@@ -11,7 +11,7 @@ fn permissions_of(line: &str) -> Permissions {
     Permissions::parse(&Bytes::copy_from_slice(line.as_bytes())).unwrap()
 }
 
-fn touched(line: &str) -> CommandAccess {
+fn access_of(line: &str) -> CommandAccess {
     let args = words(line);
     CommandAccess::of(table::find(&args[0]).unwrap(), &args)
 }
@@ -55,15 +55,15 @@ fn key_access_matches_redis() {
         ("OBJECT ENCODING a", "a:-"),
         ("DELIFEQ a 1", "a:rw"),
     ] {
-        let keys = touched(call).keys;
-        let shown = |(key, does): &(Bytes, KeyAccess)| {
-            format!("{}:{}", crate::common::args::text(key), flags(*does))
+        let keys = access_of(call).keys;
+        let shown = |(key, needs): &(Bytes, KeyAccess)| {
+            format!("{}:{}", crate::common::args::text(key), flags(*needs))
         };
         assert_eq!(keys.iter().map(shown).collect::<Vec<_>>().join(" "), expected, "{call}");
     }
-    assert_eq!(touched("XINFO stream a").name, "xinfo|stream");
-    assert_eq!(touched("SORT a BY w_* GET #").reads_any, Some(WildcardRead::Sort("BY")));
-    assert_eq!(touched("SORT a BY nosort GET #").reads_any, Some(WildcardRead::Sort("GET")));
+    assert_eq!(access_of("XINFO stream a").name, "xinfo|stream");
+    assert_eq!(access_of("SORT a BY w_* GET #").reads_any, Some(WildcardRead::Sort("BY")));
+    assert_eq!(access_of("SORT a BY nosort GET #").reads_any, Some(WildcardRead::Sort("GET")));
 }
 
 #[test]
@@ -82,11 +82,11 @@ fn the_last_matching_rule_wins() {
         ("~* +get (~* +set)", "set", "append"),
     ] {
         let permissions = permissions_of(rules);
-        let whole =
+        let with_key =
             |call: &str| if call.contains(' ') { call.to_owned() } else { format!("{call} a") };
-        assert_eq!(permissions.check(&touched(&whole(allowed))), Ok(()), "{rules}: {allowed}");
+        assert_eq!(permissions.check(&access_of(&with_key(allowed))), Ok(()), "{rules}: {allowed}");
         assert_eq!(
-            permissions.check(&touched(&whole(denied))),
+            permissions.check(&access_of(&with_key(denied))),
             Err(Denial::Command),
             "{rules}: {denied}"
         );
@@ -112,23 +112,23 @@ fn key_patterns_must_grant_the_needed_access() {
         ("SORT r STORE r2", "r2"),
     ] {
         let expected = if denied.is_empty() { Ok(()) } else { Err(Denial::Key(denied.into())) };
-        assert_eq!(permissions.check(&touched(call)), expected, "{call}");
+        assert_eq!(permissions.check(&access_of(call)), expected, "{call}");
     }
-    assert_eq!(permissions.check(&touched("SORT r BY w_*")), Err(Denial::SortOption("BY")));
-    assert_eq!(permissions.check(&touched("PUBLISH c m")), Err(Denial::Channel("c".into())));
-    assert_eq!(permissions.check(&touched("SPUBLISH c m")), Err(Denial::Channel("c".into())));
+    assert_eq!(permissions.check(&access_of("SORT r BY w_*")), Err(Denial::SortOption("BY")));
+    assert_eq!(permissions.check(&access_of("PUBLISH c m")), Err(Denial::Channel("c".into())));
+    assert_eq!(permissions.check(&access_of("SPUBLISH c m")), Err(Denial::Channel("c".into())));
 }
 
 #[test]
 fn the_closest_selector_determines_the_denial() {
     let permissions = permissions_of("~key +mget (~key ~other +mget)");
-    assert_eq!(permissions.check(&touched("GET key")), Err(Denial::Command));
+    assert_eq!(permissions.check(&access_of("GET key")), Err(Denial::Command));
     let denied = Err(Denial::Key("third".into()));
-    assert_eq!(permissions.check(&touched("MGET other third")), denied);
-    assert_eq!(permissions.check(&touched("MGET key other third")), denied);
+    assert_eq!(permissions.check(&access_of("MGET other third")), denied);
+    assert_eq!(permissions.check(&access_of("MGET key other third")), denied);
     // Permissions of two selectors are never combined.
     let split = permissions_of("%R~a +@all (%W~a +@all)");
-    assert_eq!(split.check(&touched("GETDEL a")), Err(Denial::Key("a".into())));
+    assert_eq!(split.check(&access_of("GETDEL a")), Err(Denial::Key("a".into())));
 }
 
 #[test]
@@ -184,15 +184,16 @@ fn accepted_rules_survive_a_round_trip() {
     let parts: Vec<&str> = PARTS.split_ascii_whitespace().collect();
     let mut rng = 7;
     let mut random =
-        |sides: usize| usize::try_from(splitmix::next(&mut rng) % sides as u64).unwrap();
-    let calls = ["GET a", "SET a 1", "SELECT 0", "XGROUP CREATE a g 0", "PUBLISH a m"].map(touched);
-    let mut taken = 0;
+        |limit: usize| usize::try_from(splitmix::next(&mut rng) % limit as u64).unwrap();
+    let calls =
+        ["GET a", "SET a 1", "SELECT 0", "XGROUP CREATE a g 0", "PUBLISH a m"].map(access_of);
+    let mut accepted = 0;
     for _ in 0..20_000 {
         let mut permissions = Permissions::default();
         for _ in 0..random(8) {
             let word: String = (0..=random(3)).map(|_| parts[random(parts.len())]).collect();
             let word = if random(4) == 0 { format!("({word} +get)") } else { word };
-            taken += usize::from(permissions.set(&word.into()).is_ok());
+            accepted += usize::from(permissions.set(&word.into()).is_ok());
         }
         let again = Permissions::parse(&permissions.describe().into()).unwrap();
         assert_eq!(again, permissions);
@@ -203,5 +204,5 @@ fn accepted_rules_survive_a_round_trip() {
             );
         }
     }
-    assert!(taken > 10_000, "{taken}");
+    assert!(accepted > 10_000, "{accepted}");
 }

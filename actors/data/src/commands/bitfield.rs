@@ -16,7 +16,6 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The `OVERFLOW` option of `BITFIELD`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,

@@ -157,8 +157,8 @@ fn bitpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, how, into, keys @ ..] = args else { return Err(arity_error(args).into()) };
-    type OfBytes = fn(u8, u8) -> u8;
-    let all: [(&str, OfBytes); 4] =
+    type ByteOperation = fn(u8, u8) -> u8;
+    let all: [(&str, ByteOperation); 4] =
         [("AND", |a, b| a & b), ("OR", |a, b| a | b), ("XOR", |a, b| a ^ b), ("NOT", |a, _| !a)];
     let (name, operation) = all.into_iter().find(|(name, _)| args::is(how, name)).ok_or(SYNTAX)?;
     if name == "NOT" && keys.len() != 1 {

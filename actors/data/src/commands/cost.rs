@@ -29,13 +29,12 @@ pub(crate) struct ReplyBudget {
 }
 
 impl ReplyBudget {
-    /// A budget for a reply that is built from `once` bytes of data.
-    pub(crate) fn new(once: usize) -> ReplyBudget {
-        let max = REPLY_BYTES_MAX.saturating_add(once);
+    /// A budget for a reply that is built from `data_bytes` bytes of data.
+    pub(crate) fn new(data_bytes: usize) -> ReplyBudget {
+        let max = REPLY_BYTES_MAX.saturating_add(data_bytes);
         ReplyBudget { left: max, max }
     }
 
-    /// A budget for a reply that is built from these elements.
     pub(super) fn of(elements: &[Bytes]) -> ReplyBudget {
         ReplyBudget::new(elements.iter().map(|element| element.len() + ELEMENT_OVERHEAD).sum())
     }
@@ -63,7 +62,6 @@ pub(super) fn check_reply(
     Ok(())
 }
 
-/// The stored size of a key's value.
 pub(crate) fn stored_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, Stop> {
     let stored = exec.get(key)?.map(|live| live.content.store(None));
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))

@@ -23,7 +23,6 @@ use crate::{
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// The command group of the entity commands.
 pub(crate) const GROUP: &str = "entity";
 /// The index of the message name among the arguments.
 pub(crate) const MESSAGE: usize = 2;
@@ -97,7 +96,8 @@ fn handle(
     let waiter = match exec.context().entities.waiter() {
         Waiter::Nobody => Waiter::Nobody,
         _ if exec.is_offloaded() => Waiter::Caller,
-        // A transaction can move to a dedicated thread, so it never blocks a shared one.
+        // A transaction can be offloaded to a dedicated thread, so its handlers never block a
+        // shared one.
         _ if exec.database().is_ok() => return Err(Stop::Standalone),
         waiter => waiter,
     };
@@ -110,8 +110,8 @@ fn handle(
         HandlingError::Refused(text) => Stop::Error(text),
     })?;
     let Some(state) = state else { return Ok(reply) };
-    let waiting = stored.map_or(0, |entity| entity.outbox.len() + entity.timers.len());
-    if waiting + outbox.len() + timers.len() > PENDING_MAX {
+    let pending = stored.map_or(0, |entity| entity.outbox.len() + entity.timers.len());
+    if pending + outbox.len() + timers.len() > PENDING_MAX {
         let text =
             format!("REFUSED {type_name}/{name} has {PENDING_MAX} pending messages and timers");
         return Err(text.into());
@@ -132,8 +132,8 @@ fn handle(
     Ok(reply)
 }
 
-/// Extracts the error of a timer or outgoing message, which has no caller. A refused message is
-/// dropped.
+/// Turns a handler's error into a value. A timer or outgoing message has no caller to fail, so a
+/// refused one is dropped.
 fn refusal(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     match handled {
         Ok(_) => Ok(None),
@@ -197,18 +197,18 @@ fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, turn, next] = args else { return Err(arity_error(args).into()) };
+    let [_, key, lease, next] = args else { return Err(arity_error(args).into()) };
     let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
-    let (Some(turn), Some(next)) = (time(turn), time(next)) else { return Err(SYNTAX.into()) };
+    let (Some(lease), Some(next)) = (time(lease), time(next)) else { return Err(SYNTAX.into()) };
     let now = exec.wall();
     let Some(stored) = exec.read::<StoredEntity>(key)? else { return Ok(Frame::Nil) };
-    let is_turn = |timer: &Timer| timer.at == turn || timer.at <= now;
-    if !stored.timers.first().is_some_and(is_turn) {
+    let is_available = |timer: &Timer| timer.at == lease || timer.at <= now;
+    if !stored.timers.first().is_some_and(is_available) {
         return Ok(Frame::Nil);
     }
     exec.write::<StoredEntity, _>(key, |job| {
         // A job's version counts its attempts. Renewing a lease is not an attempt.
-        job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != turn));
+        job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != lease));
         job.timers.iter_mut().for_each(|timer| timer.at = next);
         Frame::Bulk(EntitySnapshot::of(0, job).pack())
     })

@@ -79,20 +79,18 @@ pub(crate) struct KeyListing {
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
-    /// The selected database. `None` at a coordinator, which loads its single key under the
-    /// client's name.
+    /// The selected database. `None` at a coordinator, which loads its single key without a
+    /// database prefix.
     database: Option<Database>,
     context: Context,
     /// RNG state for commands such as `SPOP`.
     rng: u64,
     /// The remaining step budget of scripts.
     steps: u64,
-    /// Whether the execution has a dedicated thread.
     offloaded: bool,
     /// Bytes that scripts may still write, publish or return.
     bytes: usize,
     key_memory: usize,
-    /// The listings for `KEYS` and `SCAN` in scripts.
     pub(crate) listings: Vec<Rc<KeyListing>>,
     /// The error that discards all effects of the execution.
     aborted: Option<Failure>,
@@ -106,7 +104,7 @@ pub struct Execution {
 pub const STEPS_INLINE: u64 = 2_000_000;
 /// The step budget of an offloaded execution: about a second.
 pub const STEPS_OFFLOADED: u64 = 200_000_000;
-/// The limits of one [`Stop::Fetch`]: the number of keys, and their total length.
+/// The limits of one [`Stop::Fetch`]: the number of keys, and their total length in bytes.
 const FETCH_MAX: (usize, usize) = (1_024, 256 * 1024);
 /// Bytes that the scripts of one execution may write, publish and return in total.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -211,7 +209,6 @@ impl Execution {
         self.user.as_ref()
     }
 
-    /// Takes the messages published so far.
     pub fn published(&mut self) -> Vec<Publication> {
         self.published.replace(Vec::new()).unwrap_or_default()
     }
@@ -251,7 +248,7 @@ impl Execution {
         self.bytes > 0
     }
 
-    /// Estimated memory of all keys, bytes.
+    /// Estimated memory of all keys, in bytes.
     pub(crate) fn key_memory(&self) -> usize {
         self.key_memory
     }
@@ -277,12 +274,10 @@ impl Execution {
         Stop::Error(self.aborted.get_or_insert(reason).clone())
     }
 
-    /// Fails if the execution was aborted.
     pub(crate) fn check_aborted(&self) -> Result<(), Stop> {
         self.aborted.clone().map_or(Ok(()), |reason| Err(reason.into()))
     }
 
-    /// Loads a key with its stored contents and version.
     pub fn load(&mut self, key: Key, before: Option<Datum>, version: u64) {
         let live = before.as_ref().filter(|datum| !datum.expired(self.context.wall));
         let now = live.and_then(LiveKey::of);
@@ -496,9 +491,9 @@ impl Execution {
         let has_script = self.bytes < OUTPUT_BYTES_MAX;
         let (mut changes, mut total) = (Vec::new(), 0);
         for (key, slot) in &self.keys {
-            let had = slot.replaced || slot.before.as_ref().and_then(Datum::value).is_some();
+            let had_value = slot.replaced || slot.before.as_ref().and_then(Datum::value).is_some();
             let next = match &slot.now {
-                None => had.then_some(Datum::Tombstone { at: self.context.wall }),
+                None => had_value.then_some(Datum::Tombstone { at: self.context.wall }),
                 Some(live) if slot.written => Some(live.content.store(live.expires_at)),
                 Some(_) => None,
             };

@@ -42,7 +42,6 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about("generic", "2.2.0", "Removes the expiry of a key."),
 ];
 
-/// The unit of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpiryUnit {
     /// Seconds from now.
@@ -58,17 +57,17 @@ pub(super) enum ExpiryUnit {
 impl ExpiryUnit {
     /// Parses an expiry option of `SET` or `GETEX`.
     pub(super) fn option(word: &Bytes) -> Option<ExpiryUnit> {
-        let spans = [
+        let units = [
             ("EX", ExpiryUnit::Seconds),
             ("PX", ExpiryUnit::Millis),
             ("EXAT", ExpiryUnit::AtSeconds),
             ("PXAT", ExpiryUnit::AtMillis),
         ];
-        spans.into_iter().find(|(name, _)| args::is(word, name)).map(|(_, span)| span)
+        units.into_iter().find(|(name, _)| args::is(word, name)).map(|(_, unit)| unit)
     }
 
     /// Converts to Unix milliseconds, which may be negative. `None` on overflow.
-    fn stamp(self, number: i64, now: WallMillis) -> Option<i64> {
+    fn timestamp(self, number: i64, now: WallMillis) -> Option<i64> {
         let millis = match self {
             ExpiryUnit::Seconds | ExpiryUnit::AtSeconds => number.checked_mul(1_000)?,
             ExpiryUnit::Millis | ExpiryUnit::AtMillis => number,
@@ -85,26 +84,27 @@ impl ExpiryUnit {
 /// Parses the expiry of `SET` or `GETEX`, which must be positive.
 pub(super) fn parse_expiry(
     command: &str,
-    span: ExpiryUnit,
+    unit: ExpiryUnit,
     input: &[u8],
     now: WallMillis,
 ) -> Result<Expiry, Failure> {
     let number = args::need_integer(input)?;
-    let stamp = Some(number)
+    let timestamp = Some(number)
         .filter(|number| *number > 0)
-        .and_then(|number| span.stamp(number, now))
-        .and_then(|stamp| WallMillis::try_from(stamp).ok());
-    stamp.map(Expiry::At).ok_or_else(|| args::invalid_expire(command))
+        .and_then(|number| unit.timestamp(number, now))
+        .and_then(|timestamp| WallMillis::try_from(timestamp).ok());
+    timestamp.map(Expiry::At).ok_or_else(|| args::invalid_expire(command))
 }
 
-fn expire(args: &[Bytes], context: Context, span: ExpiryUnit) -> Result<Command, Failure> {
+fn expire(args: &[Bytes], context: Context, unit: ExpiryUnit) -> Result<Command, Failure> {
     let [name, _, input, options @ ..] = args else { return Err(args::SYNTAX) };
     let only = condition(options)?;
     let number = args::need_integer(input)?;
-    let stamp = span.stamp(number, context.wall);
-    let stamp = stamp.ok_or_else(|| args::invalid_expire(&args::text(name).to_lowercase()))?;
+    let timestamp = unit.timestamp(number, context.wall);
+    let timestamp =
+        timestamp.ok_or_else(|| args::invalid_expire(&args::text(name).to_lowercase()))?;
     // Any time before 1970 is simply in the past.
-    let at = WallMillis::try_from(stamp).unwrap_or(0);
+    let at = WallMillis::try_from(timestamp).unwrap_or(0);
     Ok(Command::ExpireAt { at, only })
 }
 
@@ -148,13 +148,13 @@ mod tests {
 
     #[test]
     fn expiry_arguments_become_timestamps_or_errors() {
-        assert_eq!(ExpiryUnit::Seconds.stamp(10, 5), Some(10_005));
-        assert_eq!(ExpiryUnit::Millis.stamp(-10, 5), Some(-5));
-        assert_eq!(ExpiryUnit::AtSeconds.stamp(10, 5), Some(10_000));
-        assert_eq!(ExpiryUnit::AtMillis.stamp(10, 5), Some(10));
-        assert_eq!(ExpiryUnit::Seconds.stamp(i64::MAX, 5), None);
-        assert_eq!(ExpiryUnit::Millis.stamp(i64::MAX, 5), None);
-        assert_eq!(ExpiryUnit::AtSeconds.stamp(i64::MAX / 1_000 + 1, 0), None);
+        assert_eq!(ExpiryUnit::Seconds.timestamp(10, 5), Some(10_005));
+        assert_eq!(ExpiryUnit::Millis.timestamp(-10, 5), Some(-5));
+        assert_eq!(ExpiryUnit::AtSeconds.timestamp(10, 5), Some(10_000));
+        assert_eq!(ExpiryUnit::AtMillis.timestamp(10, 5), Some(10));
+        assert_eq!(ExpiryUnit::Seconds.timestamp(i64::MAX, 5), None);
+        assert_eq!(ExpiryUnit::Millis.timestamp(i64::MAX, 5), None);
+        assert_eq!(ExpiryUnit::AtSeconds.timestamp(i64::MAX / 1_000 + 1, 0), None);
         let bad = |input: &[u8]| parse_expiry("set", ExpiryUnit::Seconds, input, 5).unwrap_err();
         assert_eq!(bad(b"0"), "ERR invalid expire time in 'set' command");
         assert_eq!(bad(b"-1"), "ERR invalid expire time in 'set' command");

@@ -207,8 +207,8 @@ impl<'a> GeoOptions<'a> {
         if self.any && self.count.is_none() {
             return Err("ERR the ANY argument requires COUNT argument".into());
         }
-        let shows = self.with_coordinates || self.with_distance || self.with_hash;
-        if shows && self.store.is_some() {
+        let has_with_option = self.with_coordinates || self.with_distance || self.with_hash;
+        if has_with_option && self.store.is_some() {
             let name = args::text(name).to_uppercase();
             let name = if name == "GEOSEARCHSTORE" {
                 "GEOSEARCHSTORE"
@@ -331,9 +331,9 @@ fn radius(exec: &mut Execution, args: &[Bytes], by_member: bool, may_store: bool
         }
         _ => return Err(arity_error(args).into()),
     };
-    let [radius, typed_unit, input @ ..] = input else { return Err(arity_error(args).into()) };
+    let [radius, unit_name, input @ ..] = input else { return Err(arity_error(args).into()) };
     let radius = size(radius, "radius")?;
-    let unit = unit(typed_unit)?;
+    let unit = unit(unit_name)?;
     let (mut options, mut rest) = (GeoOptions::default(), input);
     while let [word, after @ ..] = rest {
         rest = match after {

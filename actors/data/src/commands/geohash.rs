@@ -9,7 +9,7 @@ const STEPS: u32 = 26;
 const LATITUDE_MAX: f64 = 85.051_128_78;
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
-/// Longitude and latitude, degrees.
+/// In degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Coordinates {
     pub(super) longitude: f64,

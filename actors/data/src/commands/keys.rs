@@ -154,7 +154,7 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
     /// Redis's length limit of an `embstr`.
     const EMBEDDED_MAX: usize = 44;
     /// Redis's byte limit of a list in a single listpack.
-    const PIECE_BYTES: usize = 8 * 1024;
+    const LISTPACK_BYTES: usize = 8 * 1024;
     let fits = |count: usize, mut longest: Box<dyn Iterator<Item = usize> + '_>| {
         count <= SMALL.0 && longest.all(|length| length <= SMALL.1)
     };
@@ -170,7 +170,7 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
     }
     if let Some(list) = content.collection::<List>() {
         let bytes: usize = list.iter().map(|element| element.len() + 2).sum();
-        return Some(if bytes <= PIECE_BYTES { "listpack" } else { "quicklist" });
+        return Some(if bytes <= LISTPACK_BYTES { "listpack" } else { "quicklist" });
     }
     if let Some(set) = content.collection::<Set>() {
         let integers = set.iter().all(|member| number::integer(member).is_some());
@@ -286,8 +286,8 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         at if absolute => Some(at),
         ttl => Some(exec.wall().saturating_add(ttl)),
     };
-    let passed = expires_at.is_some_and(|at| at <= exec.wall());
-    exec.put(key, (!passed).then_some(LiveKey { content, expires_at }))?;
+    let is_expired = expires_at.is_some_and(|at| at <= exec.wall());
+    exec.put(key, (!is_expired).then_some(LiveKey { content, expires_at }))?;
     Ok(Frame::Ok)
 }
 

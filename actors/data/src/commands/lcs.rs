@@ -34,17 +34,17 @@ pub(super) fn lcs(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let not_text = |_| "ERR The specified keys must contain string values";
     for key in [first, second] {
-        // Load both keys first, so that a missing key is not reported as a type error.
+        // Access both keys first, so that `not_text` cannot turn a `Stop::Fetch` into a type error.
         exec.get(key)?;
     }
     let a = exec.text(first).map_err(not_text)?.unwrap_or_else(|| "".into());
     let b = exec.text(second).map_err(not_text)?.unwrap_or_else(|| "".into());
     /// The size limit of the dynamic programming table, in cells of four bytes.
-    const STEPS_MAX: usize = 16 * 1024 * 1024;
+    const CELLS_MAX: usize = 16 * 1024 * 1024;
     let width = b.len() + 1;
-    if (a.len() + 1).saturating_mul(width) > STEPS_MAX {
+    if (a.len() + 1).saturating_mul(width) > CELLS_MAX {
         return Err(format!(
-            "ERR LCS of strings of {} and {} bytes: the product of their lengths is at most {STEPS_MAX}",
+            "ERR LCS of strings of {} and {} bytes: the product of their lengths is at most {CELLS_MAX}",
             a.len(),
             b.len()
         )

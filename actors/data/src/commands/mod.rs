@@ -42,7 +42,6 @@ const SLOW_WRITE: &[&str] = &["write"];
 const MOVABLE_READ: &[&str] = &["readonly", "movablekeys"];
 const MOVABLE_WRITE: &[&str] = &["write", "movablekeys"];
 
-/// The "wrong number of arguments" error for this command.
 pub(crate) fn arity_error(args: &[Bytes]) -> Failure {
     let name = args.first().map(|name| args::text(name).to_lowercase());
     args::wrong_arguments(&name.unwrap_or_default())
@@ -64,7 +63,6 @@ fn resolve_index(at: i64, length: usize) -> Option<usize> {
     usize::try_from(at).ok().filter(|at| *at < length)
 }
 
-/// Parses a non-negative count.
 fn parse_count(input: &[u8]) -> Result<usize, Failure> {
     let number = args::integer(input).and_then(|number| usize::try_from(number).ok());
     number.ok_or(Failure::Borrowed("ERR value is out of range, must be positive"))

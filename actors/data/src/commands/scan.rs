@@ -16,7 +16,6 @@ use bytes::Bytes;
 
 /// The size up to which a collection is returned in one page.
 const SINGLE_PAGE_MAX: usize = 512;
-/// The default `COUNT`.
 const DEFAULT_COUNT: usize = 10;
 
 pub(super) struct ElementScan {

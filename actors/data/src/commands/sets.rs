@@ -142,9 +142,9 @@ fn spop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let mut taken = Vec::new();
     let max = count.unwrap_or(1).min(length);
-    let rolls: Vec<_> = (0..max).map(|at| exec.random_below(length - at)).collect();
+    let picks: Vec<_> = (0..max).map(|at| exec.random_below(length - at)).collect();
     exec.write(key, |set: &mut Set| {
-        taken.extend(rolls.into_iter().filter_map(|at| set.take(at)).map(|one| Frame::bulk(&one)));
+        taken.extend(picks.into_iter().filter_map(|at| set.take(at)).map(|one| Frame::bulk(&one)));
     })?;
     Ok(if count.is_some() { Frame::Set(taken) } else { taken.pop().unwrap_or(Frame::Nil) })
 }
@@ -183,7 +183,7 @@ enum SetOperation {
 
 fn combine(exec: &mut Execution, keys: &[Bytes], how: SetOperation) -> Result<Set, Stop> {
     let mut sets = Vec::new();
-    // A repeated key changes nothing, except that the first key may also be subtracted.
+    // A repeated key changes nothing, unless `SDIFF` subtracts the first key from itself.
     let (first, others) = keys.split_at_checked(1).unwrap_or_default();
     for key in first.iter().chain(cost::distinct(others)) {
         sets.push(exec.read_or_empty::<Set>(key)?);

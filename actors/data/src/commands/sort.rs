@@ -20,10 +20,9 @@ use crate::{
 use bytes::Bytes;
 use std::{cmp::Ordering, rc::Rc};
 
-/// Bytes of all patterns of a SORT. Each pattern is expanded for each element.
+/// The total length of the patterns of one `SORT`. Each pattern is expanded for each element.
 const PATTERN_BYTES_MAX: usize = 4_096;
 
-/// A parsed `SORT` command.
 #[derive(Clone, Debug, Default)]
 pub struct SortOptions {
     key: Bytes,
@@ -38,7 +37,6 @@ pub struct SortOptions {
 /// The result of expanding a `BY` or `GET` pattern for one element.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SortLookup<'a> {
-    /// The element itself.
     Element,
     /// The pattern has no `*`, so it refers to nothing.
     Nothing,
@@ -111,7 +109,6 @@ impl SortOptions {
         Ok(options)
     }
 
-    /// The destination of `STORE`.
     #[must_use]
     pub fn store(&self) -> Option<&Bytes> {
         self.store.as_ref()
@@ -169,10 +166,10 @@ impl SortOptions {
     /// Pairs an element with its weight. Fails if a numeric sort gets a weight that is not a
     /// number.
     pub fn weigh(&self, element: Bytes, weight: Option<Value>) -> Result<WeightedElement, Failure> {
-        const NO_NUMBER: Failure =
+        const NOT_A_NUMBER: Failure =
             Failure::Borrowed("ERR One or more scores can't be converted into double");
         let number = match &weight {
-            Some(weight) if !self.alpha => number::read_double(weight).ok_or(NO_NUMBER)?,
+            Some(weight) if !self.alpha => number::read_double(weight).ok_or(NOT_A_NUMBER)?,
             _ => 0.0,
         };
         Ok(WeightedElement { number, bytes: weight.filter(|_| self.alpha), element })
@@ -306,7 +303,7 @@ fn need<'a>(
 /// The natural order of a collection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// A list's order.
+    /// Insertion order, as in a list.
     Given,
     /// By score. `DESC` reverses it even without sorting.
     Scores,

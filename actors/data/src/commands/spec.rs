@@ -33,7 +33,6 @@ pub struct CommandSpec<R: 'static> {
     pub run: R,
     /// Selected by the first argument.
     pub subcommands: &'static [CommandSpec<R>],
-    /// Whether the command can make a key larger.
     pub may_grow: bool,
     /// Whether the result of a call depends only on the key's contents, and not on the clock or the
     /// RNG.

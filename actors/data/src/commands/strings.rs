@@ -132,13 +132,13 @@ impl SetOptions<'_> {
                 parsed.get = true;
             } else if args::is(option, "KEEPTTL") && parsed.expiry.is_none() {
                 parsed.keep = true;
-            } else if let Some(span) = ExpiryUnit::option(option)
+            } else if let Some(unit) = ExpiryUnit::option(option)
                 && let [number, after @ ..] = after
                 && !parsed.keep
-                && parsed.expiry.is_none_or(|(before, _)| before == span)
+                && parsed.expiry.is_none_or(|(before, _)| before == unit)
             {
                 rest = after;
-                parsed.expiry = Some((span, number));
+                parsed.expiry = Some((unit, number));
             } else {
                 return Err(args::SYNTAX);
             }
@@ -157,7 +157,7 @@ fn set(args: &[Bytes], context: Context) -> Parsed {
         Some(SetWhen::Equals(old)) => Condition::IfEquals(context.value(old)?),
     };
     let expiry = match expiry {
-        Some((span, number)) => expiry::parse_expiry("set", span, number, context.wall)?,
+        Some((unit, number)) => expiry::parse_expiry("set", unit, number, context.wall)?,
         None if keep => Expiry::Keep,
         None => Expiry::Clear,
     };
@@ -170,10 +170,10 @@ fn setnx(args: &[Bytes], context: Context) -> Parsed {
     Ok(Command::Set { value, condition, expiry: Expiry::Clear, get: false })
 }
 
-fn setex(args: &[Bytes], context: Context, span: ExpiryUnit) -> Parsed {
+fn setex(args: &[Bytes], context: Context, unit: ExpiryUnit) -> Parsed {
     let [_, _, input, value] = args else { return Err(arity_error(args)) };
-    let name = if span == ExpiryUnit::Seconds { "setex" } else { "psetex" };
-    plain_set(value, context, expiry::parse_expiry(name, span, input, context.wall)?, false)
+    let name = if unit == ExpiryUnit::Seconds { "setex" } else { "psetex" };
+    plain_set(value, context, expiry::parse_expiry(name, unit, input, context.wall)?, false)
 }
 
 fn getset(args: &[Bytes], context: Context) -> Parsed {
@@ -194,8 +194,8 @@ fn getex(args: &[Bytes], context: Context) -> Parsed {
         [] => Expiry::Keep,
         [persist] if args::is(persist, "PERSIST") => Expiry::Clear,
         [option, number] => {
-            let span = ExpiryUnit::option(option).ok_or(args::SYNTAX)?;
-            expiry::parse_expiry("getex", span, number, context.wall)?
+            let unit = ExpiryUnit::option(option).ok_or(args::SYNTAX)?;
+            expiry::parse_expiry("getex", unit, number, context.wall)?
         }
         _ => return Err(args::SYNTAX),
     };

@@ -8,12 +8,11 @@
 
 use crate::common::args::Failure;
 
-/// The longest pattern that a client may send, bytes.
+/// The longest pattern that a client may send.
 pub const PATTERN_BYTES_MAX: usize = 4_096;
 /// Backtracking steps allowed per byte of text.
 const STEPS_PER_BYTE: usize = 8;
 
-/// Refuses a pattern of more than [`PATTERN_BYTES_MAX`] bytes.
 pub fn check_length(bytes: usize) -> Result<(), Failure> {
     if bytes > PATTERN_BYTES_MAX {
         return Err(format!("ERR pattern longer than {PATTERN_BYTES_MAX} bytes").into());
@@ -65,7 +64,7 @@ impl<'a> Matcher<'a> {
         automaton.matches(text)
     }
 
-    /// None if the steps run out.
+    /// `None` if the steps run out.
     fn backtrack(&mut self, text: &[u8]) -> Option<bool> {
         let (mut rest, mut left) = (self.pattern, text);
         let mut star: Option<(&[u8], &[u8])> = None;

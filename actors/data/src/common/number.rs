@@ -26,22 +26,22 @@ pub fn integer(text: &[u8]) -> Option<i64> {
 pub fn read_double(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let number: f64 = text.parse().ok()?;
-    let says_infinite = text.trim_start_matches(['-', '+']).starts_with(['i', 'I']);
-    (!number.is_nan() && (number.is_finite() || says_infinite)).then_some(number)
+    let is_inf_literal = text.trim_start_matches(['-', '+']).starts_with(['i', 'I']);
+    (!number.is_nan() && (number.is_finite() || is_inf_literal)).then_some(number)
 }
 
 /// The shortest text that parses to this double, in the format of Redis 7.2.
 #[must_use]
 pub fn double(number: f64) -> String {
     /// Integral values up to this limit are printed as integers.
-    const WHOLE_MAX: f64 = 4_503_599_627_370_495.0;
+    const INTEGRAL_MAX: f64 = 4_503_599_627_370_495.0;
     if number.is_nan() {
         return "nan".to_owned();
     }
     if number.is_infinite() {
         return if number > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
-    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
+    if number.fract() == 0.0 && number.abs() <= INTEGRAL_MAX {
         return format!("{number:.0}");
     }
     let scientific = format!("{:e}", number.abs());

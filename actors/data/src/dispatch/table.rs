@@ -96,7 +96,7 @@ impl CommandAccess {
 
 /// All commands on keys, sorted by name.
 pub static TABLE: LazyLock<Vec<CommandSpec<CommandHandler>>> = LazyLock::new(|| {
-    let mut table: Vec<_> = ALL.iter().flat_map(|family| family.iter().copied()).collect();
+    let mut table: Vec<_> = ALL.iter().flat_map(|group| group.iter().copied()).collect();
     table.sort_by_key(|spec| spec.name);
     table
 });
@@ -130,11 +130,11 @@ fn bucket_of(name: &[u8]) -> usize {
 fn lookup(name: &[u8]) -> Option<&'static LabeledSpec> {
     let bucket = NAME_INDEX.get(bucket_of(name))?;
     // The exact comparison is faster, and most lookups use the lowercase name.
-    let is_it = |it: &&LabeledSpec| {
+    let has_name = |it: &&LabeledSpec| {
         let own = it.spec.name.as_bytes();
         own == name || own.eq_ignore_ascii_case(name)
     };
-    bucket.iter().find(is_it)
+    bucket.iter().find(has_name)
 }
 
 /// Looks up a command, ignoring case.

@@ -52,10 +52,10 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
         }
         TxnStep::Vote { intent, seen } => {
             let txn = intent.txn;
-            if let Some(known) = locked.intents.iter().find(|other| other.txn == txn) {
+            if let Some(existing) = locked.intents.iter().find(|other| other.txn == txn) {
                 return unchanged(TxnReply::Yes {
-                    keys: known.keys.clone(),
-                    finished: known.finished,
+                    keys: existing.keys.clone(),
+                    finished: existing.finished,
                 });
             }
             let reserves = *seen == ANY_VERSION && intent.write.is_none();
@@ -64,8 +64,8 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
             if !is_same && !reserves || locked.refused.contains(&txn) {
                 return unchanged(TxnReply::No);
             }
-            // This counts as no. The reply lets the caller recover the blocking attempt, whose node
-            // may be dead.
+            // A `Busy` reply counts as a no vote. It also lets the caller recover the blocking
+            // attempt, whose node may be dead.
             let writes = reserves || intent.write.is_some();
             let conflict = locked.conflict_for(txn, writes).or_else(|| locked.excess_marker());
             if let Some(conflict) = conflict {
@@ -203,8 +203,8 @@ mod tests {
         }
         let refused = apply_step(&vote(9_999, None), Some(&datum), now());
         assert_eq!(txn_reply(&refused), TxnReply::Busy { txn: TxnId(0, 0), primary: "k".into() });
-        let eldest = apply_step(&TxnStep::Settle(TxnId(0, 0)), Some(&datum), now());
-        assert!(matches!(txn_reply(&eldest), TxnReply::Yes { finished: true, .. }));
+        let oldest_vote = apply_step(&TxnStep::Settle(TxnId(0, 0)), Some(&datum), now());
+        assert!(matches!(txn_reply(&oldest_vote), TxnReply::Yes { finished: true, .. }));
     }
 
     #[test]

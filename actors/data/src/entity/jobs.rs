@@ -29,12 +29,12 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     super::names(key).filter(|(name, _)| *name == JOB_TYPE)?.1.split_once('/')
 }
 
-/// Takes or renews a job's lease until `next`. Succeeds if the timer is due or still equals `turn`,
-/// the time that the caller set last. The reply is the [job](super::EntitySnapshot), or nil if it
-/// is finished or leased to another worker.
+/// Takes or renews a job's lease until `next`. Succeeds if the timer is due or still equals
+/// `lease`, the time that the caller set last. The reply is the [job](super::EntitySnapshot), or
+/// nil if it is finished or leased to another worker.
 #[must_use]
-pub fn postpone(key: &Key, turn: WallMillis, next: WallMillis) -> Command {
-    let (turn, next) = (turn.to_string(), next.to_string());
-    let args = [super::POSTPONE.as_bytes(), key, turn.as_bytes(), next.as_bytes()];
+pub fn postpone(key: &Key, lease: WallMillis, next: WallMillis) -> Command {
+    let (lease, next) = (lease.to_string(), next.to_string());
+    let args = [super::POSTPONE.as_bytes(), key, lease.as_bytes(), next.as_bytes()];
     Command::Call(TypedCommand::new(&args, 0))
 }

@@ -36,7 +36,7 @@ pub(crate) const WAKE: &str = "entity|wake";
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// `KEY [SEEN]`: see [`state`].
 pub const STATE: &str = "entity|state";
-/// `KEY TURN NEXT`: see [`jobs::postpone`].
+/// `KEY LEASE NEXT`: see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.

@@ -37,11 +37,11 @@ impl EntitySnapshot {
     #[must_use]
     pub fn read(reply: &Value) -> Option<EntitySnapshot> {
         let mut from = Unpacker::new(reply);
-        let seen = EntitySnapshot {
+        let snapshot = EntitySnapshot {
             version: from.number()?,
             type_version: from.number()?,
             state: from.bytes()?,
         };
-        from.end(seen)
+        from.end(snapshot)
     }
 }

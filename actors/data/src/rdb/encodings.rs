@@ -49,7 +49,6 @@ fn little<const N: usize>(from: &mut Source) -> Option<i64> {
     Some(raw << unused >> unused)
 }
 
-/// The elements of a listpack.
 pub(super) fn listpack(from: &mut Source) -> Option<Vec<Bytes>> {
     let _sizes = from.take(6)?;
     let mut elements = Vec::new();
@@ -96,7 +95,6 @@ fn back_length(entry: usize) -> usize {
     }
 }
 
-/// A listpack under construction.
 #[derive(Default)]
 pub(super) struct Listpack {
     entries: Vec<u8>,
@@ -164,7 +162,6 @@ impl Listpack {
     }
 }
 
-/// The elements of a ziplist.
 pub(super) fn ziplist(from: &mut Source) -> Option<Vec<Bytes>> {
     let _sizes = from.take(10)?;
     let mut elements = Vec::new();
@@ -201,7 +198,6 @@ pub(super) fn ziplist(from: &mut Source) -> Option<Vec<Bytes>> {
     }
 }
 
-/// The members of an intset.
 pub(super) fn intset(from: &mut Source) -> Option<Vec<Bytes>> {
     let width = u32::from_le_bytes(from.array()?);
     let count = u32::from_le_bytes(from.array()?);

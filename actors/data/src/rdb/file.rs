@@ -19,9 +19,7 @@ pub struct FileEntry {
 
 #[derive(Clone, Debug)]
 pub enum FileItem {
-    /// A key that this store can hold.
     Key(FileEntry),
-    /// A key that this store cannot hold.
     Unsupported(Bytes, UnsupportedValue),
     /// A function library, identified by the first line of its source.
     Functions(String),

@@ -83,7 +83,6 @@ enum Dialect {
 /// A completely parsed value, which this store may not support.
 type Decoded = Result<KeyContent, UnsupportedValue>;
 
-/// Why a DUMP payload was not decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadError {
     /// The payload is too short, or its checksum is wrong.
@@ -92,7 +91,6 @@ pub enum PayloadError {
     Malformed,
     /// The value is far above the size limit.
     TooLarge,
-    /// This store cannot hold the value.
     Unsupported(UnsupportedValue),
 }
 
@@ -107,7 +105,6 @@ impl std::fmt::Display for PayloadError {
     }
 }
 
-/// The `DUMP` payload of a value.
 #[must_use]
 pub fn dump(content: &mut KeyContent) -> Vec<u8> {
     let mut out = Vec::new();
@@ -115,8 +112,8 @@ pub fn dump(content: &mut KeyContent) -> Vec<u8> {
     with_footer(out)
 }
 
-/// A payload for RESTORE that is no longer than the stored value plus a few bytes, or than
-/// `value_bytes`.
+/// A `RESTORE` payload that exceeds neither the stored value nor `value_bytes`, whichever is
+/// larger, by more than a few bytes.
 ///
 /// Redis's format can be several times as long as the stored value, and then does not fit into a
 /// message between nodes. Such a collection is dumped in its stored form.

@@ -13,7 +13,6 @@ const REDIS_ARRAY: u8 = 28;
 /// Valkey 9.0: hashes with field expiry.
 const VALKEY_HASH_EXPIRING: u8 = 22;
 
-/// A value that this store cannot hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnsupportedValue {
     /// A hash in which at least one field expires.

@@ -8,7 +8,6 @@ use super::{
 use crate::{types::LiveKey, value::database::Database};
 use crc::Digest;
 
-/// Appends an auxiliary (metadata) field.
 pub fn put_auxiliary(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.push(AUXILIARY);
     put_text(out, name);

@@ -48,8 +48,8 @@ pub struct StoredEntity {
 impl StoredEntity {
     /// A job that is due now.
     pub(crate) fn job(now: WallMillis, body: Bytes) -> StoredEntity {
-        let turn = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
-        StoredEntity { state: body, timers: vec![turn], ..StoredEntity::default() }
+        let next_attempt = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
+        StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }
     }
 
     /// The time of the earliest timer, or 0 if the outbox is not empty.

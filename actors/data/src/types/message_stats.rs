@@ -12,7 +12,8 @@ pub struct MessageStats {
     refused: AtomicU64,
     slow: AtomicU64,
     micros: AtomicU64,
-    /// State of the handler time limiter, which decides where the next such message runs.
+    /// State of the handler time limiter, which decides on which thread the next message of this
+    /// type runs.
     pub pace: AtomicU64,
     /// Handlers that were abandoned after a timeout and are still running.
     pub abandoned: AtomicU64,
@@ -42,7 +43,6 @@ impl MessageStats {
         self.refused.load(Relaxed)
     }
 
-    /// Handler calls that were too slow.
     #[must_use]
     pub fn slow(&self) -> u64 {
         self.slow.load(Relaxed)

@@ -37,15 +37,15 @@ impl MessageType {
     }
 }
 
-/// What a running handler blocks. This determines its time limit.
+/// The work that a running handler blocks, which determines its time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Waiter {
-    /// Nothing, as in a simulation or the checker. There is no limit.
+    /// No work, as in a simulation or the checker. There is no limit.
     #[default]
     Nobody,
     /// All requests on a shared thread.
     Thread,
-    /// A shared thread, and another node failed to answer this message, so the handler may hang.
+    /// Like `Thread`, but another node did not answer this message, so the handler may hang.
     ThreadInDoubt,
     /// Only the caller.
     Caller,
@@ -190,7 +190,7 @@ impl EntityTypes {
         EntityTypes { waiter, ..self }
     }
 
-    /// What a running handler blocks.
+    /// The work that a running handler blocks.
     #[must_use]
     pub fn waiter(self) -> Waiter {
         self.waiter

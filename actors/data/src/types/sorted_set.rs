@@ -97,7 +97,6 @@ impl SortedSet {
         self.members.is_empty()
     }
 
-    /// The scores and members in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (f64, &Bytes)> {
         self.range(0..self.len())
     }

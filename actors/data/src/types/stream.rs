@@ -156,7 +156,6 @@ impl Stream {
         self.entries.is_empty()
     }
 
-    /// The id of the first entry.
     #[must_use]
     pub fn first(&self) -> Option<EntryId> {
         self.entries.first_key_value().map(|(id, _)| *id)
@@ -195,10 +194,10 @@ impl Stream {
             return None;
         }
         let first = self.first()?;
-        let whole = self.max_deleted_id == EntryId::FIRST || self.max_deleted_id < first;
-        if whole && id < first {
+        let has_no_gap = self.max_deleted_id == EntryId::FIRST || self.max_deleted_id < first;
+        if has_no_gap && id < first {
             Some(self.entries_added - length.min(self.entries_added))
-        } else if whole && id == first {
+        } else if has_no_gap && id == first {
             Some(self.entries_added - length.min(self.entries_added) + 1)
         } else {
             None

@@ -108,8 +108,8 @@ pub struct LockedKey {
     pub refused: Vec<TxnId>,
 }
 
-/// The limit of intents and commit markers per key, and that of refusals. Both are normally removed
-/// after a few minutes, or by recovery if their node died.
+/// The limit of intents plus commit markers per key, and the separate limit of refusals. Markers
+/// and refusals are normally removed after a few minutes, or by recovery if their node died.
 ///
 /// At the limit, a key blocks new attempts until the oldest commit marker is removed. Dropping a
 /// marker is unsafe, because another key may still hold an unresolved intent. The oldest refusal is

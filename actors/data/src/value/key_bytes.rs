@@ -16,7 +16,7 @@ use std::{
 #[derive(Clone)]
 pub(crate) struct KeyBytes {
     bytes: ShortBytes,
-    /// `None` until it is cached. A prefix of zero is recomputed each time.
+    /// The ring position, or `None` until it is cached. A position of zero is recomputed each time.
     prefix: Option<NonZeroU64>,
 }
 

@@ -26,7 +26,6 @@ pub(super) enum Combine {
     Diff,
 }
 
-/// The `AGGREGATE` option.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -181,7 +180,7 @@ fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
     Ok(after.split_at_checked(count).ok_or(SYNTAX)?)
 }
 
-/// ZINTERCARD.
+/// `ZINTERCARD`.
 pub(super) fn count(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (keys, options) = keys(args, 1)?;
     let max = match options {

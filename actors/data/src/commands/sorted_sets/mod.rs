@@ -29,7 +29,7 @@ use std::collections::{HashMap, HashSet};
 const GROUP: &str = "sorted-set";
 const BLOCKING: &[&str] = &["write", "blocking", "fast"];
 
-/// The longest text of a score, bytes.
+/// The longest text of a score.
 const SCORE_BYTES: usize = 24;
 /// The most members that a command inserts or removes individually. Each change shifts part of the
 /// set, so a larger command rebuilds the set instead.
@@ -133,7 +133,6 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "6.2.0", "Stores the members that only the first sorted set has."),
 ];
 
-/// The options of `ZADD`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ZaddOptions {
     pub(super) only_new: bool,
@@ -153,7 +152,6 @@ struct Added {
     score: Option<f64>,
 }
 
-/// Adds or updates members.
 fn add(
     exec: &mut Execution,
     key: &[u8],
@@ -240,8 +238,9 @@ fn zadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if rules.only_new && rules.only_existing {
         return Err("ERR XX and NX options at the same time are not compatible".into());
     }
-    let ways = [rules.greater, rules.less, rules.only_new].into_iter().filter(|way| *way).count();
-    if ways > 1 {
+    let exclusive_options =
+        [rules.greater, rules.less, rules.only_new].into_iter().filter(|is_set| *is_set).count();
+    if exclusive_options > 1 {
         return Err("ERR GT, LT, and/or NX options at the same time are not compatible".into());
     }
     if rules.increment && pairs.len() > 1 {

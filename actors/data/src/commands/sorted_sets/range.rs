@@ -25,7 +25,6 @@ pub(super) enum RangeBy {
     Lex,
 }
 
-/// A parsed range.
 pub(super) enum ParsedRange {
     Rank(i64, i64),
     Score(Bound<f64>, Bound<f64>),
@@ -33,7 +32,6 @@ pub(super) enum ParsedRange {
 }
 
 impl ParsedRange {
-    /// The ranks that the range covers.
     pub(super) fn ranks(&self, set: &SortedSet) -> Range<usize> {
         match self {
             ParsedRange::Rank(start, end) => index_range(*start, *end, set.len()),
@@ -52,7 +50,6 @@ fn borrowed(bound: &Bound<Bytes>) -> Bound<&[u8]> {
     }
 }
 
-/// Parses the lower and the upper bound.
 pub(super) fn parse_range(by: RangeBy, from: &Bytes, to: &Bytes) -> Result<ParsedRange, Failure> {
     match by {
         RangeBy::Rank => Ok(ParsedRange::Rank(args::need_integer(from)?, args::need_integer(to)?)),
@@ -159,7 +156,6 @@ impl RangeOptions {
     }
 }
 
-/// `ZRANGE` and its variants.
 pub(super) fn zrange(
     exec: &mut Execution,
     args: &[Bytes],
@@ -188,7 +184,6 @@ pub(super) fn store_range(exec: &mut Execution, args: &[Bytes]) -> CommandResult
     Ok(Frame::length(length))
 }
 
-/// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`.
 pub(super) fn zremrange(exec: &mut Execution, args: &[Bytes], by: RangeBy) -> CommandResult {
     let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
     let range = parse_range(by, from, to)?;
@@ -199,7 +194,6 @@ pub(super) fn zremrange(exec: &mut Execution, args: &[Bytes], by: RangeBy) -> Co
     Ok(Frame::length(count))
 }
 
-/// ZLEXCOUNT.
 pub(super) fn lexcount(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, from, to] = args else { return Err(arity_error(args).into()) };
     let range = parse_range(RangeBy::Lex, from, to)?;

@@ -112,14 +112,14 @@ fn create(
     from: &Bytes,
     options: &[Bytes],
 ) -> CommandResult {
-    let (make, options) = match options {
+    let (mkstream, options) = match options {
         [word, rest @ ..] if args::is(word, "MKSTREAM") => (true, rest),
         [rest @ .., word] if args::is(word, "MKSTREAM") => (true, rest),
         rest => (false, rest),
     };
     let read = entries_read(options)?;
     let stream = exec.read::<Stream>(key)?;
-    if stream.is_none() && !make {
+    if stream.is_none() && !mkstream {
         return Err(NO_KEY.into());
     }
     let stream = stream.unwrap_or_default();
@@ -185,7 +185,6 @@ pub(super) fn is_ready(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::length(new.unwrap_or(1)))
 }
 
-/// The consumer that reads, and the time of the read.
 struct GroupReader<'a> {
     group: &'a Bytes,
     consumer: &'a Bytes,
@@ -246,7 +245,6 @@ fn deliver_new(
     Some(stream.range(from..).take(max).map(entry_frame).collect())
 }
 
-/// Parses a list of ids.
 pub(super) fn ids(input: &[Bytes]) -> Result<Vec<EntryId>, Stop> {
     input.iter().map(|input| id(input, 0).map_err(|_| Stop::from(BAD_ID))).collect()
 }

@@ -128,8 +128,8 @@ impl Trim {
             return Ok(None);
         }
         let (is_approximate, rest) = match rest {
-            [mark, rest @ ..] if *mark == "~" => (true, rest),
-            [mark, rest @ ..] if *mark == "=" => (false, rest),
+            [operator, rest @ ..] if *operator == "~" => (true, rest),
+            [operator, rest @ ..] if *operator == "=" => (false, rest),
             rest => (false, rest),
         };
         let [threshold, rest @ ..] = rest else { return Err(SYNTAX) };
@@ -162,11 +162,11 @@ impl Trim {
         while deleted < self.max
             && let Some(first) = stream.first()
         {
-            let too_much = match self.to {
+            let is_excess = match self.to {
                 Threshold::Length(length) => stream.len() > length,
                 Threshold::Id(id) => first < id,
             };
-            if !too_much {
+            if !is_excess {
                 break;
             }
             stream.trim_first();
@@ -220,10 +220,10 @@ impl IdSpec {
 
 fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let (mut make, mut trim, mut rest) = (true, None, options);
+    let (mut may_create, mut trim, mut rest) = (true, None, options);
     while let [option, after @ ..] = rest {
         if args::is(option, "NOMKSTREAM") {
-            make = false;
+            may_create = false;
             rest = after;
         } else if let Some((found, after)) = Trim::parse(rest)? {
             if trim.replace(found).is_some() {
@@ -241,7 +241,7 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let last = match exec.read::<Stream>(key)? {
         Some(stream) => stream.last_id(),
-        None if make => EntryId::FIRST,
+        None if may_create => EntryId::FIRST,
         None => return Ok(Frame::Nil),
     };
     let id = wanted.choose(last, exec.wall())?;

@@ -12,7 +12,6 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Default)]
 pub(super) struct StreamRead<'a> {
     /// 0 means no limit.
@@ -57,10 +56,10 @@ impl StreamRead<'_> {
                     reading.count = count_option(count)?;
                     after
                 }
-                [span, after @ ..] if args::is(option, "BLOCK") => {
-                    let span = args::integer(span);
-                    let span = span.ok_or("ERR timeout is not an integer or out of range")?;
-                    if span < 0 {
+                [timeout, after @ ..] if args::is(option, "BLOCK") => {
+                    let timeout = args::integer(timeout);
+                    let timeout = timeout.ok_or("ERR timeout is not an integer or out of range")?;
+                    if timeout < 0 {
                         return Err("ERR timeout is negative".into());
                     }
                     after
@@ -81,9 +80,9 @@ impl StreamRead<'_> {
                 }
                 streams if args::is(option, "STREAMS") && !streams.is_empty() => {
                     if streams.len() % 2 != 0 {
-                        let (name, mark) =
+                        let (name, special_id) =
                             if in_group { ("xreadgroup", '>') } else { ("xread", '$') };
-                        return Err(format!("ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{mark}' must be specified.").into());
+                        return Err(format!("ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{special_id}' must be specified.").into());
                     }
                     let (keys, ids) = streams.split_at(streams.len() / 2);
                     reading.streams = keys.iter().zip(ids).collect();

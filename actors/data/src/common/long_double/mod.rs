@@ -32,11 +32,11 @@ const GROUP_DIGITS: usize = 9;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LongDouble {
     negative: bool,
-    size: Size,
+    size: Magnitude,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Size {
+enum Magnitude {
     /// `mantissa × 2^exponent`; the mantissa has its top bit set, or is 0 with exponent 0.
     Finite {
         mantissa: u64,
@@ -47,7 +47,7 @@ enum Size {
 
 impl LongDouble {
     pub(crate) const ZERO: LongDouble =
-        LongDouble { negative: false, size: Size::Finite { mantissa: 0, exponent: 0 } };
+        LongDouble { negative: false, size: Magnitude::Finite { mantissa: 0, exponent: 0 } };
 
     /// Parses `-1.5e3`, `.5`, `5.`, `+2` or `inf`. `None` if the text is invalid or out of range.
     pub(crate) fn parse(text: &[u8]) -> Option<LongDouble> {
@@ -60,7 +60,7 @@ impl LongDouble {
             _ => (false, text),
         };
         if text.eq_ignore_ascii_case(b"inf") || text.eq_ignore_ascii_case(b"infinity") {
-            return Some(LongDouble { negative, size: Size::Infinite });
+            return Some(LongDouble { negative, size: Magnitude::Infinite });
         }
         let (digits, power) = decimal(text)?;
         let size = nearest(&digits, power)?;
@@ -68,19 +68,19 @@ impl LongDouble {
     }
 
     pub(crate) fn is_finite(self) -> bool {
-        matches!(self.size, Size::Finite { .. })
+        matches!(self.size, Magnitude::Finite { .. })
     }
 
     /// `None` if the sum is infinite or NaN.
     pub(crate) fn checked_add(self, other: LongDouble) -> Option<LongDouble> {
-        let (Size::Finite { .. }, Size::Finite { .. }) = (self.size, other.size) else {
+        let (Magnitude::Finite { .. }, Magnitude::Finite { .. }) = (self.size, other.size) else {
             return None;
         };
         let (large, small) =
             if self.order() < other.order() { (other, self) } else { (self, other) };
         let (
-            Size::Finite { mantissa, exponent },
-            Size::Finite { mantissa: addend, exponent: below },
+            Magnitude::Finite { mantissa, exponent },
+            Magnitude::Finite { mantissa: addend, exponent: addend_exponent },
         ) = (large.size, small.size)
         else {
             return None;
@@ -88,7 +88,7 @@ impl LongDouble {
         // With 62 guard bits, the bits that the shift drops can only break a tie, and the sticky
         // lowest bit records them.
         const GUARD: u32 = 62;
-        let distance = u32::try_from(exponent - below).unwrap_or(0);
+        let distance = u32::try_from(exponent - addend_exponent).unwrap_or(0);
         let addend = shift_right_sticky(u128::from(addend) << GUARD, distance);
         let wide = u128::from(mantissa) << GUARD;
         let sum = if large.negative == small.negative { wide + addend } else { wide - addend };
@@ -100,21 +100,21 @@ impl LongDouble {
     /// Orders magnitudes: zero, then by exponent, then by mantissa.
     fn order(self) -> (bool, i64, u64) {
         match self.size {
-            Size::Finite { mantissa, exponent } => (mantissa != 0, exponent, mantissa),
-            Size::Infinite => (true, i64::MAX, u64::MAX),
+            Magnitude::Finite { mantissa, exponent } => (mantissa != 0, exponent, mantissa),
+            Magnitude::Infinite => (true, i64::MAX, u64::MAX),
         }
     }
 
     /// Prints with at most 17 digits after the point and no exponent; `0` for both zeros.
     pub(crate) fn print(self) -> String {
         let text = match self.size {
-            Size::Infinite => String::from("inf"),
-            Size::Finite { mantissa, exponent } if exponent >= 0 => {
+            Magnitude::Infinite => String::from("inf"),
+            Magnitude::Finite { mantissa, exponent } if exponent >= 0 => {
                 let mut whole = Natural::from(mantissa);
                 whole.shift_left(exponent.unsigned_abs());
                 whole.print()
             }
-            Size::Finite { mantissa, exponent } => fraction(mantissa, exponent.unsigned_abs()),
+            Magnitude::Finite { mantissa, exponent } => fraction(mantissa, exponent.unsigned_abs()),
         };
         if self.negative && text != "0" { format!("-{text}") } else { text }
     }
@@ -156,7 +156,7 @@ fn exponent(text: &[u8]) -> Option<i64> {
 }
 
 /// The magnitude nearest to `digits × 10^power`. `None` if it is out of range.
-fn nearest(digits: &[u8], power: i64) -> Option<Size> {
+fn nearest(digits: &[u8], power: i64) -> Option<Magnitude> {
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     let digits = digits.get(zeros..).unwrap_or_default();
     if digits.is_empty() {
@@ -166,20 +166,20 @@ fn nearest(digits: &[u8], power: i64) -> Option<Size> {
     if !(-POINT_MAX..=POINT_MAX).contains(&point) {
         return None;
     }
-    let mut above = Natural::default();
+    let mut numerator = Natural::default();
     for group in digits.chunks(GROUP_DIGITS) {
         let value = group.iter().fold(0, |value, digit| value * 10 + u32::from(digit - b'0'));
-        above.multiply_add(power_of_ten(group.len() as u64), value);
+        numerator.multiply_add(power_of_ten(group.len() as u64), value);
     }
-    let mut below = Natural::from(1);
-    let scaled = if power < 0 { &mut below } else { &mut above };
+    let mut denominator = Natural::from(1);
+    let scaled = if power < 0 { &mut denominator } else { &mut numerator };
     let mut places = power.unsigned_abs();
     while places > 0 {
         let group = places.min(GROUP_DIGITS as u64);
         scaled.multiply_add(power_of_ten(group), 0);
         places -= group;
     }
-    let (quotient, exponent) = divide(above, below);
+    let (quotient, exponent) = divide(numerator, denominator);
     // Ties to even: exactly half the smallest subnormal is zero too.
     let bits = i64::from(u128::BITS - quotient.leading_zeros()) + exponent;
     let tiny = bits <= ZERO_EXPONENT || (bits == ZERO_EXPONENT + 1 && quotient.is_power_of_two());
@@ -191,28 +191,28 @@ fn power_of_ten(places: u64) -> u32 {
     (0..places).fold(1, |power, _| power * 10)
 }
 
-/// `above / below` as `quotient × 2^exponent` with at least 65 bits and a sticky lowest bit.
-fn divide(mut above: Natural, mut below: Natural) -> (u128, i64) {
+/// `numerator / denominator` as `quotient × 2^exponent` with at least 65 bits and a sticky lowest bit.
+fn divide(mut numerator: Natural, mut denominator: Natural) -> (u128, i64) {
     const STEPS: i64 = 66;
-    let (high, low) = (above.bits(), below.bits());
-    above.shift_left(low.saturating_sub(high));
-    below.shift_left(high.saturating_sub(low));
+    let (high, low) = (numerator.bits(), denominator.bits());
+    numerator.shift_left(low.saturating_sub(high));
+    denominator.shift_left(high.saturating_sub(low));
     let mut quotient = 0u128;
     for _ in 0..STEPS {
-        let fits = above.compare(&below).is_ge();
+        let fits = numerator.compare(&denominator).is_ge();
         if fits {
-            above.subtract(&below);
+            numerator.subtract(&denominator);
         }
         quotient = quotient << 1 | u128::from(fits);
-        above.shift_left(1);
+        numerator.shift_left(1);
     }
     let exponent = i64::try_from(high).unwrap_or(0) - i64::try_from(low).unwrap_or(0);
-    let sticky = u128::from(above.bits() > 0);
+    let sticky = u128::from(numerator.bits() > 0);
     (quotient << 1 | sticky, exponent - STEPS)
 }
 
 /// Rounds `wide × 2^exponent` to a 64-bit mantissa. `None` on overflow.
-fn round(wide: u128, exponent: i64) -> Option<Size> {
+fn round(wide: u128, exponent: i64) -> Option<Magnitude> {
     if wide == 0 {
         return Some(LongDouble::ZERO.size);
     }
@@ -228,7 +228,7 @@ fn round(wide: u128, exponent: i64) -> Option<Size> {
     if exponent + i64::from(u64::BITS) > BITS_MAX {
         return None;
     }
-    Some(Size::Finite { mantissa: u64::try_from(mantissa).ok()?, exponent })
+    Some(Magnitude::Finite { mantissa: u64::try_from(mantissa).ok()?, exponent })
 }
 
 /// `wide / 2^shift`, to nearest, ties to even.

@@ -75,7 +75,7 @@ fn an_infinite_sum_is_refused() {
 proptest! {
     /// 64 bits of mantissa hold every i64 and every sum of two.
     #[test]
-    fn whole_numbers_are_exact(left: i64, right: i64) {
+    fn integers_are_exact(left: i64, right: i64) {
         let exact = (i128::from(left) + i128::from(right)).to_string();
         prop_assert_eq!(sum(&left.to_string(), &right.to_string()), Some(exact));
     }

@@ -14,14 +14,14 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Steps of one transaction for each byte of the largest value: about a second by default.
+/// A transaction's steps per byte of the value size limit: about a second in total by default.
 const STEPS_PER_VALUE_BYTE: usize = 1_024;
-/// Bytes by which a transaction may extend strings, for each byte of the largest value.
+/// Bytes by which a transaction may extend strings, per byte of the value size limit.
 const GROWTH_PER_VALUE_BYTE: usize = 64;
 /// A smaller value size limit does not lower the budget further.
 const VALUE_BYTES_MIN: usize = 1024 * 1024;
 
-/// What a transaction may still spend.
+/// The remaining budget of a transaction.
 pub(super) struct TransactionBudget {
     steps: usize,
     growth: usize,

@@ -4,7 +4,7 @@ use super::budget::{Budget, VALUE_STEPS};
 use mlua::{Lua, MultiValue, Table};
 use std::rc::Rc;
 
-type OfBits = fn(u32, u32) -> u32;
+type BitOperation = fn(u32, u32) -> u32;
 
 /// Converts a number to an integer modulo 2^32.
 fn low(number: f64) -> u32 {
@@ -27,7 +27,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     bit.set("tobit", lua.create_function(|_, x: f64| Ok(signed(low(x))))?)?;
     bit.set("bnot", lua.create_function(|_, x: f64| Ok(signed(!low(x))))?)?;
     bit.set("bswap", lua.create_function(|_, x: f64| Ok(signed(low(x).swap_bytes())))?)?;
-    let folds: [(&str, OfBits); 3] =
+    let folds: [(&str, BitOperation); 3] =
         [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
     for (name, fold) in folds {
         let budget = Rc::clone(budget);
@@ -42,7 +42,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
         };
         bit.set(name, lua.create_function(function)?)?;
     }
-    let shifts: [(&str, OfBits); 5] = [
+    let shifts: [(&str, BitOperation); 5] = [
         ("lshift", |x, by| x << by),
         ("rshift", |x, by| x >> by),
         ("arshift", |x, by| (x.cast_signed() >> by).cast_unsigned()),

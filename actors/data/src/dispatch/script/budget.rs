@@ -24,32 +24,32 @@ pub(super) const VALUE_STEPS: u64 = 16;
 pub(super) const RESULTS_MAX: usize = 8_000;
 /// Bytes that one step copies.
 const BYTES_PER_STEP: usize = 16;
-/// Processor time allowed for each step, nanoseconds: three times the usual cost.
+/// Processor time allowed per step: three times the usual cost.
 const STEP_NANOS: u64 = 15;
 /// Steps of library code between two readings of the clock.
 const POLL_STEPS: u64 = 256;
 /// Below this duration wall time stands in for processor time, which takes a system call to read.
 const SHORT: Duration = Duration::from_micros(200);
-/// Stack that a script may use, bytes: half of a thread's. The size of a frame depends on the
-/// build.
+/// The stack that a script may use: half of a thread's. A limit on the depth would not do, because
+/// frame sizes depend on the build.
 const STACK_BYTES: usize = 1024 * 1024;
 
 /// Why a script must end. `pcall` does not catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Halt {
-    /// It has used up its steps or its processor time.
+    /// The script has used up its steps or its processor time.
     Work,
-    /// Its values, a buffer or its reply need too much memory.
+    /// Lua values, a buffer or the reply need too much memory.
     Memory,
-    /// Its keys need too much memory.
+    /// The loaded keys need too much memory.
     KeyMemory,
-    /// It writes, publishes and returns too many bytes.
+    /// The script writes, publishes and returns too many bytes.
     Output,
     /// A command needs a key or a capability that this execution lacks.
     Command,
 }
 
-/// What the running script may still use.
+/// The remaining budget of the running script.
 pub(super) struct Budget {
     granted: Cell<u64>,
     steps: Cell<u64>,
@@ -57,7 +57,7 @@ pub(super) struct Budget {
     unpolled: Cell<u64>,
     /// Bytes that the script may allocate.
     memory: Cell<usize>,
-    /// The limit of the whole interpreter, bytes.
+    /// The memory limit of the whole interpreter, in bytes.
     ceiling: Cell<usize>,
     /// Wall time and processor time at the start.
     started: Cell<(Instant, Duration)>,
@@ -83,7 +83,6 @@ pub(super) fn time_for(steps: u64) -> Duration {
 }
 
 impl Budget {
-    /// An empty budget.
     pub(super) fn new() -> Budget {
         let now = Instant::now();
         Budget {
@@ -99,7 +98,6 @@ impl Budget {
         }
     }
 
-    /// Starts over for the next script.
     pub(super) fn reset(&self, steps: u64, memory: usize, ceiling: usize) {
         let now = Instant::now();
         self.granted.set(steps);
@@ -166,7 +164,7 @@ impl Budget {
         self.stack.get().abs_diff(stack_pointer()) > STACK_BYTES
     }
 
-    /// Appends to a buffer, within both limits.
+    /// Appends to a buffer, within the step and memory limits.
     pub(super) fn append(&self, buffer: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
         self.fit(buffer.len() + bytes.len())?;
         self.spend_bytes(bytes.len())?;
@@ -174,7 +172,6 @@ impl Budget {
         Ok(())
     }
 
-    /// Steps charged so far.
     pub(super) fn spent(&self) -> u64 {
         self.granted.get() - self.steps.get()
     }

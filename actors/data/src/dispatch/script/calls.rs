@@ -27,7 +27,6 @@ const ARGUMENT_BYTES: usize = 16;
 /// A speculative execution may take this multiple of the steps before the first missing key.
 const SPECULATION_FACTOR: u64 = 4;
 
-/// Executes the commands of one script.
 pub(super) struct Commands<'a> {
     exec: &'a mut Execution,
     budget: &'a Budget,
@@ -166,7 +165,6 @@ fn find(name: &[u8]) -> Option<&'static CommandSpec<CommandHandler>> {
     table::find(name).filter(|spec| !spec.name.contains('|')).or_else(listing)
 }
 
-/// Converts Lua values to command arguments.
 fn arguments(input: MultiValue, budget: &Budget) -> mlua::Result<Result<Vec<Bytes>, Failure>> {
     const INVALID: &str = "ERR Lua redis lib command arguments must be strings or integers";
     let (mut args, mut bytes) = (Vec::with_capacity(input.len()), 0);

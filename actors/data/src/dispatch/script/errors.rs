@@ -81,9 +81,9 @@ pub(super) fn is_out_of_memory(lua: &Lua, budget: &Budget, error: &Error) -> boo
 
 /// Like [`is_out_of_memory`], for an error message from the interpreter.
 fn is_out_of_memory_text(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
-    let is_of_stack = |words: &&str| memchr::memmem::find(text, words.as_bytes()).is_some();
+    let is_in_text = |phrase: &&str| memchr::memmem::find(text, phrase.as_bytes()).is_some();
     text == OUT_OF_MEMORY
-        || (budget.is_tight(lua.used_memory()) && STACK_FULL.iter().any(is_of_stack))
+        || (budget.is_tight(lua.used_memory()) && STACK_FULL.iter().any(is_in_text))
 }
 
 /// The text of an error without its position, if that position is in the prelude.

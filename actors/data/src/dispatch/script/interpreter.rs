@@ -71,7 +71,7 @@ struct ScriptState {
     /// After `redis.setresp(3)`.
     resp3: Cell<bool>,
     random: RefCell<Random>,
-    /// None for a user with all permissions.
+    /// `None` for a user with all permissions.
     user: RefCell<Option<Rc<ScriptUser>>>,
 }
 
@@ -83,8 +83,8 @@ pub(super) struct Interpreter {
     globals: Table,
     /// The table in which `redis.call` and `redis.pcall` are set.
     redis: Table,
-    /// In the registry, because a `Function` takes one of the 8,000 slots that also hold the
-    /// arguments of a command.
+    /// Compiled scripts are stored in Lua's registry, because each `Function` handle would take one
+    /// of the 8,000 stack slots that also hold the arguments of a command.
     compiled: HashMap<Bytes, RegistryKey>,
     compiled_bytes: usize,
     budget: Rc<Budget>,
@@ -289,8 +289,8 @@ impl Interpreter {
             let reason = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&reason, line, script, &mut builder)?
         };
-        // The script has taken effect, so its error must not look like a request to execute it
-        // again.
+        // The script has taken effect, so its error must not look like a listing request, which
+        // would execute it again.
         let reply = match reply {
             Frame::Error(text) if text.starts_with(listing::REQUEST_PREFIX) => {
                 Frame::error(format!("ERR {text}"))

@@ -10,7 +10,6 @@ use super::{
 use mlua::{Error, Lua, Table, Value};
 use std::rc::Rc;
 
-/// The nesting limit.
 const DEPTH_MAX: usize = 1_000;
 /// An array up to this length may be sparse. A longer one must be at least half full.
 const SPARSE_SAFE: i64 = 10;
@@ -189,17 +188,18 @@ impl JsonReader<'_> {
     }
 
     /// Skips whitespace, and consumes `byte` if it is next.
-    fn takes(&mut self, byte: u8) -> bool {
+    fn consume(&mut self, byte: u8) -> bool {
         self.space();
-        let comes = self.peek() == Some(byte);
-        self.at += usize::from(comes);
-        comes
+        let is_next = self.peek() == Some(byte);
+        self.at += usize::from(is_next);
+        is_next
     }
 
     fn word(&mut self, word: &str) -> bool {
-        let comes = self.text.get(self.at..).is_some_and(|rest| rest.starts_with(word.as_bytes()));
-        self.at += if comes { word.len() } else { 0 };
-        comes
+        let is_next =
+            self.text.get(self.at..).is_some_and(|rest| rest.starts_with(word.as_bytes()));
+        self.at += if is_next { word.len() } else { 0 };
+        is_next
     }
 
     fn value(&mut self, lua: &Lua, depth: usize) -> mlua::Result<Value> {
@@ -236,15 +236,15 @@ impl JsonReader<'_> {
     fn array(&mut self, lua: &Lua, depth: usize) -> mlua::Result<Table> {
         self.at += 1;
         let array = lua.create_table()?;
-        if self.takes(b']') {
+        if self.consume(b']') {
             return Ok(array);
         }
         for at in 1.. {
             array.raw_seti(at, self.value(lua, depth + 1)?)?;
-            if self.takes(b']') {
+            if self.consume(b']') {
                 break;
             }
-            if !self.takes(b',') {
+            if !self.consume(b',') {
                 return Err(self.unexpected("comma or array end"));
             }
         }
@@ -254,7 +254,7 @@ impl JsonReader<'_> {
     fn object(&mut self, lua: &Lua, depth: usize) -> mlua::Result<Table> {
         self.at += 1;
         let object = lua.create_table()?;
-        if self.takes(b'}') {
+        if self.consume(b'}') {
             return Ok(object);
         }
         loop {
@@ -263,14 +263,14 @@ impl JsonReader<'_> {
                 return Err(self.unexpected("object key string"));
             }
             let key = lua.create_string(self.string()?)?;
-            if !self.takes(b':') {
+            if !self.consume(b':') {
                 return Err(self.unexpected("colon"));
             }
             object.raw_set(key, self.value(lua, depth + 1)?)?;
-            if self.takes(b'}') {
+            if self.consume(b'}') {
                 return Ok(object);
             }
-            if !self.takes(b',') {
+            if !self.consume(b',') {
                 return Err(self.unexpected("comma or object end"));
             }
         }

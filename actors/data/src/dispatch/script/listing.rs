@@ -98,7 +98,7 @@ pub(super) fn eval_listed(exec: &mut Execution, mut args: &[Bytes]) -> CommandRe
     while let [name, database, pattern, names, rest @ ..] = args
         && name == EVAL_LISTED
     {
-        // A large listing moves the script to its own thread.
+        // A large listing exhausts the inline budget, which offloads the script.
         exec.spend(names.len() as u64 * STEPS_PER_BYTE);
 
         exec.listings.push(Rc::new(KeyListing {

@@ -9,7 +9,6 @@ use std::rc::Rc;
 
 /// The nesting limit for encoding. Deeper tables become nil.
 const DEPTH_MAX: usize = 16;
-/// The nesting limit for decoding.
 const READ_DEPTH_MAX: usize = 200;
 
 pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {

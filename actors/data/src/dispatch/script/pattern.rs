@@ -11,12 +11,10 @@
 use super::budget::Budget;
 use std::ops::Range;
 
-/// Captures in one pattern.
 const CAPTURES_MAX: usize = 32;
-/// Steps that are charged together.
+/// Steps are charged to the budget in batches of this size.
 const BATCH_STEPS: usize = 1_024;
 
-/// Why a match has no result.
 #[derive(Debug)]
 pub(super) enum MatchError {
     /// Lua's message for an invalid pattern.
@@ -148,7 +146,6 @@ enum CaptureKind {
     Position,
 }
 
-/// The value of a capture.
 pub(super) enum Capture<'a> {
     Text(&'a [u8]),
     /// Counted from 1.
@@ -383,7 +380,6 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// A part of the subject.
     pub(super) fn text(&self, span: Range<usize>) -> &'a [u8] {
         self.subject.get(span).unwrap_or_default()
     }

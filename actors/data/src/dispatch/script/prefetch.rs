@@ -13,20 +13,20 @@ use crate::{commands::execution::Execution, value::Key};
 
 /// Loaded keys before speculation starts. Small scripts never lock a key that they do not need.
 const KEYS_MIN: usize = 24;
-/// Keys that a transaction may have.
+/// The key limit of a transaction.
 const KEYS_MAX: usize = 1_024;
 /// Guesses per fetch. Wrong ones count toward the transaction's key limit.
 const GUESSES_MAX: usize = 96;
 /// Unused keys above which guesses are dropped.
 const UNUSED_MAX: usize = 32;
-/// The longest key that is guessed, bytes. A wrong guess must be a valid key.
+/// The longest key that is guessed. Even a wrong guess must be a valid key.
 const KEY_BYTES_MAX: usize = 1_024;
 
 /// The keys that an execution lacks.
 pub(super) struct Prefetch {
-    /// The script needs these.
+    /// Keys that the script certainly needs.
     missing: Vec<Key>,
-    /// The script requested these while it was speculating.
+    /// Keys that the script requested while speculating.
     guessed: Vec<Key>,
     /// The number of guesses to fetch.
     batch: usize,
@@ -36,12 +36,14 @@ impl Prefetch {
     /// Starts speculating at the first missing keys. Returns them as the error if the script should
     /// end immediately.
     pub(super) fn start(exec: &mut Execution, missing: Vec<Key>) -> Result<Prefetch, Vec<Key>> {
-        let known = exec.key_count();
-        if known < KEYS_MIN || exec.database().is_err() {
+        let loaded = exec.key_count();
+        if loaded < KEYS_MIN || exec.database().is_err() {
             return Err(missing);
         }
-        // At most double the keys, and leave room for the right ones if all guesses are wrong.
-        let batch = known.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(known + missing.len()) / 2);
+        // Guesses at most double the loaded keys, and take at most half of the remaining key limit,
+        // in case all are wrong.
+        let batch =
+            loaded.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(loaded + missing.len()) / 2);
         assume_absent(exec, &missing);
         Ok(Prefetch { missing, guessed: Vec::new(), batch })
     }

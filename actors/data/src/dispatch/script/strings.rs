@@ -44,7 +44,6 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     Ok(library)
 }
 
-/// One call of a function.
 struct StringCall<'a> {
     lua: &'a Lua,
     budget: &'a Budget,

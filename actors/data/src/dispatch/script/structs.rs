@@ -76,7 +76,7 @@ impl<'a> Items<'a> {
 
     /// Returns the next item, and the padding that aligns it at `offset`.
     fn next(&mut self, offset: usize) -> mlua::Result<Option<(Item, usize)>> {
-        /// The largest integer, bytes.
+        /// The widest integer, in bytes.
         const INTEGER_MAX: usize = 32;
         while let Some((option, rest)) = self.rest.split_first() {
             self.budget.spend(VALUE_STEPS)?;

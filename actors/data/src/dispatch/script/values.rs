@@ -4,14 +4,13 @@ use super::budget::{Budget, VALUE_STEPS};
 use crate::{common::number, frame::Frame, value};
 use mlua::{Error, Lua, LuaString, Table, Value};
 
-/// The nesting limit of a script's result.
 const DEPTH_MAX: usize = 100;
 
 /// Formats a number as Redis does for a command argument.
 pub(super) fn format_argument(number: f64) -> String {
     /// Integral values up to 2^62 are printed with all their digits.
-    const WHOLE_MAX: f64 = 4_611_686_018_427_387_904.0;
-    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
+    const INTEGRAL_MAX: f64 = 4_611_686_018_427_387_904.0;
+    if number.fract() == 0.0 && number.abs() <= INTEGRAL_MAX {
         return (number as i64).to_string();
     }
     number::double(number)

@@ -85,7 +85,7 @@ const SETUP: &str = "set text LARGE|pfadd hll {i}*|hset hash f LARGE LARGE v|hse
 
 type Stored = Vec<(Key, Datum)>;
 
-fn run_on(stored: &Stored, is_read: bool) -> Execution {
+fn execution_on(stored: &Stored, is_read: bool) -> Execution {
     // A router evaluates reads without a limit on values.
     let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
     let mut exec = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
@@ -95,7 +95,7 @@ fn run_on(stored: &Stored, is_read: bool) -> Execution {
 }
 
 fn stored() -> Stored {
-    let mut exec = run_on(&Vec::new(), false);
+    let mut exec = execution_on(&Vec::new(), false);
     let entries = std::iter::repeat_n("xadd streams * f v", 4_000);
     for line in SETUP.split('|').chain(entries).chain(["xreadgroup GROUP g c STREAMS streams >"]) {
         exec.execute(&expand(line, 4_000)).unwrap();
@@ -105,7 +105,7 @@ fn stored() -> Stored {
 
 /// Executes a command and checks the property. Returns its error.
 fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
-    let mut exec = run_on(stored, table::find(&args[0]).unwrap().has("readonly"));
+    let mut exec = execution_on(stored, table::find(&args[0]).unwrap().has("readonly"));
     let before = ALLOCATED.get();
     let (done, changes) = (exec.execute(args), exec.changes());
     let mut reply = Vec::new();
