@@ -172,7 +172,7 @@ fn failed_run_keeps_its_directory_and_says_where() {
         Err(Failure { text: "as asked".to_owned() })
     });
     let Err(failure) = failed else { panic!("a scenario that fails passes") };
-    assert!(failure.text.starts_with("as asked\nagain: SEED=4 "), "{failure}");
+    assert!(failure.text.starts_with("as asked\nreplay: SEED=4 "), "{failure}");
     let dir = kept(&failure);
     assert!(dir.join("data/5554/log").is_file(), "{failure}");
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
@@ -218,7 +218,7 @@ fn node_that_cannot_start_fails_the_run() {
 fn unsupported_command_is_reported() {
     let failed = play(processes(6), |t| t.client("5554").ask("k", Command::Persist).map(|_| ()));
     let Err(failure) = failed else { panic!("a command without a RESP form was sent") };
-    assert!(failure.text.contains("not among the commands"), "{failure}");
+    assert!(failure.text.contains("is not supported on processes"), "{failure}");
     let dir = kept(&failure);
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
 }
