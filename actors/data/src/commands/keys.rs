@@ -305,7 +305,7 @@ fn move_events(events: &mut EventBuilder<'_>) {
 }
 
 fn copy_events(events: &mut EventBuilder<'_>) {
-    let option = events.args.iter().rposition(|arg| args::is(arg, "DB"));
+    let option = events.args.iter().rposition(|arg| args::is(arg, "DB")).filter(|at| *at > 2);
     events.database = option.and_then(|at| Database::parse(events.args.get(at + 1)?).ok());
     events.emit("copy_to", 2);
 }

@@ -343,5 +343,5 @@ fn lmove_events(events: &mut EventBuilder<'_>) {
 }
 
 fn lmpop_events(events: &mut EventBuilder<'_>) {
-    events.emit_popped(if events.has("LEFT") { "lpop" } else { "rpop" });
+    events.emit_popped(if events.chose("LEFT", "RIGHT") { "lpop" } else { "rpop" });
 }

@@ -75,8 +75,11 @@ impl EventBuilder<'_> {
     /// Emits an event for the key after the last `STORE` or `STOREDIST`.
     pub(super) fn emit_stored(&mut self, name: &'static str) {
         let is_store = |arg: &Bytes| args::is(arg, "STORE") || args::is(arg, "STOREDIST");
-        if let Some(at) = self.args.iter().rposition(is_store) {
-            self.emit(name, at + 1);
+        let is_key = |arg: &Bytes| self.keys.iter().any(|key| key.key == arg);
+        let options = self.args.get(2..).unwrap_or_default().windows(2);
+        let store = options.rev().find(|pair| matches!(pair, [a, b] if is_store(a) && is_key(b)));
+        if let Some([_, key]) = store {
+            self.push(name.into(), key.clone());
         }
     }
 
@@ -93,6 +96,13 @@ impl EventBuilder<'_> {
     /// Whether any argument after the first key is `option`.
     pub(super) fn has(&self, option: &str) -> bool {
         self.args.iter().skip(2).any(|arg| args::is(arg, option))
+    }
+
+    /// Whether the last of the arguments `first` and `second` is `first`. Keys come before options,
+    /// so a key with such a name does not count.
+    pub(super) fn chose(&self, first: &str, second: &str) -> bool {
+        let choice = self.args.iter().rfind(|arg| args::is(arg, first) || args::is(arg, second));
+        choice.is_some_and(|arg| args::is(arg, first))
     }
 
     pub(super) fn any_key_exists(&self) -> bool {

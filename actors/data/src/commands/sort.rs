@@ -303,10 +303,8 @@ fn need<'a>(
 /// The natural order of a collection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
-    /// Insertion order, as in a list.
+    /// The order of a list or a sorted set. `DESC` reverses it even without sorting.
     Given,
-    /// By score. `DESC` reverses it even without sorting.
-    Scores,
     /// A set's unspecified order.
     None,
 }
@@ -320,7 +318,7 @@ fn elements(exec: &mut Execution, key: &[u8]) -> Result<(Vec<Bytes>, Order), Sto
     }
     if let Some(set) = content.collection::<SortedSet>() {
         let members = set.iter().map(|(_, member)| member.clone());
-        return Ok((members.collect(), Order::Scores));
+        return Ok((members.collect(), Order::Given));
     }
     let set = content.collection::<Set>().ok_or(WRONG_TYPE)?;
     Ok((set.iter().cloned().collect(), Order::None))
@@ -334,7 +332,7 @@ pub(super) fn sort(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         (sorting.by, sorting.alpha) = (None, true);
     }
     if sorting.keeps_order() {
-        if sorting.descending && order == Order::Scores {
+        if sorting.descending {
             elements.reverse();
         }
         elements = sorting.cut(elements);

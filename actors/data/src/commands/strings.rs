@@ -308,7 +308,7 @@ fn set_events(events: &mut EventBuilder<'_>) {
     let (args, reply) = (events.args, events.reply);
     let existed = events.keys.first().is_some_and(|key| key.before);
     // With GET, the reply is the old value whether or not the condition held.
-    let was_set = match args.iter().skip_while(|arg| !args::is(arg, "IFEQ")).nth(1) {
+    let was_set = match args.iter().skip(3).skip_while(|arg| !args::is(arg, "IFEQ")).nth(1) {
         _ if !set_has(args, "GET") => *reply == Frame::Ok,
         Some(expected) => matches!(reply, Frame::Bulk(old) if old[..] == expected[..]),
         None => !set_has(args, if existed { "NX" } else { "XX" }),

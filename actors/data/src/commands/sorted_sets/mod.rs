@@ -454,13 +454,15 @@ fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 /// Without `NX`, a score may have changed even if the reply counts no new member.
 pub(super) fn zadd_events(events: &mut EventBuilder<'_>) {
-    if !events.has("NX") || events.changed() {
+    let is_option = |arg: &&Bytes| ["NX", "CH", "INCR"].iter().any(|name| args::is(arg, name));
+    let only_adds = events.args.iter().skip(2).take_while(is_option).any(|arg| args::is(arg, "NX"));
+    if !only_adds || events.changed() {
         events.emit("zadd", 1);
     }
 }
 
 fn zmpop_events(events: &mut EventBuilder<'_>) {
-    events.emit_popped(if events.has("MIN") { "zpopmin" } else { "zpopmax" });
+    events.emit_popped(if events.chose("MIN", "MAX") { "zpopmin" } else { "zpopmax" });
 }
 
 #[cfg(test)]
