@@ -38,7 +38,6 @@ struct RemoteCluster {
     last: RefCell<usize>,
 }
 
-/// Serves requests until all senders are dropped.
 pub(super) async fn serve_requests(
     cluster: Cluster,
     mut requests: mpsc::UnboundedReceiver<ApiRequest>,
@@ -48,7 +47,7 @@ pub(super) async fn serve_requests(
     let slots = Arc::new(Semaphore::new(CONCURRENCY));
     while let Some(request) = requests.recv().await {
         let CommandRequest { command, reply, .. } = match request {
-            ApiRequest::Ask(asked) => asked,
+            ApiRequest::Command(request) => request,
             ApiRequest::Watch(key, sender) => {
                 tokio::task::spawn_local(remote.clone().watch(key, sender));
                 continue;

@@ -52,7 +52,6 @@ impl fmt::Debug for JobFunctions {
     }
 }
 
-/// A job sent to the job thread.
 struct JobTask {
     name: String,
     id: String,
@@ -123,7 +122,7 @@ struct JobWorker {
 pub(super) fn start(
     functions: JobFunctions,
     executor: KeyExecutor,
-    mut news: broadcast::Receiver<News>,
+    mut notifications: broadcast::Receiver<News>,
 ) -> Result<(), JoinError> {
     if functions.is_empty() {
         return Ok(());
@@ -133,7 +132,7 @@ pub(super) fn start(
     let worker = Rc::new(JobWorker { executor, tasks, busy, log_limiter: LogLimiter::of(8) });
     tokio::task::spawn_local(async move {
         loop {
-            let name = match news.recv().await {
+            let name = match notifications.recv().await {
                 Ok(News { topic: Topic::Written, name, .. }) => name,
                 Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue,
                 Err(broadcast::error::RecvError::Closed) => return,

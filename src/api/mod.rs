@@ -176,9 +176,9 @@ impl Joining {
                 let node = running.node.clone();
                 let (execute, has_served) =
                     (node.execute.clone(), Arc::new(AtomicBool::new(false)));
-                let (clock, maker) = (Clock::system(), Initiator::Program);
+                let (clock, initiator) = (Clock::system(), Initiator::Program);
                 let transactions =
-                    Transactions::new(NodeId(id), execute.clone(), clock.clone(), maker);
+                    Transactions::new(NodeId(id), execute.clone(), clock.clone(), initiator);
                 let value_bytes_max = cluster.limits.value_bytes;
                 let executor = KeyExecutor { transactions, clock, entities, value_bytes_max };
                 if let Err(error) = jobs::start(jobs, executor.clone(), node.news.subscribe()) {
@@ -308,7 +308,6 @@ impl Ring {
         }
     }
 
-    /// Executes a command and decodes its reply.
     async fn execute<R: DeserializeOwned>(
         &self,
         key: Key,
@@ -355,14 +354,13 @@ impl Ring {
         }
         let (reply, end) = oneshot::channel();
         // If the node has stopped, `reply` is dropped, which is handled below.
-        let _ = self.0.requests.send(ApiRequest::Ask(CommandRequest { key, command, reply }));
+        let _ = self.0.requests.send(ApiRequest::Command(CommandRequest { key, command, reply }));
         end.await.unwrap_or_else(|_| errors::into_reply(None, read))
     }
 }
 
-/// A request from the program to the background thread.
 enum ApiRequest {
-    Ask(CommandRequest),
+    Command(CommandRequest),
     /// Reports the entity's states until the watch is dropped.
     Watch(Key, WatchSender),
 }
@@ -385,7 +383,7 @@ async fn serve_requests(
         let (executor, peers, has_served) =
             (executor.clone(), node.peers.clone(), has_served.clone());
         let CommandRequest { key, command, reply } = match request {
-            ApiRequest::Ask(to_command) => to_command,
+            ApiRequest::Command(request) => request,
             ApiRequest::Watch(key, sender) => {
                 tokio::task::spawn_local(watch::watch(node.clone(), executor, key, sender));
                 continue;
@@ -512,7 +510,7 @@ impl<E: Entity> EntityRef<E> {
         let (key, command) = self.to_command(&message)?;
         let (reply, _) = oneshot::channel();
         let sent =
-            self.ring.0.requests.send(ApiRequest::Ask(CommandRequest { key, command, reply }));
+            self.ring.0.requests.send(ApiRequest::Command(CommandRequest { key, command, reply }));
         sent.map_err(|_| Failed::NotHandled("the node has ended".to_owned()))
     }
 }

@@ -68,7 +68,6 @@ impl<E: Entity> EntityWatch<E> {
 /// The sending half of an [`EntityWatch`].
 pub(super) struct WatchSender {
     states_tx: watch::Sender<Option<EntitySnapshot>>,
-    /// The last version seen.
     pub(super) version: Option<u64>,
 }
 
@@ -101,7 +100,7 @@ pub(super) async fn watch(
     key: Key,
     mut sender: WatchSender,
 ) {
-    let mut news = node.news.subscribe();
+    let mut notifications = node.news.subscribe();
     let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
         if announced.is_none_or(|announced: Instant| announced.elapsed() > WATCH_TTL / 2) {
@@ -119,7 +118,7 @@ pub(super) async fn watch(
         }
         tokio::select! {
             () = sender.closed() => return,
-            notified = timeout(pause, written(&mut news, &key)) => {
+            notified = timeout(pause, written(&mut notifications, &key)) => {
                 pause = if notified.is_ok() { POLL_INTERVALS.0 } else { (pause * 2).min(POLL_INTERVALS.1) };
             }
         }
@@ -127,9 +126,9 @@ pub(super) async fn watch(
 }
 
 /// Waits for a write notification for `key`.
-async fn written(news: &mut Receiver<News>, key: &Key) {
+async fn written(notifications: &mut Receiver<News>, key: &Key) {
     loop {
-        match news.recv().await {
+        match notifications.recv().await {
             Ok(News { topic: Topic::Written, name, .. }) if name[..] == key[..] => return,
             Ok(_) => {}
             // A dropped notification may have been for this key.

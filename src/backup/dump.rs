@@ -42,14 +42,13 @@ pub(crate) fn page_queue() -> (mpsc::Sender<KeysPage>, mpsc::Receiver<KeysPage>)
     mpsc::channel(QUEUED_PAGES)
 }
 
-/// Sends every key of the cluster to `pages`.
 pub(crate) async fn read_cluster(
     cluster: &Cluster,
     pages: mpsc::Sender<KeysPage>,
 ) -> Result<(), Failure> {
     if !all_support_dump(cluster).await {
         let (keys, found) = key_queue(cluster.limits.value_bytes);
-        let servers = Servers::Ring(cluster);
+        let servers = Servers::Cluster(cluster);
         let fetch = async {
             // Moved here, so that the queue closes when this block ends.
             let keys = keys;
@@ -73,12 +72,12 @@ pub(crate) async fn read_cluster(
 /// Whether all reachable nodes support `DYNAMO DUMP`. Older versions do not.
 async fn all_support_dump(cluster: &Cluster) -> bool {
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
-    let knows = cluster.nodes.iter().map(|node| async move {
+    let probes = cluster.nodes.iter().map(|node| async move {
         let mut client = Client::connect(node, password).await.ok()?;
         client.call(&[b"DYNAMO", b"DUMP", b"0", b"0"], REPLY_TIMEOUT).await.ok()
     });
     let unknown = |reply| matches!(reply, Some(Reply::Error(text)) if text.starts_with("ERR unknown subcommand"));
-    !join_all(knows).await.into_iter().any(unknown)
+    !join_all(probes).await.into_iter().any(unknown)
 }
 
 /// Packs individually dumped keys into pages.
@@ -86,8 +85,8 @@ async fn pack(found: KeyReceiver, pages: &mpsc::Sender<KeysPage>) -> Result<(), 
     let mut taken: Vec<QueuedKey> = Vec::new();
     while found.take(&mut taken).await {
         let mut keys = FragmentWriter::default();
-        for (copied, _) in taken.drain(..) {
-            if !keys.add_dumped(copied.database, &copied.key, copied.expires_at, &copied.dump) {
+        for (dumped, _) in taken.drain(..) {
+            if !keys.add_dumped(dumped.database, &dumped.key, dumped.expires_at, &dumped.dump) {
                 return Err(Failure::new("a node returned an invalid dump"));
             }
         }
@@ -163,10 +162,10 @@ impl SliceReader<'_> {
 
     async fn query(&mut self, node: &Node, from: u64, to: u64) -> io::Result<Reply> {
         let client = match self.clients.entry(node.id) {
-            std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(free) => {
+            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
+            std::collections::btree_map::Entry::Vacant(entry) => {
                 let password = self.cluster.password.as_ref().map(|it| it.0.as_str());
-                free.insert(Client::connect(node, password).await?)
+                entry.insert(Client::connect(node, password).await?)
             }
         };
         let [from, to] = [from, to].map(|position| position.to_string());

@@ -16,7 +16,6 @@ const HEADER: &[u8] = b"REDIS0010\xfa\x0ddynamo-backup\x011";
 const PART: &[u8] = b"dynamo-part";
 /// Length of that field: opcode, name length, name, value length and three numbers.
 const PART_FIELD: usize = 1 + 1 + PART.len() + 1 + 3 * 8;
-/// The RDB end-of-file opcode.
 const END: u8 = 0xff;
 /// A part is closed when it reaches this size.
 const PART_BYTES: usize = 1024 * 1024;
@@ -28,7 +27,6 @@ pub(crate) struct BackupWriter<W> {
     sum: FileChecksum,
     part: Vec<u8>,
     keys: u64,
-    /// Bytes written.
     pub(crate) bytes: u64,
 }
 
@@ -91,13 +89,11 @@ pub(crate) struct BackupPart {
     pub(crate) keys: u64,
 }
 
-/// Reads a backup part by part.
 pub(crate) struct BackupReader<R> {
     from: R,
     sum: FileChecksum,
     /// Offset in the file.
     at: u64,
-    /// Parts read.
     parts: u64,
 }
 

@@ -39,11 +39,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Capacity of the queue in keys.
 const QUEUE_KEYS: usize = 4_096;
 /// Limit on the bytes of queued and in-flight keys. A larger key is copied alone.
 const QUEUE_BYTES: u32 = 64 * 1_024 * 1_024;
-/// Timeout for a server's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Attempts before a copy gives up on broken connections or transient errors.
 const ATTEMPTS_MAX: usize = 10;
@@ -105,18 +103,18 @@ impl KeySender {
     }
 
     /// Queues a key once there is capacity. Returns false if the queue is closed.
-    pub(crate) async fn put(&self, copied: DumpedKey) -> bool {
-        let bytes = u32::try_from(copied.key.len() + copied.dump.len()).unwrap_or(u32::MAX);
+    pub(crate) async fn put(&self, dumped: DumpedKey) -> bool {
+        let bytes = u32::try_from(dumped.key.len() + dumped.dump.len()).unwrap_or(u32::MAX);
         let capacity = Arc::clone(&self.capacity).acquire_many_owned(bytes.min(QUEUE_BYTES)).await;
         match capacity {
-            Ok(capacity) => self.keys.send((copied, capacity)).await.is_ok(),
+            Ok(capacity) => self.keys.send((dumped, capacity)).await.is_ok(),
             Err(_) => false,
         }
     }
 }
 
-/// Bytes of a stream's fields and of the owners of its pending entries. A decoded stream shares
-/// these names, and its stored form repeats them.
+/// A lower bound on a stream's stored size: its fields and the consumer names of its pending
+/// entries. The decoded stream shares repeated strings, so it can be far smaller.
 fn shared_bytes(content: &KeyContent) -> usize {
     let KeyContent::Stream(stream) = content else { return 0 };
     let fields = stream.range(..).flat_map(|(_, fields)| fields);
@@ -131,12 +129,11 @@ impl KeyReceiver {
     }
 }
 
-/// Progress counters of a copy.
 #[derive(Default)]
 pub(crate) struct CopyCounts {
     pub(crate) copied: AtomicU64,
     /// Keys that already existed at the target.
-    pub(crate) kept: AtomicU64,
+    pub(crate) existing: AtomicU64,
     /// Keys and other parts of the source that were left out.
     pub(crate) failed: AtomicU64,
     /// Estimated total of keys; 0 if unknown.
@@ -158,7 +155,7 @@ impl CopyCounts {
 
     fn progress(&self) -> String {
         let copied = self.copied.load(Relaxed);
-        let done = copied + self.kept.load(Relaxed) + self.failed.load(Relaxed);
+        let done = copied + self.existing.load(Relaxed) + self.failed.load(Relaxed);
         match self.expected.load(Relaxed) {
             0 => format!("{copied} keys copied"),
             total => {
@@ -185,10 +182,10 @@ impl CopyCounts {
     /// Prints the summary. Fails if anything was left out.
     pub(crate) fn conclude(&self, begun: Instant) -> Result<(), Failure> {
         out::progress("");
-        let [copied, kept, failed] =
-            [&self.copied, &self.kept, &self.failed].map(|count| count.load(Relaxed));
+        let [copied, existing, failed] =
+            [&self.copied, &self.existing, &self.failed].map(|count| count.load(Relaxed));
         out::line(format!(
-            "{copied} keys copied in {:.1} s, {kept} left as they were, {failed} failed",
+            "{copied} keys copied in {:.1} s, {existing} left as they were, {failed} failed",
             begun.elapsed().as_secs_f64()
         ))?;
         match failed {
@@ -221,7 +218,7 @@ mod tests {
 
     #[test]
     fn progress_shows_the_total_if_known() {
-        let counts = CopyCounts { copied: 30.into(), kept: 20.into(), ..CopyCounts::default() };
+        let counts = CopyCounts { copied: 30.into(), existing: 20.into(), ..CopyCounts::default() };
         assert_eq!(counts.progress(), "30 keys copied");
         counts.expected.store(200, Relaxed);
         assert_eq!(counts.progress(), "30 keys copied of about 200 (25 %)");

@@ -14,10 +14,8 @@ use std::{
 };
 use tokio::net::TcpStream;
 
-/// The hash slots of a Redis Cluster.
 const SLOTS: i64 = 16_384;
 
-/// Credentials and TLS settings for all servers of a source.
 pub(crate) struct RedisLogin<'a> {
     pub(crate) user: Option<&'a str>,
     pub(crate) password: Option<&'a str>,

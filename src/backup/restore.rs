@@ -26,7 +26,7 @@ pub(crate) async fn store_all(
     counts: &CopyCounts,
     replace: bool,
 ) -> Result<(), Failure> {
-    let servers = Servers::Ring(cluster);
+    let servers = Servers::Cluster(cluster);
     let stored = (0..WORKERS).map(|index| store(&servers, index, &receiver, counts, replace));
     join_all(stored).await.into_iter().collect()
 }
@@ -43,7 +43,7 @@ async fn store(
     while receiver.take(&mut taken).await {
         for batch in taken.chunk_by(|(one, _), (next, _)| one.database == next.database) {
             let Some((DumpedKey { database, .. }, _)) = batch.first() else { continue };
-            let mut left: Vec<&DumpedKey> = batch.iter().map(|(copied, _)| copied).collect();
+            let mut left: Vec<&DumpedKey> = batch.iter().map(|(dumped, _)| dumped).collect();
             let mut tries = 0;
             while !left.is_empty() {
                 let stored = async {
@@ -58,7 +58,7 @@ async fn store(
                 match ended {
                     Ok(None) => {}
                     Ok(Some(why)) if tries == ATTEMPTS_MAX => {
-                        left.drain(..).for_each(|copied| counts.fail(&copied.key, &why));
+                        left.drain(..).for_each(|dumped| counts.fail(&dumped.key, &why));
                     }
                     // A transient error: the cluster is busy or briefly lacks a quorum.
                     Ok(Some(_)) => sleep(RETRY_DELAY).await,
@@ -89,7 +89,7 @@ async fn restore(
     again: bool,
 ) -> io::Result<Option<String>> {
     let expiries: Vec<String> =
-        left.iter().map(|copied| copied.expires_at.unwrap_or(0).to_string()).collect();
+        left.iter().map(|dumped| dumped.expires_at.unwrap_or(0).to_string()).collect();
     let commands = left.iter().zip(&expiries).map(|(DumpedKey { key, dump, .. }, expiry_arg)| {
         let mut command: Vec<&[u8]> = vec![b"RESTORE", key, expiry_arg.as_bytes(), dump, b"ABSTTL"];
         if replace {
@@ -100,7 +100,7 @@ async fn restore(
     client.send_all(commands, REPLY_TIMEOUT).await?;
     let (mut answered, mut later, mut why) = (0, Vec::new(), None);
     let end = loop {
-        let Some(copied) = left.get(answered) else { break Ok(()) };
+        let Some(dumped) = left.get(answered) else { break Ok(()) };
         match client.read_reply(REPLY_TIMEOUT).await {
             Err(error) => break Err(error),
             Ok(Reply::Simple(_)) => {
@@ -108,15 +108,15 @@ async fn restore(
             }
             Ok(Reply::Error(text)) if text.starts_with("BUSYKEY") => {
                 // On a retry, the earlier attempt has stored the key.
-                let count = if again { &counts.copied } else { &counts.kept };
+                let count = if again { &counts.copied } else { &counts.existing };
                 count.fetch_add(1, Relaxed);
             }
             Ok(Reply::Error(text)) if is_transient(&text) => {
-                later.push(*copied);
+                later.push(*dumped);
                 why = Some(text);
             }
-            Ok(Reply::Error(text)) => counts.fail(&copied.key, &text),
-            Ok(other) => counts.fail(&copied.key, &format!("unexpected reply {other:?}")),
+            Ok(Reply::Error(text)) => counts.fail(&dumped.key, &text),
+            Ok(other) => counts.fail(&dumped.key, &format!("unexpected reply {other:?}")),
         }
         answered += 1;
     };

@@ -32,12 +32,12 @@ const FETCHERS: usize = 8;
 /// Limit on the total length of the key names in one batch.
 const NAMES_BYTES: usize = 64 * 1_024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Reads of a key whose expiry changes each time. The last one is taken as it is.
+/// How often a key is read if its expiry keeps changing. The last read is used.
 const READS_MAX: u8 = 4;
 
 /// The servers to read from or write to. All of them serve the same keys.
 pub(crate) enum Servers<'a> {
-    Ring(&'a Cluster),
+    Cluster(&'a Cluster),
     Redis(&'a RedisServer<'a>),
 }
 
@@ -97,13 +97,11 @@ impl ExpiryCommand {
     }
 }
 
-/// Why fetching stopped.
 enum FetchEnd {
     /// The connection broke. A new one may work.
     Broken(io::Error),
     /// A permanent error.
     Failed(Failure),
-    /// The queue is closed.
     QueueClosed,
 }
 
@@ -124,7 +122,7 @@ impl Servers<'_> {
     pub(crate) async fn connect(&self, from: usize) -> Result<Client, Failure> {
         let mut why = String::new();
         match self {
-            Servers::Ring(cluster) => {
+            Servers::Cluster(cluster) => {
                 let password = cluster.password.as_ref().map(|password| password.0.as_str());
                 let nodes = cluster.nodes.len();
                 for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
@@ -344,12 +342,12 @@ impl Fetcher<'_> {
     }
 
     /// Returns false if the queue is closed.
-    async fn put(&self, copied: DumpedKey) -> bool {
-        if let Servers::Ring(_) = self.servers {
-            return self.keys.put(copied).await;
+    async fn put(&self, dumped: DumpedKey) -> bool {
+        if let Servers::Cluster(_) = self.servers {
+            return self.keys.put(dumped).await;
         }
         // Decoded here, so that the nodes need not know the source's format.
-        let DumpedKey { database, key, expires_at, dump } = copied;
+        let DumpedKey { database, key, expires_at, dump } = dumped;
         match rdb::restore(&dump) {
             Ok(content) => {
                 self.keys.put_content((database, key), expires_at, content, self.counts).await

@@ -31,7 +31,6 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// Timeout for a node's key count.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
@@ -234,7 +233,7 @@ pub(super) async fn restore(
 
 /// Counts the keys of all databases.
 async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
-    let mut client = Servers::Ring(cluster).connect(0).await?;
+    let mut client = Servers::Cluster(cluster).connect(0).await?;
     let mut count = 0;
     for database in Database::all() {
         client.select(database, COUNT_TIMEOUT).await?;

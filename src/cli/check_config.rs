@@ -17,12 +17,12 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
     let hosts: Vec<_> = cluster.nodes.iter().map(Node::hosts).collect();
     let warnings = cluster.tls.as_ref().map(|files| tls::check_files(files, &hosts));
     let warnings = warnings.transpose().map_err(Failure::usage)?;
-    let agreeing = match cluster.replication {
+    let strategy = match cluster.replication {
         Replication::Quorum => format!("reads wait for {read_quorum}, writes for {write_quorum}"),
         Replication::Chain => "chain replication (quorum sizes are ignored)".to_owned(),
     };
     out::line(format!(
-        "{GREEN}{} is valid{PLAIN}: {} nodes, {replicas} replicas of each key, {agreeing}",
+        "{GREEN}{} is valid{PLAIN}: {} nodes, {replicas} replicas of each key, {strategy}",
         cluster.file.display(),
         cluster.nodes.len()
     ))?;
@@ -59,8 +59,8 @@ pub(super) fn run(cluster: &Cluster) -> Result<(), Failure> {
             100.0 * ring.share(id)
         ))?;
     }
-    for doubt in cluster.unreachable() {
-        out::line(format!("{YELLOW}note{PLAIN}: {doubt}"))?;
+    for note in cluster.unreachable() {
+        out::line(format!("{YELLOW}note{PLAIN}: {note}"))?;
     }
     for warning in warnings.into_iter().flatten() {
         out::line(format!("{YELLOW}warning{PLAIN}: {warning}"))?;

@@ -23,7 +23,6 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Advice shown for any file of an append-only log.
 const REPLAY: &str = "start a server on the append-only files, and import from that server";
 
 #[derive(Args, Debug)]
@@ -134,7 +133,7 @@ async fn from_file(path: &Path, keys: &KeySender, counts: &CopyCounts) -> Result
 fn has_empty_log(base: &Path) -> bool {
     let entries = fs::read_dir(base.with_file_name(".")).into_iter().flatten().flatten();
     let logs = entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".incr.aof"));
-    logs.map(|log| fs::metadata(log.path()).map_or(1, |known| known.len())).max() == Some(0)
+    logs.map(|log| fs::metadata(log.path()).map_or(1, |metadata| metadata.len())).max() == Some(0)
 }
 
 /// Queues a key from a file. Returns false if the queue is closed.

@@ -60,7 +60,6 @@ pub(super) fn run(
             text = text.replacen(&format!("\n# {line}"), &format!("\n{line}"), 1);
         }
     }
-    // Validate the text before writing it.
     let environment = Environment::default();
     let cluster = Cluster::parse(path, &text, &environment)?;
     let mode = if cluster.secrets.is_empty() { 0o666 } else { 0o600 };
@@ -182,9 +181,9 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
             1,
         );
     }
-    for (paths, (id, host)) in even_ids(nodes.len()).into_iter().zip(nodes).enumerate() {
+    for (index, (id, host)) in even_ids(nodes.len()).into_iter().zip(nodes).enumerate() {
         // Nodes on the same host need different ports.
-        let before = nodes.iter().take(paths).filter(|other| *other == host).count();
+        let before = nodes.iter().take(index).filter(|other| *other == host).count();
         let address = |port: usize| Address { host: *host, port: (port + 4 * before) as u16 };
         text.push_str(&format!(
             "\n[[node]]\nid = {id}\nclient = \"{}\"\npeer = \"{}\"\nhttp = \"{}\"\n",
@@ -209,7 +208,7 @@ fn even_ids(count: usize) -> Vec<u32> {
         (1..=CANDIDATES).map(|id| (Position::of(id.to_string().as_bytes()).prefix(), id)).collect();
     let step = u64::MAX / count.max(1) as u64;
     let nearest = |wanted: u64| {
-        positions.iter().min_by_key(|(paths, _)| paths.abs_diff(wanted)).map_or(1, |(_, id)| *id)
+        positions.iter().min_by_key(|(at, _)| at.abs_diff(wanted)).map_or(1, |(_, id)| *id)
     };
     (0..count as u64).map(|at| nearest(step / 2 + at * step)).collect()
 }

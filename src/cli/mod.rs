@@ -182,7 +182,6 @@ struct OneNode {
     id: NodeId,
 }
 
-/// Runs the subcommand.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
     let paths = ClusterPaths { config, data_dir };
@@ -230,7 +229,6 @@ fn with_cluster(cluster: &Cluster, paths: &ClusterPaths, command: Command) -> Re
     }
 }
 
-/// Runs an async subcommand on a single-threaded runtime.
 fn in_runtime(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }

@@ -62,7 +62,7 @@ pub(super) fn run(
         exit_with_parent(owner)?;
     }
     if let Some(bytes) = arguments.await_room {
-        await_room(&paths.node_dir(arguments.id), bytes);
+        wait_for_space(&paths.node_dir(arguments.id), bytes);
     }
     let (id, data_dir) = (arguments.id, paths.data_dir.clone());
     let main = async move { server::run(&cluster, id, &data_dir).await };
@@ -77,7 +77,7 @@ pub(super) fn run(
 }
 
 /// Blocks until `bytes` are free. Signals have their default effect meanwhile.
-fn await_room(dir: &Path, bytes: u64) {
+fn wait_for_space(dir: &Path, bytes: u64) {
     for check in 0_u32.. {
         let free = server::free_bytes(dir);
         if check > 0 && free.is_none_or(|free| free >= bytes) {

@@ -13,7 +13,6 @@ use nix::{
 use simpledynamo_protocol::ring::NodeId;
 use std::time::{Duration, Instant};
 
-/// How long a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

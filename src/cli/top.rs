@@ -44,12 +44,10 @@ const CHART_HEIGHT: u16 = 6;
 /// The columns that a narrow window keeps longest. The others follow from left to right.
 const FIRST_COLUMNS: [&str; 7] = ["NODE", "STATE", "OP/S", "P99", "FAILED/S", SUSPECTED, "KEYS"];
 const SUSPECTED: &str = "SUSPECTED BY";
-/// Blanks between two columns.
 const COLUMN_GAP: u16 = 2;
 
 /// How long the slowest request stays on screen, unless a slower one replaces it.
 const SLOWEST_FOR: Duration = Duration::from_secs(60);
-/// Timeout for the list of recent requests.
 const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A request as `/view/requests` lists it.

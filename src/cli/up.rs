@@ -45,7 +45,6 @@ use tokio::{
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often stopping nodes are checked.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often restarted nodes are checked. SIGCHLD reports only children.
@@ -301,17 +300,13 @@ impl Supervisor<'_> {
     }
 }
 
-/// Reports that a node has exited, and how to restart it.
-fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, describe_exit: &str) {
+fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, how: &str) {
     let start = paths.command(&format!("start {id}"));
-    out::note(format!(
-        "{YELLOW}node {id}{PLAIN} (pid {pid}) {describe_exit}; bring it back with: {start}"
-    ));
+    out::note(format!("{YELLOW}node {id}{PLAIN} (pid {pid}) {how}; bring it back with: {start}"));
 }
 
 struct SupervisorSignals {
     stop: StopSignals,
-    /// SIGCHLD.
     child: unix::Signal,
 }
 

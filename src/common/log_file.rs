@@ -33,11 +33,9 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(MODE).open(path)
 }
 
-/// The log file of this process.
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
-    /// Serializes rotation.
     rotation: Mutex<()>,
 }
 

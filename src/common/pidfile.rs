@@ -113,7 +113,6 @@ fn read(path: &Path) -> Option<Pid> {
     Some(Pid::from_raw(pid))
 }
 
-/// Whether `path` still refers to `file`.
 fn refers_to(path: &Path, file: &File) -> bool {
     let (Ok(named), Ok(held)) = (std::fs::metadata(path), file.metadata()) else { return false };
     named.ino() == held.ino() && named.dev() == held.dev()

@@ -53,18 +53,19 @@ pub(super) fn choice<'de, D: Deserializer<'de>>(
 
 pub(super) fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Setting<u32>, D::Error> {
     field(deserializer, |raw| {
-        let number = whole(raw).and_then(|number| u32::try_from(number).ok());
+        let number = integer(raw).and_then(|number| u32::try_from(number).ok());
         number.ok_or_else(|| format!("{raw} is not a count: write a whole number, such as 3"))
     })
 }
 
 pub(super) fn id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Setting<i64>, D::Error> {
     field(deserializer, |raw| {
-        whole(raw).ok_or_else(|| format!("{raw} is not an id: write a whole number, such as 5554"))
+        integer(raw)
+            .ok_or_else(|| format!("{raw} is not an id: write a whole number, such as 5554"))
     })
 }
 
-fn whole(raw: &Value) -> Option<i64> {
+fn integer(raw: &Value) -> Option<i64> {
     match raw {
         Value::Integer(number) => Some(*number),
         Value::String(text) => text.trim().parse().ok(),

@@ -40,7 +40,6 @@ pub(super) struct Finding {
 }
 
 impl ConfigError {
-    /// An error about the whole file.
     pub(super) fn of_file(file: &Path, what: impl Into<String>) -> ConfigError {
         ConfigError { file: file.to_owned(), location: None, what: what.into() }
     }

@@ -10,7 +10,6 @@ use super::{
 use serde::Deserialize;
 use toml::Spanned;
 
-/// An optional value with its span.
 pub(super) type Setting<T> = Option<Spanned<T>>;
 
 #[derive(Debug, Deserialize)]

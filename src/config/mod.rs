@@ -38,7 +38,6 @@ use std::{
     time::Duration,
 };
 
-/// Size limit of `cluster.toml`.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The shipped `cluster.toml`: five nodes on one host.
@@ -69,7 +68,6 @@ pub struct Node {
     pub client: Address,
     pub peer: Address,
     pub http: Address,
-    /// Set if the node uses TLS.
     pub tls: Option<&'static Dialer>,
 }
 
@@ -109,9 +107,7 @@ pub struct Cluster {
     pub durability: Durability,
     pub sync_method: SyncMethod,
     pub limits: Limits,
-    /// The log level.
     pub level: LevelFilter,
-    /// Settings of flow records.
     pub flow: Flow,
     /// Shared secrets for peer authentication; any one is accepted. Not empty if an address is
     /// outside the loopback range.
@@ -120,13 +116,11 @@ pub struct Cluster {
     pub password: Option<Secret>,
     /// Additional passwords accepted during a rotation.
     pub old_passwords: Vec<Secret>,
-    /// The ACL users file.
     pub users_file: Option<PathBuf>,
     pub tls: Option<TlsFiles>,
 }
 
 impl Cluster {
-    /// Reads and validates a file.
     pub fn load(file: &Path, environment: &Environment) -> Result<Cluster, ConfigError> {
         Cluster::read(file, environment)?.load_tls()
     }

@@ -444,19 +444,19 @@ fn two_passwords_allow_rotation() {
 
 #[test]
 fn environment_overrides_the_file() {
-    let hidden = |text: &str| Some(Secret(text.to_owned()));
-    let environment = Environment { secret: hidden("es"), password: hidden("ep") };
+    let secret = |text: &str| Some(Secret(text.to_owned()));
+    let environment = Environment { secret: secret("es"), password: secret("ep") };
     let load = |text: &str, environment: &Environment| {
         Cluster::parse(Path::new("cluster.toml"), text, environment)
     };
     let cluster = load(&open("10.0.0.2:1202", "secret = \"fs\""), &environment).unwrap();
     assert_eq!(
         (cluster.secrets.first(), &cluster.password),
-        (hidden("es").as_ref(), &hidden("ep"))
+        (secret("es").as_ref(), &secret("ep"))
     );
     let printed = format!("{cluster:?}");
     assert!(printed.contains("secrets: [(hidden)]"), "{printed}");
-    let broken = Environment { secret: None, password: hidden("a\nb") };
+    let broken = Environment { secret: None, password: secret("a\nb") };
     assert_eq!(
         load(&three_nodes(""), &broken).unwrap_err().to_string(),
         "cluster.toml: DYNAMO_PASSWORD in the environment has control characters: use printable \

@@ -80,7 +80,6 @@ pub(super) fn syntax(error: &toml::de::Error) -> Finding {
 /// More than any host needs. Each worker costs a thread and its stack.
 const WORKERS_MAX: usize = 64;
 
-/// Validates the whole file.
 pub(super) fn cluster(
     file: &Path,
     raw: ClusterFile,
@@ -282,7 +281,6 @@ fn read_secrets(
     texts.iter().map(|text| valid_secret(text, span.clone(), name)).collect()
 }
 
-/// Validates one secret or password.
 fn valid_secret(text: &str, span: Option<Range<usize>>, name: &str) -> Checked<Secret> {
     if text.is_empty() {
         return fail(span, format!("{name} is empty: write a long random text or remove it"));
@@ -371,7 +369,6 @@ fn times(raw: &ClusterFile) -> Checked<Times> {
     Ok(Times { request, hedge, deadline, grace })
 }
 
-/// Validates a size against its range.
 fn bytes(
     raw: &Setting<SizeText>,
     name: &str,

@@ -31,7 +31,6 @@ pub struct Diagram {
     pub missing: Vec<String>,
 }
 
-/// One participant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Column {
     /// The node id; 0 for the client.
@@ -54,9 +53,7 @@ pub struct Arrow {
     pub at: u64,
     /// Microseconds from send to receive; `None` if the message was not received.
     pub travel: Option<u64>,
-    /// Index of the sender's column.
     pub from: usize,
-    /// Index of the receiver's column.
     pub to: usize,
     /// For example `Accept v8`.
     pub label: String,

@@ -58,7 +58,6 @@ fn plain(text: &str) -> String {
     plain
 }
 
-/// Converts traces to Perfetto (Chrome) trace events.
 #[must_use]
 pub fn perfetto(traces: &[RequestTrace]) -> Value {
     let mut events = Vec::new();

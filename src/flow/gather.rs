@@ -61,7 +61,6 @@ impl RecordFilter {
     }
 }
 
-/// Percent-encodes a query value.
 fn percent(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
     let quoted = text.bytes().map(|byte| {
@@ -161,7 +160,6 @@ pub async fn fetch_new(cluster: &Cluster, wanted: &RecordFilter, index: &mut Tra
     silent
 }
 
-/// One HTTP GET with a timeout.
 pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Result<String> {
     let get = async {
         let mut stream = tls::connect(node.tls, node.http).await?;

@@ -9,7 +9,6 @@ use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{borrow::Cow, fmt, str::FromStr};
 
-/// One parsed flow record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowLine {
     /// The format version.

@@ -11,9 +11,7 @@
 use super::diagram::{Arrow, Diagram, Note, Row, micros};
 use crate::common::date::utc;
 
-/// Maximum width of a diagram.
 pub const WIDTH: usize = 100;
-/// Width of the time column.
 const TIME: usize = 10;
 /// Maximum width of a participant's column.
 const CELL_MAX: usize = 18;

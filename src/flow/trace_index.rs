@@ -2,7 +2,8 @@
 //!
 //! A request's trace consists of its own records, the rounds that it joined, and everything that
 //! these caused (a send, its receive, and so on). The walk stops at other requests and at `Keep`
-//! messages. A round that the request did not join is left out, even if the request waited for it.
+//! messages, which only ask a peer to save its records. A round that the request did not join is
+//! left out, even if the request waited for it.
 
 use super::{infer, line::FlowLine};
 use simpledynamo_actors::flow::{Event, RecordId};
@@ -34,7 +35,6 @@ pub struct RequestTrace {
     pub missing: Vec<String>,
 }
 
-/// A one-line summary of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestSummary {
     pub request: OpId,

@@ -21,7 +21,6 @@ use std::{net::IpAddr, sync::Arc};
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Adds the security headers to every response.
 pub(super) async fn security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     let mut set = |name, value| headers.insert(name, HeaderValue::from_static(value));
@@ -36,12 +35,12 @@ pub(super) async fn security_headers(mut response: Response) -> Response {
 
 /// Middleware against DNS rebinding.
 pub(super) async fn check_host(
-    State(site): State<HttpState>,
+    State(state): State<HttpState>,
     request: Request,
     next: Next,
 ) -> Response {
     let host = request.headers().get(header::HOST).map(|host| host.to_str().unwrap_or("?"));
-    let is_guarded = !site.settings.users.default_is_open();
+    let is_guarded = !state.settings.users.default_is_open();
     if is_guarded || host.is_none_or(is_ip_or_localhost) {
         return next.run(request).await;
     }
@@ -98,12 +97,12 @@ impl Access {
 
 /// Middleware that authenticates the user and checks the route's permissions.
 pub(super) async fn user(
-    State((site, access)): State<(HttpState, Access)>,
+    State((state, access)): State<(HttpState, Access)>,
     request: Request,
     next: Next,
 ) -> Response {
     let given = request.headers().get(header::AUTHORIZATION).map(|value| value.as_bytes());
-    let users = &site.settings.users;
+    let users = &state.settings.users;
     let default = users.default_user();
     let user = given.and_then(|given| authenticate(given, users));
     let Some(user) = user.or_else(|| default.rules().is_open().then_some(default)) else {

@@ -50,12 +50,10 @@ pub(super) struct Exposition {
 }
 
 impl Exposition {
-    /// A counter without labels.
     pub(super) fn counter(&mut self, name: &str, help: &str, count: u64) {
         self.counters(name, help).sample(&[], count);
     }
 
-    /// A gauge without labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.gauges(name, help).sample(&[], value);
     }

@@ -44,14 +44,14 @@ impl FlowQuery {
 }
 
 pub(super) async fn records(
-    State(site): State<HttpState>,
+    State(state): State<HttpState>,
     Query(query): Query<FlowQuery>,
 ) -> Response {
     match query.filter() {
         Err(what) => (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response(),
         Ok(filter) => {
             let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
-            (kind, site.node.flow.lines(&filter)).into_response()
+            (kind, state.node.flow.lines(&filter)).into_response()
         }
     }
 }

@@ -35,7 +35,6 @@ pub struct Load {
     pub sync_p99_micros: Option<u64>,
 }
 
-/// Shared access to the latest [`Load`].
 #[derive(Clone, Default)]
 pub(super) struct LoadHandle(Arc<Mutex<Load>>);
 

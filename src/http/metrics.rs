@@ -1,10 +1,7 @@
 //! `/metrics`: the node's Prometheus metrics.
 //!
-//! Every name starts with `dynamo_` and ends with its unit. Tests compare the names with the table
-//! in the docs, the dashboard and the alerts.
-//!
-//! A command's histogram is omitted until the command is first used. Its counters are always
-//! present.
+//! Tests compare the metric names with the table in the docs, the dashboard and the alerts. A
+//! command's histogram is omitted until the command is first used. Its counters are always present.
 
 use super::{
     exposition::{Exposition, Unit},
@@ -22,7 +19,6 @@ use simpledynamo_protocol::{
 };
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The inputs of [`render`].
 pub(super) struct MetricInputs<'a> {
     pub(super) status: &'a Status,
     pub(super) table: &'a Table,
@@ -110,13 +106,13 @@ fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
 }
 
 fn entities(out: &mut Exposition, inputs: &MetricInputs<'_>) {
-    let known = || {
+    let message_types = || {
         let types = inputs.metrics.entities.iter();
         types.flat_map(|entity| entity.messages.iter().map(|message| (entity.name, message)))
     };
     let help = "Entity messages processed by this node's handlers, by outcome.";
     let mut messages = out.counters("dynamo_entity_messages_total", help);
-    for (entity, MessageType { name, figures, .. }) in known() {
+    for (entity, MessageType { name, figures, .. }) in message_types() {
         for (outcome, count) in [("handled", figures.handled()), ("refused", figures.refused())] {
             messages
                 .sample(&[("entity", &entity), ("message", name), ("outcome", &outcome)], count);
@@ -124,12 +120,12 @@ fn entities(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     }
     let help = "Time spent in entity handlers.";
     let mut time = out.counters("dynamo_entity_handler_seconds_total", help);
-    for (entity, MessageType { name, figures, .. }) in known() {
+    for (entity, MessageType { name, figures, .. }) in message_types() {
         time.sample(&[("entity", &entity), ("message", name)], figures.time().as_secs_f64());
     }
     let help = "Handlers that stalled the node's thread for too long, or timed out.";
     let mut slow = out.counters("dynamo_entity_slow_handlers_total", help);
-    for (entity, MessageType { name, figures, .. }) in known() {
+    for (entity, MessageType { name, figures, .. }) in message_types() {
         slow.sample(&[("entity", &entity), ("message", name)], figures.slow());
     }
 }
@@ -214,8 +210,8 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Messages sent to the peer, by kind.";
     let mut sent = out.counters("dynamo_peer_messages_total", help);
     for link in &traffic.links {
-        for (family, count) in MessageClass::ALL.iter().zip(link.sent) {
-            sent.sample(&[("peer", &link.peer), ("family", &family.name())], count);
+        for (class, count) in MessageClass::ALL.iter().zip(link.sent) {
+            sent.sample(&[("peer", &link.peer), ("family", &class.name())], count);
         }
     }
 }

@@ -91,7 +91,6 @@ impl From<&NodeHandle> for HttpDeps {
 #[derive(Clone, Debug)]
 pub struct HttpSettings {
     pub me: NodeId,
-    /// The node's data directory.
     pub dir: PathBuf,
     pub ring: Ring,
     /// The current addresses of all nodes. A configuration reload updates them.
@@ -120,7 +119,7 @@ pub async fn serve(
     settings: HttpSettings,
     mut stop: watch::Receiver<bool>,
 ) -> std::io::Result<()> {
-    let site = HttpState {
+    let state = HttpState {
         node,
         settings: Arc::new(settings),
         load: load::LoadHandle::default(),
@@ -129,10 +128,10 @@ pub async fn serve(
         started: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
     };
     let bounded =
-        listener::BoundedListener::new(listener, site.settings.tls.clone(), CONNECTIONS_MAX);
-    let sampling = load::run(site.node.metrics.clone(), site.load.clone());
-    let watching = view::run(site.clone());
-    let server = axum::serve(bounded, routes(site)).into_future();
+        listener::BoundedListener::new(listener, state.settings.tls.clone(), CONNECTIONS_MAX);
+    let sampling = load::run(state.node.metrics.clone(), state.load.clone());
+    let watching = view::run(state.clone());
+    let server = axum::serve(bounded, routes(state)).into_future();
     // axum's graceful shutdown would wait for idle connections, and no request needs to finish.
     tokio::select! {
         ended = server => ended,
@@ -143,16 +142,16 @@ pub async fn serve(
     }
 }
 
-fn routes(site: HttpState) -> Router {
+fn routes(state: HttpState) -> Router {
     // Routes that show keys or values also get the DNS rebinding check.
     let shown = Router::new()
         .route("/flow", get(flow::records))
         .merge(site::routes())
         .merge(view::routes())
-        .layer(axum::middleware::from_fn_with_state(site.clone(), auth::check_host));
+        .layer(axum::middleware::from_fn_with_state(state.clone(), auth::check_host));
     let stats = Router::new().route("/status", get(status)).route("/metrics", get(metrics_text));
     let for_users = |routes: Router<HttpState>, access| {
-        let state = (site.clone(), access);
+        let state = (state.clone(), access);
         routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
     for_users(Router::new().route("/ready", get(ready)), Access::Readiness)
@@ -164,11 +163,11 @@ fn routes(site: HttpState) -> Router {
             (StatusCode::NOT_FOUND, what)
         })
         .layer(axum::middleware::map_response(auth::security_headers))
-        .with_state(site)
+        .with_state(state)
 }
 
-async fn ready(State(site): State<HttpState>) -> Response {
-    let Some(report) = site.report().await else { return unavailable() };
+async fn ready(State(state): State<HttpState>) -> Response {
+    let Some(report) = state.report().await else { return unavailable() };
     match ready::not_ready_reason(&report.status, &report.table) {
         None => {
             let disk = ready::disk_short(&report.traffic.disk);
@@ -212,33 +211,34 @@ impl HttpState {
     /// The peers that have recently reported that they do not vote.
     fn peers_without_vote(&self) -> Vec<NodeId> {
         let is_learner = |peer: &NodeId| {
-            let known = self.node.peers.of(*peer);
-            known.is_some_and(|it| !it.condition.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
+            let peer_status = self.node.peers.of(*peer);
+            peer_status
+                .is_some_and(|it| !it.condition.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
         };
         self.settings.ring.nodes().filter(is_learner).collect()
     }
 }
 
-async fn status(State(site): State<HttpState>) -> Response {
-    site.status_page().await.map_or_else(unavailable, |page| Json(page).into_response())
+async fn status(State(state): State<HttpState>) -> Response {
+    state.status_page().await.map_or_else(unavailable, |page| Json(page).into_response())
 }
 
-async fn metrics_text(State(site): State<HttpState>) -> Response {
-    let Some(NodeReport { status, table, traffic }) = site.report().await else {
+async fn metrics_text(State(state): State<HttpState>) -> Response {
+    let Some(NodeReport { status, table, traffic }) = state.report().await else {
         return unavailable();
     };
     let text = metrics::render(&metrics::MetricInputs {
         status: &status,
         table: &table,
         traffic: &traffic,
-        clocks: site.node.peers.clocks(),
-        certificate_end: site.settings.tls.as_ref().map(|tls| tls.expiry().0),
-        damaged_stores: damaged_stores(&site.settings.dir).len(),
-        metrics: &site.node.metrics,
-        flow: site.node.flow.counts(),
-        started: site.started,
+        clocks: state.node.peers.clocks(),
+        certificate_end: state.settings.tls.as_ref().map(|tls| tls.expiry().0),
+        damaged_stores: damaged_stores(&state.settings.dir).len(),
+        metrics: &state.node.metrics,
+        flow: state.node.flow.counts(),
+        started: state.started,
         resident: crate::resp::resident_bytes(),
-        streams: site.feed.streams(),
+        streams: state.feed.streams(),
     });
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }

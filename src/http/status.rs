@@ -27,7 +27,6 @@ pub struct StatusPage {
     pub copied: u64,
     /// Client requests in flight.
     pub in_flight: u64,
-    /// Active coordinators.
     pub coordinators: u64,
     /// Client operations completed since the start.
     pub operations: u64,
@@ -96,11 +95,9 @@ pub struct LinkRow {
     pub sent: BTreeMap<String, u64>,
 }
 
-/// One row of a node's membership table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MemberRow {
     pub id: u32,
-    /// The peer address.
     pub peer: String,
     /// The position on the ring, as 40 hex digits.
     pub position: String,
@@ -121,7 +118,6 @@ impl StatusPage {
         }
     }
 
-    /// All warnings for the operator.
     pub fn warnings(&self) -> impl Iterator<Item = &String> {
         let one = [
             &self.not_ready,
@@ -184,7 +180,7 @@ impl StatusPage {
 }
 
 fn link(link: &LinkStats) -> LinkRow {
-    let sent = MessageClass::ALL.iter().map(|family| family.name().to_owned()).zip(link.sent);
+    let sent = MessageClass::ALL.iter().map(|class| class.name().to_owned()).zip(link.sent);
     LinkRow {
         to: link.peer.0,
         connected: link.connected,

@@ -162,8 +162,7 @@ async fn a_status_of_an_older_version_is_understood() {
     assert_eq!((page.live, page.queued), (3, 0));
 }
 
-/// Head and body of a GET.
-async fn whole(address: SocketAddr, path: &str) -> (String, String) {
+async fn head_and_body(address: SocketAddr, path: &str) -> (String, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -178,7 +177,7 @@ async fn page_and_its_assets_are_served_with_security_headers() {
     let mut open = vec!["/".to_owned()];
     let mut seen = Vec::new();
     while let Some(path) = open.pop() {
-        let (head, body) = whole(address, &path).await;
+        let (head, body) = head_and_body(address, &path).await;
         assert!(head.starts_with("http/1.0 200"), "{path}: {head}");
         for header in [
             "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'",
@@ -255,8 +254,8 @@ async fn event(stream: &mut TcpStream, part: &str) -> serde_json::Value {
         let count = stream.read(&mut bytes).await.unwrap();
         assert_ne!(count, 0, "the stream ended after\n{text}");
         text.push_str(std::str::from_utf8(&bytes[..count]).unwrap());
-        let whole = &text[..text.rfind("\n\n").unwrap_or(0)];
-        let mut events = whole.lines().filter_map(|line| line.strip_prefix("data: "));
+        let complete = &text[..text.rfind("\n\n").unwrap_or(0)];
+        let mut events = complete.lines().filter_map(|line| line.strip_prefix("data: "));
         if let Some(event) = events.find(|event| event.contains(part)) {
             return serde_json::from_str(event).unwrap();
         }
@@ -292,9 +291,9 @@ async fn streams_are_limited_and_end_with_the_node() {
         event(&mut stream, "serving").await;
         streams.push(stream);
     }
-    let (head, _) = whole(address, "/view/ring").await;
+    let (head, _) = head_and_body(address, "/view/ring").await;
     assert!(head.starts_with("http/1.0 503") && head.contains("retry-after"), "{head}");
-    let (_, text) = whole(address, "/metrics").await;
+    let (_, text) = head_and_body(address, "/metrics").await;
     assert!(text.contains(&format!("dynamo_http_streams {}\n", view::STREAMS_MAX)), "{text}");
     stop.send_replace(true);
     for mut stream in streams {

@@ -24,7 +24,6 @@ const UNSENT_BYTES: usize = 64 * 1024;
 /// More array elements than any reply to the commands sent here.
 const ELEMENTS_MAX: usize = 1_000_000;
 
-/// A RESP2 reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Simple(String),
@@ -38,7 +37,6 @@ pub(crate) enum Reply {
 /// Limit on nested arrays. Stream entries need three levels.
 const DEPTH_MAX: usize = 8;
 
-/// A connection to a node or to a Redis server.
 pub(crate) struct Client {
     stream: BufReader<MaybeTlsStream>,
     unsent: Vec<u8>,

@@ -27,7 +27,6 @@ impl Failure {
         Failure { usage: true, output_closed: false, message: message.into() }
     }
 
-    /// Prints the message on standard error.
     pub fn print(&self) {
         if !self.output_closed {
             // The message may quote a file or a node's reply.

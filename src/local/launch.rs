@@ -47,7 +47,6 @@ pub(crate) struct NodeProcess {
     log_start: u64,
 }
 
-/// Whether a node process ends with its parent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProcessLifetime {
     /// Ends with the parent. It has its own process group, so Ctrl-C reaches only the parent.
@@ -60,9 +59,9 @@ pub(crate) enum ProcessLifetime {
 pub(crate) fn launch(
     paths: &ClusterPaths,
     node: &Node,
-    tie: ProcessLifetime,
+    lifetime: ProcessLifetime,
 ) -> Result<NodeProcess, Failure> {
-    launch_program(&std::env::current_exe()?, paths, node, tie)
+    launch_program(&std::env::current_exe()?, paths, node, lifetime)
 }
 
 /// Starts a node with the given executable.
@@ -70,7 +69,7 @@ pub(crate) fn launch_program(
     program: &Path,
     paths: &ClusterPaths,
     node: &Node,
-    tie: ProcessLifetime,
+    lifetime: ProcessLifetime,
 ) -> Result<NodeProcess, Failure> {
     let dir = paths.node_dir(node.id);
     let named = |path: PathBuf| {
@@ -86,7 +85,7 @@ pub(crate) fn launch_program(
     let mut command = Command::new(program);
     command.arg("node").arg(node.id.to_string());
     command.arg("--config").arg(&paths.config).arg("--data-dir").arg(&paths.data_dir);
-    match tie {
+    match lifetime {
         ProcessLifetime::Owned => {
             command.arg("--owner").arg(std::process::id().to_string()).process_group(0)
         }
@@ -131,7 +130,6 @@ impl NodeProcess {
     }
 }
 
-/// Describes how a process ended.
 pub(crate) fn describe_exit(status: ExitStatus) -> String {
     let signal = status.signal().map(nix::sys::signal::Signal::try_from);
     match (status.code(), signal) {

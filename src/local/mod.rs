@@ -19,7 +19,6 @@ const BUILT_IN_NAME: &str = "the built-in cluster.toml";
 /// Default of `--data-dir`.
 pub(crate) const DATA_DIR: &str = "data";
 
-/// The paths of the configuration file and the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterPaths {
     pub(crate) config: PathBuf,

@@ -89,7 +89,6 @@ impl From<ConfigError> for ServeError {
     }
 }
 
-/// A running node with its front ends.
 pub struct RunningNode {
     pub node: NodeHandle,
     id: NodeId,
@@ -137,18 +136,18 @@ pub async fn start(
         }
         _ => node::start(Tcp, settings.clone()).await,
     };
-    let (of_clients, of_http) = acceptors.map(|it| (it.clients, it.http)).unzip();
+    let (client_tls, http_tls) = acceptors.map(|it| (it.clients, it.http)).unzip();
     let (handle, stopper) = started.map_err(|error| cannot_start(id, &error))?;
     let (stop, stopped) = watch::channel(false);
-    let (nodes, known) = watch::channel(cluster.nodes.clone());
+    let (nodes, nodes_rx) = watch::channel(cluster.nodes.clone());
     let http_settings = http::HttpSettings {
         me: id,
         dir: dir.clone(),
         ring: settings.ring.clone(),
-        nodes: known,
+        nodes: nodes_rx,
         users: users.clone(),
         entities,
-        tls: of_http,
+        tls: http_tls,
     };
     if settings.workers > 0 {
         log::info!("keys are spread over {} workers", handle.execute.count());
@@ -161,7 +160,7 @@ pub async fn start(
         me: id,
         write_quorum: settings.write_quorum,
         entities,
-        tls: of_clients,
+        tls: client_tls,
     };
     let mut front_ends = JoinSet::new();
     let http_deps = http::HttpDeps::from(&handle);
@@ -315,7 +314,6 @@ fn abort_on_panic(flow: Reader) {
     }));
 }
 
-/// The error for a front end that ended unexpectedly, which stops the node.
 fn ended_early(how: Result<io::Result<()>, JoinError>) -> ServeError {
     match how {
         Ok(Ok(())) => ServeError::Other("a front end ended unexpectedly".to_owned()),
@@ -392,7 +390,6 @@ pub fn cannot_bind(address: SocketAddr, purpose: &str, id: NodeId, error: &io::E
     }
 }
 
-/// SIGTERM and SIGINT.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,

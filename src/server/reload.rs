@@ -81,8 +81,8 @@ impl Reload {
         let Cluster { nodes, secrets, password, old_passwords, level, .. } = next;
         for node in nodes {
             // This node keeps listening on its old addresses.
-            let known = self.cluster.nodes.iter_mut().filter(|known| known.id != self.me);
-            known.filter(|known| known.id == node.id).for_each(|known| *known = node);
+            let current = self.cluster.nodes.iter_mut().filter(|current| current.id != self.me);
+            current.filter(|current| current.id == node.id).for_each(|current| *current = node);
         }
         (self.cluster.secrets, self.cluster.level) = (secrets, level);
         (self.cluster.password, self.cluster.old_passwords) = (password, old_passwords);

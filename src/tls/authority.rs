@@ -16,13 +16,9 @@ use std::{
     path::Path,
 };
 
-/// File name of the authority's certificate.
 pub const AUTHORITY: &str = "authority.pem";
-/// File name of the nodes' certificate.
 pub const CERTIFICATE: &str = "node.pem";
-/// File name of the nodes' private key.
 pub const KEY: &str = "node.key";
-/// File name of the authority's private key.
 pub const AUTHORITY_KEY: &str = "authority.key";
 
 /// Creates the authority and the node certificate in a new private directory. Fails if the

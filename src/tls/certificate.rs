@@ -36,7 +36,6 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// Loads the trusted root certificates.
 pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
     let mut store = RootCertStore::empty();
     for certificate in certificates(authority)? {
@@ -46,7 +45,6 @@ pub(super) fn trusted(authority: &Path) -> Result<RootCertStore, String> {
     Ok(store)
 }
 
-/// The node's own certificate.
 #[derive(Debug)]
 pub(super) struct Certificate {
     files: TlsFiles,
@@ -172,7 +170,7 @@ impl Certificate {
 /// Returns warnings, or an error if the certificate is unusable.
 pub(crate) fn check_files(files: &TlsFiles, nodes: &[Vec<Host>]) -> Result<Vec<String>, String> {
     let name = files.certificate.display();
-    // A host that only runs commands needs neither file.
+    // A host that only runs the command-line tools needs neither file.
     for file in [&files.certificate, &files.key] {
         if let Err(error) = fs::File::open(file) {
             return Ok(vec![format!("{name} was not checked: {}: {error}", file.display())]);
@@ -210,9 +208,9 @@ impl Validity {
         let Ok(left) = self.end.duration_since(now) else {
             return Some(format!("the certificate {file} has expired: {advice}"));
         };
-        let whole = self.end.duration_since(self.start).unwrap_or_default();
+        let lifetime = self.end.duration_since(self.start).unwrap_or_default();
         let days = left.as_secs() / DAY;
-        let is_soon = left < EXPIRY_WARNING.min(whole / LIFETIME_DIVISOR);
+        let is_soon = left < EXPIRY_WARNING.min(lifetime / LIFETIME_DIVISOR);
         is_soon.then(|| format!("the certificate {file} expires in {days} days: {advice}"))
     }
 }
@@ -235,7 +233,7 @@ impl ResolvesClientCert for Certificate {
 
 fn changed(files: &TlsFiles) -> [Option<SystemTime>; 2] {
     [&files.certificate, &files.key]
-        .map(|file| fs::metadata(file).and_then(|known| known.modified()).ok())
+        .map(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok())
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -181,7 +181,6 @@ impl TlsPort {
     }
 }
 
-/// The TLS settings of a node's three ports.
 pub struct TlsPorts {
     pub clients: TlsPort,
     pub peers: TlsPort,

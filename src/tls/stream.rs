@@ -23,7 +23,6 @@ pub enum MaybeTlsStream {
     Encrypted(Box<Encrypted>),
 }
 
-/// The state of a TLS connection.
 pub enum Encrypted {
     /// The first byte will show whether the peer uses TLS.
     Unknown(TcpStream, TlsAcceptor),

@@ -25,8 +25,8 @@ pub(super) type FileState = (u64, u64, i64, i64);
 
 /// Returns `None` if the file does not exist.
 pub(super) fn state(file: &Path) -> Option<FileState> {
-    let known = fs::metadata(file).ok()?;
-    Some((known.ino(), known.size(), known.mtime(), known.mtime_nsec()))
+    let metadata = fs::metadata(file).ok()?;
+    Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
 }
 
 /// Reads the users of a file. An error names the file, the line and the fix.
@@ -152,7 +152,6 @@ fn folder(file: &Path) -> &Path {
 }
 
 impl UserRuleError {
-    /// Formats the `ACL SETUSER` error for an invalid rule.
     pub(crate) fn setuser_message(self, word: &[u8]) -> String {
         format!("Error in ACL SETUSER modifier '{}': {}", args::text(word), self.text())
     }

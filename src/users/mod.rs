@@ -25,7 +25,6 @@ use std::{
 };
 use user::PasswordHash;
 
-/// The user of clients that give no user name.
 pub(crate) const DEFAULT: Bytes = Bytes::from_static(b"default");
 /// The reserved user name of the cluster's own tools.
 pub(crate) const CLUSTER_USER: Bytes = Bytes::from_static(b"(ring)");
@@ -44,9 +43,9 @@ struct UserTable {
     /// The state of the file when it was last read or written.
     loaded_state: Mutex<Option<file::FileState>>,
     default: Arc<User>,
-    ring: Arc<User>,
+    cluster_user: Arc<User>,
     /// All users except `(ring)`.
-    known: Mutex<BTreeMap<Bytes, Arc<User>>>,
+    by_name: Mutex<BTreeMap<Bytes, Arc<User>>>,
 }
 
 impl Users {
@@ -68,22 +67,21 @@ impl Users {
 
     fn with_file(passwords: Vec<Secret>, file: Option<PathBuf>) -> Users {
         let default = User::new(DEFAULT, configured_default(&passwords));
-        let ring =
+        let cluster_user =
             UserRules { is_on: true, permissions: Permissions::all(), ..UserRules::default() };
-        let known = Mutex::new([(DEFAULT, Arc::clone(&default))].into());
-        let ring = User::new(CLUSTER_USER, ring);
+        let by_name = Mutex::new([(DEFAULT, Arc::clone(&default))].into());
+        let cluster_user = User::new(CLUSTER_USER, cluster_user);
         let passwords = Mutex::new(passwords);
         Users(Arc::new(UserTable {
             passwords,
             file,
             loaded_state: Mutex::default(),
             default,
-            ring,
-            known,
+            cluster_user,
+            by_name,
         }))
     }
 
-    /// Returns the cluster passwords.
     pub(crate) fn passwords(&self) -> Vec<Secret> {
         self.0.passwords.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -104,7 +102,7 @@ impl Users {
 
     /// Returns the number of users, including `default`.
     pub(crate) fn count(&self) -> usize {
-        self.known().len()
+        self.by_name().len()
     }
 
     /// Whether clients may connect without authenticating.
@@ -112,23 +110,21 @@ impl Users {
         self.0.default.rules().is_open()
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Bytes, Arc<User>>> {
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn by_name(&self) -> MutexGuard<'_, BTreeMap<Bytes, Arc<User>>> {
+        self.0.by_name.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn default_user(&self) -> Arc<User> {
         Arc::clone(&self.0.default)
     }
 
-    /// Whether this is one of the cluster passwords.
     pub(crate) fn is_cluster_password(&self, password: &[u8]) -> bool {
         // Compare all passwords, so that timing does not reveal which one matched.
         self.passwords().iter().fold(false, |is, right| is | right.is(password))
     }
 
-    /// Returns the user of the cluster's own tools.
     pub(crate) fn cluster_user(&self) -> Arc<User> {
-        Arc::clone(&self.0.ring)
+        Arc::clone(&self.0.cluster_user)
     }
 
     /// Authenticates a user. Returns `None` if the password is wrong or the user is disabled.
@@ -141,12 +137,12 @@ impl Users {
     }
 
     pub(crate) fn get(&self, name: &[u8]) -> Option<Arc<User>> {
-        self.known().get(name).cloned()
+        self.by_name().get(name).cloned()
     }
 
     /// Returns all users, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
-        self.known().values().cloned().collect()
+        self.by_name().values().cloned().collect()
     }
 
     /// Creates or changes a user, applying all rules or none. Errors have Redis's wording.
@@ -165,15 +161,15 @@ impl Users {
             let start = start.unwrap_or_default();
             format!("Unmatched parenthesis in acl selector starting at '{start}'.")
         })?;
-        let mut known = self.known();
-        let user = known.get(name);
+        let mut by_name = self.by_name();
+        let user = by_name.get(name);
         let mut rules = user.map(|user| (*user.rules()).clone()).unwrap_or_default();
         rules.set_all(&words).map_err(|(word, error)| error.setuser_message(&word))?;
         match user {
             Some(user) => user.replace(rules),
             None => {
                 let name = Bytes::copy_from_slice(name);
-                known.insert(name.clone(), User::new(name, rules));
+                by_name.insert(name.clone(), User::new(name, rules));
             }
         }
         Ok(())
@@ -182,7 +178,7 @@ impl Users {
     /// Deletes a user other than `default`, and returns whether it existed. Its open connections
     /// see it as disabled.
     pub(crate) fn delete(&self, name: &[u8]) -> bool {
-        let removed = if name == DEFAULT { None } else { self.known().remove(name) };
+        let removed = if name == DEFAULT { None } else { self.by_name().remove(name) };
         removed.inspect(|user| user.replace(UserRules::default())).is_some()
     }
 
@@ -201,8 +197,8 @@ impl Users {
             None => configured_default(&self.passwords()),
         };
         read.insert(DEFAULT, default);
-        let mut known = self.known();
-        known.retain(|name, user| {
+        let mut by_name = self.by_name();
+        by_name.retain(|name, user| {
             let stays = read.contains_key(name);
             if !stays {
                 user.replace(UserRules::default());
@@ -210,10 +206,10 @@ impl Users {
             stays
         });
         for (name, rules) in read {
-            match known.get(&name) {
+            match by_name.get(&name) {
                 // Update in place, so that the user's connections stay open.
                 Some(user) => user.replace(rules),
-                None => drop(known.insert(name.clone(), User::new(name, rules))),
+                None => drop(by_name.insert(name.clone(), User::new(name, rules))),
             }
         }
         Ok(())

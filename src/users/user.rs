@@ -59,7 +59,6 @@ impl std::fmt::Debug for PasswordHash {
     }
 }
 
-/// Why an ACL rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UserRuleError {
     Permissions(RuleError),
@@ -154,7 +153,6 @@ impl UserRules {
         Ok(())
     }
 
-    /// Whether the user may log in with this password.
     pub(super) fn accepts(&self, password: &PasswordHash) -> bool {
         // Compare all passwords, so that timing does not reveal which one matched.
         let known = self.passwords.iter().fold(false, |known, right| known | right.is(password));
@@ -221,7 +219,6 @@ impl User {
         *current = Arc::new(rules);
     }
 
-    /// Checks a call against the user's permissions.
     pub(crate) fn check(&self, call: &CommandAccess) -> Result<(), Denial> {
         if self.is_unrestricted() { Ok(()) } else { self.rules().permissions.check(call) }
     }

@@ -87,7 +87,6 @@ impl State {
         next
     }
 
-    /// All successor states.
     fn next(&self, ring: &Ring) -> Vec<State> {
         let mut next = Vec::new();
         for (node, replica) in &self.state_of {

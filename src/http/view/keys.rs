@@ -37,7 +37,6 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The response of `/view/key`.
 #[derive(Serialize)]
 struct KeyLookup {
-    /// The key in hex.
     hex: String,
     /// The position on the ring, as 40 hex digits.
     position: String,
@@ -63,7 +62,6 @@ struct ReplicaView {
 struct RecordView {
     version: u64,
     ballot: String,
-    /// Whether the record is a tombstone.
     deleted: bool,
     /// Unix milliseconds.
     expires_at: Option<u64>,
@@ -80,6 +78,7 @@ struct RecordView {
 struct EntityView {
     /// The state as JSON, if the node knows the entity's type.
     state: Option<String>,
+    /// Messages in the outbox.
     letters: usize,
     timers: usize,
 }
@@ -122,7 +121,7 @@ pub(super) struct KeyQuery {
 
 /// `/view/key/HEX?db=N`
 pub(super) async fn key(
-    State(site): State<HttpState>,
+    State(state): State<HttpState>,
     Path(hex): Path<String>,
     Query(KeyQuery { db }): Query<KeyQuery>,
 ) -> Response {
@@ -136,8 +135,8 @@ pub(super) async fn key(
     let key = database.stored(&name).into_owned();
     let stored_hex = to_hex(&key);
     let position = Position::of(&key);
-    let replicas = site.settings.ring.replicas_of(&key);
-    let pending = replicas.into_iter().map(|node| replica(&site, node, &stored_hex, &key));
+    let replicas = state.settings.ring.replicas_of(&key);
+    let pending = replicas.into_iter().map(|node| replica(&state, node, &stored_hex, &key));
     let replicas = join_all(pending).await;
     let agree = replicas.iter().all(|replica| replica.error.is_none()).then(|| {
         let stamp = |replica: &ReplicaView| {
@@ -154,19 +153,19 @@ pub(super) async fn key(
 }
 
 /// `/view/stored/HEX`: this node's record. `HEX` is the stored key, with its database prefix.
-pub(super) async fn stored(State(site): State<HttpState>, Path(hex): Path<String>) -> Response {
+pub(super) async fn stored(State(state): State<HttpState>, Path(hex): Path<String>) -> Response {
     let Some(key) = from_hex(&hex) else { return no_key() };
-    match local_record(&site, &key).await {
+    match local_record(&state, &key).await {
         Ok(stored) => Json(stored).into_response(),
         Err(_) => unavailable(),
     }
 }
 
-async fn replica(site: &HttpState, node: NodeId, hex: &str, key: &[u8]) -> ReplicaView {
-    let stored = if node == site.settings.me {
-        local_record(site, key).await
+async fn replica(state: &HttpState, node: NodeId, hex: &str, key: &[u8]) -> ReplicaView {
+    let stored = if node == state.settings.me {
+        local_record(state, key).await
     } else {
-        let pending = timeout(PEER_TIMEOUT, peer(site, node, hex)).await;
+        let pending = timeout(PEER_TIMEOUT, peer(state, node, hex)).await;
         pending.unwrap_or_else(|_| Err(format!("no answer within {} ms", PEER_TIMEOUT.as_millis())))
     };
     match stored {
@@ -175,21 +174,21 @@ async fn replica(site: &HttpState, node: NodeId, hex: &str, key: &[u8]) -> Repli
     }
 }
 
-async fn local_record(site: &HttpState, key: &[u8]) -> Result<Option<RecordView>, String> {
-    let pending = site.node.local_get.send(LocalGet { key: Key::from(key) });
+async fn local_record(state: &HttpState, key: &[u8]) -> Result<Option<RecordView>, String> {
+    let pending = state.node.local_get.send(LocalGet { key: Key::from(key) });
     match timeout(RESPONSE_TIMEOUT, pending).await {
         Ok(Ok(record)) => {
-            let entities = site.settings.entities;
+            let entities = state.settings.entities;
             Ok(record.as_ref().map(|record| RecordView::new(key, record, entities)))
         }
         _ => Err("this node's store does not answer".to_owned()),
     }
 }
 
-async fn peer(site: &HttpState, node: NodeId, hex: &str) -> Result<Option<RecordView>, String> {
-    let known = site.settings.nodes.borrow().iter().find(|known| known.id == node).copied();
+async fn peer(state: &HttpState, node: NodeId, hex: &str) -> Result<Option<RecordView>, String> {
+    let known = state.settings.nodes.borrow().iter().find(|known| known.id == node).copied();
     let known = known.ok_or_else(|| "its http address is not known".to_owned())?;
-    let passwords = &site.settings.users.passwords();
+    let passwords = &state.settings.users.passwords();
     let text = client::get(&known, &format!("/view/stored/{hex}"), passwords).await;
     let text = text.map_err(|error| error.to_string())?;
     serde_json::from_str(&text).map_err(|error| error.to_string())
@@ -211,8 +210,8 @@ fn to_hex(bytes: &[u8]) -> String {
 /// `None` if the input is empty, too long or not hex.
 fn from_hex(hex: &str) -> Option<Vec<u8>> {
     let digits = hex.as_bytes();
-    let most = 2 * (KEY_BYTES_MAX + PREFIX_BYTES);
-    if digits.is_empty() || !digits.len().is_multiple_of(2) || digits.len() > most {
+    let max = 2 * (KEY_BYTES_MAX + PREFIX_BYTES);
+    if digits.is_empty() || !digits.len().is_multiple_of(2) || digits.len() > max {
         return None;
     }
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());

@@ -76,21 +76,21 @@ struct RequestList {
 }
 
 /// `/view/requests/own`: this node's command and reply records, as JSON Lines.
-pub(super) async fn own(State(site): State<HttpState>) -> Response {
+pub(super) async fn own(State(state): State<HttpState>) -> Response {
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
     // Two records per request.
-    (kind, site.node.flow.requests(2 * REQUESTS_PER_NODE)).into_response()
+    (kind, state.node.flow.requests(2 * REQUESTS_PER_NODE)).into_response()
 }
 
 /// `/view/requests`
-pub(super) async fn recent(State(site): State<HttpState>) -> Response {
-    let own = || site.node.flow.requests(2 * REQUESTS_PER_NODE);
-    let (texts, silent) = gather(&site, "/view/requests/own", own).await;
+pub(super) async fn recent(State(state): State<HttpState>) -> Response {
+    let own = || state.node.flow.requests(2 * REQUESTS_PER_NODE);
+    let (texts, silent) = gather(&state, "/view/requests/own", own).await;
     let requests = spawn_blocking(move || {
         let index = read(&texts);
         // Skip replies whose command record has been overwritten.
-        let whole = index.summaries().into_iter().filter(|summary| !summary.command.is_empty());
-        let mut requests: Vec<_> = whole.map(RequestRow::from).collect();
+        let complete = index.summaries().into_iter().filter(|summary| !summary.command.is_empty());
+        let mut requests: Vec<_> = complete.map(RequestRow::from).collect();
         requests.reverse();
         requests
     });
@@ -101,7 +101,7 @@ pub(super) async fn recent(State(site): State<HttpState>) -> Response {
 }
 
 /// `/view/request/ID`: a [`Diagram`].
-pub(super) async fn request(State(site): State<HttpState>, Path(id): Path<String>) -> Response {
+pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<String>) -> Response {
     let id = match request_id(&id) {
         Ok(id) => id,
         Err(what) => return (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response(),
@@ -109,7 +109,7 @@ pub(super) async fn request(State(site): State<HttpState>, Path(id): Path<String
     // First find the request's key and time, which narrow the second query.
     let filter = Filter { request: Some(id), most: RECORDS_PER_NODE, ..Filter::default() };
     let path = format!("/flow?request={id}&most={RECORDS_PER_NODE}");
-    let (texts, _) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
+    let (texts, _) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let Ok(summary) = spawn_blocking(move || read(&texts).summary(id)).await else {
         return broken();
     };
@@ -122,16 +122,16 @@ pub(super) async fn request(State(site): State<HttpState>, Path(id): Path<String
         path.push_str("&key=");
         path.push_str(&percent(&summary.key));
     }
-    let (texts, silent) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
+    let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let (drawn, silent) = match draw(texts, id).await {
-        // Some causes carry neither the request id nor the key, such as a chain node's query to its
-        // tail for many reads. Fetch all records of that time.
+        // Some causes carry neither the request id nor the key, such as one query of a chain's tail
+        // for many reads. Fetch all records of that time.
         Ok(Some(drawn)) if !drawn.missing.is_empty() => {
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);
             let path = format!("/flow?most={RECORDS_PER_NODE}&since={since}&until={until}");
             let filter = Filter { since, until, most: RECORDS_PER_NODE, ..Filter::default() };
-            let (texts, silent) = gather(&site, &path, || site.node.flow.lines(&filter)).await;
+            let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
             match draw(texts, id).await {
                 Ok(Some(fuller)) if fuller.missing.len() < drawn.missing.len() => {
                     (Ok(Some(fuller)), silent)
@@ -161,14 +161,14 @@ fn with_silent(mut drawn: Diagram, silent: &[u32]) -> Diagram {
 /// Fetches `path` from all peers, and calls `own` for this node. Also returns the ids of the peers
 /// that did not answer.
 async fn gather(
-    site: &HttpState,
+    state: &HttpState,
     path: &str,
     own: impl FnOnce() -> Vec<u8>,
 ) -> (Vec<String>, Vec<u32>) {
-    let me = site.settings.me;
-    let nodes = site.settings.nodes.borrow().clone();
+    let me = state.settings.me;
+    let nodes = state.settings.nodes.borrow().clone();
     let peers = nodes.iter().filter(|node| node.id != me);
-    let passwords = &site.settings.users.passwords();
+    let passwords = &state.settings.users.passwords();
     let pending = peers.map(async |node: &Node| {
         let text = timeout(PEER_TIMEOUT, client::get(node, path, passwords)).await;
         text.ok().and_then(Result::ok).ok_or(node.id.0)

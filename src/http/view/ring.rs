@@ -61,14 +61,13 @@ impl Default for StatusFeed {
 }
 
 impl StatusFeed {
-    /// The number of open streams.
     pub(in crate::http) fn streams(&self) -> usize {
         STREAMS_MAX - self.slots.available_permits()
     }
 }
 
-pub(super) async fn events(State(site): State<HttpState>) -> Response {
-    let HttpState { feed: StatusFeed { latest, arrived, slots }, stop, .. } = site;
+pub(super) async fn events(State(state): State<HttpState>) -> Response {
+    let HttpState { feed: StatusFeed { latest, arrived, slots }, stop, .. } = state;
     let Ok(permit) = slots.try_acquire_owned() else {
         let what = format!(
             "{STREAMS_MAX} pages are already open on this node: close one, or use another node\n"
@@ -130,7 +129,6 @@ struct NodeView<'a> {
     status: Option<&'a StatusPage>,
 }
 
-/// The last known state of a node.
 struct TrackedNode {
     node: Node,
     position: String,
@@ -151,44 +149,44 @@ struct PollResult {
 }
 
 /// Polls the nodes whenever a browser is connected. Never returns.
-pub(in crate::http) async fn run(site: HttpState) {
+pub(in crate::http) async fn run(state: HttpState) {
     loop {
-        site.feed.arrived.notified().await;
-        watch_ring(&site).await;
+        state.feed.arrived.notified().await;
+        watch_ring(&state).await;
     }
 }
 
-async fn watch_ring(site: &HttpState) {
-    let mut tracked = all_nodes(site);
+async fn watch_ring(state: &HttpState) {
+    let mut tracked = all_nodes(state);
     let mut polls = FuturesUnordered::new();
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while site.feed.latest.receiver_count() > 0 {
+    while state.feed.latest.receiver_count() > 0 {
         tokio::select! {
             _ = ticks.tick() => {
                 for node in &mut tracked {
-                    let known = site.settings.nodes.borrow().iter().find(|it| it.id == node.node.id).copied();
+                    let known = state.settings.nodes.borrow().iter().find(|it| it.id == node.node.id).copied();
                     node.node = known.unwrap_or(node.node);
                 }
                 for (at, node) in tracked.iter_mut().enumerate().filter(|(_, node)| !node.polling) {
                     node.polling = true;
-                    polls.push(poll(site, at, node.node));
+                    polls.push(poll(state, at, node.node));
                 }
-                publish(site, &tracked);
+                publish(state, &tracked);
             }
             Some(poll) = polls.next() => {
                 let changed = tracked.get_mut(poll.at).is_some_and(|node| node.take(poll.took, poll.answer));
                 if changed {
-                    publish(site, &tracked);
+                    publish(state, &tracked);
                 }
             }
         }
     }
 }
 
-fn all_nodes(site: &HttpState) -> Vec<TrackedNode> {
-    let ring: &Ring = &site.settings.ring;
-    let node = |id| site.settings.nodes.borrow().iter().find(|node| node.id == id).copied();
+fn all_nodes(state: &HttpState) -> Vec<TrackedNode> {
+    let ring: &Ring = &state.settings.ring;
+    let node = |id| state.settings.nodes.borrow().iter().find(|node| node.id == id).copied();
     ring.nodes()
         .filter_map(|id| Some((node(id)?, ring.position(id)?)))
         .map(|(node, position)| TrackedNode {
@@ -211,13 +209,16 @@ pub(super) fn ring_fraction(prefix: u64) -> f64 {
     prefix as f64 / 2_f64.powi(64)
 }
 
-async fn poll(site: &HttpState, at: usize, node: Node) -> PollResult {
+async fn poll(state: &HttpState, at: usize, node: Node) -> PollResult {
     let began = Instant::now();
-    let answer = if node.id == site.settings.me {
-        site.status_page().await.ok_or_else(|| io::Error::other("this node's actors do not answer"))
+    let answer = if node.id == state.settings.me {
+        state
+            .status_page()
+            .await
+            .ok_or_else(|| io::Error::other("this node's actors do not answer"))
     } else {
         let pending =
-            timeout(RESPONSE_TIMEOUT, ask_peer(node, &site.settings.users.passwords())).await;
+            timeout(RESPONSE_TIMEOUT, ask_peer(node, &state.settings.users.passwords())).await;
         pending.unwrap_or_else(|_| {
             let what = format!("no answer within {} ms", RESPONSE_TIMEOUT.as_millis());
             Err(io::Error::new(io::ErrorKind::TimedOut, what))
@@ -279,13 +280,13 @@ impl TrackedNode {
     }
 }
 
-fn publish(site: &HttpState, tracked: &[TrackedNode]) {
+fn publish(state: &HttpState, tracked: &[TrackedNode]) {
     let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let nodes = tracked.iter().map(TrackedNode::view).collect();
-    let view = RingView { me: site.settings.me.0, at: millis(at), nodes };
+    let view = RingView { me: state.settings.me.0, at: millis(at), nodes };
     match serde_json::to_string(&view) {
         Ok(text) => {
-            site.feed.latest.send_replace(Arc::from(text));
+            state.feed.latest.send_replace(Arc::from(text));
         }
         Err(error) => log::warn!("cannot serialize the cluster view: {error}"),
     }

@@ -13,7 +13,6 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
 const GROUP: &str = "server";
-/// How often the users file is checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of entries that `ACL LOG` returns by default.
 const DEFAULT_COUNT: usize = 10;

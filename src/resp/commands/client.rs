@@ -5,7 +5,6 @@ use super::{Action, Call, Failure, Frame, Spec, args, client_control, help_reply
 use crate::resp::state::{Session, session::Replies};
 use bytes::Bytes;
 
-/// The limit on the length of a client name or library name.
 const NAME_BYTES_MAX: usize = 1024;
 
 const GROUP: &str = "connection";

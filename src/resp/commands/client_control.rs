@@ -64,7 +64,6 @@ struct KillFilter {
     kind: Option<ClientKind>,
     /// The minimum age, in seconds.
     age: Option<u64>,
-    /// Whether to spare the calling connection.
     skip_me: bool,
 }
 

@@ -34,8 +34,8 @@ const SUBCOMMANDS: &[Spec] = &[
 ];
 
 fn infos(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let selected_specs = selected_specs(call)?.map(|found| found.map_or(Frame::Nil, info));
-    Ok(Action::Reply(Frame::Array(selected_specs.collect())))
+    let specs = selected_specs(call)?.map(|found| found.map_or(Frame::Nil, info));
+    Ok(Action::Reply(Frame::Array(specs.collect())))
 }
 
 fn all_docs(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -57,14 +57,14 @@ fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
 fn selected_specs(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
     /// Limits the reply, which is far longer than the names. The table has fewer entries.
     const NAMES_MAX: usize = 1_024;
-    let selected_specs: Vec<_> = match call.args.get(2..).unwrap_or_default() {
+    let specs: Vec<_> = match call.args.get(2..).unwrap_or_default() {
         [] => call.shared.table.commands().iter().copied().map(Some).collect(),
         names if names.len() <= NAMES_MAX => {
             names.iter().map(|name| call.shared.table.find(name)).collect()
         }
         _ => return Err(format!("ERR more than {NAMES_MAX} command names: ask for fewer").into()),
     };
-    Ok(selected_specs.into_iter())
+    Ok(specs.into_iter())
 }
 
 fn names(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -34,7 +34,6 @@ struct Setting {
     name: &'static str,
     get: fn(&Shared) -> i64,
     set: fn(&Shared, i64),
-    /// The minimum and maximum value.
     range: fn(&Shared) -> (i64, i64),
 }
 

@@ -21,15 +21,15 @@ pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
         let number = std::str::from_utf8(raw).ok().and_then(|text| text.parse::<u64>().ok());
         number.ok_or("ERR a position must be a number from 0 to 18446744073709551615")
     };
-    let ask = ExportKeys { from: position(from)?, to: position(to)? };
+    let request = ExportKeys { from: position(from)?, to: position(to)? };
     let executor = Executor::of(call);
-    Ok(Action::Task(Box::pin(
-        async move { page(&executor, ask).await.unwrap_or_else(Frame::Error) },
-    )))
+    Ok(Action::Task(Box::pin(async move {
+        page(&executor, request).await.unwrap_or_else(Frame::Error)
+    })))
 }
 
-async fn page(executor: &Executor, ask: ExportKeys) -> Result<Frame, Failure> {
-    let page = executor.shared.node.chosen.send(ask).await.map_err(|_| errors::STOPPING)?;
+async fn page(executor: &Executor, request: ExportKeys) -> Result<Frame, Failure> {
+    let page = executor.shared.node.chosen.send(request).await.map_err(|_| errors::STOPPING)?;
     let page = page.map_err(|reason| errors::not_applied(None, reason))?;
     let ExportPage { chosen, doubtful, next } = page;
     let mut found = FragmentWriter::default();

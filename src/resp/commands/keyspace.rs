@@ -113,7 +113,6 @@ async fn all_keys(
 struct Cursor(u64);
 
 impl Cursor {
-    /// The number of low position bits that a cursor drops.
     const DROPPED_BITS: u32 = u64::BITS - 53;
 
     fn of(position: u64) -> Cursor {

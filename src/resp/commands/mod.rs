@@ -68,7 +68,6 @@ pub(super) static TABLE: LazyLock<CommandTable> = LazyLock::new(|| {
     CommandTable::new(groups.into_iter().flatten().chain(DATA.iter()).collect())
 });
 
-/// Builds the reply to a `HELP` subcommand.
 fn help_reply(command: &str, lines: &[&'static str]) -> Result<Action, Failure> {
     let head = format!("{command} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
     let lines = lines.iter().map(|line| Frame::Status((*line).into()));

@@ -17,7 +17,6 @@ use tokio::task::spawn_blocking;
 const LISTINGS_MAX: usize = 1_024;
 /// The memory limit for the key listings of one script.
 const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The page size of a key listing.
 const PAGE_ROWS: u32 = 1_000;
 const GROUP: &str = "scripting";
 const FLAGS: &[&str] = &["noscript", "stale", "skip_monitor", "no_mandatory_keys", "movablekeys"];

@@ -4,7 +4,6 @@ use super::{Action, Call, Failure, Frame, Spec, args, help_reply, spec};
 
 const GROUP: &str = "server";
 const FLAGS: &[&str] = &["admin", "loading", "stale"];
-/// The number of entries that `SLOWLOG GET` returns by default.
 const DEFAULT_COUNT: usize = 10;
 
 pub(super) const COMMANDS: &[Spec] =

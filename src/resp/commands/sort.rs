@@ -22,8 +22,8 @@ use std::pin::pin;
 /// Returns the action for a `SORT` that looks up other keys, or `None` for any other command.
 pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
     let is_sort = matches!(call.spec.name, "sort" | "sort_ro");
-    let sorting = is_sort.then(|| SortOptions::parse(call.args).ok()).flatten()?;
-    if !sorting.looks_up() {
+    let options = is_sort.then(|| SortOptions::parse(call.args).ok()).flatten()?;
+    if !options.looks_up() {
         return None;
     }
     let (executor, args) = (Executor::of(call), owned(call.args));
@@ -39,18 +39,18 @@ pub(super) fn sort(call: &Call<'_>) -> Option<Action> {
 
 impl Executor {
     async fn sort_key_by_key(&self, args: &[Bytes]) -> Result<Frame, Failure> {
-        let sorting = SortOptions::parse(args)?;
-        let mut elements = self.elements(&sorting).await?;
-        if let Some(by) = sorting.weights() {
-            elements = sorting.arrange(self.weigh(&sorting, by, &elements).await?);
+        let options = SortOptions::parse(args)?;
+        let mut elements = self.elements(&options).await?;
+        if let Some(by) = options.weights() {
+            elements = options.arrange(self.weigh(&options, by, &elements).await?);
         }
         let (mut found, mut budget) = (Vec::new(), self.budget());
-        let mut values = pin!(self.look_up(sorting.wanted(), &elements));
+        let mut values = pin!(self.look_up(options.wanted(), &elements));
         while let Some(value) = values.next().await.transpose()? {
             budget.take(value.as_ref().map_or(0, |value| value.len()))?;
             found.push(value);
         }
-        let Some(store) = sorting.store() else {
+        let Some(store) = options.store() else {
             let frames = found.into_iter().map(|item| item.map_or(Frame::Nil, Frame::Bulk));
             return Ok(Frame::Array(frames.collect()));
         };
@@ -60,12 +60,12 @@ impl Executor {
     }
 
     /// Reads the elements of the key to sort, in the order that the command needs.
-    async fn elements(&self, sorting: &SortOptions) -> Result<Vec<Bytes>, Failure> {
+    async fn elements(&self, options: &SortOptions) -> Result<Vec<Bytes>, Failure> {
         let element = |frame| match frame {
             Frame::Bulk(value) => Some(Bytes::from_owner(value)),
             _ => None,
         };
-        match self.execute_without_events(&sorting.elements()).await {
+        match self.execute_without_events(&options.elements()).await {
             Frame::Error(text) => Err(text),
             reply => {
                 Ok(reply.into_parts().unwrap_or_default().into_iter().filter_map(element).collect())
@@ -75,7 +75,7 @@ impl Executor {
 
     async fn weigh(
         &self,
-        sorting: &SortOptions,
+        options: &SortOptions,
         by: &[u8],
         elements: &[Bytes],
     ) -> Result<Vec<WeightedElement>, Failure> {
@@ -83,7 +83,7 @@ impl Executor {
         let mut weights = pin!(self.look_up(std::iter::once(by), elements));
         for element in elements {
             let weight = weights.next().await.transpose()?.flatten();
-            let item = sorting.weigh(element.clone(), weight)?;
+            let item = options.weigh(element.clone(), weight)?;
             budget.take(item.bytes())?;
             weighed.push(item);
         }
@@ -100,10 +100,10 @@ impl Executor {
         let each = elements.iter().flat_map(move |element| {
             patterns.clone().map(move |pattern| (element, sort_lookup(pattern, element)))
         });
-        let fetch = move |(element, sort_lookup): (&'a Bytes, SortLookup<'a>)| {
+        let fetch = move |(element, lookup): (&'a Bytes, SortLookup<'a>)| {
             let executor = executor.clone();
             async move {
-                let (name, command) = match sort_lookup {
+                let (name, command) = match lookup {
                     SortLookup::Element => return Ok(Some(Value::from(&element[..]))),
                     SortLookup::Nothing => return Ok(None),
                     SortLookup::Text(name) => (name, Command::Get),

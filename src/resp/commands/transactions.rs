@@ -25,7 +25,6 @@ const DISCARDED: Failure =
 /// The reply to `EXEC` after a `WATCH` failure that a retry would not fix.
 const UNGUARDED: Failure =
     Failure::Borrowed("EXECABORT Transaction discarded because WATCH was refused.");
-/// The limit on the keys that one connection watches.
 const WATCHED_MAX: usize = 1_024;
 
 const GROUP: &str = "transactions";
@@ -79,7 +78,6 @@ pub(crate) fn refused(session: &Session, spec: &Spec, args: &[Bytes], failure: F
     failure
 }
 
-/// Queues a command for `EXEC`.
 pub(crate) fn queue(call: &Call<'_>) -> Result<Frame, Failure> {
     let transaction = &call.session.transaction;
     let args = match scripting::with_text(call)? {

@@ -415,7 +415,7 @@ impl Client {
 
     fn is_over_shared_limit(&mut self) -> bool {
         let postponed = self.postponed.as_ref().map_or(0, |(request, _)| request.size());
-        let buffered = self.input.len() + self.parser.kept() + postponed;
+        let buffered = self.input.len() + self.parser.partial_bytes() + postponed;
         let total = self.count_unfinished(buffered);
         let limits = &self.shared.settings.limits;
         let ordinary = limits.value_bytes.max(limits.key_bytes);

@@ -92,7 +92,7 @@ pub(super) struct Parser {
     limits: RequestLimits,
     state: ParserState,
     arguments: Vec<Bytes>,
-    kept: usize,
+    partial_bytes: usize,
     too_large: Option<String>,
 }
 
@@ -102,14 +102,14 @@ impl Parser {
             limits,
             state: ParserState::Start,
             arguments: Vec::new(),
-            kept: 0,
+            partial_bytes: 0,
             too_large: None,
         }
     }
 
     /// Returns the memory of the partial request, including the overhead of its arguments.
-    pub(super) fn kept(&self) -> usize {
-        self.kept
+    pub(super) fn partial_bytes(&self) -> usize {
+        self.partial_bytes
     }
 
     /// Returns the next request, or `None` if more input is needed. After an error, the rest of the
@@ -229,13 +229,13 @@ impl Parser {
         if self.too_large.is_some() {
             return false;
         }
-        self.kept += length + ARGUMENT_OVERHEAD;
+        self.partial_bytes += length + ARGUMENT_OVERHEAD;
         let RequestLimits { argument_bytes, command_bytes } = self.limits;
         if length > argument_bytes && !self.fits_as_payload(length) {
             self.too_large = Some(format!(
                 "ERR argument of {length} bytes: the largest value is {argument_bytes} bytes"
             ));
-        } else if self.kept > command_bytes {
+        } else if self.partial_bytes > command_bytes {
             self.too_large = Some(format!(
                 "ERR command of more than {command_bytes} bytes: send fewer keys at a time"
             ));
@@ -243,7 +243,7 @@ impl Parser {
         if self.too_large.is_some() {
             self.arguments.truncate(1);
             self.arguments.shrink_to_fit();
-            self.kept = self.arguments.first().map_or(0, Bytes::len);
+            self.partial_bytes = self.arguments.first().map_or(0, Bytes::len);
         }
         self.too_large.is_none()
     }
@@ -257,7 +257,7 @@ impl Parser {
 
     fn finish(&mut self) -> Request {
         self.state = ParserState::Start;
-        self.kept = 0;
+        self.partial_bytes = 0;
         let arguments = std::mem::take(&mut self.arguments);
         match self.too_large.take() {
             None => Request::Command(arguments),
@@ -389,7 +389,11 @@ pub(crate) fn fuzz(step: usize, bytes: &[u8]) {
             input.extend_from_slice(chunk);
             loop {
                 let next = parser.next(&mut input, false);
-                assert!(parser.kept() <= LIMITS.command_bytes, "{} bytes kept", parser.kept());
+                assert!(
+                    parser.partial_bytes() <= LIMITS.command_bytes,
+                    "{} bytes kept",
+                    parser.partial_bytes()
+                );
                 match next {
                     Ok(Some(request)) => requests.push(request),
                     Ok(None) => break,
@@ -553,7 +557,7 @@ mod tests {
                         Err(_) => break 'parts,
                     }
                 }
-                prop_assert!(parser.kept() <= LIMITS.command_bytes);
+                prop_assert!(parser.partial_bytes() <= LIMITS.command_bytes);
                 prop_assert!(input.len() <= LINE_BYTES_MAX.max(LIMITS.argument_bytes));
             }
         }

@@ -295,10 +295,12 @@ impl Pipeline {
                 let result = result.ok();
                 let took = result.as_ref().map_or(Duration::ZERO, |result| result.took);
                 self.executor.router.record_last(result.as_ref());
-                if let Some(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) = result {
+                if let Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) =
+                    result
+                {
                     let (op, command) = (op.clone(), command.clone());
                     let work =
-                        self.executor.clone().resume(op.key.clone(), command, *word, op.shape);
+                        self.executor.clone().resume(op.key.clone(), command, *txn_reply, op.shape);
                     let since = (Instant::now(), took);
                     slot.state = SlotState::Continued { work: Box::pin(work), op, since };
                     return self.poll_slot(at, cx);

@@ -24,7 +24,6 @@ use simpledynamo_data::{
 };
 use std::sync::Arc;
 
-/// Returns the ACL categories of a command.
 pub(crate) fn categories(spec: &Spec) -> Categories {
     // As in Redis, a container command belongs to no group.
     let group = if spec.subcommands.is_empty() { spec.group } else { "" };

@@ -37,7 +37,6 @@ pub(crate) const UPGRADE_NEEDED: Failure = Failure::Borrowed(
 pub(crate) struct Executor {
     pub(crate) shared: Rc<Shared>,
     pub(crate) router: RouterClient,
-    /// The database of the commands' keys.
     pub(crate) database: Database,
 }
 
@@ -60,7 +59,6 @@ impl Executor {
         self.execute_without_events(args).await
     }
 
-    /// Executes a data command without keyspace notifications.
     pub(crate) async fn execute_without_events(&self, args: &[Bytes]) -> Frame {
         match self.try_execute(args).await {
             Ok(reply) => reply,
@@ -162,7 +160,6 @@ pub(crate) fn reply_of(completed: Option<Completed>, shape: ReplyShape, read: bo
     }
 }
 
-/// The error for a reply that would exceed `max` bytes.
 pub(crate) fn too_long(max: usize, advice: &str) -> Frame {
     Frame::error(format!("ERR the reply would be larger than {max} bytes: {advice}"))
 }

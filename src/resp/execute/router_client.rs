@@ -6,7 +6,6 @@ use simpledynamo_protocol::{command::Command, record::Key};
 use std::rc::Rc;
 use tokio::sync::oneshot;
 
-/// A connection's handle to the node's router.
 #[derive(Clone)]
 pub(crate) struct RouterClient {
     node: NodeHandle,

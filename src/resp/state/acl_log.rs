@@ -121,7 +121,6 @@ impl Default for DenialLog {
 }
 
 impl DenialLog {
-    /// Drops the oldest entries beyond `max_len`.
     pub(crate) fn trim(&self) {
         self.entries.borrow_mut().truncate(usize::try_from(self.max_len.get()).unwrap_or(0));
     }

@@ -83,7 +83,6 @@ pub(crate) fn redacted(spec: &Spec, args: &[Bytes]) -> Vec<Bytes> {
     args.iter().enumerate().map(shown).collect()
 }
 
-/// The counters of one command.
 #[derive(Default)]
 pub(crate) struct CommandCounters {
     pub(crate) calls: Cell<u64>,
@@ -109,7 +108,6 @@ type ByCommand = BTreeMap<*const Spec, (&'static str, Rc<CommandCounters>)>;
 pub(crate) struct CommandStats {
     commands: RefCell<ByCommand>,
     errors: RefCell<BTreeMap<String, u64>>,
-    /// Keyspace hits and misses.
     pub(crate) hits: Cell<u64>,
     pub(crate) misses: Cell<u64>,
 }

@@ -103,7 +103,6 @@ impl Drop for SharedMessage {
     }
 }
 
-/// A connection's subscriptions and unread messages.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     id: u64,
@@ -119,13 +118,11 @@ pub(crate) struct Inbox {
     /// Whether the close was requested because the node is stopping.
     is_graceful: Cell<bool>,
     pub(crate) subscriptions: RefCell<BTreeSet<(Subscription, Bytes)>>,
-    /// The number of `subscriptions` of each kind.
     pub(crate) counts: SubscriptionCounts,
     /// Whether the connection has run `MONITOR`.
     pub(crate) is_monitor: Cell<bool>,
 }
 
-/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subscription {
     Channel,
@@ -216,7 +213,6 @@ impl Inbox {
         Some(message.packed.clone())
     }
 
-    /// Removes and returns all messages.
     pub(crate) fn take(&self) -> Vec<Frame> {
         std::iter::from_fn(|| self.pop()).map(Frame::Packed).collect()
     }

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-/// The number of samples kept per event.
 const SAMPLES_MAX: usize = 160;
 
 /// The samples of one event: the slowest command of each second, and the all-time maximum.

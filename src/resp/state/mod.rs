@@ -60,27 +60,20 @@ use waiters::Waiters;
 /// The size of the read buffer. All connections share it, so an idle connection holds no buffer.
 pub(crate) const READ_BYTES: usize = 64 * 1024;
 
-/// The configuration of the Redis protocol server.
 #[derive(Clone, Debug)]
 pub struct ClientSettings {
-    /// Limits on keys, values, connections and replies.
     pub limits: Limits,
-    /// The ACL users.
     pub users: Users,
     /// The hash ring, for `DYNAMO WHERE`.
     pub ring: Ring,
-    /// This node's id.
     pub me: NodeId,
     /// The size of a write quorum, for `WAIT`.
     pub write_quorum: usize,
-    /// The registered entity types.
     pub entities: EntityTypes,
-    /// The TLS configuration. `None` means plaintext.
     pub tls: Option<TlsPort>,
 }
 
 impl ClientSettings {
-    /// Returns the context for executing a command now.
     pub(crate) fn context(&self) -> Context {
         Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
     }
@@ -119,7 +112,6 @@ pub(crate) struct Shared {
     pub(crate) waiters: Waiters,
     pub(crate) transactions: Transactions,
     pub(crate) clock: Clock,
-    /// The number of blocked clients.
     pub(crate) blocked: Cell<u64>,
     /// The values that clients have given to Redis settings that have no effect here.
     pub(crate) inert_settings: RefCell<BTreeMap<&'static str, String>>,

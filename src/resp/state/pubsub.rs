@@ -36,7 +36,6 @@ pub(crate) const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
 /// Subscribers by connection id.
 type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
-/// The subscribers of a node.
 pub(crate) struct PubSub {
     pub(crate) subscribers: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
     /// The number of names of each kind in `subscribers`.
@@ -185,9 +184,9 @@ impl Shared {
     /// Handles notifications from other nodes: published messages, and wake-ups for blocked
     /// clients. Runs until the node stops.
     pub(crate) async fn receive_notifications(&self) {
-        let mut news = self.node.news.subscribe();
+        let mut notifications = self.node.news.subscribe();
         loop {
-            match news.recv().await {
+            match notifications.recv().await {
                 Ok(News { topic: topic @ (Topic::Channel | Topic::Shard), name, body }) => {
                     self.pubsub.deliver(topic, &name, &body);
                 }

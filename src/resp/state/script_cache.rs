@@ -17,7 +17,6 @@ const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The memory of a cached script in addition to its text.
 const ENTRY_BYTES: usize = 256;
 
-/// The cached scripts of a node, by SHA-1 digest.
 #[derive(Default)]
 pub(crate) struct NodeScripts {
     loaded: RefCell<ScriptCache>,

@@ -149,7 +149,6 @@ impl Session {
         }
     }
 
-    /// Whether the connection is between `MULTI` and `EXEC`.
     pub(crate) fn in_transaction(&self) -> bool {
         self.activity.queued.get().is_some()
     }

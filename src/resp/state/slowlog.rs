@@ -52,7 +52,6 @@ impl SlowLog {
         self.threshold.get() >= 0 && self.max_len.get() > 0
     }
 
-    /// Drops the oldest entries beyond `max_len`.
     pub(crate) fn trim(&self) {
         self.entries.borrow_mut().truncate(usize::try_from(self.max_len.get()).unwrap_or(0));
     }

@@ -13,7 +13,6 @@ use simpledynamo_data::{
 pub(crate) type Spec = CommandSpec<Handler>;
 type HandlerFn = fn(&mut Call<'_>) -> Result<Action, Failure>;
 
-/// How the server executes a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handler {
     Function(HandlerFn),
@@ -56,7 +55,6 @@ pub(crate) const fn container(name: &'static str, subcommands: &'static [Spec]) 
     Spec { subcommands, ..keyless(name, -2, |call| Err(call.wrong_arguments())).flags(&[]) }
 }
 
-/// The server's spec of a data command.
 pub(crate) fn data(data: &'static CommandSpec<CommandHandler>) -> Spec {
     let spec = Spec::read(data.name, data.arity, Handler::Data(data)).flags(data.flags);
     Spec { keys: data.keys, ..spec.about(data.group, data.since, data.summary) }

@@ -48,14 +48,12 @@ impl Transaction {
         self.watched.take();
     }
 
-    /// Whether the name of any queued command satisfies the predicate.
     pub(crate) fn has(&self, predicate: impl Fn(&[u8]) -> bool) -> bool {
         let matches =
             |queued: &QueuedCommand| queued.args.first().is_some_and(|name| predicate(name));
         self.commands.borrow().iter().any(matches)
     }
 
-    /// Visits the name and arguments of each queued command.
     pub(crate) fn each(&self, mut visit: impl FnMut(&Vec<Bytes>)) {
         self.commands.borrow().iter().for_each(|queued| visit(&queued.args));
     }

@@ -32,7 +32,7 @@ fn kind(reply: &str) -> &str {
 #[actix::test]
 async fn a_read_only_user_cannot_bypass_its_key_patterns() {
     let rules = "%R~app:* +@read +@scripting +@transaction +@connection +publish +dynamo -keys";
-    let (_front, mut admin, mut user) = with_user(rules).await;
+    let (_server, mut admin, mut user) = with_user(rules).await;
     for line in ["SET app:1 1", "SET other 2", "RPUSH app:list 1", "SET w_1 7"] {
         admin.ask(line).await;
     }
@@ -91,7 +91,7 @@ async fn a_read_only_user_cannot_bypass_its_key_patterns() {
 #[actix::test]
 async fn a_script_has_the_permissions_of_its_user() {
     let rules = "~app:* &news +eval +evalsha +eval_ro +script +get +set +publish +multi +exec +sort +select";
-    let (_front, mut admin, mut user) = with_user(rules).await;
+    let (_server, mut admin, mut user) = with_user(rules).await;
     admin.ask("SET other 2").await;
     let script = async |user: &mut TestClient, text: &str, rest: &str| {
         user.ask(&format!("EVAL \"{text}\" {rest}")).await
@@ -132,7 +132,7 @@ async fn a_script_has_the_permissions_of_its_user() {
 
 #[actix::test]
 async fn a_transaction_is_checked_when_it_is_queued_and_when_it_is_executed() {
-    let (_front, mut admin, mut user) = with_user("~app:* +get +set +incr +multi +exec").await;
+    let (_server, mut admin, mut user) = with_user("~app:* +get +set +incr +multi +exec").await;
     user.expect("MULTI", "+OK\r\n").await;
     assert_eq!(kind(&user.ask("GET other").await), "key");
     user.expect("SET app:1 1", "+QUEUED\r\n").await;
@@ -222,7 +222,7 @@ async fn a_default_user_may_be_limited_or_off() {
 /// The texts and formats are those of Redis 7.2.
 #[actix::test]
 async fn acl_answers_as_redis_does() {
-    let (_front, mut admin, mut user) = with_user("%R~r &c -@all +get (~s +set)").await;
+    let (_server, mut admin, mut user) = with_user("%R~r &c -@all +get (~s +set)").await;
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
     let lines = admin.ask("ACL LIST").await;
     let line = format!(

@@ -164,7 +164,7 @@ async fn exceeding_a_size_limit_keeps_the_connection_open() {
     let server = TestServer::start(ClientSettings { limits, ..settings() }).await;
     let mut client = server.connect().await;
     let (key, long_key, value, long) = ([b'k'; 100], [b'k'; 101], [b'v'; 1_000], [b'v'; 1_001]);
-    for (words, reply) in [
+    for (args, reply) in [
         (&[&b"SET"[..], &key, &value][..], "+OK\r\n"),
         (&[b"SET", &long_key, b"v"], "-ERR key of 101 bytes: a key has 1 to 100 bytes\r\n"),
         (&[b"SET", b"", b"v"], "-ERR key is empty: a key has 1 to 100 bytes\r\n"),
@@ -176,7 +176,7 @@ async fn exceeding_a_size_limit_keeps_the_connection_open() {
         ),
         (&[b"PING"], "+PONG\r\n"),
     ] {
-        client.send(request(words)).await;
+        client.send(request(args)).await;
         assert_eq!(client.reply().await, reply);
     }
     let reply = client.ask("DYNAMO ALL").await;

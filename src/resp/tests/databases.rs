@@ -13,7 +13,6 @@ async fn two_databases() -> (TestServer, TestClient, TestClient) {
 }
 
 impl TestClient {
-    /// Sends each command and checks its reply.
     async fn run_all(&mut self, lines: &[(&str, &str)]) {
         for (line, reply) in lines {
             self.expect(line, reply).await;
@@ -73,7 +72,7 @@ async fn select_is_refused_until_all_nodes_support_databases() {
 
 #[actix::test]
 async fn a_connection_shows_its_database() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     assert!(three.ask("CLIENT INFO").await.contains(" db=3 "));
     let list = zero.ask("CLIENT LIST").await;
     assert!(list.contains(" db=0 ") && list.contains(" db=3 "), "{list}");
@@ -85,7 +84,7 @@ async fn a_connection_shows_its_database() {
 
 #[actix::test]
 async fn the_key_limit_includes_the_database_prefix() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     let set = |length: usize| request(&[b"SET", &vec![b'k'; length], b"v"]);
     zero.send(set(KEY_BYTES_MAX)).await;
     assert_eq!(zero.reply().await, "+OK\r\n");
@@ -100,7 +99,7 @@ async fn the_key_limit_includes_the_database_prefix() {
 
 #[actix::test]
 async fn listings_and_counts_cover_one_database() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     three.expect("RANDOMKEY", "$-1\r\n").await;
     for number in 0..40 {
         zero.expect(&format!("SET zero:{number} v"), "+OK\r\n").await;
@@ -139,7 +138,7 @@ async fn listings_and_counts_cover_one_database() {
 
 #[actix::test]
 async fn scripts_use_the_database_of_their_client() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     zero.expect("SET k zero", "+OK\r\n").await;
     three
         .run_all(&[
@@ -173,7 +172,7 @@ async fn scripts_use_the_database_of_their_client() {
 
 #[actix::test]
 async fn select_in_a_transaction_applies_to_later_commands() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     // Pipelined commands after `EXEC` use the new database.
     three.send("MULTI\r\nSET a 3\r\nSELECT 5\r\nSET a 5\r\nEXEC\r\nGET a\r\nCLIENT INFO\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "+QUEUED\r\n"] {
@@ -196,7 +195,7 @@ async fn select_in_a_transaction_applies_to_later_commands() {
 #[actix::test]
 async fn a_watched_key_stays_in_its_database() {
     for (change, reply) in [("SET k 0", "*1\r\n+OK\r\n"), ("SET w 3", "*-1\r\n")] {
-        let (_front, mut other, mut three) = two_databases().await;
+        let (_server, mut other, mut three) = two_databases().await;
         three.run_all(&[("WATCH w", "+OK\r\n"), ("SELECT 5", "+OK\r\n")]).await;
         other.run_all(&[("SELECT 5", "+OK\r\n"), ("SET w 5", "+OK\r\n")]).await;
         other.run_all(&[("SELECT 3", "+OK\r\n"), (change, "+OK\r\n")]).await;
@@ -218,7 +217,7 @@ async fn a_blocked_client_is_woken_only_by_its_database() {
 
 #[actix::test]
 async fn keys_move_between_databases() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     zero.run_all(&[
         ("SET a 1 EX 1000", "+OK\r\n"),
         ("MOVE a 3", ":1\r\n"),
@@ -235,7 +234,6 @@ async fn keys_move_between_databases() {
     three.run_all(&[("MGET a b", "*2\r\n$1\r\n1\r\n$1\r\n2\r\n"), ("TTL a", ":1000\r\n")]).await;
     zero.run_all(&[("COPY a a DB 3 REPLACE", ":1\r\n"), ("GET a", "$1\r\n2\r\n")]).await;
     three.run_all(&[("GET a", "$1\r\n2\r\n"), ("COPY a c", ":1\r\n"), ("TTL a", ":-1\r\n")]).await;
-    // `MOVE` inside a transaction.
     three.send("MULTI\r\nMOVE c 0\r\nEXISTS c\r\nEXEC\r\n").await;
     for reply in ["+OK\r\n", "+QUEUED\r\n", "+QUEUED\r\n", "*2\r\n:1\r\n:0\r\n"] {
         assert_eq!(three.reply().await, reply);
@@ -245,7 +243,7 @@ async fn keys_move_between_databases() {
 
 #[actix::test]
 async fn sort_looks_up_keys_of_its_database() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     zero.expect("MSET w:a 1 w:b 2 n:a zero n:b zero", "+OK\r\n").await;
     three.run_all(&[("RPUSH l a b", ":2\r\n"), ("MSET w:a 2 w:b 1 n:a A n:b B", "+OK\r\n")]).await;
     three.expect("SORT l BY w:* GET n:*", "*2\r\n$1\r\nB\r\n$1\r\nA\r\n").await;
@@ -253,7 +251,7 @@ async fn sort_looks_up_keys_of_its_database() {
 
 #[actix::test]
 async fn a_key_that_resembles_a_database_prefix_does_not_collide() {
-    let (_front, mut zero, mut three) = two_databases().await;
+    let (_server, mut zero, mut three) = two_databases().await;
     let lookalike = Database::new(3).unwrap().stored(b"k").into_owned();
     three.expect("SET k three", "+OK\r\n").await;
     zero.send(request(&[b"GET", &lookalike])).await;

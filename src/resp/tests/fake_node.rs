@@ -40,7 +40,6 @@ pub(super) struct FakeState {
     pub(super) max_waiting: usize,
     /// The duration reported for every command.
     pub(super) takes: std::time::Duration,
-    /// The channel for reporting expired keys.
     pub(super) expired: Option<broadcast::Sender<Key>>,
     operations: u64,
 }
@@ -76,7 +75,6 @@ impl FakeState {
         let _ = reply.send(Completed { op, verdict: Verdict::Reply(result), took: self.takes });
     }
 
-    /// Returns the number of commands executed.
     pub(super) fn operations(&self) -> u64 {
         self.operations
     }
@@ -170,7 +168,7 @@ impl Handler<ExportKeys> for FakeNode {
         let state = self.state.borrow();
         let mut found = state.live(from).filter(|(at, _)| *at <= to).peekable();
         let (mut chosen, mut doubtful) = (Vec::new(), Vec::new());
-        // Every second key is reported as doubtful.
+        // Every second key is reported as needing a quorum read.
         for (at, key) in found.by_ref().take(4) {
             if chosen.len() > doubtful.len() {
                 doubtful.push(key);

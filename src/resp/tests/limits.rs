@@ -29,13 +29,13 @@ async fn the_work_of_matching_patterns_is_limited() {
     let server = TestServer::start(settings()).await;
     let (mut listener, mut client) = (server.connect().await, server.connect().await);
     let (long, longest) = (vec![b'a'; 4_097], vec![b'a'; 4_096]);
-    for words in [
+    for args in [
         &[&b"PSUBSCRIBE"[..], &long][..],
         &[b"PUBSUB", b"CHANNELS", &long],
         &[b"CONFIG", b"GET", &long],
         &[b"COMMAND", b"LIST", b"FILTERBY", b"PATTERN", &long],
     ] {
-        client.send(request(words)).await;
+        client.send(request(args)).await;
         assert_eq!(client.reply().await, "-ERR pattern longer than 4096 bytes\r\n");
     }
     listener.send(request(&[b"PSUBSCRIBE", &longest])).await;
@@ -46,8 +46,8 @@ async fn the_work_of_matching_patterns_is_limited() {
     assert!(client.reply().await.starts_with("-ERR a channel name of 100000 bytes is too long"));
 
     let patterns: Vec<_> = (0..256).map(|number| format!("{number:04096}")).collect();
-    let words = ["PSUBSCRIBE"].into_iter().chain(patterns.iter().map(String::as_str));
-    client.send(request(&words.map(str::as_bytes).collect::<Vec<_>>())).await;
+    let args = ["PSUBSCRIBE"].into_iter().chain(patterns.iter().map(String::as_str));
+    client.send(request(&args.map(str::as_bytes).collect::<Vec<_>>())).await;
     assert!(client.reply().await.starts_with("-ERR the patterns of this node would exceed"));
 }
 

@@ -41,7 +41,6 @@ fn settings() -> ClientSettings {
     }
 }
 
-/// A server on a free port.
 struct TestServer {
     address: SocketAddr,
     state: Rc<RefCell<FakeState>>,
@@ -111,7 +110,6 @@ impl TestClient {
         assert_eq!(self.ask(line).await, reply, "{line}");
     }
 
-    /// Returns everything that arrives until the server closes.
     async fn read_to_close(&mut self) -> String {
         // A reset after the last byte also counts as a close.
         let _ = self.stream.read_to_end(&mut self.unread).await;
@@ -130,11 +128,11 @@ async fn until(mut done: impl FnMut() -> bool) {
 }
 
 /// Encodes a request as a RESP array.
-fn request(words: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        bytes.extend_from_slice(word);
+fn request(args: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        bytes.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        bytes.extend_from_slice(arg);
         bytes.extend_from_slice(b"\r\n");
     }
     bytes
@@ -148,8 +146,8 @@ fn frame_length(bytes: &[u8]) -> Option<usize> {
         |count: i64| (0..count).try_fold(end, |at, _| Some(at + frame_length(bytes.get(at..)?)?));
     match bytes[0] {
         b'$' | b'=' if number() >= 0 => {
-            let whole = end + usize::try_from(number()).unwrap() + 2;
-            (bytes.len() >= whole).then_some(whole)
+            let length = end + usize::try_from(number()).unwrap() + 2;
+            (bytes.len() >= length).then_some(length)
         }
         b'*' | b'~' => many(number()),
         b'%' => many(number() * 2),

@@ -16,39 +16,40 @@ const GOLDEN: &str = include_str!("redis-7.0.golden");
 const GOLDEN_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resp/tests/redis-7.0.golden");
 
 /// Sends the golden file's commands, and returns the file's text with the replies received.
-async fn run_all(address: SocketAddr) -> String {
+async fn replay(address: SocketAddr) -> String {
     let mut client = TestClient::connect(address).await;
-    let mut played = String::new();
+    let mut transcript = String::new();
     for line in GOLDEN.lines() {
         if let Some(command) = line.strip_prefix(">> ") {
             client.send(format!("{command}\r\n")).await;
-            let _ = writeln!(played, "{line}");
+            let _ = writeln!(transcript, "{line}");
         } else if let Some(command) = line.strip_prefix("> ") {
             let reply = client.ask(command).await;
-            let _ = writeln!(played, "> {command}");
+            let _ = writeln!(transcript, "> {command}");
             for line in reply.trim_end_matches("\r\n").split("\r\n") {
-                let _ = writeln!(played, "{}", format!("< {}", line.escape_default()).trim_end());
+                let _ =
+                    writeln!(transcript, "{}", format!("< {}", line.escape_default()).trim_end());
             }
         } else if line.starts_with('#') || line.is_empty() {
-            let _ = writeln!(played, "{line}");
+            let _ = writeln!(transcript, "{line}");
         }
     }
-    played
+    transcript
 }
 
 /// The file was recorded from a real Redis; see its header.
 #[actix::test]
 async fn replies_are_those_of_redis() {
     let server = TestServer::start(settings()).await;
-    let played = run_all(server.address).await;
-    let differ: Vec<_> = played
+    let transcript = replay(server.address).await;
+    let differ: Vec<_> = transcript
         .split("\n> ")
         .zip(GOLDEN.split("\n> "))
         .filter(|(ours, theirs)| ours != theirs)
         .map(|(ours, theirs)| format!("ours:\n> {ours}\nRedis':\n> {theirs}"))
         .collect();
     assert!(differ.is_empty(), "{} replies differ\n{}", differ.len(), differ.join("\n"));
-    assert_eq!(played, GOLDEN);
+    assert_eq!(transcript, GOLDEN);
 }
 
 /// Records the golden file from the empty Redis at `REDIS_ADDRESS`.
@@ -56,8 +57,8 @@ async fn replies_are_those_of_redis() {
 #[ignore = "needs a redis-server"]
 async fn record_the_golden_file() {
     let address = std::env::var("REDIS_ADDRESS").expect("REDIS_ADDRESS is host:port");
-    let played = run_all(address.parse().unwrap()).await;
-    std::fs::write(GOLDEN_PATH, played).unwrap();
+    let transcript = replay(address.parse().unwrap()).await;
+    std::fs::write(GOLDEN_PATH, transcript).unwrap();
 }
 
 #[actix::test]
@@ -152,7 +153,7 @@ async fn multi_key_commands_are_atomic() {
     }
     // No intent or refusal of a transaction remains.
     let is_free = |row: &Record| match &row.datum {
-        Datum::Locked(held) => held.intents.is_empty() && held.refused.is_empty(),
+        Datum::Locked(locked) => locked.intents.is_empty() && locked.refused.is_empty(),
         _ => true,
     };
     until(|| server.state.borrow().rows.values().all(is_free)).await;

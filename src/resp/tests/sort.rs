@@ -5,20 +5,20 @@ use super::{TestClient, TestServer, request, settings};
 /// Fills the list `l` and the set `s` with 1 to `count`. The weights `w:N` and `h:N` decrease as N
 /// grows.
 async fn fill(client: &mut TestClient, count: usize) {
-    let ask = async |client: &mut TestClient, words: &[String]| {
-        let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
-        client.send(request(&words)).await;
+    let ask = async |client: &mut TestClient, args: &[String]| {
+        let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+        client.send(request(&args)).await;
         client.reply().await
     };
     let numbers = || (1..=count).map(|number| number.to_string());
     for (name, key) in [("RPUSH", "l"), ("SADD", "s")] {
-        let words = [name.to_owned(), key.to_owned()].into_iter().chain(numbers());
-        assert_eq!(ask(client, &words.collect::<Vec<_>>()).await, format!(":{count}\r\n"));
+        let args = [name.to_owned(), key.to_owned()].into_iter().chain(numbers());
+        assert_eq!(ask(client, &args.collect::<Vec<_>>()).await, format!(":{count}\r\n"));
     }
     let pairs =
         (1..=count).flat_map(|number| [format!("w:{number}"), format!("{}", count - number)]);
-    let words: Vec<_> = std::iter::once("MSET".to_owned()).chain(pairs).collect();
-    assert_eq!(ask(client, &words).await, "+OK\r\n");
+    let args: Vec<_> = std::iter::once("MSET".to_owned()).chain(pairs).collect();
+    assert_eq!(ask(client, &args).await, "+OK\r\n");
     for number in 1..=count {
         client.expect(&format!("HSET h:{number} f {}", count - number), ":1\r\n").await;
     }

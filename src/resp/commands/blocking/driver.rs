@@ -24,7 +24,6 @@ const PROBES_MAX: usize = 256;
 const BATCH_MAX: usize = 64;
 /// The pause after a batch. Writes to one key during the pause share a notification.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
-/// The interval at which expired leases are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Drives the wait queues. Never returns.
@@ -90,7 +89,7 @@ async fn send_messages(shared: &Shared) {
             // A timeout means that the next sweep is due.
             let _ = timeout_at(sweep_at, messages_due.notified()).await;
         } else {
-            messages.into_iter().for_each(|news| shared.node.broadcast.do_send(Broadcast(news)));
+            messages.into_iter().for_each(|it| shared.node.broadcast.do_send(Broadcast(it)));
             sleep(BATCH_PAUSE).await;
         }
     }

@@ -28,7 +28,6 @@ use simpledynamo_protocol::message::{News, Topic};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The longest time that `DYNAMO WATCH` blocks.
 pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial polling interval of `DYNAMO WATCH`. It polls because the replicas may not know of
 /// the watcher yet.

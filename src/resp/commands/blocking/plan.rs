@@ -29,7 +29,6 @@ use std::{ops::Range, time::Duration};
 /// The longest timeout, in seconds.
 const TIMEOUT_MAX: f64 = 1e15;
 
-/// A parsed blocking command.
 pub(super) struct WaitPlan {
     /// The name and the arguments before the keys.
     head: Vec<Bytes>,

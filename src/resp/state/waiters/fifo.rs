@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// Items in the order of their first push.
 pub(super) struct UniqueFifo<T> {
     order: VecDeque<T>,
     members: BTreeSet<T>,
@@ -15,7 +14,6 @@ impl<T> Default for UniqueFifo<T> {
 }
 
 impl<T: Clone + Ord> UniqueFifo<T> {
-    /// Appends an item, unless it is queued already.
     pub(super) fn push(&mut self, item: &T) {
         if self.members.insert(item.clone()) {
             self.order.push_back(item.clone());

@@ -152,7 +152,6 @@ impl Leases {
         !self.notifications.is_empty()
     }
 
-    /// Returns the next key to notify the other nodes about.
     pub(super) fn next_notification(&mut self) -> Option<Key> {
         self.notifications.pop()
     }
@@ -199,7 +198,6 @@ impl Leases {
         (local, remote)
     }
 
-    /// Removes the expired leases.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.leases.retain(|_, lease| lease.until > now);
         self.bytes = self.leases.keys().map(bytes_of).sum();

@@ -26,7 +26,6 @@ use tokio::{
 /// The memory of a waiter per key, in addition to the key itself, in bytes.
 const KEY_OVERHEAD: usize = 512;
 
-/// The blocked clients of a node.
 #[derive(Default)]
 pub(crate) struct Waiters {
     pub(crate) queues: RefCell<WaitQueues>,

@@ -48,9 +48,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// What the waiters of a queue need from their key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Demand {
-    /// An element of a list.
     List,
-    /// A member of a sorted set.
     SortedSet,
     /// An entry that has not been delivered to this consumer group.
     Group(Bytes),
@@ -145,7 +143,6 @@ struct WaitQueue {
     announced: Instant,
 }
 
-/// All wait queues of a node.
 #[derive(Default)]
 pub(crate) struct WaitQueues {
     queues: BTreeMap<QueueId, WaitQueue>,
@@ -191,7 +188,7 @@ impl WaitQueues {
             let entry = queue.entries.entry(waiter.arrival).or_insert(entry);
             entry.after = entry.after.min(after);
             let is_oldest = queue.entries.keys().next() == Some(&waiter.arrival);
-            // A queue of watchers has no probes that would renew its announcement.
+            // A queue of entity watchers has no probes that would renew its announcement.
             if is_oldest || queue.announced + POLL_MAX <= waiter.arrival.0 {
                 self.announcements.push(id);
             }
@@ -243,7 +240,7 @@ impl WaitQueues {
         self.wake(key);
     }
 
-    /// Schedules the probes, and wakes the watchers, of a key that may have changed.
+    /// Schedules the probes, and wakes the entity watchers, of a key that may have changed.
     pub(crate) fn wake(&mut self, key: &Key) {
         let queues = self.queues.range((key.clone(), Demand::FIRST)..);
         let mut ids = Vec::new();
@@ -388,7 +385,6 @@ impl WaitQueues {
         messages
     }
 
-    /// Removes the expired leases.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.leases.sweep(now);
     }
