@@ -2,7 +2,7 @@
 //! that begins with `#` is a comment.
 
 use super::{
-    RULES_BYTES_MAX,
+    DEFAULT, RULES_BYTES_MAX,
     user::{PasswordHash, UserRuleError, UserRules, is_valid_name},
 };
 use bytes::Bytes;
@@ -108,13 +108,13 @@ pub(super) fn redacted(word: &[u8]) -> String {
     }
 }
 
-/// Formats users as the text of a file, omitting the passwords in `hidden`.
+/// Formats users as the text of a file, omitting the `hidden` passwords of `default`.
 pub(super) fn lines<'a>(
     users: impl Iterator<Item = (&'a Bytes, &'a UserRules)>,
     hidden: &[PasswordHash],
 ) -> Vec<u8> {
     let line = |(name, rules): (&Bytes, &UserRules)| {
-        let rules = rules.describe(|password| !hidden.contains(password));
+        let rules = rules.describe(|password| *name != DEFAULT || !hidden.contains(password));
         [b"user ", &name[..], b" ", &rules, b"\n"].concat()
     };
     users.flat_map(line).collect()

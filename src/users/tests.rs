@@ -143,6 +143,15 @@ fn a_file_is_written_and_read_again() {
 }
 
 #[test]
+fn a_user_with_the_cluster_password_keeps_it_in_the_file() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("users.acl");
+    fs::write(&file, "user app on >shared +@all\n").unwrap();
+    Users::load(vec!["shared".into()], &file).unwrap().save().unwrap();
+    assert!(Users::load(Vec::new(), &file).unwrap().log_in(b"app", b"shared").is_some());
+}
+
+#[test]
 fn a_default_user_without_changes_is_left_to_cluster_toml() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
