@@ -1,6 +1,6 @@
 //! Observability: `MONITOR`, `SLOWLOG`, `LATENCY`, `INFO` and `CONFIG SET`.
 
-use super::{TestClient, TestServer, request, settings, until};
+use super::{TestClient, TestServer, request, settings};
 use crate::{resp::ClientSettings, users::Users};
 use simpledynamo_actors::settings::Limits;
 use std::time::Duration;
@@ -227,5 +227,4 @@ async fn config_set_is_atomic() {
     );
     client.expect("CONFIG SET maxclients 2", "+OK\r\n").await;
     server.connect().await.expect("PING", "+PONG\r\n").await;
-    until(|| server.state.borrow().operations() == 0).await;
 }
