@@ -160,7 +160,7 @@ fn clients_are_refused_when_two_of_three_are_gone(t: &mut impl Cluster) -> Resul
 }
 
 /// The directory that a failed run kept.
-fn kept(failure: &Failure) -> PathBuf {
+fn kept_directory(failure: &Failure) -> PathBuf {
     let (_, dir) = failure.text.rsplit_once("kept in ").unwrap_or_default();
     PathBuf::from(dir)
 }
@@ -173,7 +173,7 @@ fn failed_run_keeps_its_directory_and_says_where() {
     });
     let Err(failure) = failed else { panic!("a scenario that fails passes") };
     assert!(failure.text.starts_with("as asked\nreplay: SEED=4 "), "{failure}");
-    let dir = kept(&failure);
+    let dir = kept_directory(&failure);
     assert!(dir.join("data/5554/log").is_file(), "{failure}");
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
 }
@@ -210,7 +210,7 @@ fn node_that_cannot_start_fails_the_run() {
     });
     let Err(failure) = failed else { panic!("a node without a directory starts") };
     assert!(failure.text.contains("cannot write"), "{failure}");
-    let dir = kept(&failure);
+    let dir = kept_directory(&failure);
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
 }
 
@@ -219,6 +219,6 @@ fn unsupported_command_is_reported() {
     let failed = play(processes(6), |t| t.client("5554").ask("k", Command::Persist).map(|_| ()));
     let Err(failure) = failed else { panic!("a command without a RESP form was sent") };
     assert!(failure.text.contains("is not supported on processes"), "{failure}");
-    let dir = kept(&failure);
+    let dir = kept_directory(&failure);
     fs::remove_dir_all(&dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
 }
