@@ -16,7 +16,7 @@ use std::{collections::VecDeque, env, error::Error, future::pending, io, thread}
 use tokio::sync::mpsc;
 
 /// Lines of history that a room keeps.
-const MARKER_RETENTION: usize = 100;
+const LINES_MAX: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Room {
@@ -35,7 +35,7 @@ impl Handle<Say> for Room {
     type Reply = ();
     fn handle(&mut self, Say { name, text }: Say, _: &mut Cx<Self>) {
         self.lines.push_back(format!("{name}: {text}"));
-        if self.lines.len() > MARKER_RETENTION {
+        if self.lines.len() > LINES_MAX {
             self.lines.pop_front();
             self.forgotten += 1;
         }

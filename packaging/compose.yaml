@@ -1,16 +1,16 @@
-# A ring of three containers on one machine. In this folder, with two long random words:
+# A cluster of three containers on one host. Run in this folder, with two long random strings:
 #
 #   DYNAMO_SECRET=… DYNAMO_PASSWORD=… docker compose up
 #
-# Clients connect to 127.0.0.1, ports 11108, 11112 and 11116; the page is at port 13108.
+# Clients connect to 127.0.0.1, ports 11108, 11112 and 11116; the web page is at port 13108.
 x-node: &node
   image: simpledynamo
   build:
     context: ..
     dockerfile: packaging/Containerfile
   environment:
-    DYNAMO_SECRET: ${DYNAMO_SECRET:?what nodes prove to each other}
-    DYNAMO_PASSWORD: ${DYNAMO_PASSWORD:?what clients give}
+    DYNAMO_SECRET: ${DYNAMO_SECRET:?the secret that authenticates nodes to each other}
+    DYNAMO_PASSWORD: ${DYNAMO_PASSWORD:?the password for clients}
   restart: unless-stopped
 
 services:

@@ -107,9 +107,9 @@ fn visit(config: &Path) -> Vec<u64> {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let counter = || ring.get::<Counter>("all");
-        let asked =
+        let replies =
             futures::future::join_all((0..40).map(|_| async { counter().ask(Add(1)).await })).await;
-        let counts: Vec<u64> = asked.into_iter().collect::<Result<_, _>>().unwrap();
+        let counts: Vec<u64> = replies.into_iter().collect::<Result<_, _>>().unwrap();
         let (first, again) =
             (counter().once("one").ask(Add(1)).await, counter().once("one").ask(Add(1)).await);
         assert_eq!(first, again, "the id was not remembered");

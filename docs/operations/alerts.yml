@@ -1,5 +1,5 @@
-# Alert rules for Prometheus: `rule_files: [alerts.yml]`. They expect one scrape job named `dynamo`, and a scrape a
-# minute or more often: a range of a rate has room for three.
+# Alert rules for Prometheus: `rule_files: [alerts.yml]`. They expect one scrape job named `dynamo`, with an interval
+# of at most a minute, so that the range of each rate spans three scrapes.
 groups:
   - name: simpledynamo
     rules:
@@ -10,7 +10,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "Every key is still served while one node is gone; of a key's three nodes two are needed. Bring it back before another fails: dynamo start ID."
+          description: "All keys remain available, because each needs only two of its three replicas. Restart the node before another fails: dynamo start ID."
 
       - alert: DynamoTwoNodesDown
         expr: count(up{job="dynamo"} == 0) >= 2
@@ -19,7 +19,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} nodes do not answer"
-          description: "Keys that two of them hold are refused with -NOQUORUM until one is back."
+          description: "Keys with two replicas down are refused with -NOQUORUM until one is back."
 
       - alert: DynamoNotServing
         expr: dynamo_phase{phase="serving"} == 0
@@ -27,8 +27,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} starts or learns for five minutes"
-          description: "Starting: it waits for all other nodes. Learning: it copies back what it lost, and does not vote meanwhile; its log says from whom it waits."
+          summary: "{{ $labels.instance }} has been starting or learning for five minutes"
+          description: "A starting node waits for all other nodes. A learner copies back lost data and does not vote meanwhile; its log names the peers that it waits for. See docs/recovery.md."
 
       - alert: DynamoNotReady
         expr: dynamo_ready == 0 and on (instance) dynamo_phase{phase="serving"} == 1
@@ -37,7 +37,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot serve all of its ranges"
-          description: "Too few of the nodes that share them answer this one and vote. Its /ready says which, and why."
+          description: "Too few replicas of some ranges are reachable and voting. The node's /ready page names them and gives the reason."
 
       - alert: DynamoBehind
         expr: dynamo_level == 0
@@ -45,8 +45,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has not caught up for ten minutes"
-          description: "It answers correctly, but what it missed is on fewer nodes than it should be."
+          summary: "{{ $labels.instance }} has been out of sync for ten minutes"
+          description: "Replies are still correct, but the writes that the node missed have too few replicas."
 
       - alert: DynamoSuspected
         expr: sum by (peer) (dynamo_peer_suspected) >= 2
@@ -54,8 +54,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "node {{ $labels.peer }} is silent to {{ $value }} others"
-          description: "Dead, paused, cut off, or its machine starves. Its keys go to their next replica."
+          summary: "node {{ $labels.peer }} is suspected by {{ $value }} peers"
+          description: "The node is dead, paused, partitioned, or on an overloaded host. Its keys fail over to their next replica."
 
       - alert: DynamoRequestsFail
         expr: sum by (instance) (rate(dynamo_requests_total{outcome=~"not_applied|unknown"}[3m])) > 0
@@ -63,8 +63,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} fails {{ $value | humanize }} operations a second"
-          description: "not_applied: too few replicas answer, or too much waits. unknown: applied or not, nobody knows."
+          summary: "{{ $labels.instance }} fails {{ $value | humanize }} operations per second"
+          description: "not_applied: too few replicas answer, or the node is overloaded. unknown: the operation may or may not have been applied."
 
       - alert: DynamoSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(dynamo_request_duration_seconds_bucket[5m]))) > 0.1
@@ -72,7 +72,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "one in a hundred operations at {{ $labels.instance }} takes longer than {{ $value | humanizeDuration }}"
+          summary: "p99 latency at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: "Compare dynamo_commit_duration_seconds (the disk) with dynamo_requests_in_flight (the load)."
 
       - alert: DynamoClocksDiffer
@@ -82,7 +82,7 @@ groups:
           severity: warning
         annotations:
           summary: "the clock of node {{ $labels.peer }} is {{ $value | humanizeDuration }} ahead of that of {{ $labels.instance }}"
-          description: "Keys expire by the clock of the node that answers. Nothing else depends on clocks. Set them, best by a time server."
+          description: "Keys expire by the clock of the node that answers. Nothing else depends on clocks. Synchronize them, for example with NTP."
 
       - alert: DynamoCertificateExpires
         expr: dynamo_certificate_expiry_time_seconds - time() < 7 * 86400
@@ -91,7 +91,7 @@ groups:
           severity: warning
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Replace the file of the certificate and that of its key. The node reads them within seconds."
+          description: "Replace the certificate and key files. The node reloads them within seconds."
 
       - alert: DynamoSlowDisk
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(dynamo_commit_duration_seconds_bucket[5m]))) > 0.25
@@ -100,7 +100,7 @@ groups:
           severity: warning
         annotations:
           summary: "commits at {{ $labels.instance }} take {{ $value | humanizeDuration }}"
-          description: "Writes wait for two of three disks, so one slow disk is borne; two are not."
+          description: "With quorums, writes wait for two of three disks, so one slow disk is tolerated, but not two. With chains, they wait for all three."
 
       - alert: DynamoDiskSoonFull
         expr: (dynamo_disk_free_bytes < 2 * dynamo_disk_reserve_bytes or dynamo_disk_free_bytes < 0.1 * dynamo_disk_size_bytes) and dynamo_disk_full == 0
@@ -109,7 +109,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}"
-          description: "Below dynamo_disk_reserve_bytes the node takes no new values. Free room on the disk, or make it larger."
+          description: "Below dynamo_disk_reserve_bytes the node refuses new values. Free space on the disk, or enlarge it."
 
       - alert: DynamoDiskFull
         expr: dynamo_disk_full == 1
@@ -117,8 +117,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} takes no new values: its disk is nearly full"
-          description: "It reads and deletes. New values are on two nodes instead of three, with chains they are refused with -OOM. Free room on the disk; the node goes on by itself and copies what it missed."
+          summary: "{{ $labels.instance }} refuses new values: its disk is nearly full"
+          description: "Reads and deletes still work. With quorums, new values get two replicas instead of three; with chains, they are refused with -OOM. Free space on the disk; the node then catches up automatically. See docs/recovery.md."
 
       - alert: DynamoTwoDisksFull
         expr: count(dynamo_disk_full == 1) >= 2
@@ -127,7 +127,7 @@ groups:
           severity: critical
         annotations:
           summary: "the disks of {{ $value }} nodes are nearly full"
-          description: "New values of keys that two of them hold are refused with -OOM. Free room on the disks, or delete keys."
+          description: "New values for keys with two full replicas are refused with -OOM. Free space on the disks, or delete keys."
 
       - alert: DynamoStoreDamaged
         expr: dynamo_damaged_stores > 0
@@ -145,7 +145,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} operations wait for the disk of {{ $labels.instance }}"
-          description: "At 16384 the node gives no vote and the others decide without it."
+          description: "At 16384 queued operations the node stops voting, and the other replicas decide without it."
 
       - alert: DynamoMessagesDropped
         expr: sum by (instance) (rate(dynamo_bridge_dropped_messages_total{reason=~"full|large"}[5m])) > 0
@@ -154,7 +154,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} drops messages to its peers"
-          description: "full: a peer reads too slowly (limits.peer_bytes). large: a message exceeds limits.frame_bytes. The protocol asks again."
+          description: "full: a peer reads too slowly (limits.peer_bytes). large: a message exceeds limits.frame_bytes. The protocol retries."
 
       - alert: DynamoClientsTurnedAway
         expr: rate(dynamo_client_rejections_total[5m]) > 0
@@ -162,7 +162,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} turns clients away"
+          summary: "{{ $labels.instance }} rejects client connections"
           description: "limits.clients is reached."
 
       - alert: DynamoFlowRecordsLost
@@ -172,4 +172,4 @@ groups:
           severity: info
         annotations:
           summary: "{{ $labels.instance }} loses flow records"
-          description: "Their writer or the disk is too slow. Requests do not wait for it; their pictures have gaps."
+          description: "The flow writer or the disk is too slow. Requests are not delayed, but their traces have gaps."

@@ -337,7 +337,6 @@ pub(crate) async fn is_settled(cluster: &Cluster, node: usize) -> bool {
     true
 }
 
-/// Creates a unique temporary directory.
 fn directory(name: &str) -> Result<PathBuf, Failure> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);

@@ -46,8 +46,8 @@ pub(super) async fn wait_serving(shared: Rc<ClientsState>) {
     for node in 0..shared.availability.len() {
         let serves = async || {
             let page = status_of(&shared.cluster, node).await;
-            let whole = |page: StatusPage| page.phase == "serving" && (page.level || !chains);
-            shared.is_open(node) && page.is_some_and(whole)
+            let is_ready = |page: StatusPage| page.phase == "serving" && (page.level || !chains);
+            shared.is_open(node) && page.is_some_and(is_ready)
         };
         while shared.is_awake(node) && !serves().await {
             sleep(POLL_INTERVAL).await;
@@ -98,7 +98,8 @@ async fn check_key(
     let mut copies = Vec::new();
     for (index, node) in shared.cluster.nodes.iter().enumerate() {
         let answer = connections.call(index, shared, &[b"DYNAMO", b"LOCAL", key]).await;
-        let copy = answer.map_err(|error| error.to_string()).and_then(|answer| held(&answer))?;
+        let copy =
+            answer.map_err(|error| error.to_string()).and_then(|answer| local_record(&answer))?;
         match (replicas.contains(&node.id), copy) {
             (true, copy) => copies.push((node.id, copy)),
             (false, None) => {}
@@ -125,7 +126,7 @@ fn unexpected<T>(answer: &RespReply) -> Result<T, String> {
 }
 
 /// Parses the reply to `DYNAMO LOCAL key`: value, version and ballot.
-pub(super) fn held(answer: &RespReply) -> Result<Option<Held>, String> {
+pub(super) fn local_record(answer: &RespReply) -> Result<Option<Held>, String> {
     let parts = match answer {
         RespReply::Bulk(None) => return Ok(None),
         RespReply::Array(parts) => parts.as_slice(),
@@ -147,14 +148,13 @@ pub(super) fn held(answer: &RespReply) -> Result<Option<Held>, String> {
     Ok(Some(Held { value, stamp: Stamp { ballot, version } }))
 }
 
-/// Parses an array of bulk strings.
 fn bulk_strings(answer: &RespReply) -> Result<Vec<Vec<u8>>, String> {
     let RespReply::Array(args) = answer else { return unexpected(answer) };
-    let word = |word: &RespReply| match word {
+    let arg = |arg: &RespReply| match arg {
         RespReply::Bulk(Some(bytes)) => Ok(bytes.clone()),
         _ => unexpected(answer),
     };
-    args.iter().map(word).collect()
+    args.iter().map(arg).collect()
 }
 
 /// Parses an array of alternating keys and values.
@@ -164,7 +164,6 @@ pub(super) fn pairs(answer: &RespReply) -> Result<Pairs, String> {
     Ok(args.as_chunks().0.iter().map(|[key, value]| (text(key), text(value))).collect())
 }
 
-/// Parses an array of node ids.
 pub(super) fn ids(answer: &RespReply) -> Result<Vec<NodeId>, String> {
     let RespReply::Array(ids) = answer else { return unexpected(answer) };
     let id = |id: &RespReply| match id {

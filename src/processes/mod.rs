@@ -128,7 +128,6 @@ pub fn processes(seed: u64) -> Processes {
     Config::new(seed_or(seed)).start()
 }
 
-/// Finds the `dynamo` binary.
 fn program(named: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let beside = || {
         let me = std::env::current_exe().ok()?;
@@ -238,7 +237,10 @@ impl Processes {
     }
 
     /// Like [`Processes::run_for`] for [`WAIT_TIMEOUT`], repeated if the host stalled meanwhile.
-    fn run_patiently<T>(&mut self, work: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+    fn run_through_stalls<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<Option<T>, Failure> {
         tokio::pin!(work);
         for _ in 0..STALLED_WAITS_MAX {
             let began = Instant::now();
@@ -250,9 +252,9 @@ impl Processes {
         Ok(None)
     }
 
-    /// Like [`Processes::run_patiently`], but a timeout fails the run.
+    /// Like [`Processes::run_through_stalls`], but a timeout fails the run.
     fn wait_for<T>(&mut self, what: &str, work: impl Future<Output = T>) -> Result<T, Failure> {
-        let done = self.run_patiently(work)?;
+        let done = self.run_through_stalls(work)?;
         done.ok_or_else(|| {
             self.failure(&format!(
                 "timed out after {} s waiting until {what}",
@@ -349,7 +351,7 @@ impl Cluster for Processes {
         self.wait_for("every node is in sync", inspect::wait_in_sync(Rc::clone(&shared)))?;
         let last = Rc::default();
         let equal = inspect::wait_converged(shared, Rc::clone(&last));
-        if self.run_patiently(equal)?.is_none() {
+        if self.run_through_stalls(equal)?.is_none() {
             let differs = last.take();
             return Err(self.failure(&format!("long after all faults ended, {differs}")));
         }
@@ -392,7 +394,7 @@ impl Cluster for Processes {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            reached = self.run_patiently(all)?.is_some();
+            reached = self.run_through_stalls(all)?.is_some();
         }
         Ok(())
     }
@@ -427,10 +429,10 @@ impl Cluster for Processes {
         if !self.ring.is_running(node) {
             return Ok(Outcome::Unknown);
         }
-        let (shared, asked) = (Rc::clone(&self.ring.shared), (Key::from(key), command));
+        let (shared, request) = (Rc::clone(&self.ring.shared), (Key::from(key), command));
         let mut connections = std::mem::take(&mut self.connections);
         let ask = async move {
-            let end = connections.execute(SINGLE_CLIENT, index, &shared, asked).await;
+            let end = connections.execute(SINGLE_CLIENT, index, &shared, request).await;
             (end, connections)
         };
         let began = Instant::now();
@@ -454,7 +456,7 @@ impl Cluster for Processes {
             return Ok(None);
         }
         let answer = self.query(node, &[b"DYNAMO", b"LOCAL", key.as_bytes()])?;
-        inspect::held(&answer).map_err(|what| self.failure(&what))
+        inspect::local_record(&answer).map_err(|what| self.failure(&what))
     }
 
     fn local(&mut self, node: impl Id) -> Result<Pairs, Failure> {

@@ -131,7 +131,6 @@ impl Sandbox {
         panic!("up ended: {}", self.up_stderr());
     }
 
-    /// The standard error of `up`.
     fn up_stderr(&self) -> String {
         fs::read_to_string(self.path().join("up.err")).unwrap()
     }
@@ -484,7 +483,7 @@ fn resumed_node_reports_in_sync_only_after_catching_up() {
         let page: serde_json::Value = serde_json::from_str(&body).unwrap();
         (code == 200).then(|| (page["level"].as_bool().unwrap(), page["rows"].as_u64().unwrap()))
     };
-    until("the first anti-entropy pass", || status().is_some_and(|(level, _)| level));
+    until("the first anti-entropy pass", || status().is_some_and(|(in_sync, _)| in_sync));
     sandbox.succeed(&["pause", "5558"]);
     let (began, mut written) = (Instant::now(), 0);
     let mut client = TcpStream::connect(("127.0.0.1", sandbox.clients[0])).unwrap();
@@ -501,11 +500,11 @@ fn resumed_node_reports_in_sync_only_after_catching_up() {
     let mut samples = Vec::new();
     until("the node to be in sync again", || {
         samples.extend(status());
-        samples.last().is_some_and(|(level, rows)| *level && *rows > 0)
+        samples.last().is_some_and(|(in_sync, rows)| *in_sync && *rows > 0)
     });
     let (_, all) = *samples.last().unwrap();
     assert!(all > written / 5, "{all} of {written}");
-    assert!(samples.iter().all(|(level, rows)| !level || *rows == all), "{samples:?}");
+    assert!(samples.iter().all(|(in_sync, rows)| !in_sync || *rows == all), "{samples:?}");
     assert_eq!(up.stop(), 0);
 }
 

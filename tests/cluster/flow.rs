@@ -140,8 +140,8 @@ fn command(nodes: &Path, arguments: &[&str]) -> Command {
 /// Sends a command. Returns a bulk reply's contents, or else the reply's first line.
 fn ask(stream: &mut BufReader<TcpStream>, args: &[&str]) -> std::io::Result<String> {
     let mut request = format!("*{}\r\n", args.len());
-    for word in args {
-        request.push_str(&format!("${}\r\n{word}\r\n", word.len()));
+    for arg in args {
+        request.push_str(&format!("${}\r\n{arg}\r\n", arg.len()));
     }
     stream.get_mut().write_all(request.as_bytes())?;
     let mut line = String::new();
@@ -215,8 +215,8 @@ fn leads_to_its_command(index: &TraceIndex, trace: &RequestTrace, reply: RecordI
         let joins = |own: &&FlowLine| own.event == Event::Join && own.cause == Some(id);
         let leads = line.request == Some(trace.request);
         if line.event == Event::Round && (leads || trace.lines.iter().any(|own| joins(&own))) {
-            let asked = |own: &&FlowLine| own.event == Event::Send && own.kind == "Request";
-            next.extend(trace.lines.iter().filter(asked).map(FlowLine::id));
+            let is_request = |own: &&FlowLine| own.event == Event::Send && own.kind == "Request";
+            next.extend(trace.lines.iter().filter(is_request).map(FlowLine::id));
         }
         next.extend(line.cause);
         next.extend(line.message);

@@ -1,4 +1,5 @@
-//! `backup`, `restore` and `import` against a node. `tests/external/clients/import.py` uses real servers.
+//! `backup`, `restore` and `import` against a node. `tests/external/clients/import.py` uses real
+//! servers.
 
 use crate::one_node::{OneNode, command_in, until};
 use std::{

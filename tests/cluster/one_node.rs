@@ -82,8 +82,8 @@ impl OneNode {
     /// Sends a command. Returns the bytes of a bulk reply, or else the first line of the reply.
     pub(crate) fn ask(&self, args: &[&[u8]]) -> Vec<u8> {
         let mut request = format!("*{}\r\n", args.len()).into_bytes();
-        for word in args {
-            request.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+        for arg in args {
+            request.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
         }
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         stream.write_all(&request).unwrap();

@@ -62,7 +62,6 @@ macro_rules! on_both_backends {
     };
 }
 
-/// The default cluster with chain replication, simulated.
 fn simulated_chains(seed: u64) -> Sim {
     harness::Config { replication: Replication::Chain, ..harness::Config::new(seed_or(seed)) }
         .start()
@@ -75,7 +74,7 @@ on_both_backends!(
     phase_4_every_operation_with_each_node_dead,
     phase_5_crash_and_recovery_in_the_middle,
     phase_6_one_node_after_another_crashes_and_recovers,
-    all_five_killed_at_once_keep_every_acknowledged_write,
+    all_five_killed_together_keep_every_acknowledged_write,
     each_node_in_turn_pauses_under_load,
     one_node_pauses_for_ten_seconds_of_reads_and_writes,
 );
@@ -177,7 +176,7 @@ fn phase_6_one_node_after_another_crashes_and_recovers(
     end(t)
 }
 
-fn all_five_killed_at_once_keep_every_acknowledged_write(
+fn all_five_killed_together_keep_every_acknowledged_write(
     t: &mut impl Cluster,
 ) -> Result<(), Failure> {
     // Add link latency, so that requests are in flight when the nodes are killed. Without it, all
@@ -275,7 +274,6 @@ fn expect_outcome(outcome: Outcome, expected: &str, of: impl Display) -> Result<
     same(outcome.to_string(), expected.to_owned(), of)
 }
 
-/// Fails unless both values are equal.
 fn same<T: PartialEq + Debug>(found: T, expected: T, of: impl Display) -> Result<(), Failure> {
     if found == expected {
         return Ok(());

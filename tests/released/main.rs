@@ -67,9 +67,9 @@ impl Cluster {
             while !Client::connect(address)
                 .is_some_and(|mut client| client.call(&[b"GET", b"-"]) == NIL)
             {
-                let told = || fs::read_to_string(self.home.path().join("up.log")).unwrap();
-                assert!(self.up.try_wait().unwrap().is_none(), "`up` ended: {}", told());
-                assert!(Instant::now() < end, "{address} does not serve: {}", told());
+                let log_text = || fs::read_to_string(self.home.path().join("up.log")).unwrap();
+                assert!(self.up.try_wait().unwrap().is_none(), "`up` ended: {}", log_text());
+                assert!(Instant::now() < end, "{address} does not serve: {}", log_text());
                 thread::sleep(Duration::from_millis(20));
             }
         }

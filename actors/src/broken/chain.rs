@@ -22,7 +22,6 @@ use std::{
 /// timeout.
 const SUSPECT_AFTER: Duration = Duration::from_millis(60);
 
-/// The state of the controls for one node's chains.
 #[derive(Default)]
 pub(crate) struct ChainTamper {
     /// The previous row of each write that was forwarded and is not yet acknowledged.
@@ -97,17 +96,17 @@ impl ChainTamper {
         let mut confirmed = Vec::new();
         for mut effect in effects {
             match &mut effect {
-                Effect::Send { to, message: Message::Confirm(rpc) }
+                Effect::Send { to, message: Message::Confirm(confirm) }
                     if is_broken(Rule::TailConfirms) =>
                 {
-                    let (range, epoch, rpc) = (rpc.range, rpc.config.epoch, rpc.rpc);
+                    let (range, epoch, rpc) = (confirm.range, confirm.config.epoch, confirm.rpc);
                     confirmed.push((*to, Confirmed { range, epoch, rpc }));
                     continue;
                 }
-                Effect::Send { message: Message::Survey(rpc), .. } => {
-                    let (config, heard) = (rpc.config.clone(), BTreeSet::from([chain.me()]));
+                Effect::Send { message: Message::Survey(request), .. } => {
+                    let (config, heard) = (request.config.clone(), BTreeSet::from([chain.me()]));
                     let survey = OpenSurvey { config, since: now.mono, heard };
-                    self.surveys.insert(rpc.range, survey);
+                    self.surveys.insert(request.range, survey);
                 }
                 effect if is_broken(Rule::ExactlyOnce) => forget_results(effect),
                 _ => {}
@@ -129,9 +128,9 @@ impl ChainTamper {
             std::mem::take(&mut self.surveys).into_iter().partition(|(_, survey)| due(survey));
         self.surveys = rest;
         for (range, OpenSurvey { config, heard, .. }) in over {
-            let level = chain.member_state(range).is_some_and(|it| it.is_in_sync(chain.me()));
+            let in_sync = chain.member_state(range).is_some_and(|it| it.is_in_sync(chain.me()));
             let silent = config.members.iter().any(|member| !heard.contains(&member.node));
-            if level && silent {
+            if in_sync && silent {
                 let (me, config) = (chain.me(), config.keeping(|node| heard.contains(&node)));
                 chain.message(now, me, Announce { range, config }.into(), &mut *rows, out);
             }
@@ -147,7 +146,9 @@ impl ChainTamper {
                 Effect::Persist(Write::Put(key, _)) => {
                     self.before.entry(key.clone()).or_insert_with(|| rows(key));
                 }
-                Effect::Persist(Write::MemberState(_, seat)) if seat.config.head() == Some(me) => {
+                Effect::Persist(Write::MemberState(_, state))
+                    if state.config.head() == Some(me) =>
+                {
                     for (key, before) in std::mem::take(&mut self.before) {
                         forgotten.insert(key.clone());
                         tampered.push(Effect::Persist(match before {
@@ -184,9 +185,9 @@ fn forget_results(effect: &mut Effect) {
 /// `OldEpochRefused`: stores, forwards and answers a write of an older epoch. Returns whether
 /// `forward` was such a write.
 fn accept_old_epoch(chain: &Chain, forward: &Forward, rows: Rows<'_>, out: &mut Effects) -> bool {
-    let Some(seat) = chain.member_state(forward.range) else { return false };
+    let Some(state) = chain.member_state(forward.range) else { return false };
     let me = chain.me();
-    if forward.config.epoch >= seat.config.epoch || seat.config.since(me).is_none() {
+    if forward.config.epoch >= state.config.epoch || state.config.since(me).is_none() {
         return false;
     }
     if let Some(record) = &forward.record
@@ -194,9 +195,9 @@ fn accept_old_epoch(chain: &Chain, forward: &Forward, rows: Rows<'_>, out: &mut 
     {
         out.push(Effect::Persist(Write::Put(forward.key.clone(), record.clone())));
     }
-    match seat.config.after(me) {
+    match state.config.after(me) {
         Some(to) => {
-            let forward = Forward { config: seat.config.clone(), ..forward.clone() };
+            let forward = Forward { config: state.config.clone(), ..forward.clone() };
             out.push(Effect::Send { to, message: forward.into() });
         }
         None => {

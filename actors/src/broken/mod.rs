@@ -50,8 +50,8 @@ pub enum Rule {
     RecordFailure,
     /// A learner does not vote. Disabled: it votes as soon as it has restarted.
     LearnerSilent,
-    /// "Not applied" is reported only if it is certain. Disabled: unknown outcomes are reported so
-    /// too.
+    /// "Not applied" is reported only if it is certain. Disabled: it is also reported for unknown
+    /// outcomes.
     HonestUnknown,
     /// A tail confirms its epoch with another node before it answers reads. Disabled: it does not.
     TailConfirms,
@@ -176,11 +176,11 @@ impl Tamper {
     ) {
         let before = proposer.clone().into_cached();
         step(proposer, out);
-        if let (Some((known, requests)), Some((key, config, rpc))) =
+        if let (Some((cached, requests)), Some((key, config, rpc))) =
             (self.reuse_ballot(&before, proposer), &mut self.proposer_args)
         {
             rpc.caller += 1 << 40;
-            *proposer = Proposer::new(key.clone(), config.clone(), known, *rpc, rpc.caller);
+            *proposer = Proposer::new(key.clone(), config.clone(), cached, *rpc, rpc.caller);
             // Reversed, so that the reused ballot carries a different value.
             for request in requests.into_iter().rev() {
                 proposer.request(now, request, out);
@@ -219,8 +219,8 @@ impl Tamper {
         }
     }
 
-    /// Alters a coordinator's outgoing messages. `known` is its cached state before this step.
-    fn outgoing(&mut self, known: &CachedState, effects: &mut Effects) {
+    /// Alters a coordinator's outgoing messages. `cached` is its state before this step.
+    fn outgoing(&mut self, cached: &CachedState, effects: &mut Effects) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
@@ -229,8 +229,8 @@ impl Tamper {
                         accept.record.dedup = Default::default();
                     }
                     let ballot = accept.record.stamp.ballot;
-                    if known.owned == Some(ballot) {
-                        self.before = Some((ballot, known.clone()));
+                    if cached.owned == Some(ballot) {
+                        self.before = Some((ballot, cached.clone()));
                     }
                 }
                 Message::Answer(answer) => {
@@ -251,14 +251,15 @@ impl Tamper {
     /// requests.
     fn reuse_ballot(
         &mut self,
-        known: &CachedState,
+        cached: &CachedState,
         proposer: &Proposer,
     ) -> Option<(CachedState, Vec<Request>)> {
         if !is_broken(Rule::FreshBallot) || proposer.is_idle() {
             return None;
         }
         let (ballot, before) = self.before.clone()?;
-        let gave_up = known.owned == Some(ballot) && proposer.clone().into_cached().owned.is_none();
+        let gave_up =
+            cached.owned == Some(ballot) && proposer.clone().into_cached().owned.is_none();
         if !gave_up || self.reused == Some(ballot) {
             return None;
         }
@@ -297,7 +298,7 @@ impl Listings {
         }
         let mut rows: BTreeMap<Key, Row> = BTreeMap::new();
         for row in self.0.values().flat_map(|listed| &listed.rows) {
-            let newer = |known: &Row| known.stamp < row.stamp;
+            let newer = |other: &Row| other.stamp < row.stamp;
             if rows.get(&row.key).is_none_or(newer) {
                 rows.insert(row.key.clone(), row.clone());
             }

@@ -16,7 +16,7 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, future::Future, rc::Rc, time::Duration};
 use tokio::sync::oneshot;
 
-/// Attempts of an operation on a key that a transaction holds.
+/// Tries of an operation on a key that a transaction has locked.
 const TRIES_MAX: usize = 400;
 /// The simulated time after which clients count as stuck. Far above any deadline.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
@@ -234,7 +234,7 @@ impl Cluster for Sim {
         let node = self.checked_id(node);
         let (key, call) = (Key::from(key), self.world.now());
         let mut outcome = self.ask_key(node, key.clone(), command.clone())?;
-        // Retries while a transaction holds the key, as a front end does.
+        // Retries while a transaction locks the key, as a front end does.
         for _ in 0..TRIES_MAX {
             if !matches!(outcome, Outcome::Reply(Reply::Txn(_))) {
                 break;

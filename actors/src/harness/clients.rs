@@ -37,7 +37,7 @@ pub struct Mix {
     expiring: u64,
     /// Per mille of operations on collections.
     collections: u64,
-    /// Replaces all of the above.
+    /// A custom generator, which overrides the weights and keys above.
     asking: Option<Asking>,
 }
 
@@ -245,10 +245,10 @@ impl Asker {
             let fresh = self.fresh();
             return (key, Mix::expiring_command(&fresh, wall, rng));
         }
-        // No draw without collections, so that those seeds keep their sequence.
+        // Skips the RNG draw if there are no collections, so that existing seeds stay reproducible.
         if mix.collections > 0 && rng.chance(mix.collections) {
-            let letter = rng.pick(&collections::LETTERS).copied().unwrap_or('l');
-            let key = Key::from(format!("{letter}0").as_str());
+            let prefix = rng.pick(&collections::LETTERS).copied().unwrap_or('l');
+            let key = Key::from(format!("{prefix}0").as_str());
             let command = self.command(&key, false, mix, rng);
             return (key, command);
         }
@@ -300,7 +300,6 @@ struct Client {
     one_shot: bool,
 }
 
-/// The length limit of [`Clients::refused`].
 const REFUSED_MAX: usize = 20;
 
 /// All clients of a run, and their history.
@@ -335,7 +334,6 @@ impl Clients {
         (self.left, self.mix) = (operations, mix);
     }
 
-    /// Lets no further operation start.
     pub(super) fn stop(&mut self) {
         self.left = 0;
     }
@@ -368,7 +366,7 @@ impl Clients {
         let Some(client) = self.clients.get_mut(number) else { return false };
         let Some(in_flight) = &mut client.in_flight else { return false };
         let outcome = match in_flight.end.try_recv() {
-            // A transaction holds the key. A front end would retry; this client moves on.
+            // A transaction has locked the key. A front end would retry; this client moves on.
             Ok(Completed { verdict: Verdict::Reply(Reply::Txn(_)), .. }) => Outcome::NotApplied,
             Ok(Completed { verdict: Verdict::Reply(reply), .. }) => Outcome::Reply(reply),
             Ok(Completed { verdict: Verdict::NotApplied(_) | Verdict::DiskFull(_), .. }) => {

@@ -13,9 +13,9 @@ use simpledynamo_protocol::{
 /// The first letters of the keys of a list, a hash, a set, a sorted set and a stream.
 pub const LETTERS: [char; 5] = ['l', 'h', 't', 'z', 'x'];
 
-fn call(words: &[&str]) -> Command {
+fn call(parts: &[&str]) -> Command {
     let args: Vec<Bytes> =
-        words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        parts.iter().map(|part| Bytes::copy_from_slice(part.as_bytes())).collect();
     Command::Call(TypedCommand::new(&args, 0))
 }
 
@@ -38,7 +38,7 @@ pub(super) fn command(key: &Key, fresh: &str, rng: &mut Rng) -> Option<Command> 
     let all = whole(key)?;
     let name = std::str::from_utf8(key).ok()?;
     // Small ranges, so that clients conflict.
-    let (some, score) = (rng.below(4).to_string(), rng.below(9).to_string());
+    let (member, score) = (rng.below(4).to_string(), rng.below(9).to_string());
     Some(match (name.chars().next()?, rng.below(8)) {
         (_, 0 | 1) => all,
         (_, 2) if rng.chance(100) => Command::Del,
@@ -47,19 +47,19 @@ pub(super) fn command(key: &Key, fresh: &str, rng: &mut Rng) -> Option<Command> 
         ('l', 5) => call(&["LPOP", name]),
         ('l', 6) => call(&["RPOP", name]),
         ('l', _) => call(&["LLEN", name]),
-        ('h', 2 | 3) => call(&["HSET", name, &some, fresh]),
+        ('h', 2 | 3) => call(&["HSET", name, &member, fresh]),
         ('h', 4) => call(&["HINCRBY", name, "n", "3"]),
-        ('h', 5) => call(&["HDEL", name, &some]),
-        ('h', 6) => call(&["HSETNX", name, &some, fresh]),
-        ('h', _) => call(&["HGET", name, &some]),
-        ('t', 2 | 3) => call(&["SADD", name, fresh, &some]),
-        ('t', 4 | 5) => call(&["SREM", name, &some]),
+        ('h', 5) => call(&["HDEL", name, &member]),
+        ('h', 6) => call(&["HSETNX", name, &member, fresh]),
+        ('h', _) => call(&["HGET", name, &member]),
+        ('t', 2 | 3) => call(&["SADD", name, fresh, &member]),
+        ('t', 4 | 5) => call(&["SREM", name, &member]),
         ('t', 6) => call(&["SCARD", name]),
-        ('t', _) => call(&["SISMEMBER", name, &some]),
-        ('z', 2 | 3) => call(&["ZADD", name, &score, fresh, "5", &some]),
-        ('z', 4 | 5) => call(&["ZREM", name, &some]),
+        ('t', _) => call(&["SISMEMBER", name, &member]),
+        ('z', 2 | 3) => call(&["ZADD", name, &score, fresh, "5", &member]),
+        ('z', 4 | 5) => call(&["ZREM", name, &member]),
         ('z', 6) => call(&["ZREMRANGEBYRANK", name, "0", "0"]),
-        ('z', _) => call(&["ZRANK", name, &some]),
+        ('z', _) => call(&["ZRANK", name, &member]),
         (_, 2..=4) => call(&["XADD", name, "1-*", "f", fresh]),
         (_, 5) => call(&["XTRIM", name, "MAXLEN", "3"]),
         (_, 6) => call(&["XDEL", name, &format!("1-{}", 1 + rng.below(9))]),

@@ -58,7 +58,6 @@ impl Sim {
         }
     }
 
-    /// Describes the nodes that are not ready.
     fn describe_unready(&self, statuses: &BTreeMap<NodeId, Status>) -> String {
         let lagging = self.ids().into_iter().filter_map(|id| match statuses.get(&id) {
             Some(status) if self.is_ready(status) => None,
@@ -73,15 +72,15 @@ impl Sim {
 
     /// Describes the first key whose replicas differ.
     fn difference(&self) -> Option<String> {
-        let mut held: BTreeMap<Key, BTreeMap<NodeId, (Stamp, Datum)>> = BTreeMap::new();
+        let mut rows_by_key: BTreeMap<Key, BTreeMap<NodeId, (Stamp, Datum)>> = BTreeMap::new();
         for node in self.nodes.values() {
             for (key, record) in node.disk.rows() {
                 let row = (record.stamp, record.datum);
-                held.entry(key).or_default().insert(node.id(), row);
+                rows_by_key.entry(key).or_default().insert(node.id(), row);
             }
         }
         let ring = &self.nodes.values().next()?.settings.ring;
-        held.into_iter().find_map(|(key, rows)| {
+        rows_by_key.into_iter().find_map(|(key, rows)| {
             let replicas = ring.replicas_of(&key);
             let mut expected: Vec<_> = replicas;
             expected.sort_unstable();

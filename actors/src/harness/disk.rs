@@ -76,7 +76,7 @@ pub(super) struct SimDisk {
     mark: Arc<AtomicU64>,
     /// Records that are in the page cache but not on the disk.
     page_cache: Arc<Mutex<Vec<(Key, Stamp)>>>,
-    figures: Arc<Mutex<DiskUsage>>,
+    usage: Arc<Mutex<DiskUsage>>,
 }
 
 impl SimDisk {
@@ -120,7 +120,7 @@ impl SimDisk {
 
     /// Returns an empty disk with the same free space.
     pub(super) fn emptied(&self) -> SimDisk {
-        SimDisk { figures: self.figures.clone(), ..SimDisk::default() }
+        SimDisk { usage: self.usage.clone(), ..SimDisk::default() }
     }
 
     pub(super) fn set_headroom(&self, headroom: Headroom) {
@@ -131,15 +131,15 @@ impl SimDisk {
             Headroom::Exhausted => 1,
         };
         let (size, files) = (1_000 << 20, 100 << 20);
-        *self.figures() = DiskUsage { size, free: free << 20, files, memory: 0 };
+        *self.usage() = DiskUsage { size, free: free << 20, files, memory: 0 };
     }
 
     pub(super) fn is_nearly_full(&self) -> bool {
-        Headroom::Ample.after(&self.figures()).is_short()
+        Headroom::Ample.after(&self.usage()).is_short()
     }
 
-    fn figures(&self) -> MutexGuard<'_, DiskUsage> {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
+    fn usage(&self) -> MutexGuard<'_, DiskUsage> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes the records in the page cache durable, as rewriting the journals does.
@@ -148,7 +148,7 @@ impl SimDisk {
     }
 
     pub(super) fn is_only_in_page_cache(&self, key: &Key, stamp: Stamp) -> bool {
-        self.page_cache().iter().any(|(known, its)| known == key && *its == stamp)
+        self.page_cache().iter().any(|entry| entry.0 == *key && entry.1 == stamp)
     }
 
     pub(super) fn mark(&self) -> MarkState {
@@ -172,11 +172,10 @@ impl SimDisk {
     /// Copies the durable state, like a backup of the directory.
     pub(super) fn copy(&self) -> SimDisk {
         let mark = Arc::new(AtomicU64::new(self.mark.load(Ordering::Relaxed)));
-        let (rows, figures) = (self.rows.copy(), self.figures.clone());
-        SimDisk { rows, mark, figures, ..SimDisk::default() }
+        let (rows, usage) = (self.rows.copy(), self.usage.clone());
+        SimDisk { rows, mark, usage, ..SimDisk::default() }
     }
 
-    /// Marks the start of a sync.
     pub(super) fn begin(&self, writes: &[Write]) {
         self.state().syncing = writes.to_vec();
     }
@@ -217,11 +216,11 @@ impl SimDisk {
         ring: &simpledynamo_protocol::ring::Ring,
         me: NodeId,
     ) {
-        let kept = self.rows.chains().unwrap_or_default();
+        let chains = self.rows.chains().unwrap_or_default();
         let mut first = chain::StoredChains::first(ring, me).member_states;
-        first.retain(|range, _| kept.member_states.contains_key(range));
+        first.retain(|range, _| chains.member_states.contains_key(range));
         let writes: Vec<_> =
-            first.into_iter().map(|(range, seat)| Write::MemberState(range, seat)).collect();
+            first.into_iter().map(|(range, member)| Write::MemberState(range, member)).collect();
         let _ = self.rows.commit(&writes, Durability::Sync);
     }
 
@@ -242,16 +241,16 @@ impl SimDisk {
 
     /// Whether the disk's node `me` is in sync in all its chains.
     pub(super) fn is_in_sync(&self, me: NodeId) -> bool {
-        let kept = self.rows.chains().unwrap_or_default();
-        kept.member_states.values().all(|seat| seat.is_in_sync(me))
+        let chains = self.rows.chains().unwrap_or_default();
+        chains.member_states.values().all(|member| member.is_in_sync(me))
     }
 
-    pub(super) fn seat(
+    pub(super) fn member_state(
         &self,
         range: RangeId,
     ) -> Option<simpledynamo_protocol::ring::chain_config::MemberState> {
-        let kept = self.rows.chains().unwrap_or_default();
-        kept.member_states.get(&range).cloned()
+        let chains = self.rows.chains().unwrap_or_default();
+        chains.member_states.get(&range).cloned()
     }
 
     fn state(&self) -> MutexGuard<'_, DiskState> {
@@ -331,6 +330,6 @@ impl Store for SimDisk {
     }
 
     fn disk_stats(&self) -> DiskUsage {
-        *self.figures()
+        *self.usage()
     }
 }

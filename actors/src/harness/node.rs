@@ -132,19 +132,19 @@ impl SimNode {
         #[cfg(feature = "broken-rules")]
         self.tamper_with_disk();
         let node = self.id();
-        let (incarnation, identity_place) = {
+        let (incarnation, identity_location) = {
             let mut wire = network.borrow_mut();
             wire.disks.insert(node, self.disk.clone());
             let store = rng.any().max(1);
-            let identity_place =
+            let identity_location =
                 wire.identities.entry(node).or_insert_with(|| MemoryIdentity::new(store)).clone();
-            (wire.boot(node), identity_place)
+            (wire.boot(node), identity_location)
         };
         let (skew, sync) = (self.skew.clone(), self.sync.clone());
         let incarnation = Incarnation {
             net: SimNet { wire: network.clone(), node, incarnation },
             settings: self.settings.clone(),
-            identity_place: IdentityLocation::Memory(identity_place),
+            identity_location: IdentityLocation::Memory(identity_location),
             disk: self.disk.clone(),
             origin,
             skew,
@@ -219,7 +219,7 @@ impl SimNode {
 struct Incarnation {
     net: SimNet,
     settings: Settings,
-    identity_place: IdentityLocation,
+    identity_location: IdentityLocation,
     disk: SimDisk,
     origin: Instant,
     skew: Arc<AtomicI64>,
@@ -234,7 +234,7 @@ impl Incarnation {
         let Incarnation {
             net,
             settings,
-            identity_place,
+            identity_location,
             disk,
             origin,
             skew,
@@ -248,7 +248,7 @@ impl Incarnation {
             (WALL_START + elapsed).saturating_add_signed(skew.load(Ordering::Relaxed))
         });
         let expected = expected(&settings, "simulated".to_owned(), &clock, rng.any());
-        let mut identity = Identity::open(identity_place, &expected)?;
+        let mut identity = Identity::open(identity_location, &expected)?;
         verify_store(&mut identity, &disk)?;
         let store: Arc<dyn Store> = Arc::new(disk.clone());
         let cache = RecordCache::seeded(settings.limits.cache_bytes, rng.any());
@@ -311,13 +311,13 @@ fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreErro
 /// Sleeps for `span` microseconds, which is finer than tokio's timers.
 async fn sleep_micros(network: &RefCell<Wire>, span: u64) {
     let at = network.borrow().now() + span;
-    let mut asked = false;
+    let mut registered = false;
     poll_fn(|cx| {
         let mut wire = network.borrow_mut();
         if wire.now() >= at {
             return Poll::Ready(());
         }
-        if !std::mem::replace(&mut asked, true) {
+        if !std::mem::replace(&mut registered, true) {
             wire.wake_at(at, cx.waker().clone());
         }
         Poll::Pending

@@ -69,7 +69,7 @@ enum Event {
         from: usize,
         segment: Segment,
     },
-    /// The sender times out if its segments are still unacknowledged from `since`.
+    /// The sender times out if its segments have been unacknowledged since `since`.
     GiveUp {
         connection: u64,
         from: usize,
@@ -430,7 +430,7 @@ impl Wire {
         });
     }
 
-    /// Retransmits the held segments of the directions that `concerns` selects.
+    /// Retransmits the held segments of the directions for which `selects` is true.
     pub(super) fn release(&mut self, selects: impl Fn(NodeId, NodeId) -> bool) {
         let mut released = Vec::new();
         for (number, connection) in &mut self.connections {
@@ -536,7 +536,7 @@ impl Wire {
 
 /// Whether a coordinator has stopped a script at its budget.
 pub(super) fn is_over_budget(reply: &Reply) -> bool {
-    matches!(reply, Reply::Txn(word) if **word == TxnReply::Standalone)
+    matches!(reply, Reply::Txn(txn) if **txn == TxnReply::Standalone)
 }
 
 fn wake(waker: &mut Option<Waker>) {
@@ -551,8 +551,8 @@ fn next_segment(written: &mut BytesMut) -> io::Result<Option<Segment>> {
     if *first == MAGIC {
         let Some([low, high]) = written.get(4..6) else { return Ok(None) };
         let size = PACKET_HEADER_BYTES + usize::from(u16::from_le_bytes([*low, *high]));
-        let whole = written.len() >= size;
-        return Ok(whole.then(|| Segment::Packet(written.split_to(size).freeze())));
+        let complete = written.len() >= size;
+        return Ok(complete.then(|| Segment::Packet(written.split_to(size).freeze())));
     }
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     let Some(size) = front_bytes(written).map_err(invalid)? else { return Ok(None) };

@@ -343,9 +343,12 @@ fn reads_share_confirmations() -> Result<(), Failure> {
     let mut t = Config { keep_log: true, ..config(11) }.start();
     let history = t.clients(40).run(Mix::default().keys(1)).operations(2_000)?;
     let reads = history.operations.iter().filter(|it| it.command.is_read()).count();
-    let asked = sent(&t, "Confirm");
-    println!("{reads} reads, {asked} confirmations");
-    assert!(reads > 200 && asked * 2 < reads, "{reads} reads, {asked} confirmations");
+    let confirmations = sent(&t, "Confirm");
+    println!("{reads} reads, {confirmations} confirmations");
+    assert!(
+        reads > 200 && confirmations * 2 < reads,
+        "{reads} reads, {confirmations} confirmations"
+    );
     Ok(())
 }
 

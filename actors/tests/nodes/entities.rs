@@ -159,12 +159,12 @@ simpledynamo_actors::entity!(Stock as "stock": Fill, Reserve, Get);
 
 fn count(_client: u32, n: u64, rng: &mut Rng) -> (Key, Command) {
     let name = if rng.chance(500) { "a" } else { "b" };
-    let asked = if rng.chance(300) {
+    let request = if rng.chance(300) {
         entity::look::<Counter, _>(name, &Get)
     } else {
         entity::ask::<Counter, _>(name, &Add(n))
     };
-    asked.unwrap()
+    request.unwrap()
 }
 
 fn decode<R: DeserializeOwned>(outcome: Outcome) -> R {
@@ -333,13 +333,13 @@ fn execute(stored: &mut BTreeMap<Key, Datum>, wall: u64, args: &[Bytes]) -> Fram
     let context = Context { entities, ..Context::new(wall, 1_000) };
     let mut wanted = vec![Key::from(&args[1][..])];
     loop {
-        let mut run = Execution::new(context, 1).in_database(Database::ZERO);
+        let mut exec = Execution::new(context, 1).in_database(Database::ZERO);
         for key in &wanted {
-            run.load(key.clone(), stored.get(key).cloned(), 7);
+            exec.load(key.clone(), stored.get(key).cloned(), 7);
         }
-        match run.execute(args) {
+        match exec.execute(args) {
             Ok(reply) => {
-                stored.extend(run.changes().unwrap());
+                stored.extend(exec.changes().unwrap());
                 return reply;
             }
             Err(Stop::Fetch(keys)) => wanted.extend(keys),
@@ -368,10 +368,10 @@ fn only_the_lease_holder_extends_a_job() {
     ) {
         Frame::Nil => None,
         Frame::Bulk(job) => {
-            let EntitySnapshot { type_version: form, state, .. } =
+            let EntitySnapshot { type_version: version, state, .. } =
                 EntitySnapshot::read(&job).unwrap();
             assert_eq!(entity::job::<u64>(&state), Ok(5));
-            Some(form)
+            Some(version)
         }
         other => panic!("{other:?}"),
     };

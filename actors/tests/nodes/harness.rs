@@ -119,7 +119,6 @@ fn nodes_reconnect_promptly_after_repeated_resets() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The number of fixed seeds.
 const SEEDS: u64 = 16;
 
 /// The number of seeds that change with each commit.
@@ -204,14 +203,14 @@ fn minority_side_acknowledges_nothing_and_catches_up() -> Result<(), Failure> {
     t.partition(&[owner, "5556"]);
     // Each side has at least one replica of the key, and only one has a quorum.
     let cut = t.client(owner).set("greeting", "lost")?;
-    let whole = t.client("5560").set("greeting", "kept")?;
+    let other_side = t.client("5560").set("greeting", "kept")?;
     assert!(
-        (cut == ok()) != (whole == ok()),
-        "exactly one side of a partition must accept a write: {cut:?} {whole:?}"
+        (cut == ok()) != (other_side == ok()),
+        "exactly one side of a partition must accept a write: {cut:?} {other_side:?}"
     );
     t.heal_and_settle()?;
     let (kept, other, loser) =
-        if whole == ok() { ("kept", "lost", cut) } else { ("lost", "kept", whole) };
+        if other_side == ok() { ("kept", "lost", cut) } else { ("lost", "kept", other_side) };
     let seen = t.client(5554).get("greeting")?;
     // A request with an unknown outcome may arrive after the partition and take effect.
     let late = loser == Outcome::Unknown && seen == value(other);
@@ -361,9 +360,9 @@ impl Actor for OneRequest {
 }
 
 /// A router that is not a replica has the answer of a node that then loses its store, and waits for
-/// a second answer. Both together would form a quorum for a value that only one replica holds. The
-/// router learns of the new incarnation from the connection and before the node is welcomed; the
-/// test fails without either.
+/// a second answer. Together they would form a quorum for a value that only one replica holds. The
+/// router is notified of the new incarnation twice: by the connection, and before the restarted
+/// node is admitted. The test fails without these notifications.
 #[test]
 fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     let key = "greeting";
@@ -562,8 +561,8 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     t.advance(ms(5_000))?;
     let begun = passes(&mut t)?;
     t.advance(ms(40_000))?;
-    let level = t.statuses()?.get(&LATE).map(|status| status.level);
-    assert_eq!(level, Some(false), "the pass is too short to show anything");
+    let in_sync = t.statuses()?.get(&LATE).map(|status| status.level);
+    assert_eq!(in_sync, Some(false), "the pass is too short to show anything");
     assert_eq!(passes(&mut t)?, begun);
     t.heal_and_settle()
 }

@@ -30,7 +30,7 @@ fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
         let (reply, end) = tokio::sync::oneshot::channel();
         node.execute.do_send(Execute { key, command, keep: false, reply });
         match end.await.unwrap().verdict {
-            Verdict::Reply(Reply::Txn(word)) => Some(*word),
+            Verdict::Reply(Reply::Txn(txn)) => Some(*txn),
             other => panic!("{other:?}"),
         }
     })
@@ -40,20 +40,17 @@ fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
 fn abandon_rename(t: &mut Sim, writes: usize) -> Result<(), Failure> {
     let (old, new) = (format!("old{writes}"), format!("new{writes}"));
     t.client(NODE).set(&old, "v")?;
-    let run = TxnId(1, writes as u64);
+    let txn = TxnId(1, writes as u64);
     let vote = |keys: Vec<Key>, write, seen| {
-        let (first, write) = (old.as_str().into(), Some(write));
-        TxnStep::Vote {
-            intent: Intent { txn: run, primary: first, keys, write, finished: false },
-            seen,
-        }
+        let (primary, write) = (old.as_str().into(), Some(write));
+        TxnStep::Vote { intent: Intent { txn, primary, keys, write, finished: false }, seen }
     };
     let keys = vec![old.as_str().into(), new.as_str().into()];
     let steps = [
         (&new, vote(Vec::new(), Datum::Live { value: "v".into(), expires_at: None }, 0)),
         (&old, vote(keys, Datum::Tombstone { at: 1 }, 1)),
-        (&new, TxnStep::Finish { txn: run, committed: true }),
-        (&old, TxnStep::Finish { txn: run, committed: true }),
+        (&new, TxnStep::Finish { txn, committed: true }),
+        (&old, TxnStep::Finish { txn, committed: true }),
     ];
     for (key, write) in steps.into_iter().take(writes) {
         assert!(matches!(step(t, key, write)?, TxnReply::Yes { .. }));
@@ -99,7 +96,7 @@ fn the_sweep_cleans_up_after_a_dead_router() -> Result<(), Failure> {
         let has = |key: &&String| t.stored(NODE, key).is_some_and(|record| has(&record.datum));
         keys.iter().filter(has).cloned().collect::<Vec<_>>()
     };
-    let is_marked = |datum: &Datum| matches!(datum, Datum::Locked(held) if held.txns().count() > 0);
+    let is_marked = |datum: &Datum| matches!(datum, Datum::Locked(lock) if lock.txns().count() > 0);
 
     t.advance(Duration::from_secs(30))?;
     assert_eq!(having(&t, |datum| datum.value().is_some()), RENAMED);

@@ -24,7 +24,6 @@ const COMMITS: u64 = 30;
 pub(crate) const CLUSTER: u64 = 0xc1;
 pub(crate) const STRATEGY: &str = "quorum, 3 replicas, read 2, write 2";
 
-/// Damages the file at a path.
 type Damage = Box<dyn Fn(&Path)>;
 
 fn try_open(path: &Path) -> Result<NodeStore, StoreError> {

@@ -173,12 +173,12 @@ fn rows_after_a_damaged_block_are_restored_and_the_damaged_store_stays_unchanged
     drop(set_aside(dir.path(), node));
     let aside = dir.path().join(damaged_stores(dir.path()).pop().unwrap());
     edit(&files(&aside.join("keyspaces/1/tables"))[0], |bytes| bytes[10_000] ^= 1);
-    let content = || files(&aside).iter().map(|file| fs::read(file).unwrap()).collect::<Vec<_>>();
-    let before = content();
+    let contents = || files(&aside).iter().map(|file| fs::read(file).unwrap()).collect::<Vec<_>>();
+    let before = contents();
 
     let Restored { copied, damaged, .. } = restore(dir.path());
     assert!((KEYS * 8 / 10..KEYS).contains(&copied) && damaged == 1, "{copied}, {damaged}");
-    assert!(content() == before);
+    assert!(contents() == before);
 }
 
 #[test]

@@ -193,7 +193,6 @@ fn run_one(seed: u64, arguments: &SimulateArguments) -> Result<(), Failure> {
     }
 }
 
-/// Prints the case and its schedule.
 fn describe(case: &Case) -> Result<(), Failure> {
     out::line(case)?;
     for (number, fault) in case.schedule() {

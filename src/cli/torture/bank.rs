@@ -30,7 +30,6 @@ const SUM: &str = "local sum = 0
 for _, key in ipairs(KEYS) do sum = sum + (redis.call('GET', key) or 0) end
 return sum";
 
-/// The results of the bank workload.
 #[derive(Default)]
 pub(super) struct Accounts {
     transfers: Cell<u64>,

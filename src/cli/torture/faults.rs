@@ -166,7 +166,6 @@ async fn inject(
     }
 }
 
-/// A random index below `length`.
 fn index(rng: &mut Rng, length: usize) -> usize {
     usize::try_from(rng.below(length as u64)).unwrap_or(0)
 }

@@ -44,7 +44,6 @@ impl LoadClient {
         LoadClient { asker: Asker::new(id), node, shared, connection: None, rng }
     }
 
-    /// Runs operations until the run ends.
     pub(super) async fn work(mut self) {
         let mix = Mix::default();
         while self.shared.running() && self.connected().await {
@@ -174,7 +173,7 @@ impl LoadClient {
     /// exceeds the longest fault, to distinguish a late reply from a missing one.
     pub(super) async fn request(&mut self, args: &[&str]) -> Outcome {
         let (before, began) = (self.shared.faults.borrow().mark(), Instant::now());
-        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
         let (outcome, error) =
             classify_last(self.send(&args, self.reply_timeout() + FAULT_DURATION.end).await);
         if error.is_none() && began.elapsed() > self.reply_timeout() {
@@ -191,7 +190,7 @@ impl LoadClient {
         timeout: Duration,
     ) -> Outcome {
         let start = (self.shared.faults.borrow().mark(), Instant::now());
-        let args: Vec<&[u8]> = args.iter().map(|word| word.as_bytes()).collect();
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
         let (outcome, error) = classify(self.send(&args, timeout).await);
         if !matches!(outcome, Outcome::Reply(_)) {
             self.handle_error(&outcome, error, true, start);
@@ -220,7 +219,6 @@ impl LoadClient {
         self.connection = None;
     }
 
-    /// A random number below `end`.
     pub(super) fn below(&mut self, end: u64) -> u64 {
         self.rng.below(end)
     }

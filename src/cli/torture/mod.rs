@@ -395,7 +395,6 @@ async fn session(
     Err(Failure::new(wrong.join(", ")))
 }
 
-/// Describes each check that has failed.
 fn failed_checks(
     totals: &CheckTotals,
     different: usize,
@@ -415,7 +414,6 @@ fn failed_checks(
     wrong.map(|(count, what)| format!("{count} {what}")).collect()
 }
 
-/// Updates the progress line.
 async fn progress(shared: Rc<TortureState>, began: Instant) {
     loop {
         {

@@ -140,9 +140,9 @@ impl PipelineChecker {
             }
             (["EXEC"], _) => {
                 self.in_multi = false;
-                let whole = matches!(reply, Reply::Array(counts)
+                let atomic = matches!(reply, Reply::Array(counts)
                     if matches!(&counts[..], [Reply::Integer(a), Reply::Integer(b)] if a == b));
-                require(failed || (whole && !self.aborted), "half a transaction")
+                require(failed || (atomic && !self.aborted), "half a transaction")
             }
             _ if self.in_multi => {
                 self.aborted |= failed;

@@ -17,7 +17,6 @@ use tokio::time::Instant;
 const TEXTS_MAX: usize = 50;
 const TEXT_BYTES_MAX: usize = 200;
 
-/// The statistics of one kind of fault.
 #[derive(Default)]
 struct FaultStats {
     times: u32,

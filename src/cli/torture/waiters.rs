@@ -85,7 +85,7 @@ async fn vanish(observer: &mut LoadClient, key: &str) -> Option<()> {
     noticed.then_some(())
 }
 
-/// Whether the client's line in `CLIENT LIST` comes to satisfy `expected` in time.
+/// Polls the client's line in `CLIENT LIST`. Returns whether it satisfies `expected` in time.
 async fn listed(observer: &mut LoadClient, id: i64, expected: fn(&str) -> bool) -> Option<bool> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {

@@ -1,7 +1,6 @@
 # Unit tests of docs/operations/alerts.yml, for `promtool test rules`. `run` replaces RULES by that file, and
-# EVALUATE and SCRAPE by how often Prometheus does that. The two differ by a second, for they never happen in the same
-# moment: a range of one interval has one sample. Series are the same from scrape to scrape, so that a test means the
-# same at each interval.
+# EVALUATE and SCRAPE by the intervals. They differ by a second, because real evaluations and scrapes never coincide:
+# a range of one interval holds only one sample. Series change uniformly, so each test holds for every interval.
 rule_files: [RULES]
 evaluation_interval: EVALUATE
 tests:
@@ -88,7 +87,7 @@ tests:
           - { labels: '{alertname="DynamoCertificateExpires"}', value: 1 }
           - { labels: '{alertname="DynamoClientsTurnedAway"}', value: 1 }
           - { labels: '{alertname="DynamoFlowRecordsLost"}', value: 1 }
-      # Soon enough to be of use.
+      # The alert must fire early enough to be useful.
       - eval_time: 6m
         expr: 'group by (alertname) (ALERTS{alertstate="firing", severity="critical"})'
         exp_samples:

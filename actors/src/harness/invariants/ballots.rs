@@ -23,8 +23,8 @@ struct BallotUse {
 impl Ballots {
     pub(super) fn check(&mut self, from: NodeId, message: &Message) -> Result<(), &'static str> {
         let (key, ballot, proposed) = match message {
-            Message::Prepare(ask) => (&ask.key, ask.ballot, false),
-            Message::Accept(ask) => (&ask.key, ask.record.stamp.ballot, true),
+            Message::Prepare(request) => (&request.key, request.ballot, false),
+            Message::Accept(request) => (&request.key, request.record.stamp.ballot, true),
             _ => return Ok(()),
         };
         if ballot.node != from {

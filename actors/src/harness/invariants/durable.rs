@@ -24,7 +24,7 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
         _ => None,
     };
     let collected = |floor: u64, stamp: Stamp| match message {
-        // A chain's floor is a version.
+        // With chains, the floor of absent keys is a version, not a round.
         Message::Forward(_) => floor >= stamp.version,
         _ => floor >= stamp.ballot.round,
     };
@@ -38,10 +38,10 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
     };
     // The sender was removed from the chain while this message was queued, and discarded the write
     // in order to rejoin. A member that stayed in the chain must still have it.
-    let overtaken = || {
-        matches!(message, Message::Forward(forward) if disk.seat(forward.range).is_some_and(|seat| {
-            seat.config.since(from).is_none_or(|since| since > forward.config.epoch)
+    let removed = || {
+        matches!(message, Message::Forward(forward) if disk.member_state(forward.range).is_some_and(|member| {
+            member.config.since(from).is_none_or(|since| since > forward.config.epoch)
         }))
     };
-    if durable || overtaken() { Ok(()) } else { Err("a reported record is durable") }
+    if durable || removed() { Ok(()) } else { Err("a reported record is durable") }
 }

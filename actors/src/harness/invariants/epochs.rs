@@ -19,7 +19,7 @@ impl Epochs {
             Message::Attach(it) => (it.range, &it.config),
             _ => return Ok(()),
         };
-        let known = self.0.entry((range, config.epoch)).or_insert_with(|| config.clone());
-        if known == config { Ok(()) } else { Err("an epoch has only one chain") }
+        let first = self.0.entry((range, config.epoch)).or_insert_with(|| config.clone());
+        if first == config { Ok(()) } else { Err("an epoch has only one chain") }
     }
 }

@@ -27,13 +27,12 @@ pub(super) struct Invariants {
     epochs: epochs::Epochs,
     promises: promises::Promises,
     chosen: chosen::Chosen,
-    held: provenance::Provenance,
+    provenance: provenance::Provenance,
     /// With chains, the invariants of the register are skipped.
     pub(super) chains: bool,
     /// Nodes that lost their disk and are not yet known to vote again.
     learners: BTreeSet<NodeId>,
     violation: Option<String>,
-    /// The number of checks so far.
     pub(super) checks: u64,
     /// The number of tombstone rows that were collected.
     pub(super) collected: u64,
@@ -59,7 +58,7 @@ impl Invariants {
             .and_then(|()| disk.map_or(Ok(()), |disk| durable::check(from, message, disk)));
         if !self.chains {
             self.chosen.sent(message);
-            self.held.sent(to, message);
+            self.provenance.sent(to, message);
             checked = checked
                 .and_then(|()| self.ballots.check(from, message))
                 .and_then(|()| self.promises.check(from, to, message))
@@ -77,7 +76,7 @@ impl Invariants {
             Write::Put(..) if self.chains => {}
             Write::Put(key, record) => {
                 self.checks += 3;
-                let accepted = match self.held.stored(at, key, record.stamp) {
+                let accepted = match self.provenance.stored(at, key, record.stamp) {
                     Ok(provenance::Origin::Accepted) => {
                         self.promises.accepted(at, key, record.stamp)
                     }

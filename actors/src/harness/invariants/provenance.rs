@@ -26,8 +26,8 @@ pub(super) struct Provenance {
 
 impl Provenance {
     pub(super) fn sent(&mut self, to: NodeId, message: &Message) {
-        if let Message::Accept(ask) = message {
-            let state = (ask.key.clone(), ask.record.stamp);
+        if let Message::Accept(accept) = message {
+            let state = (accept.key.clone(), accept.record.stamp);
             self.proposed_to.entry(state).or_default().insert(to);
         }
     }

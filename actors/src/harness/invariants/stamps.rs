@@ -12,7 +12,7 @@ pub(super) struct Stamps(BTreeMap<(Key, Stamp), Record>);
 impl Stamps {
     pub(super) fn check(&mut self, message: &Message) -> Result<(), &'static str> {
         match message {
-            Message::Accept(ask) => self.seen(&ask.key, &ask.record),
+            Message::Accept(accept) => self.seen(&accept.key, &accept.record),
             Message::Promise(promise) => {
                 promise.record.as_ref().map_or(Ok(()), |record| self.seen(&promise.key, record))
             }
@@ -31,7 +31,7 @@ impl Stamps {
     }
 
     fn seen(&mut self, key: &Key, record: &Record) -> Result<(), &'static str> {
-        let known = self.0.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
-        if known == record { Ok(()) } else { Err("a stamp belongs to only one record") }
+        let first = self.0.entry((key.clone(), record.stamp)).or_insert_with(|| record.clone());
+        if first == record { Ok(()) } else { Err("a stamp belongs to only one record") }
     }
 }

@@ -31,7 +31,7 @@ const MARGIN: Duration = ms(1_500);
 
 /// Whether the links and timeouts of a case permit any availability guarantee.
 pub(super) fn guarantees_replies(case: &Case) -> bool {
-    let kind = |action: &LinkAction| match action {
+    let tolerates = |action: &LinkAction| match action {
         LinkAction::DropFirst(_) | LinkAction::Drop(_) => false,
         LinkAction::Delay(range) => {
             Duration::from_micros(range.end) * 2 <= case.config.request_timeout
@@ -39,7 +39,7 @@ pub(super) fn guarantees_replies(case: &Case) -> bool {
         LinkAction::Duplicate(_) | LinkAction::Reorder(_) => true,
     };
     let tolerable = case.selected().all(|(_, scheduled)| match &scheduled.fault {
-        Fault::Link { action, .. } if scheduled.duration.is_none() => kind(action),
+        Fault::Link { action, .. } if scheduled.duration.is_none() => tolerates(action),
         _ => true,
     });
     tolerable && has_time(case)
@@ -60,7 +60,7 @@ pub(super) fn check(
     if !guarantees_replies(case) {
         return Ok(0);
     }
-    let mut owed = 0;
+    let mut required = 0;
     for (index, (node, operation)) in operations.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
@@ -77,7 +77,7 @@ pub(super) fn check(
         {
             continue;
         }
-        owed += 1;
+        required += 1;
         if !matches!(operation.outcome, Outcome::Reply(_)) {
             let at = Duration::from_micros(operation.call).as_secs_f64();
             return Err(format!(
@@ -86,7 +86,7 @@ pub(super) fn check(
             ));
         }
     }
-    Ok(owed)
+    Ok(required)
 }
 
 #[cfg(test)]

@@ -42,11 +42,11 @@ const RECOVERY: Duration = Duration::from_millis(2_500);
 /// Short enough that tombstones are collected during a run, and above twice the deadline.
 const SHORT_GRACE: Duration = Duration::from_secs(8);
 
-/// The size of a value whose frame must be announced to the peer.
+/// The size of a value whose frame exceeds [`PLAIN_BYTES_MAX`], and must be announced to the peer.
 const ABOVE_A_PLAIN_FRAME: usize = PLAIN_BYTES_MAX + 1_000;
 
-/// The RNG stream of client faults. It gives none to the seeds that `tests/seeds/failed.txt` and
-/// the negative controls name.
+/// The RNG stream of client faults, chosen so that it adds no fault to the seeds of
+/// `tests/seeds/failed.txt` and of the negative controls.
 const CLIENT_FAULTS_STREAM: u64 = 773;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,10 +154,10 @@ impl Case {
     }
 
     pub(super) fn selected(&self) -> impl Iterator<Item = (usize, ScheduledFault)> {
-        let kept =
+        let is_selected =
             |number: &usize| self.selection.faults.as_ref().is_none_or(|it| it.contains(number));
         let chains = self.chains();
-        let all = self.schedule.iter().enumerate().filter(move |(number, _)| kept(number));
+        let all = self.schedule.iter().enumerate().filter(move |(number, _)| is_selected(number));
         all.map(move |(number, scheduled)| {
             let scheduled = scheduled.clone();
             (number, if chains { scheduled.with_tags(in_chains) } else { scheduled })
@@ -376,7 +376,6 @@ impl CaseGenerator {
         }
     }
 
-    /// Disks that are nearly full for a while.
     fn full_disks(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         let max = ms(self.one_of(&[400, 2_000, 6_000]));
         // The replacement for a lost disk may be nearly full, too.
@@ -403,7 +402,6 @@ impl CaseGenerator {
         }
     }
 
-    /// Disks that lose commits.
     fn lost_commits(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         let every = ms(self.one_of(&[300, 1_000, 2_500]));
         let mut at = self.span(every / 2..every * 2);
@@ -421,7 +419,6 @@ impl CaseGenerator {
         }
     }
 
-    /// Directories that are restored from an older copy.
     fn older_copies(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         let every = ms(self.one_of(&[1_000, 3_000]));
         let mut at = self.span(ms(0)..every);

@@ -33,7 +33,6 @@ pub(super) enum Fault {
     Pause {
         node: NodeId,
     },
-    /// One direction of a link is cut.
     Cut {
         from: NodeId,
         to: NodeId,
@@ -62,7 +61,6 @@ pub(super) enum Fault {
         node: NodeId,
         max: Duration,
     },
-    /// The wall clock jumps.
     Clock {
         node: NodeId,
         millis: i64,

@@ -70,7 +70,6 @@ impl Intervals {
     }
 }
 
-/// The injector's state, and its record of the run.
 #[derive(Default)]
 pub(super) struct InjectorState {
     /// Injected faults by kind.
@@ -224,8 +223,8 @@ impl Injector {
         }
     }
 
-    /// Copies the directory of a stopped node. Restores the copy after `lasts`, provided that all
-    /// peers can then detect the rollback.
+    /// Copies the directory of a stopped node. Restores the copy after `duration`, provided that
+    /// all peers can then detect the rollback.
     fn copy(&self, node: NodeId, duration: Duration, world: &mut World) {
         let Some(copy) = world.copy_directory(node) else { return };
         self.state.borrow_mut().copies.insert(node, copy);

@@ -83,7 +83,7 @@ struct Percentage {
 
 impl fmt::Display for Percentage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Rounds down, so that only the whole prints as 100 %.
+        // Rounds down, so that 100 % means all.
         let parts = self.count.saturating_mul(1_000) / self.of.max(1);
         write!(f, "{} ({}.{} %)", self.count, parts / 10, parts % 10)
     }

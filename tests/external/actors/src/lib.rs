@@ -1,4 +1,4 @@
-//! Actors of a program outside this repository: a counter, a session with a timer, an order and its stock.
+//! Entities of an external program: a counter, a session with a timer, an order and its stock.
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Look, entity};
@@ -28,7 +28,7 @@ impl Look<Get> for Counter {
 
 entity!(Counter as "counter": Add, Get);
 
-/// A session closes after so long a silence.
+/// A session closes after this long without a `Touch`.
 pub const IDLE: Duration = Duration::from_secs(2);
 
 #[derive(Default, Serialize, Deserialize)]

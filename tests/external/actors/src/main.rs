@@ -1,5 +1,5 @@
-//! `shop node ID` is one process of the ring. `shop ask` is a guest with 32 clients: it checks that each message counts
-//! once, whatever dies meanwhile.
+//! `shop node ID` runs one node. `shop ask` runs 32 clients, and checks that each message is
+//! applied once although nodes die.
 
 use shop::{Add, Counter, Fill, Get, IsOpen, Order, Place, Session, Stock, Touch};
 use simpledynamo::{Failed, Joining, Ring};
@@ -17,8 +17,8 @@ fn ring() -> Result<Joining, Box<dyn Error>> {
     Ok(ring.with::<Counter>().with::<Session>().with::<Order>().with::<Stock>())
 }
 
-/// Asks until there is a reply. The message has an id, so asking again does not count twice.
-async fn surely<R>(ask: impl AsyncFn() -> Result<R, Failed>) -> R {
+/// Retries until there is a reply. The message must be idempotent or have an id.
+async fn retry<R>(ask: impl AsyncFn() -> Result<R, Failed>) -> R {
     loop {
         match ask().await {
             Ok(reply) => return reply,
@@ -46,33 +46,33 @@ async fn ask() -> Result<(), Box<dyn Error>> {
         });
     }
     while clients.join_next().await.transpose()?.is_some() {}
-    let counted = surely(async || ring.get::<Counter>("home").look(Get).await).await;
+    let counted = retry(async || ring.get::<Counter>("home").look(Get).await).await;
     println!("counted {counted} of {}", CLIENTS * MESSAGES);
 
     let session = ring.get::<Session>("ann");
-    surely(async || session.ask(Touch).await).await;
-    println!("session open: {}", surely(async || session.look(IsOpen).await).await);
-    while surely(async || session.look(IsOpen).await).await {
+    retry(async || session.ask(Touch).await).await;
+    println!("session open: {}", retry(async || session.look(IsOpen).await).await);
+    while retry(async || session.look(IsOpen).await).await {
         sleep(PAUSE).await;
     }
     println!("session open: false");
 
-    surely(async || ring.get::<Stock>("cup").once("fill").ask(Fill(STOCK)).await).await;
+    retry(async || ring.get::<Stock>("cup").once("fill").ask(Fill(STOCK)).await).await;
     let order = |n| ring.get::<Order>(format!("{n}"));
     for n in 0..ORDERS {
-        surely(async || order(n).ask(Place { item: "cup".to_owned(), n: 3 }).await).await;
+        retry(async || order(n).ask(Place { item: "cup".to_owned(), n: 3 }).await).await;
     }
     let mut shipped = 0;
     for n in 0..ORDERS {
         shipped += loop {
-            match surely(async || order(n).look(Get).await).await {
+            match retry(async || order(n).look(Get).await).await {
                 Order::Shipped(n) => break n,
                 Order::Refused => break 0,
                 Order::New | Order::Waiting(_) => sleep(PAUSE).await,
             }
         };
     }
-    let left = surely(async || ring.get::<Stock>("cup").look(Get).await).await;
+    let left = retry(async || ring.get::<Stock>("cup").look(Get).await).await;
     println!("shipped {shipped}, left {left}, of {STOCK}");
     Ok(())
 }

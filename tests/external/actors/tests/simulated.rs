@@ -1,4 +1,4 @@
-//! The actors in the simulator, with crashes. `a_planted_bug` fails, and must name the messages.
+//! Entities in the simulator, with crashes. `a_planted_bug` must fail and name the messages.
 
 use serde::{Deserialize, Serialize};
 use shop::{Add, Counter, Get};
@@ -17,7 +17,7 @@ fn count(_client: u32, n: u64, rng: &mut Rng) -> (Key, Command) {
 }
 
 #[test]
-fn a_counter_keeps_its_word_while_nodes_die() -> Result<(), Failure> {
+fn a_counter_stays_linearizable_while_nodes_die() -> Result<(), Failure> {
     for seed in 1..=20 {
         let mut t = Config::new(seed).with::<Counter>().start();
         let first = t.holders("counter/a")?[0];
@@ -30,7 +30,7 @@ fn a_counter_keeps_its_word_while_nodes_die() -> Result<(), Failure> {
     Ok(())
 }
 
-/// What it counts lies beside its state: a handler that runs twice counts twice.
+/// Keeps its count outside its state, so a handler that runs twice counts twice.
 #[derive(Default, Serialize, Deserialize)]
 struct Careless(u64);
 #[derive(Serialize, Deserialize)]
@@ -53,7 +53,7 @@ fn visit(_client: u32, _n: u64, _: &mut Rng) -> (Key, Command) {
 }
 
 #[test]
-#[ignore = "fails, as it must: `cargo test -- --ignored` shows what of"]
+#[ignore = "must fail: `cargo test -- --ignored` shows the report"]
 fn a_planted_bug() -> Result<(), Failure> {
     let mut t = Config::new(1).with::<Careless>().start();
     let first = t.holders("careless/a")?[0];
