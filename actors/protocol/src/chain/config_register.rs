@@ -129,7 +129,7 @@ impl RangeChain {
                 get: false,
             },
         };
-        let patience = core.settings.request_timeout * OPERATION_TIMEOUTS;
+        let timeout = core.settings.request_timeout * OPERATION_TIMEOUTS;
         let request = Request {
             op,
             attempt: 1,
@@ -137,7 +137,7 @@ impl RangeChain {
             record: false,
             key: self.register.key.clone(),
             command,
-            timeout_ms: u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
             expires: u64::MAX,
         };
         self.register.in_progress = Some((op, purpose));

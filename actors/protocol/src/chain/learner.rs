@@ -58,8 +58,8 @@ impl Chain {
         self.vote_if_learned();
     }
 
-    /// Discards all responses of `node`, which has lost its store. Call this **before the node is
-    /// welcomed**, and deliver none of its earlier messages afterwards.
+    /// Discards all responses of `node`, which has lost its store. Call this **before sending it a
+    /// `Welcome`**, and deliver none of its earlier messages afterwards.
     pub fn forget(&mut self, node: NodeId) {
         for range in self.ranges.values_mut() {
             range.register.forget(node);
@@ -113,12 +113,12 @@ impl RangeChain {
         &mut self,
         core: &mut Core,
         from: NodeId,
-        held: StoredRecord,
+        stored: StoredRecord,
         io: &mut ChainIo<'_>,
     ) {
         let others = self.replicas.len().saturating_sub(1);
         let Some(learning) = &mut self.learning else { return };
-        let record = match held {
+        let record = match stored {
             StoredRecord::Record(record) => Some(record),
             StoredRecord::Nothing | StoredRecord::Same(_) => None,
         };

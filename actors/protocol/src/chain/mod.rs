@@ -146,9 +146,9 @@ struct RangeChain {
     survey: reconfigure::SurveyState,
     /// The earliest time for the next survey.
     survey_after: Time,
-    /// The last survey found a failed member, and the chain has not changed since.
+    /// Whether the last survey found a failed member, and the chain has not changed since.
     broken: bool,
-    /// No other node has answered a survey since this node restarted.
+    /// Set after a restart, until another node has answered a survey.
     awaiting_peer: bool,
     /// When to announce the chain again to the replicas outside it.
     announce_at: Time,
@@ -198,21 +198,21 @@ impl Chain {
     pub fn new(
         settings: Settings,
         incarnation: u64,
-        durable: AcceptorState,
-        kept: &StoredChains,
+        acceptor_state: AcceptorState,
+        stored: &StoredChains,
         voter_state: VoterState,
         now: Time,
     ) -> Chain {
         let me = settings.me;
-        let register = AcceptorState { ceiling: durable.ceiling, absent_floor: 0 };
+        let register = AcceptorState { ceiling: acceptor_state.ceiling, absent_floor: 0 };
         let acceptor = Acceptor::new(me, register, voter_state);
-        let absent_floor = durable.absent_floor;
+        let absent_floor = acceptor_state.absent_floor;
         let (last_rpc, last_op, headroom) = Default::default();
         let mut core =
             Core { me, settings, acceptor, absent_floor, incarnation, last_rpc, last_op, headroom };
         let ids = core.settings.ring.ranges_of(me);
         let ranges =
-            ids.into_iter().map(|id| (id, RangeChain::new(&mut core, id, kept, now))).collect();
+            ids.into_iter().map(|id| (id, RangeChain::new(&mut core, id, stored, now))).collect();
         Chain { core, ranges }
     }
 
@@ -270,8 +270,8 @@ impl Chain {
         })
     }
 
-    /// Makes a node that its peers have welcomed as new a voter, and a member of the first chain of
-    /// each of its ranges. Has no effect on a voter or a learner.
+    /// Makes this node a voter, and a member of the first chain of each of its ranges. Call this
+    /// once all peers have confirmed that the node is new. Has no effect on a voter or a learner.
     pub fn vote(&mut self, out: &mut Effects) {
         if self.voter_state() != VoterState::Unconfirmed {
             return;
@@ -445,11 +445,11 @@ impl Core {
 }
 
 impl RangeChain {
-    fn new(core: &mut Core, id: RangeId, kept: &StoredChains, now: Time) -> RangeChain {
+    fn new(core: &mut Core, id: RangeId, stored: &StoredChains, now: Time) -> RangeChain {
         let replicas = core.settings.ring.preference_list(id);
-        // A welcomed node has stored its member states, so a missing one means lost data.
-        let state = kept.member_states.get(&id).cloned().unwrap_or_else(MemberState::lost);
-        let row = kept.configs.get(&id).cloned();
+        // A node stores its member states when it is admitted, so a missing one means lost data.
+        let state = stored.member_states.get(&id).cloned().unwrap_or_else(MemberState::lost);
+        let row = stored.configs.get(&id).cloned();
         RangeChain {
             id,
             register: config_register::ConfigRegister::new(core, id, &replicas, row),

@@ -198,7 +198,6 @@ impl RangeChain {
         !self.parked.is_empty() && self.reads.is_failing(self.replicas.len())
     }
 
-    /// Sends the pending confirmation request to the selected replica.
     fn send_confirm(&mut self, core: &Core, io: &mut ChainIo<'_>) {
         let Some(confirmation) = &mut self.reads.confirmation else { return };
         confirmation.until = io.now.mono + core.settings.request_timeout / RETRY_DIVISOR;
@@ -213,7 +212,6 @@ impl RangeChain {
         others.get(self.reads.candidate % others.len().max(1)).map(|node| **node)
     }
 
-    /// Resends the confirmation request after a reconnect to `node`.
     pub(super) fn resend_confirm(&self, core: &Core, node: NodeId, io: &mut ChainIo<'_>) {
         let confirmation =
             self.reads.confirmation.as_ref().filter(|_| self.confirmer(core) == Some(node));

@@ -37,7 +37,6 @@ const ANNOUNCE_EVERY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum SurveyState {
     Idle,
-    /// Waiting for responses. `present` holds those received so far.
     Collecting {
         rpc: RpcId,
         until: Time,
@@ -121,7 +120,6 @@ impl RangeChain {
         }
     }
 
-    /// Resends the survey after a reconnect to `node`.
     pub(super) fn resend_survey(&self, node: NodeId, io: &mut ChainIo<'_>) {
         if let SurveyState::Collecting { rpc, present, .. } = &self.survey
             && !present.contains_key(&node)
@@ -209,9 +207,9 @@ impl RangeChain {
     fn wants_survey(&self, core: &Core) -> bool {
         let lost = self.fitness(core) == Fitness::Lost;
         let must_leave = core.votes() && lost && self.state.config.since(core.me).is_some();
-        let knows_none = core.votes() && self.state.config.epoch == 0;
-        let may_begin = core.votes() && self.state.is_loss_accepted();
-        !self.parked.is_empty() || self.broken || must_leave || knows_none || may_begin
+        let has_no_config = core.votes() && self.state.config.epoch == 0;
+        let may_restart = core.votes() && self.state.is_loss_accepted();
+        !self.parked.is_empty() || self.broken || must_leave || has_no_config || may_restart
     }
 
     pub(super) fn next_survey(&self, core: &Core) -> Option<Time> {
@@ -268,9 +266,9 @@ impl RangeChain {
         if config.epoch < self.state.config.epoch {
             return self.announce_to(from, io);
         }
-        let known = config == self.state.config;
+        let is_current = config == self.state.config;
         self.adopt(core, config, io);
-        if known && self.state.config.before(core.me) == Some(from) {
+        if is_current && self.state.config.before(core.me) == Some(from) {
             // The predecessor has restarted, and no longer knows which writes it has not forwarded.
             self.plan_copy(core, true, io.now.mono);
         }

@@ -45,7 +45,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// How often a member that is in sync compares its rows with its predecessor's.
 const PASS_EVERY: Duration = Duration::from_secs(30);
 
-/// A replica joins after a pass that changed at most this many rows. Reads wait for the rest.
+/// A replica joins after a pass that changed at most this many rows. Reads then wait while it
+/// copies the remaining changes.
 const CONVERGED_ROWS: u64 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -60,8 +60,8 @@ impl Parked {
     /// The request with its remaining time, for forwarding to another member.
     pub(super) fn forwarded(&self, now: Time) -> Request {
         let left = self.deadline.since(now).as_millis();
-        let patience = u32::try_from(left).unwrap_or(u32::MAX);
-        Request { timeout_ms: patience, ..self.request.clone() }
+        let timeout_ms = u32::try_from(left).unwrap_or(u32::MAX);
+        Request { timeout_ms, ..self.request.clone() }
     }
 
     pub(super) fn refuse(&self, reason: Reason, io: &mut ChainIo<'_>) {
@@ -159,7 +159,6 @@ impl RangeChain {
         }
     }
 
-    /// Applies the command at the head, and forwards the result.
     pub(super) fn apply_at_head(&mut self, core: &mut Core, parked: Parked, io: &mut ChainIo<'_>) {
         let request = &parked.request;
         let key = request.key.clone();

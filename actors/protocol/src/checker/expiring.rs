@@ -30,13 +30,13 @@ struct ClockedOp {
     to: u64,
 }
 
-type Content = Option<(Value, Option<u64>)>;
+type Contents = Option<(Value, Option<u64>)>;
 
 struct Expiring;
 
 impl Model for Expiring {
     type Op = ClockedOp;
-    type State = BTreeSet<Content>;
+    type State = BTreeSet<Contents>;
 
     fn initial(&self) -> Self::State {
         BTreeSet::from([None])
@@ -44,16 +44,16 @@ impl Model for Expiring {
 
     fn step(&self, state: &Self::State, op: &ClockedOp) -> Option<Self::State> {
         let mut next = BTreeSet::new();
-        for content in state {
-            let stamp = content.as_ref().and_then(|(_, at)| *at);
-            let own = match op.command {
+        for contents in state {
+            let old_expiry = contents.as_ref().and_then(|(_, at)| *at);
+            let new_expiry = match op.command {
                 Command::Set { expiry: Expiry::At(at), .. } => Some(at),
                 _ => None,
             };
             // Only whether an expiry has passed matters, so try one time on each side of it.
-            let edges = [stamp, own].into_iter().flatten().flat_map(|at| [at - 1, at]);
+            let edges = [old_expiry, new_expiry].into_iter().flatten().flat_map(|at| [at - 1, at]);
             let walls = edges.chain([op.from, op.to]).filter(|at| (op.from..=op.to).contains(at));
-            next.extend(walls.filter_map(|wall| content_after(content, op, wall)));
+            next.extend(walls.filter_map(|wall| contents_after(contents, op, wall)));
         }
         (!next.is_empty()).then_some(next)
     }
@@ -81,8 +81,8 @@ impl Model for Expiring {
     }
 }
 
-fn content_after(content: &Content, op: &ClockedOp, wall: u64) -> Option<Content> {
-    let datum = content
+fn contents_after(contents: &Contents, op: &ClockedOp, wall: u64) -> Option<Contents> {
+    let datum = contents
         .as_ref()
         .map(|(value, expires_at)| Datum::Live { value: value.clone(), expires_at: *expires_at });
     let context = Context::new(wall, VALUE_BYTES_MAX);
@@ -94,7 +94,7 @@ fn content_after(content: &Content, op: &ClockedOp, wall: u64) -> Option<Content
         Some(Datum::Live { value, expires_at }) => Some((value, expires_at)),
         // These histories contain no collections or transactions.
         Some(Datum::Tombstone { .. } | Datum::Packed { .. } | Datum::Locked(_)) => None,
-        None => content.clone(),
+        None => contents.clone(),
     })
 }
 

@@ -59,7 +59,7 @@ impl fmt::Display for Outcome {
             Outcome::Reply(Reply::Int(number)) => write!(f, "{number}"),
             Outcome::Reply(Reply::Bulk(value)) => write!(f, "\"{value}\""),
             Outcome::Reply(Reply::Packed(value)) => write!(f, "{value}"),
-            Outcome::Reply(Reply::Txn(word)) => write!(f, "{word:?}"),
+            Outcome::Reply(Reply::Txn(reply)) => write!(f, "{reply:?}"),
             Outcome::Reply(Reply::Status(text) | Reply::Error(text)) => f.write_str(text),
             Outcome::NotApplied => f.write_str("not applied"),
             Outcome::Unknown => f.write_str("unknown"),

@@ -72,8 +72,6 @@ pub fn check(history: &History) -> Report {
 }
 
 impl History {
-    /// Runs [`check`] on this history.
-    ///
     /// # Errors
     /// Returns the report if a key is not linearizable, unchecked or undecided.
     pub fn assert_linearizable(&self) -> Result<(), Box<Report>> {

@@ -9,7 +9,6 @@ use simpledynamo_data::{entity::EntityTypes, value::CollectionType};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Register {
-    /// The largest value that `APPEND` and `SETRANGE` may produce.
     pub value_bytes_max: usize,
     /// The handlers of these entity types serve as their specification.
     pub entities: EntityTypes,

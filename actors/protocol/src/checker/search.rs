@@ -64,7 +64,6 @@ pub trait Model {
     fn may_produce(&self, op: &Self::Op, state: &Self::State) -> bool;
 }
 
-/// The states that an operation may produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Produces<State> {
     /// The operation never changes the state.
@@ -82,7 +81,6 @@ pub struct Timed<Op> {
     pub end: End,
 }
 
-/// The end of an operation's interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// The operation takes effect by this time.
@@ -95,7 +93,6 @@ pub enum End {
 pub enum SearchResult {
     /// A linearization, as indices of operations. It may omit optional ones.
     Order(Vec<usize>),
-    /// No linearization exists.
     Impossible,
     /// The search reached its limit of steps.
     GaveUp,
@@ -321,7 +318,6 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Undoes the last step.
     fn leave(&mut self) {
         let Some(node) = self.path.pop() else { return };
         for op in node.pure.into_iter().rev() {

@@ -26,7 +26,7 @@ names! {
     }
 }
 
-/// Caller ids, which route the response to an [RPC](super::Ask) back to the right actor.
+/// Caller ids, which route the response to an [RPC](super::RpcId) back to the right actor.
 pub mod callers {
     use super::Actor;
 

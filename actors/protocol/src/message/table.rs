@@ -60,7 +60,7 @@ macro_rules! endpoint {
 }
 
 macro_rules! messages {
-    ($($tag:literal $name:ident: $from:ident -> $to:ident, $family:ident, $order:ident;)+) => {
+    ($($tag:literal $name:ident: $from:ident -> $to:ident, $class:ident, $order:ident;)+) => {
         /// Any message between nodes.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub enum Message {
@@ -114,7 +114,7 @@ macro_rules! messages {
             #[inline]
             pub fn family(&self) -> MessageClass {
                 match self {
-                    $(Message::$name(_) => MessageClass::$family,)+
+                    $(Message::$name(_) => MessageClass::$class,)+
                 }
             }
 
@@ -210,7 +210,7 @@ messages! {
 }
 
 impl Message {
-    /// The [caller id](askers) of a request for stored data, or of its response.
+    /// The [caller id](callers) of a request for stored data, or of its response.
     #[must_use]
     #[inline]
     pub fn caller(&self) -> Option<u64> {

@@ -47,7 +47,6 @@ impl Suspicion {
         Some(LivenessChange::Suspected(node))
     }
 
-    /// Records a response from `node`.
     pub fn heard(&mut self, now: Time, node: NodeId) -> Option<LivenessChange> {
         let peer = self.peers.get_mut(&node)?;
         peer.heard = Some(now);

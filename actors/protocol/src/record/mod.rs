@@ -39,8 +39,8 @@ impl fmt::Display for Record {
                 write!(f, "{} {} of {} B", self.stamp, kind.name(), value.len())
             }
             Datum::Tombstone { .. } => write!(f, "{} deleted", self.stamp),
-            Datum::Locked(held) => {
-                write!(f, "{} {} in a transaction", self.stamp, held.datum.kind_name())
+            Datum::Locked(locked) => {
+                write!(f, "{} {} in a transaction", self.stamp, locked.datum.kind_name())
             }
         }
     }

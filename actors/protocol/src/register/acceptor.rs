@@ -26,7 +26,6 @@ use crate::{
     ring::NodeId,
 };
 
-/// The acceptor's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoterState {
     /// Stores nothing until the peers confirm whether this store is new or has lost data.
@@ -56,12 +55,12 @@ pub struct Acceptor {
 
 impl Acceptor {
     #[must_use]
-    pub fn new(me: NodeId, durable: AcceptorState, voter_state: VoterState) -> Acceptor {
+    pub fn new(me: NodeId, state: AcceptorState, voter_state: VoterState) -> Acceptor {
         Acceptor {
             me,
             voter_state,
-            promises: PromiseTable::new(durable.ceiling),
-            absent_floor: durable.absent_floor,
+            promises: PromiseTable::new(state.ceiling),
+            absent_floor: state.absent_floor,
             headroom: Headroom::default(),
         }
     }
@@ -174,14 +173,14 @@ impl Acceptor {
     /// A voter's response to a query. It need not wait for pending writes, which are not durable.
     #[must_use]
     pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
-        let held = match stored {
+        let stored = match stored {
             None => StoredRecord::Nothing,
             Some(record) if request.cached == Some(record.stamp) => {
                 StoredRecord::Same(record.stamp)
             }
             Some(record) => StoredRecord::Record(record.clone()),
         };
-        State { key: request.key.clone(), rpc: request.rpc, stored: held }
+        State { key: request.key.clone(), rpc: request.rpc, stored }
     }
 
     /// Stores a record that [catch-up](super::catchup) has **proved to be chosen**, regardless of
@@ -221,11 +220,11 @@ impl Acceptor {
     #[must_use]
     pub fn promised(&self, key: &Key, stored: Option<&Record>) -> Ballot {
         let remembered = self.promises.get(key).unwrap_or(Ballot::ZERO);
-        let held = match stored {
+        let implied = match stored {
             Some(record) => record.stamp.ballot,
             None => Ballot::last_of(self.absent_floor),
         };
-        remembered.max(held).max(self.promises.floor())
+        remembered.max(implied).max(self.promises.floor())
     }
 
     /// Whether `record` is a tombstone that may already have been collected here. Storing it again
@@ -249,8 +248,8 @@ impl Acceptor {
         out.push(Effect::Send { to, message });
     }
 
-    fn refuse(to: NodeId, key: &Key, asked: Ballot, promised: Ballot, out: &mut Effects) {
-        let message = Message::from(Refused { key: key.clone(), ballot: asked, promised });
+    fn refuse(to: NodeId, key: &Key, ballot: Ballot, promised: Ballot, out: &mut Effects) {
+        let message = Message::from(Refused { key: key.clone(), ballot, promised });
         out.push(Effect::Send { to, message });
     }
 

@@ -124,7 +124,7 @@ pub struct CatchUp {
 }
 
 impl CatchUp {
-    /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
+    /// `rpc` is the first RPC id. Its incarnation and caller id must never have been used together.
     #[must_use]
     pub fn new(me: NodeId, ring: Ring, learner: bool, rpc: RpcId) -> CatchUp {
         CatchUp {
@@ -154,7 +154,6 @@ impl CatchUp {
         }
     }
 
-    /// Sets whether the disk is nearly full, in which case only tombstones are copied.
     pub fn set_disk_full(&mut self, disk_full: bool) {
         self.disk_full = disk_full;
     }
@@ -249,8 +248,8 @@ impl CatchUp {
     }
 
     /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: its
-    /// rows no longer prove its votes. Call this before the peer is welcomed. A later pass retries
-    /// the range.
+    /// rows no longer prove its votes. Call this before sending the peer a `Welcome`. A later pass
+    /// retries the range.
     pub fn forget(&mut self, now: Time, peer: NodeId, out: &mut Vec<Step>) {
         let affected = self
             .ranges
@@ -261,7 +260,6 @@ impl CatchUp {
         }
     }
 
-    /// Reports the end of a repair.
     pub fn repaired(&mut self, now: Time, key: &Key, ok: bool, out: &mut Vec<Step>) {
         if !self.repairing.remove(key) {
             return;

@@ -72,7 +72,6 @@ pub fn encode_counts(counts: &KeyCounts) -> (u64, Vec<u64>) {
     (live, numbers)
 }
 
-/// The inverse of [`encode_counts`].
 #[must_use]
 pub fn decode_counts(live: u64, numbers: &[u64]) -> KeyCounts {
     const NUMBERS_MAX: usize = 1 + 3 * (DATABASES - 1);

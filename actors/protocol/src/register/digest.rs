@@ -26,7 +26,6 @@ use std::collections::BTreeMap;
 /// Buckets per range. Their digests take 2 KiB.
 pub const BUCKETS: usize = 256;
 
-/// The digests and row counts of one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeDigest {
     pub buckets: Vec<u64>,

@@ -87,7 +87,7 @@ pub struct Sweep {
 
 impl Sweep {
     /// Returns `None` if the node is not in the ring. `lifetime` is the [request
-    /// lifetime](crate::routing::request_lifetime), and `ask` is the first RPC id.
+    /// lifetime](crate::routing::request_lifetime), and `rpc` is the first RPC id.
     #[must_use]
     pub fn new(
         me: NodeId,
@@ -181,13 +181,13 @@ impl Sweep {
         let grace = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         let is_old = |at: u64| at > now.wall || at.saturating_add(grace) < now.wall;
         let has_capacity = self.watched.len() < WATCHED_MAX;
-        let known: Vec<u64> = self.watched.range(from..=to).map(|(prefix, _)| *prefix).collect();
-        let known: BTreeMap<_, _> =
-            known.into_iter().filter_map(|prefix| self.watched.remove_entry(&prefix)).collect();
+        let previous: Vec<u64> = self.watched.range(from..=to).map(|(prefix, _)| *prefix).collect();
+        let previous: BTreeMap<_, _> =
+            previous.into_iter().filter_map(|prefix| self.watched.remove_entry(&prefix)).collect();
         let mut due = BTreeMap::new();
         for row in rows.iter().filter(|row| row.deleted_at.is_some_and(is_old)) {
             let prefix = row.key.prefix();
-            let is_due = match known.get(&prefix) {
+            let is_due = match previous.get(&prefix) {
                 Some(&(stamp, since)) if stamp == row.stamp => {
                     self.watched.insert(prefix, (stamp, since));
                     now.mono.since(since) >= self.watch

@@ -41,12 +41,12 @@ mod tests {
         let without = |gone: &[u32]| unserved(&ring, me, 2, |node| !gone.contains(&node.0));
         assert_eq!(without(&[]), []);
         for one in [5554, 5556, 5558, 5560, 5562] {
-            assert_eq!(without(&[one]), [], "any one may be gone");
+            assert_eq!(without(&[one]), [], "one node may be down");
         }
         // In ring order: 5562, 5556, 5554, 5558, 5560.
         let missing = vec![NodeId(5560), NodeId(5562)];
         assert_eq!(without(&[5560, 5562]), [Unserved { owner: me, without: missing }]);
-        assert_eq!(without(&[5556, 5562]), [], "they share ranges that this node does not keep");
+        assert_eq!(without(&[5556, 5562]), [], "no range of this node has both");
         assert_eq!(without(&[5554, 5556, 5560, 5562]).len(), 3, "cut off from all");
         let alone = Ring::new([me], 1);
         assert_eq!(unserved(&alone, me, 1, |_| true), []);

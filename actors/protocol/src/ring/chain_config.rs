@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_data::value::Value;
 use std::fmt;
 
-/// A special value of [`MemberState::level`]: the node has lost data, but an operator allows the
-/// chain to restart from it if no member is in sync.
+/// A special value of [`MemberState::in_sync_since`]: the node has lost data, but an operator
+/// allows the chain to restart from it if no member is in sync.
 pub const LOSS_ACCEPTED: u64 = u64::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -125,8 +125,9 @@ impl fmt::Display for Config {
 pub struct MemberState {
     /// The newest configuration known. The replica serves no older one.
     pub config: Config,
-    /// The join epoch of the membership in which the replica holds every committed write. Otherwise
-    /// 0 or [`LOSS_ACCEPTED`].
+    /// The node's [join epoch](Member::since) at the time when it had copied every committed write.
+    /// It is in sync only while that membership lasts. 0 if it is not in sync, or
+    /// [`LOSS_ACCEPTED`].
     pub in_sync_since: u64,
     /// Whether every row is committed or was received in the current membership. A former member
     /// may still hold uncommitted writes that the chain has dropped.
@@ -185,12 +186,12 @@ impl MemberState {
     fn moved_after_loss(&self, config: Config, me: NodeId) -> MemberState {
         let since = config.since(me);
         let alone = config.members.len() == 1 && since == Some(config.epoch);
-        let (level, clean) = match () {
+        let (in_sync_since, clean) = match () {
             () if alone => (config.epoch, true),
             () if since.is_some() || self.config.epoch == 0 => (LOSS_ACCEPTED, self.clean),
             () => (0, false),
         };
-        MemberState { config, in_sync_since: level, clean }
+        MemberState { config, in_sync_since, clean }
     }
 }
 

@@ -120,7 +120,8 @@ impl Ring {
         self.range_at(Position::of(key))
     }
 
-    /// Like [`Ring::range_of`], but uses the key's [cached prefix](Key::place) to avoid hashing.
+    /// Like [`Ring::range_of`], but uses the key's [cached prefix](Key::cache_prefix) to avoid
+    /// hashing.
     #[must_use]
     pub fn range_of_key(&self, key: &Key) -> RangeId {
         let prefix = key.prefix();
@@ -159,10 +160,10 @@ impl Ring {
     /// The ranges that `node` replicates, starting with the one it owns.
     #[must_use]
     pub fn ranges_of(&self, node: NodeId) -> Vec<RangeId> {
-        let mut held: Vec<_> =
+        let mut ranges: Vec<_> =
             self.ranges().filter(|range| self.preference_list(*range).contains(&node)).collect();
-        held.sort_by_key(|range| self.preference_list(*range).first() != Some(&node));
-        held
+        ranges.sort_by_key(|range| self.preference_list(*range).first() != Some(&node));
+        ranges
     }
 
     /// A range as inclusive intervals of [`Position::prefix`]: one, or two if the range wraps
@@ -245,11 +246,11 @@ mod tests {
         for ring in [default_ring(), Ring::new([NodeId(5554)], 3)] {
             for number in 5_000..6_000 {
                 let bare = Key::from(number.to_string().as_str());
-                let mut placed = bare.clone();
-                placed.cache_prefix();
-                assert_eq!((&placed, placed.prefix()), (&bare, Position::of(&bare).prefix()));
-                assert_eq!(ring.range_of_key(&placed), ring.range_of(&bare));
-                assert_eq!(ring.replicas_of_key(&placed), ring.replicas_of(&bare));
+                let mut cached = bare.clone();
+                cached.cache_prefix();
+                assert_eq!((&cached, cached.prefix()), (&bare, Position::of(&bare).prefix()));
+                assert_eq!(ring.range_of_key(&cached), ring.range_of(&bare));
+                assert_eq!(ring.replicas_of_key(&cached), ring.replicas_of(&bare));
             }
         }
     }
@@ -260,9 +261,9 @@ mod tests {
         let list: Vec<_> = ring.preference_list(RangeId(3)).iter().map(|id| id.0).collect();
         assert_eq!(list, [5558, 5560, 5562]);
         for node in ring.nodes() {
-            let held = ring.ranges_of(node);
-            assert_eq!(held.len(), 3);
-            assert_eq!(ring.preference_list(held[0])[0], node);
+            let ranges = ring.ranges_of(node);
+            assert_eq!(ranges.len(), 3);
+            assert_eq!(ring.preference_list(ranges[0])[0], node);
         }
     }
 

@@ -86,7 +86,7 @@ mod tests {
     fn delay_follows_the_latency_within_limits() {
         assert_eq!(Hedge::new(FLOOR, CEILING).after(), None, "nothing is measured");
         assert_eq!(measured(&[1; 50]).after(), Some(FLOOR));
-        assert_eq!(measured(&[200; 50]).after(), None, "the time-out comes first");
+        assert_eq!(measured(&[200; 50]).after(), None, "the timeout comes first");
         let after = measured(&[20; 50]).after().unwrap_or_default();
         assert!(
             after >= Duration::from_millis(20) && after < Duration::from_millis(30),

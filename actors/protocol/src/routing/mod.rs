@@ -78,7 +78,7 @@ pub struct Config {
     /// The write quorum's size, for quorum reads. With `None`, all reads go to coordinators.
     pub reads: Option<usize>,
     pub entities: EntityTypes,
-    /// Whether to use chains: writes go to the head, reads go to the tail, which answers both.
+    /// Whether to use chains: writes go to the head and reads to the tail. The tail answers both.
     pub chains: bool,
 }
 
@@ -152,7 +152,6 @@ impl Routing {
         Routing { seq: remainder, step, pending: Window::new(step), ..self }
     }
 
-    /// Records an announced chain, if it is newer than the known one.
     pub fn announced(&mut self, range: RangeId, chain: &Chain) {
         let newer = self.chains.get(&range).is_none_or(|known| known.epoch < chain.epoch);
         if self.config.chains && newer {
@@ -160,7 +159,6 @@ impl Routing {
         }
     }
 
-    /// The range's newest known chain.
     #[must_use]
     pub fn chain(&self, range: RangeId) -> Chain {
         let first = || Chain::first(&self.ring.preference_list(range));
@@ -263,9 +261,9 @@ impl Routing {
         }
         if relayed {
             // The addressee has forwarded the request, so it is alive.
-            let asked = attempt.to;
-            self.heard.insert(asked, now);
-            self.unanswered.remove(&asked);
+            let addressee = attempt.to;
+            self.heard.insert(addressee, now);
+            self.unanswered.remove(&addressee);
         }
         let read = pending.command.is_read();
         attempt.status = match answer.outcome {
@@ -334,8 +332,8 @@ impl Routing {
         }
     }
 
-    /// Records a response from `node`. Its requests do not count, because it may be unable to
-    /// receive ours.
+    /// Records a response from `node`. A request from it is no sign of health, because the node may
+    /// be able to send but not to receive.
     pub fn heard(&mut self, now: Time, node: NodeId) {
         self.heard.insert(node, now);
         self.unanswered.remove(&node);
@@ -381,8 +379,8 @@ impl Routing {
             return None;
         }
         let heard = self.heard.get(&open.to).copied().unwrap_or_default();
-        let asked = pending.attempts.last().map_or(open.sent, |last| last.sent);
-        Some((heard.max(asked) + after).max(now).min(timeout))
+        let last_sent = pending.attempts.last().map_or(open.sent, |last| last.sent);
+        Some((heard.max(last_sent) + after).max(now).min(timeout))
     }
 
     /// Sends a hedge to an untried replica that is not suspected, if the budget allows it.
@@ -394,8 +392,8 @@ impl Routing {
         out: &mut Vec<Step>,
     ) {
         let Some(pending) = self.pending.get(seq) else { return };
-        let asked = |node: NodeId| pending.attempts.iter().any(|attempt| attempt.to == node);
-        let free = pending.replicas.iter().any(|node| !suspected(*node) && !asked(*node));
+        let tried = |node: NodeId| pending.attempts.iter().any(|attempt| attempt.to == node);
+        let free = pending.replicas.iter().any(|node| !suspected(*node) && !tried(*node));
         let sent = pending.attempts.first().map_or(now, |first| first.sent);
         if free && self.hedge.spend() {
             self.hedges += 1;
@@ -440,17 +438,17 @@ impl Routing {
     /// answers. Each resend is a new attempt, but keeps the original timeout. If `node` is a
     /// chain's tail, requests to the other members are resent too.
     pub fn reconnected(&mut self, now: Time, node: NodeId, out: &mut Vec<Step>) {
-        let mut asked = Vec::new();
+        let mut resends = Vec::new();
         for (seq, pending) in self.pending.iter() {
             let Some(open) = pending.waits_on().filter(|_| pending.deadline > now) else {
                 continue;
             };
             let answers = open.to == node || self.is_tail(node, &pending.key);
             if answers && pending.latest_attempts().len() <= RESENDS_MAX {
-                asked.push((seq, open.to));
+                resends.push((seq, open.to));
             }
         }
-        for (seq, to) in asked {
+        for (seq, to) in resends {
             self.send_attempt(now, seq, (to, true), Some("the connection is new"), out);
         }
         self.resend_queries(now, node, out);
@@ -548,7 +546,7 @@ impl Routing {
         // The coordinator gives up a little earlier, so that its answer arrives in time.
         let left = pending.deadline.since(now);
         let left = left.saturating_sub((left / 10).max(ANSWER_MARGIN));
-        let patience = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
         // The timeout doubles with each cycle through the replicas, to ease an overload.
         let rounds = pending.distinct_attempts() / pending.replicas.len().max(1);
         let pause = self.config.request_timeout * (1 << rounds.min(4));
@@ -561,7 +559,7 @@ impl Routing {
             record: pending.attempts.len() > 1 && !pending.command.is_read(),
             key: pending.key.clone(),
             command: pending.command.clone(),
-            timeout_ms: patience,
+            timeout_ms,
             expires: pending.expires,
         };
         out.push(Step::Request { to, request, why });

@@ -69,10 +69,10 @@ impl Pending {
 
     /// An unrecorded reply, once no other attempt can apply the operation.
     pub(super) fn final_unrecorded_reply(&self) -> Option<Reply> {
-        let over = |status: &AttemptStatus| {
+        let is_final = |status: &AttemptStatus| {
             matches!(status, AttemptStatus::NotProposed(_) | AttemptStatus::Unrecorded(_))
         };
-        if !self.attempts.iter().all(|attempt| over(&attempt.status)) {
+        if !self.attempts.iter().all(|attempt| is_final(&attempt.status)) {
             return None;
         }
         self.attempts.iter().find_map(|attempt| match &attempt.status {

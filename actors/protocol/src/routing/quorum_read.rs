@@ -44,7 +44,6 @@ pub(super) struct QuorumRead {
 }
 
 impl QuorumRead {
-    /// Discounts a stall of this node.
     pub(super) fn discount_stall(&mut self, span: Duration) {
         self.sent = self.sent + span;
     }
@@ -61,7 +60,6 @@ impl QuorumRead {
         self.responses.iter_mut().find(open).map(|(_, response)| *response = reported).is_some()
     }
 
-    /// The queried replicas whose response passes `test`.
     fn nodes(&self, test: impl Fn(ReadResponse) -> bool) -> impl Iterator<Item = NodeId> {
         self.responses.iter().filter(move |(_, response)| test(*response)).map(|(node, _)| *node)
     }
@@ -388,8 +386,8 @@ impl Routing {
         })
     }
 
-    /// Discards the responses of `node`, which has lost its store. Call this **before the node is
-    /// welcomed**, see [`Proposer::forget`](crate::register::proposer::Proposer::forget).
+    /// Discards the responses of `node`, which has lost its store. Call this **before sending it a
+    /// `Welcome`**, see [`Proposer::forget`](crate::register::proposer::Proposer::forget).
     pub fn forget(&mut self, now: Time, node: NodeId) {
         self.void_queries(now, node);
     }

@@ -19,14 +19,8 @@ pub enum Step {
         why: Option<&'static str>,
     },
     /// Query a replica for a quorum read. Pass the response to
-    /// [`Routing::told`](super::Routing::told).
-    Query {
-        to: NodeId,
-        op: OpId,
-        query: Query,
-        /// Whether this is the read's first query.
-        first: bool,
-    },
+    /// [`on_read_response`](super::Routing::on_read_response).
+    Query { to: NodeId, op: OpId, query: Query, first: bool },
     Finish {
         op: OpId,
         verdict: Verdict,

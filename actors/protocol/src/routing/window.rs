@@ -65,14 +65,14 @@ impl<T> Window<T> {
     /// Iterates from the oldest entry to the newest.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         let numbers = (0..).map(|index| self.first + self.step * index);
-        numbers.zip(&self.slots).filter_map(|(number, index)| Some((number, index.as_deref()?)))
+        numbers.zip(&self.slots).filter_map(|(number, slot)| Some((number, slot.as_deref()?)))
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u64, &mut T)> {
         let (first, step) = (self.first, self.step);
         let numbers = (0..).map(move |index| first + step * index);
         let slots = numbers.zip(&mut self.slots);
-        slots.filter_map(|(number, index)| Some((number, index.as_deref_mut()?)))
+        slots.filter_map(|(number, slot)| Some((number, slot.as_deref_mut()?)))
     }
 }
 

@@ -40,7 +40,6 @@ use std::{
     time::Duration,
 };
 
-/// Limit on the keys of one transaction.
 pub const KEYS_MAX: usize = 1_024;
 /// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
@@ -49,8 +48,8 @@ const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
 /// votes were requested, unless its own router removes them. That router needs them for the
 /// duration of two operations.
 pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).saturating_mul(3);
-/// The maximum age of an attempt's reads. After longer, a key may have been deleted, its tombstone
-/// collected, and its version reached again.
+/// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
+/// tombstone, and be rewritten up to the same version.
 pub const READ_AGE_MAX: Duration = STALL_MAX;
 /// The number of attempts before a transaction reserves its keys.
 const OPTIMISTIC_ATTEMPTS: u32 = 2;
@@ -96,7 +95,6 @@ pub trait Registers {
 /// The contents and version of each key that an attempt has read.
 pub type KeyReads = BTreeMap<Key, (Option<Datum>, u64)>;
 
-/// The input of an attempt's computation.
 #[derive(Clone, Debug)]
 pub struct TxnWork {
     /// The command's name and arguments.
@@ -110,7 +108,6 @@ pub struct TxnWork {
     seen: KeyReads,
 }
 
-/// The output of an attempt's computation.
 #[derive(Clone, Debug)]
 pub struct TxnOutput {
     reply: Result<Frame, Stop>,
@@ -305,13 +302,13 @@ fn client_reply(reply: Result<Frame, Stop>) -> Option<Frame> {
 /// Reserves each key as soon as it is free. Returns the id for the attempt, or `None` on failure.
 async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
     let txn = registers.new_txn_id();
-    let (name, first) = (txn.reservation(), keys.first()?);
+    let (reservation, primary) = (txn.reservation(), keys.first()?);
     let (mut left, mut tracker) = (keys.to_vec(), ConflictTracker::default());
     for tries in 1.. {
         let answers = step_all(registers, &left, |key| {
-            let keys = if key == first { keys.to_vec() } else { Vec::new() };
-            let (first, write, finished) = (first.clone(), None, false);
-            let intent = Intent { txn: name, primary: first, keys, write, finished };
+            let keys = if key == primary { keys.to_vec() } else { Vec::new() };
+            let (primary, write, finished) = (primary.clone(), None, false);
+            let intent = Intent { txn: reservation, primary, keys, write, finished };
             TxnStep::Vote { intent, seen: ANY_VERSION }
         })
         .await;
@@ -321,7 +318,7 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
                 KeyAnswer::Txn(TxnReply::Yes { .. }) => {}
                 KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
                     // The younger of two reservations yields, which prevents a deadlock.
-                    gives_up |= name.yields_to(txn);
+                    gives_up |= reservation.yields_to(txn);
                     left.push(key.clone());
                     conflicts.push(Conflict { key, txn, first });
                 }
@@ -335,7 +332,7 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
             break;
         }
     }
-    release(registers, name, keys).await;
+    release(registers, reservation, keys).await;
     None
 }
 
@@ -344,7 +341,7 @@ async fn release(registers: &impl Registers, reservation: TxnId, keys: &[Key]) -
     step_all(registers, keys, |_| TxnStep::Finish { txn: reservation, committed: false }).await
 }
 
-/// Reads each key separately, waiting for any intent to write it.
+/// Reads each key separately. If an intent is about to write a key, waits until it is finished.
 ///
 /// # Errors
 /// Returns the error for the client.
@@ -415,15 +412,15 @@ async fn vote(
     changes: Vec<(Key, Datum)>,
 ) -> Result<Result<Vec<Key>, Vec<Conflict>>, Failure> {
     let keys: Vec<Key> = seen.keys().cloned().collect();
-    let Some(first) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
+    let Some(primary) = keys.first().cloned() else { return Ok(Err(Vec::new())) };
     let mut writes: BTreeMap<Key, Datum> = changes.into_iter().collect();
-    let execute_all = |(key, version): (&Key, &u64)| {
-        let keys = if *key == first { keys.clone() } else { Vec::new() };
+    let to_command = |(key, version): (&Key, &u64)| {
+        let keys = if *key == primary { keys.clone() } else { Vec::new() };
         let write = writes.remove(key);
-        let intent = Intent { txn, primary: first.clone(), keys, write, finished: false };
+        let intent = Intent { txn, primary: primary.clone(), keys, write, finished: false };
         (key.clone(), TxnStep::Vote { intent, seen: *version }.into())
     };
-    let commands = seen.iter().map(execute_all).collect();
+    let commands = seen.iter().map(to_command).collect();
     let sent = registers.now().steady;
     let answers = registers.execute_all(commands).await;
     let mut votes: Vec<Vote> = answers.iter().map(Vote::from).collect();
@@ -441,7 +438,8 @@ async fn vote(
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
             KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
-            // After longer, recovery may have committed the attempt and removed its commit marker.
+            // A later no proves nothing: recovery may have committed the attempt and removed its
+            // commit marker.
             KeyAnswer::Txn(TxnReply::No) if is_recent => Vote::No,
             _ => Vote::Unknown,
         };
@@ -496,15 +494,14 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
 
 /// Removes the refusals and commit markers of attempts. Returns the pairs that got no answer.
 pub async fn forget(registers: &impl Registers, markers: Vec<(Key, TxnId)>) -> Vec<(Key, TxnId)> {
-    let execute_all = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
-    let answers = registers.execute_all(markers.iter().map(execute_all).collect()).await;
+    let to_command = |(key, txn): &(Key, TxnId)| (key.clone(), TxnStep::Forget(*txn).into());
+    let answers = registers.execute_all(markers.iter().map(to_command).collect()).await;
     without_answer(markers, &answers)
 }
 
-/// The items whose step got no reply.
-fn without_answer<T>(asked: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
+fn without_answer<T>(items: Vec<T>, answers: &[KeyAnswer]) -> Vec<T> {
     let is_step_reply = |answer: &KeyAnswer| matches!(answer, KeyAnswer::Txn(_));
-    asked
+    items
         .into_iter()
         .zip(answers)
         .filter(|(_, answer)| !is_step_reply(answer))

@@ -57,13 +57,13 @@ impl Replica {
     }
 
     fn prepare(&mut self, ballot: Ballot) -> Effects {
-        let rpc = Prepare { key: key(), ballot };
-        self.act(|acceptor, stored, out| acceptor.prepare(ballot.node, &rpc, stored, out))
+        let request = Prepare { key: key(), ballot };
+        self.act(|acceptor, stored, out| acceptor.prepare(ballot.node, &request, stored, out))
     }
 
     fn accept(&mut self, record: Record) -> Effects {
-        let (from, rpc) = (record.stamp.ballot.node, Accept { key: key(), record });
-        self.act(|acceptor, stored, out| acceptor.accept(from, rpc, stored, out))
+        let (from, request) = (record.stamp.ballot.node, Accept { key: key(), record });
+        self.act(|acceptor, stored, out| acceptor.accept(from, request, stored, out))
     }
 
     fn begin(&mut self, above: u64) -> Effects {
@@ -75,13 +75,13 @@ impl Replica {
     }
 
     fn query(&mut self, cached: Option<Stamp>) -> Effects {
-        let rpc = Query { key: key(), rpc: RpcId::default(), cached };
-        self.act(|acceptor, stored, out| acceptor.query(A, &rpc, stored, out))
+        let request = Query { key: key(), rpc: RpcId::default(), cached };
+        self.act(|acceptor, stored, out| acceptor.query(A, &request, stored, out))
     }
 
     fn collect(&mut self, stamp: Stamp) -> Effects {
-        let rpc = Collect { key: key(), stamp };
-        self.act(|acceptor, stored, out| acceptor.collect(&rpc, stored, out))
+        let request = Collect { key: key(), stamp };
+        self.act(|acceptor, stored, out| acceptor.collect(&request, stored, out))
     }
 
     fn restart(&mut self) {
@@ -273,18 +273,18 @@ fn a_learner_stores_above_its_floor_and_does_not_vote() {
 
 #[test]
 fn a_query_returns_the_record_unless_the_caller_has_it() {
-    let content = |effects: &Effects| match answer(effects) {
+    let returned = |effects: &Effects| match answer(effects) {
         Message::State(state) => state.stored.clone(),
         other => panic!("{other}"),
     };
     let mut replica = Replica::voter();
-    assert_eq!(content(&replica.query(None)), StoredRecord::Nothing);
+    assert_eq!(returned(&replica.query(None)), StoredRecord::Nothing);
     let record = state(ballot(1, A), 1);
     replica.accept(record.clone());
-    assert_eq!(content(&replica.query(None)), StoredRecord::Record(record.clone()));
-    assert_eq!(content(&replica.query(Some(record.stamp))), StoredRecord::Same(record.stamp));
+    assert_eq!(returned(&replica.query(None)), StoredRecord::Record(record.clone()));
+    assert_eq!(returned(&replica.query(Some(record.stamp))), StoredRecord::Same(record.stamp));
     let other = Stamp { version: 2, ..record.stamp };
-    assert_eq!(content(&replica.query(Some(other))), StoredRecord::Record(record));
+    assert_eq!(returned(&replica.query(Some(other))), StoredRecord::Record(record));
 }
 
 #[test]
@@ -330,14 +330,14 @@ fn evicted_promises_are_covered_by_the_floor() {
     let mut out = Effects::new();
     for n in 0..=PROMISES_MAX {
         let key = Key::from(format!("k{n}").as_str());
-        let rpc = Prepare { key, ballot: ballot(5 + n as u64, A) };
-        replica.acceptor.prepare(A, &rpc, None, &mut out);
+        let request = Prepare { key, ballot: ballot(5 + n as u64, A) };
+        replica.acceptor.prepare(A, &request, None, &mut out);
     }
     let last = 5 + PROMISES_MAX as u64;
     let forgotten = replica.acceptor.promised(&Key::from("k0"), None);
     assert!(forgotten >= ballot(5, A), "{forgotten}");
-    let kept = replica.acceptor.promised(&Key::from(format!("k{PROMISES_MAX}").as_str()), None);
-    assert_eq!(kept, ballot(last, A), "the newest is still exact");
+    let newest = replica.acceptor.promised(&Key::from(format!("k{PROMISES_MAX}").as_str()), None);
+    assert_eq!(newest, ballot(last, A), "the newest is still exact");
 }
 
 fn last_message(effects: &Effects) -> Option<&Message> {

@@ -14,7 +14,7 @@ fn requested_ranges(steps: &[Step]) -> Vec<RangeId> {
     let mut ranges: Vec<_> = steps
         .iter()
         .filter_map(|step| match step {
-            Step::Send { message: Message::AskDigests(rpc), .. } => Some(rpc.range),
+            Step::Send { message: Message::AskDigests(request), .. } => Some(request.range),
             _ => None,
         })
         .collect();

@@ -42,7 +42,7 @@ fn set(value: &str) -> Command {
     Command::Set { value, condition, expiry: Expiry::Clear, get: false }
 }
 
-fn request(patience: u32) -> Request {
+fn request(timeout_ms: u32) -> Request {
     Request {
         op: OpId { router: ROUTER, incarnation: 1, seq: 1 },
         attempt: 1,
@@ -50,7 +50,7 @@ fn request(patience: u32) -> Request {
         record: false,
         key: key(),
         command: set("a"),
-        timeout_ms: patience,
+        timeout_ms,
         expires: WALL + 1_000_000,
     }
 }
@@ -68,9 +68,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(known: CachedState) -> Fixture {
+    fn new(cached: CachedState) -> Fixture {
         let config = proposer_config(ME, &[ME, B, C]);
-        let proposer = Proposer::new(key(), config, known, RpcId::default(), 7);
+        let proposer = Proposer::new(key(), config, cached, RpcId::default(), 7);
         Fixture { proposer, sent: Vec::new(), begins: 0, answers: Vec::new() }
     }
 
@@ -111,7 +111,7 @@ impl Fixture {
         self.apply(out);
     }
 
-    fn repeat(&mut self, node: NodeId) {
+    fn resend(&mut self, node: NodeId) {
         let mut out = Effects::new();
         self.proposer.resend(node, &mut out);
         self.apply(out);
@@ -144,10 +144,10 @@ impl Fixture {
 
     /// Refuses the accept of this round. Returns whether a new ballot begins immediately.
     fn preempt(&mut self, round: u64) -> bool {
-        let (begun, asked) = (self.begins, ballot(round));
+        let (begun, refused) = (self.begins, ballot(round));
         for from in [B, C] {
             let promised = Ballot { round, node: C };
-            self.message(5, from, Refused { key: key(), ballot: asked, promised });
+            self.message(5, from, Refused { key: key(), ballot: refused, promised });
         }
         self.begins > begun
     }
@@ -188,13 +188,13 @@ fn a_non_voter_does_not_shorten_the_round() {
 fn only_replicas_that_have_not_answered_get_a_message_again() {
     let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
     let get = || Request { command: Command::Get, ..request(2_000) };
-    for (known, request) in [
+    for (cached, request) in [
         (CachedState::default(), request(2_000)),
         (owned.clone(), request(2_000)),
         (owned, get()),
         (CachedState::default(), get()),
     ] {
-        let mut fx = Fixture::new(known);
+        let mut fx = Fixture::new(cached);
         fx.request(0, request);
         if fx.begins > 0 {
             fx.message(0, ME, Promise { key: key(), ballot: ballot(1), record: None });
@@ -202,11 +202,11 @@ fn only_replicas_that_have_not_answered_get_a_message_again() {
         let first: Vec<_> = fx.sent.iter().filter(|(to, _)| *to != ME).cloned().collect();
         let until = fx.proposer.next_wake();
         for sent in &first {
-            fx.repeat(sent.0);
+            fx.resend(sent.0);
             assert_eq!(fx.sent, std::slice::from_ref(sent));
         }
         for other in [ME, ROUTER] {
-            fx.repeat(other);
+            fx.resend(other);
             assert!(fx.sent.is_empty(), "nothing is sent to {other}");
         }
         assert_eq!(fx.proposer.next_wake(), until, "the round does not last longer");
@@ -215,11 +215,11 @@ fn only_replicas_that_have_not_answered_get_a_message_again() {
     fx.accepted(3, B);
     fx.no_vote(4, C, 1);
     for answered in [B, C] {
-        fx.repeat(answered);
+        fx.resend(answered);
         assert!(fx.sent.is_empty(), "{answered} has answered");
     }
     fx.accepted(5, ME);
-    fx.repeat(C);
+    fx.resend(C);
     assert!(fx.sent.is_empty(), "nothing is in flight");
 }
 
@@ -229,9 +229,9 @@ fn a_reconnect_does_not_query_a_replica_that_a_thrifty_read_skipped() {
     fx.proposer.set_thrifty(true);
     fx.request(0, Request { command: Command::Get, ..request(2_000) });
     assert!(fx.sent.iter().all(|(to, _)| *to != C));
-    fx.repeat(C);
+    fx.resend(C);
     assert!(fx.sent.is_empty());
-    fx.repeat(B);
+    fx.resend(B);
     assert_eq!(fx.sent.len(), 1);
 }
 
@@ -336,12 +336,12 @@ fn a_request_that_runs_out_of_time_before_its_accept_is_not_proposed() {
 }
 
 /// Runs a write through a router and the only surviving replica of three, in simulated time.
-fn with_two_dead(known: CachedState, deadline: Duration, latency: u64) -> Verdict {
+fn with_two_dead(cached: CachedState, deadline: Duration, latency: u64) -> Verdict {
     let ring = Ring::new([ME, B, C], 3);
     let config = routing::Config { hedge: TIMEOUT, ..router_config(deadline) };
     let mut routing = Routing::new(ROUTER, 1, ring, config);
     let suspected = |node| node != ME;
-    let mut fx = Fixture::new(known);
+    let mut fx = Fixture::new(cached);
     let mut steps = Vec::new();
     let now = |us: u64| Now { mono: Time(us), wall: WALL + us / 1000, steady: WALL + us / 1000 };
     routing.submit(now(0), key(), set("a"), suspected, &mut steps);
@@ -442,7 +442,7 @@ fn an_old_acknowledgment_does_not_confirm_a_later_write_back() {
     let Some((_, Message::Query(query))) = fx.sent.first().cloned() else {
         panic!("expected a query: {:?}", fx.sent)
     };
-    let state = |held| State { key: key(), rpc: query.rpc, stored: held };
+    let state = |stored| State { key: key(), rpc: query.rpc, stored };
     let old = Stamp { ballot: ballot(1), version: 1 };
     fx.message(4, ME, state(StoredRecord::Same(old)));
     fx.message(4, B, state(StoredRecord::Record(newer)));
@@ -478,7 +478,7 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
     };
     let queried = |fx: &Fixture| fx.sent.iter().map(|(to, _)| *to).collect::<Vec<_>>();
     assert_eq!(queried(&fx), [ME, B]);
-    let state = |held| State { key: key(), rpc: query.rpc, stored: held };
+    let state = |stored| State { key: key(), rpc: query.rpc, stored };
     fx.message(1, ME, state(StoredRecord::Same(Stamp { ballot: ballot(1), version: 2 })));
     fx.message(2, B, state(StoredRecord::Nothing));
     assert_eq!(queried(&fx), [C], "two differ, so the third is queried");

@@ -18,7 +18,6 @@ const ME: NodeId = NodeId(5560);
 /// The router's wall clock, in milliseconds.
 const WALL: u64 = 5_000;
 
-/// A router in a five-node cluster, with its clock.
 struct Router {
     routing: Routing,
     now: Time,
@@ -66,11 +65,11 @@ impl Router {
 }
 
 fn requests(steps: &[Step]) -> Vec<(NodeId, Request)> {
-    let rpc = |step: &Step| match step {
+    let to_request = |step: &Step| match step {
         Step::Request { to, request, .. } => Some((*to, request.clone())),
         _ => None,
     };
-    steps.iter().filter_map(rpc).collect()
+    steps.iter().filter_map(to_request).collect()
 }
 
 fn verdict(steps: &[Step]) -> Option<Verdict> {

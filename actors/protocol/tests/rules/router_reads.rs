@@ -1,5 +1,5 @@
 //! Quorum reads that the router performs without a coordinator: one test per rule of
-//! `routing/reading.rs`.
+//! `routing/quorum_read.rs`.
 
 use crate::fixtures::{TIMEOUT, router_config};
 use simpledynamo_protocol::{
@@ -27,12 +27,10 @@ fn config(replicas: usize) -> Config {
     Config { hedge, reads, ..router_config(Duration::from_secs(2)) }
 }
 
-/// The replicas of `x`.
 fn replicas() -> Vec<NodeId> {
     ring().replicas_of(b"x")
 }
 
-/// A node that is not a replica of `x`.
 fn non_replica() -> NodeId {
     let mut all = [5554, 5556, 5558, 5560, 5562].map(NodeId).into_iter();
     all.find(|node| !replicas().contains(node)).unwrap()
@@ -56,7 +54,6 @@ fn value(version: u64) -> Option<Verdict> {
     Some(Verdict::Reply(Reply::Bulk(Value::from(version.to_string().as_str()))))
 }
 
-/// A router and its pending steps.
 struct Fixture {
     routing: Routing,
     now: Time,
@@ -102,8 +99,8 @@ impl Fixture {
         self.routing.on_read_response(now, from, message, suspected, &mut self.steps);
     }
 
-    fn reply_state(&mut self, from: NodeId, query: &Query, held: StoredRecord) {
-        self.receive(from, State { key: query.key.clone(), rpc: query.rpc, stored: held }.into());
+    fn reply_state(&mut self, from: NodeId, query: &Query, stored: StoredRecord) {
+        self.receive(from, State { key: query.key.clone(), rpc: query.rpc, stored }.into());
     }
 
     fn refuses(&mut self, from: NodeId, query: &Query) {
@@ -120,7 +117,6 @@ impl Fixture {
         self.routing.wake(self.now, suspected, &mut self.steps);
     }
 
-    /// Takes the queries sent to replicas.
     fn take_queries(&mut self) -> Vec<(NodeId, Query)> {
         let query = |step: &Step| match step {
             Step::Query { to, query, .. } => Some((*to, query.clone())),
@@ -144,7 +140,6 @@ impl Fixture {
         queries.collect()
     }
 
-    /// The reason for falling back to a coordinator.
     fn fallback_reason(&self) -> Option<&'static str> {
         self.steps.iter().find_map(|step| match step {
             Step::Request { why, .. } => *why,

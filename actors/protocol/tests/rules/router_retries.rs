@@ -75,10 +75,10 @@ impl Fixture {
         })
     }
 
-    fn answer(&mut self, now: Time, rpc: &(NodeId, Request), outcome: Outcome) {
-        let Request { op, attempt, .. } = rpc.1;
+    fn answer(&mut self, now: Time, outgoing: &(NodeId, Request), outcome: Outcome) {
+        let Request { op, attempt, .. } = outgoing.1;
         let answer = Answer { op, attempt, outcome };
-        self.routing.answer(now, rpc.0, answer, |_| false, &mut self.steps);
+        self.routing.answer(now, outgoing.0, answer, |_| false, &mut self.steps);
     }
 
     /// Fires timers until the operation ends. Returns all attempts and the end time.
@@ -142,18 +142,15 @@ fn a_coordinator_gives_up_before_its_router() {
         assert_eq!(ended, Time(0) + deadline);
         for (sent, request, _) in attempts {
             let left = ended.since(sent);
-            let patience = Duration::from_millis(u64::from(request.timeout_ms));
-            let early = left.saturating_sub(patience);
-            assert!(
-                early >= ANSWER_MARGIN.min(left) && early >= left / 10,
-                "{left:?} {patience:?}"
-            );
+            let timeout = Duration::from_millis(u64::from(request.timeout_ms));
+            let early = left.saturating_sub(timeout);
+            assert!(early >= ANSWER_MARGIN.min(left) && early >= left / 10, "{left:?} {timeout:?}");
         }
     }
 }
 
 #[test]
-fn every_attempt_carries_the_same_wall_clock_expiry() {
+fn every_attempt_carries_the_same_expiry() {
     let (attempts, _) = Fixture::new(DEADLINE, |_| false).run(|_| false);
     assert!(attempts.iter().all(|(_, request, _)| request.expires == WALL + 1_800_000));
 }
@@ -234,8 +231,8 @@ fn not_applied_is_reported_only_if_every_attempt_was_not_proposed() {
                     Step::Query { .. } | Step::TimedOut { .. } => {}
                 }
             }
-            if let Some(rpc) = requests.first() {
-                fx.answer(now, rpc, outcome.clone());
+            if let Some(outgoing) = requests.first() {
+                fx.answer(now, outgoing, outcome.clone());
             } else if let Some(at) = fx.routing.next_wake() {
                 now = at;
                 fx.routing.wake(now, |_| true, &mut fx.steps);
@@ -249,15 +246,15 @@ fn not_applied_is_reported_only_if_every_attempt_was_not_proposed() {
 fn measured() -> (Fixture, (NodeId, Request)) {
     let mut fx = Fixture::hedging(Duration::from_millis(10), DEADLINE, |_| false);
     for at in 0..10 {
-        let rpc = fx.take_requests().pop().unwrap();
-        assert_eq!(rpc.0, fx.replicas[0]);
-        fx.answer(ms(at * 10 + 1), &rpc, done());
+        let outgoing = fx.take_requests().pop().unwrap();
+        assert_eq!(outgoing.0, fx.replicas[0]);
+        fx.answer(ms(at * 10 + 1), &outgoing, done());
         fx.steps.clear();
         let now = Now { mono: ms(at * 10 + 10), wall: WALL, steady: WALL };
         fx.routing.submit(now, Key::from("x"), write(), |_| false, &mut fx.steps);
     }
-    let rpc = fx.take_requests().pop().unwrap();
-    (fx, rpc)
+    let outgoing = fx.take_requests().pop().unwrap();
+    (fx, outgoing)
 }
 
 fn done() -> Outcome {
@@ -389,9 +386,9 @@ fn a_coordinator_that_rejects_every_attempt_is_abandoned_immediately() {
     fx.routing.reconnected(ms(121), first.0, &mut fx.steps);
     let third = fx.take_requests().pop().expect("a third attempt");
     assert_eq!(third.1.attempt, 3, "as many as there are replicas");
-    for rpc in [&first, &again, &third] {
+    for outgoing in [&first, &again, &third] {
         assert!(fx.take_requests().is_empty());
-        fx.answer(ms(122), rpc, Outcome::NotProposed(Reason::Overloaded));
+        fx.answer(ms(122), outgoing, Outcome::NotProposed(Reason::Overloaded));
     }
     assert_eq!(fx.take_requests().pop().map(|(to, _)| to), Some(fx.replicas[1]));
 }
@@ -429,8 +426,8 @@ fn repeated_reconnects_give_a_silent_node_no_more_time() {
 
 fn unmeasured() -> (Fixture, (NodeId, Request)) {
     let mut fx = Fixture::new(DEADLINE, |_| false);
-    let rpc = fx.take_requests().pop().unwrap();
-    (fx, rpc)
+    let outgoing = fx.take_requests().pop().unwrap();
+    (fx, outgoing)
 }
 
 #[test]

@@ -110,14 +110,15 @@ impl Scenario {
                 Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
             }
         }
-        let Reply::Txn(word) = self.apply(key, &command) else { panic!("{command}") };
-        KeyAnswer::Txn(*word)
+        let Reply::Txn(reply) = self.apply(key, &command) else { panic!("{command}") };
+        KeyAnswer::Txn(*reply)
     }
 }
 
 impl Registers for Scenario {
-    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let answers = asks.into_iter().map(|(key, command)| self.answer(key, command)).collect();
+    async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+        let answers =
+            commands.into_iter().map(|(key, command)| self.answer(key, command)).collect();
         self.clock.set(self.clock.get() + self.latency);
         if let Some(event) = self.after_reads.take() {
             event(self);
@@ -199,8 +200,8 @@ fn a_script_may_derive_a_key_name_from_the_time() {
 fn a_refusal_that_was_never_chosen_does_not_remove_a_commit_marker() {
     let (scenario, key) = (Scenario::default(), Key::from("n"));
     let (committed, refused) = (TxnId(1, 1), TxnId(1, 2));
-    let (first, keys) = (key.clone(), vec![key.clone()]);
-    let intent = Intent { txn: committed, primary: first, keys, write: None, finished: false };
+    let (primary, keys) = (key.clone(), vec![key.clone()]);
+    let intent = Intent { txn: committed, primary, keys, write: None, finished: false };
     scenario.apply(key.clone(), &TxnStep::Vote { intent, seen: 0 }.into());
     scenario.apply(key.clone(), &TxnStep::Finish { txn: committed, committed: true }.into());
     let (datum, intents) = (Datum::Tombstone { at: 0 }, Vec::new());

@@ -139,8 +139,8 @@ impl World {
             }
             if self.broken == Broken::AnyVersion {
                 let reply = self.apply(key, &TxnStep::Read.into());
-                let Reply::Txn(word) = &reply else { return reply };
-                let TxnReply::Found { version, .. } = **word else { return reply };
+                let Reply::Txn(txn_reply) = &reply else { return reply };
+                let TxnReply::Found { version, .. } = **txn_reply else { return reply };
                 *seen = version;
             }
         }
@@ -148,8 +148,7 @@ impl World {
         let Command::Step(step) = command else { return reply };
         match *step {
             TxnStep::Vote { .. } if self.broken == Broken::ConflictNotNamed => {
-                let busy =
-                    matches!(&reply, Reply::Txn(word) if matches!(**word, TxnReply::Busy { .. }));
+                let busy = matches!(&reply, Reply::Txn(txn_reply) if matches!(**txn_reply, TxnReply::Busy { .. }));
                 return if busy { TxnReply::No.into() } else { reply };
             }
             TxnStep::Settle(txn) if self.broken == Broken::NoVoteNotStored => {
@@ -239,22 +238,22 @@ impl Drop for Node {
 
 fn to_answer(reply: Reply) -> KeyAnswer {
     match reply {
-        Reply::Txn(word) => KeyAnswer::Txn(*word),
+        Reply::Txn(txn_reply) => KeyAnswer::Txn(*txn_reply),
         reply => KeyAnswer::Reply(reply),
     }
 }
 
 impl Registers for Node {
-    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+    async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
         let world = &self.world;
-        let mut order: Vec<usize> = (0..asks.len()).collect();
+        let mut order: Vec<usize> = (0..commands.len()).collect();
         for at in 1..order.len() {
             order.swap(at, usize::try_from(world.rng.next()).unwrap_or(0) % (at + 1));
         }
-        let mut answers: Vec<Option<KeyAnswer>> = vec![None; asks.len()];
+        let mut answers: Vec<Option<KeyAnswer>> = vec![None; commands.len()];
         for at in order {
             Delay(1 + world.rng.next() % 4).await;
-            let (key, command) = asks[at].clone();
+            let (key, command) = commands[at].clone();
             let is_vote =
                 matches!(&command, Command::Step(step) if matches!(**step, TxnStep::Vote { .. }));
             if world.has_pauses.get() && world.faults.get() && is_vote && world.rng.one_in(10) {

@@ -46,7 +46,7 @@ impl Strategy for Member {
         Ok(chain_key())
     }
 
-    /// Hides other ranges, and the digests and listings of a copy, which are long.
+    /// Hides other ranges, and the long digests and listings of a state transfer.
     fn is_shown(message: &Message) -> bool {
         let range = match message {
             Message::ConfigRound(m) => m.range,
@@ -146,29 +146,34 @@ fn membership(id: NodeId, member: &MemberState) -> String {
 }
 
 impl Node<Member> {
-    /// Answers the requests of a copy, which the store handles instead of the chain.
+    /// Answers the requests of a state transfer, which the store handles instead of the chain.
     fn answer_from_store(&self, message: &Message) -> Option<Message> {
         let member = self.state.chain.member_state(chain_range());
         let votes = member.is_some_and(|member| member.is_in_sync(self.id));
         let rows = self.rows.iter().map(|(key, record)| row(key, record));
         Some(match message {
-            Message::AskDigests(rpc) => {
+            Message::AskDigests(request) => {
                 let mut digests = digest::Digests::new(ring());
                 rows.for_each(|row| digests.add_row(&row));
-                let buckets = digests.of(rpc.range).map(|tally| tally.buckets.clone());
-                let (rpc, range, buckets) = (rpc.rpc, rpc.range, buckets.unwrap_or_default());
+                let buckets = digests.of(request.range).map(|summary| summary.buckets.clone());
+                let (rpc, range, buckets) =
+                    (request.rpc, request.range, buckets.unwrap_or_default());
                 Digests { rpc, range, buckets, votes, live: 0 }.into()
             }
-            Message::AskList(rpc) => {
-                let within =
-                    |row: &Row| (rpc.from..=rpc.to).contains(&Position::of(&row.key).prefix());
+            Message::AskList(request) => {
+                let within = |row: &Row| {
+                    (request.from..=request.to).contains(&Position::of(&row.key).prefix())
+                };
                 let rows = rows.filter(within).collect();
-                Listed { rpc: rpc.rpc, rows, next: None, votes, absent_floor: 0 }.into()
+                Listed { rpc: request.rpc, rows, next: None, votes, absent_floor: 0 }.into()
             }
-            Message::Fetch(rpc) => {
+            Message::Fetch(request) => {
                 let entry = |key: &Key| Some((key.clone(), self.rows.get(key)?.clone()));
-                Records { rpc: rpc.rpc, records: rpc.keys.iter().filter_map(entry).collect() }
-                    .into()
+                Records {
+                    rpc: request.rpc,
+                    records: request.keys.iter().filter_map(entry).collect(),
+                }
+                .into()
             }
             _ => return None,
         })

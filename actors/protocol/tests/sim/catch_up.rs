@@ -74,9 +74,9 @@ impl Node {
         }
     }
 
-    pub(super) fn on_records(&mut self, from: NodeId, got: Records, cx: &mut StepContext<'_>) {
-        let Some(compare) = self.anti_entropy.comparisons.get_mut(&got.rpc) else { return };
-        let record = got.records.into_iter().map(|(_, record)| record).next();
+    pub(super) fn on_records(&mut self, from: NodeId, body: Records, cx: &mut StepContext<'_>) {
+        let Some(compare) = self.anti_entropy.comparisons.get_mut(&body.rpc) else { return };
+        let record = body.records.into_iter().map(|(_, record)| record).next();
         compare.seen.insert(from, record);
         let larger = self.tamper.breaks(Rule::InstallChosen);
         if compare.seen.len() < 2 && !larger {
@@ -86,7 +86,7 @@ impl Node {
         let stamps: BTreeSet<_> = seen.values().map(|record| stamp_of(record.as_ref())).collect();
         let agreed = stamps.len() == 1;
         if seen.len() == 2 {
-            self.anti_entropy.comparisons.remove(&got.rpc);
+            self.anti_entropy.comparisons.remove(&body.rpc);
         }
         if agreed || larger {
             let record = seen.into_values().flatten().max_by_key(|record| record.stamp);
@@ -128,11 +128,11 @@ impl Node {
         }
     }
 
-    pub(super) fn on_welcome(&mut self, from: NodeId, got: &Welcome, cx: &mut StepContext<'_>) {
-        if self.voter_state() != VoterState::Unconfirmed || got.store != self.incarnation {
+    pub(super) fn on_welcome(&mut self, from: NodeId, body: &Welcome, cx: &mut StepContext<'_>) {
+        if self.voter_state() != VoterState::Unconfirmed || body.store != self.incarnation {
             return;
         }
-        self.anti_entropy.welcomes.insert(from, got.ceiling);
+        self.anti_entropy.welcomes.insert(from, body.ceiling);
         if self.anti_entropy.welcomes.len() < self.others().len() {
             return;
         }

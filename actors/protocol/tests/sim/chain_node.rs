@@ -86,9 +86,9 @@ impl Node {
             return Some(message);
         }
         match message {
-            Message::AskDigests(rpc) => self.digests(from, &rpc, cx),
-            Message::AskList(rpc) => self.list(from, &rpc, cx),
-            Message::Fetch(rpc) => self.fetch(from, &rpc, cx),
+            Message::AskDigests(request) => self.digests(from, &request, cx),
+            Message::AskList(request) => self.list(from, &request, cx),
+            Message::Fetch(request) => self.fetch(from, &request, cx),
             Message::Request(ref request) if !self.is_replica_of(&request.key) => {}
             message => {
                 if let Message::Announce(announce) = &message {
@@ -115,8 +115,6 @@ impl Node {
         }
     }
 
-    // --- the store ------------------------------------------------------------------------------
-
     fn rows_of(&self, range: RangeId) -> Vec<Row> {
         let ring = &self.setup.ring;
         let rows = self.disk.view().rows.iter().filter(|(key, _)| ring.range_of(key) == range);
@@ -130,34 +128,33 @@ impl Node {
         member.is_some_and(|member| member.is_in_sync(self.id))
     }
 
-    pub(super) fn buckets(&self, rpc: &AskDigests) -> Vec<u64> {
+    pub(super) fn buckets(&self, request: &AskDigests) -> Vec<u64> {
         let mut digests = digest::Digests::new(self.setup.ring.clone());
-        self.rows_of(rpc.range).iter().for_each(|row| digests.add_row(row));
-        digests.of(rpc.range).map(|tally| tally.buckets.clone()).unwrap_or_default()
+        self.rows_of(request.range).iter().for_each(|row| digests.add_row(row));
+        digests.of(request.range).map(|summary| summary.buckets.clone()).unwrap_or_default()
     }
 
-    fn digests(&mut self, from: NodeId, rpc: &AskDigests, cx: &mut StepContext<'_>) {
-        let buckets = self.buckets(rpc);
-        let message::AskDigests { rpc, range } = *rpc;
+    fn digests(&mut self, from: NodeId, request: &AskDigests, cx: &mut StepContext<'_>) {
+        let buckets = self.buckets(request);
+        let message::AskDigests { rpc, range } = *request;
         let votes = self.is_in_sync_in(range);
         self.release(from, Digests { rpc, range, buckets, votes, live: 0 }.into(), cx);
     }
 
-    fn list(&mut self, from: NodeId, rpc: &AskList, cx: &mut StepContext<'_>) {
-        let within = |row: &Row| (rpc.from..=rpc.to).contains(&Position::of(&row.key).prefix());
-        let rows = self.rows_of(rpc.range).into_iter().filter(within).collect();
-        let votes = self.is_in_sync_in(rpc.range);
-        let listed = Listed { rpc: rpc.rpc, rows, next: None, votes, absent_floor: 0 };
+    fn list(&mut self, from: NodeId, request: &AskList, cx: &mut StepContext<'_>) {
+        let within =
+            |row: &Row| (request.from..=request.to).contains(&Position::of(&row.key).prefix());
+        let rows = self.rows_of(request.range).into_iter().filter(within).collect();
+        let votes = self.is_in_sync_in(request.range);
+        let listed = Listed { rpc: request.rpc, rows, next: None, votes, absent_floor: 0 };
         self.release(from, listed.into(), cx);
     }
 
-    fn fetch(&mut self, from: NodeId, rpc: &Fetch, cx: &mut StepContext<'_>) {
+    fn fetch(&mut self, from: NodeId, request: &Fetch, cx: &mut StepContext<'_>) {
         let record_of = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
-        let records = rpc.keys.iter().filter_map(record_of).collect();
-        self.release(from, Records { rpc: rpc.rpc, records }.into(), cx);
+        let records = request.keys.iter().filter_map(record_of).collect();
+        self.release(from, Records { rpc: request.rpc, records }.into(), cx);
     }
-
-    // --- facts ----------------------------------------------------------------------------------
 
     /// Reports the facts that follow from a write becoming durable.
     pub(super) fn chain_synced(&mut self, write: Write, cx: &mut StepContext<'_>) {

@@ -126,7 +126,7 @@ impl Tamper {
     }
 
     /// Alters a coordinator's outgoing messages.
-    pub fn outgoing(&mut self, key: &Key, known: &CachedState, effects: &mut [Effect]) {
+    pub fn outgoing(&mut self, key: &Key, cached: &CachedState, effects: &mut [Effect]) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
             match message {
@@ -141,8 +141,8 @@ impl Tamper {
                         accept.record.dedup = serde_json::from_value(dedup).unwrap();
                     }
                     let ballot = accept.record.stamp.ballot;
-                    if known.owned == Some(ballot) {
-                        self.before.insert(key.clone(), (ballot, known.clone()));
+                    if cached.owned == Some(ballot) {
+                        self.before.insert(key.clone(), (ballot, cached.clone()));
                     }
                 }
                 Message::Answer(answer) => {
@@ -162,7 +162,7 @@ impl Tamper {
     pub fn state_to_reuse(
         &mut self,
         key: &Key,
-        known: &CachedState,
+        cached: &CachedState,
         proposer: &Proposer,
     ) -> Option<(CachedState, Vec<Request>)> {
         if !self.breaks(Rule::FreshBallot) || proposer.is_idle() {
@@ -170,7 +170,7 @@ impl Tamper {
         }
         let (ballot, before) = self.before.get(key)?;
         let gave_up =
-            known.owned == Some(*ballot) && proposer.clone().into_cached().owned.is_none();
+            cached.owned == Some(*ballot) && proposer.clone().into_cached().owned.is_none();
         gave_up.then(|| (before.clone(), self.open.get(key).cloned().unwrap_or_default()))
     }
 

@@ -46,7 +46,6 @@ impl Contents {
     }
 }
 
-/// An entry of the write queue.
 #[derive(Clone, Debug)]
 enum Entry<T> {
     Write(Write, Origin),

@@ -46,7 +46,6 @@ pub enum Strategy {
     Chain,
 }
 
-/// An output of a node's step.
 #[derive(Clone, Debug)]
 pub enum Output {
     Send {
@@ -85,9 +84,10 @@ pub struct Node {
     /// For each peer that lost its store, its first incarnation after the loss.
     reset_in: BTreeMap<NodeId, u64>,
     proposers: BTreeMap<Key, Proposer>,
-    known: BTreeMap<Key, CachedState>,
+    cached: BTreeMap<Key, CachedState>,
     watermarks: Watermarks,
-    /// The last `RpcId::caller` assigned. It starts at the router's id, so no coordinator gets that.
+    /// The last `RpcId::caller` assigned. It starts at the router's id, so no coordinator gets
+    /// that.
     callers: u64,
     pub(super) anti_entropy: super::catch_up::AntiEntropy,
 }
@@ -109,7 +109,7 @@ impl Node {
             suspicion: Suspicion::default(),
             reset_in: BTreeMap::new(),
             proposers: BTreeMap::new(),
-            known: BTreeMap::new(),
+            cached: BTreeMap::new(),
             watermarks: Watermarks::default(),
             callers: callers::ROUTER,
             anti_entropy: super::catch_up::AntiEntropy::default(),
@@ -171,7 +171,7 @@ impl Node {
         self.up = false;
         self.disk.crash();
         self.proposers.clear();
-        self.known.clear();
+        self.cached.clear();
         self.watermarks = Watermarks::default();
         self.tamper.crash();
         self.anti_entropy = super::catch_up::AntiEntropy::default();
@@ -239,14 +239,14 @@ impl Node {
                 self.routing.answer(cx.now.mono, from, answer, suspected, &mut steps);
                 self.route(steps, cx);
             }
-            Message::Prepare(rpc) => {
-                self.acceptor.prepare(from, &rpc, self.disk.get(&rpc.key), &mut effects);
+            Message::Prepare(request) => {
+                self.acceptor.prepare(from, &request, self.disk.get(&request.key), &mut effects);
             }
-            Message::Accept(rpc) => {
-                let stored = self.disk.get(&rpc.key).cloned();
-                self.acceptor.accept(from, rpc, stored.as_ref(), &mut effects);
+            Message::Accept(request) => {
+                let stored = self.disk.get(&request.key).cloned();
+                self.acceptor.accept(from, request, stored.as_ref(), &mut effects);
             }
-            Message::Query(rpc) => self.query(from, &rpc, cx),
+            Message::Query(request) => self.query(from, &request, cx),
             ref reply if routing::answers_router(reply) => {
                 let mut steps = Vec::new();
                 let suspicion = &self.suspicion;
@@ -264,7 +264,7 @@ impl Node {
                 }
             }
             Message::Probe(Probe { rpc }) => self.release(from, Alive { rpc }.into(), cx),
-            Message::Fetch(rpc) => self.on_fetch(from, &rpc, cx),
+            Message::Fetch(request) => self.on_fetch(from, &request, cx),
             Message::Records(records) => self.on_records(from, records, cx),
             Message::Greet(greet) => {
                 self.forget_votes_before(from, greet.store, cx.now.mono);
@@ -300,17 +300,16 @@ impl Node {
     }
 
     /// A voter answers from its durable state, without waiting for unsynced writes.
-    fn query(&mut self, from: NodeId, rpc: &Query, cx: &mut StepContext<'_>) {
+    fn query(&mut self, from: NodeId, request: &Query, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Voter || self.tamper.breaks(Rule::AnswerAfterSync) {
             let mut effects = Effects::new();
-            self.acceptor.query(from, rpc, self.disk.get(&rpc.key), &mut effects);
+            self.acceptor.query(from, request, self.disk.get(&request.key), &mut effects);
             return self.replicate(effects, Origin::Accepted, cx);
         }
-        let answer = Acceptor::answer_to(rpc, self.disk.synced().rows.get(&rpc.key));
+        let answer = Acceptor::answer_to(request, self.disk.synced().rows.get(&request.key));
         self.send_now(from, answer.into(), cx);
     }
 
-    /// Fires the timers that are due.
     pub fn wake(&mut self, cx: &mut StepContext<'_>) {
         let mut due: Vec<_> = self
             .proposers
@@ -363,7 +362,6 @@ impl Node {
         proposers.chain(self.routing.next_wake()).chain(chain).map(|at| at.0).min()
     }
 
-    /// Probes the suspected peers.
     pub fn probe(&mut self, cx: &mut StepContext<'_>) {
         for to in self.suspicion.due(cx.now.mono) {
             let rpc = self.next_rpc();
@@ -430,7 +428,6 @@ impl Node {
         cx.out.push(Output::Send { to, message });
     }
 
-    /// Reports the promises in force to the invariants.
     pub fn report_promises(&self, facts: &mut Vec<Fact>) {
         if !self.up || self.voter_state() == VoterState::Unconfirmed {
             return;
@@ -482,19 +479,19 @@ impl Node {
 
     fn ensure_proposer(&mut self, key: &Key) {
         if !self.proposers.contains_key(key) {
-            let known = self.known.remove(key).unwrap_or_default();
-            let proposer = self.proposer(key, known);
+            let cached = self.cached.remove(key).unwrap_or_default();
+            let proposer = self.proposer(key, cached);
             self.proposers.insert(key.clone(), proposer);
         }
     }
 
-    fn proposer(&mut self, key: &Key, known: CachedState) -> Proposer {
+    fn proposer(&mut self, key: &Key, cached: CachedState) -> Proposer {
         let quorum = if self.tamper.breaks(Rule::Majority) { 1 } else { 2 };
         let config = proposer_config(self.id, &self.setup.ring.replicas_of(key));
         let config = proposer::Config { read_quorum: quorum, write_quorum: quorum, ..config };
         let rpc = self.next_rpc();
         let seed = u64::from(self.id.0) << 32 | rpc.caller;
-        let mut proposer = Proposer::new(key.clone(), config, known, rpc, seed);
+        let mut proposer = Proposer::new(key.clone(), config, cached, rpc, seed);
         // In production this depends on suspicions. Here half of the coordinators are thrifty.
         proposer.set_thrifty(rpc.caller % 2 == 1);
         proposer
@@ -514,8 +511,8 @@ impl Node {
         let before = proposer.clone().into_cached();
         let mut effects = Effects::new();
         proposer.wake(cx.now, &mut effects);
-        if let Some((known, requests)) = self.tamper.state_to_reuse(key, &before, proposer) {
-            let mut proposer = self.proposer(key, known);
+        if let Some((cached, requests)) = self.tamper.state_to_reuse(key, &before, proposer) {
+            let mut proposer = self.proposer(key, cached);
             for request in requests {
                 proposer.request(cx.now, request, &mut effects);
             }
@@ -550,10 +547,10 @@ impl Node {
             return;
         };
         if cx.rng.chance(self.setup.drop_idle) {
-            let known = proposer.clone().into_cached();
+            let cached = proposer.clone().into_cached();
             self.proposers.remove(key);
             if !cx.rng.chance(self.setup.forget) {
-                self.known.insert(key.clone(), known);
+                self.cached.insert(key.clone(), cached);
             }
         }
     }
@@ -564,12 +561,12 @@ impl Node {
         self.replicate(effects, Origin::Accepted, cx);
     }
 
-    fn on_fetch(&mut self, from: NodeId, rpc: &Fetch, cx: &mut StepContext<'_>) {
+    fn on_fetch(&mut self, from: NodeId, request: &Fetch, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Voter {
             return;
         }
         let record_of = |key: &Key| Some((key.clone(), self.disk.get(key)?.clone()));
-        let records = rpc.keys.iter().filter_map(record_of).collect();
-        self.release(from, Records { rpc: rpc.rpc, records }.into(), cx);
+        let records = request.keys.iter().filter_map(record_of).collect();
+        self.release(from, Records { rpc: request.rpc, records }.into(), cx);
     }
 }

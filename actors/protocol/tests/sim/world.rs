@@ -48,7 +48,6 @@ pub(super) enum Event {
         node: NodeId,
         incarnation: u64,
     },
-    /// A timer fires.
     Wake {
         node: NodeId,
         incarnation: u64,
@@ -243,7 +242,6 @@ impl World {
         Ok(())
     }
 
-    /// Processes the next event.
     pub fn step(&mut self) -> Result<(), Violation> {
         let Some(((at, _), event)) = self.queue.pop_first() else {
             return Err(Violation {
@@ -361,9 +359,9 @@ impl World {
 
     /// Fetches the key from both other replicas, at different times.
     fn compare(&mut self, id: NodeId, key: &Key) {
-        let questions = self.nodes.get_mut(&id).map(|node| node.compare(key)).unwrap_or_default();
+        let fetches = self.nodes.get_mut(&id).map(|node| node.compare(key)).unwrap_or_default();
         let mut extra_delay = 0;
-        for (to, fetch) in questions {
+        for (to, fetch) in fetches {
             let envelope = Envelope { from: id, to, message: fetch.into() };
             self.transmit(envelope, extra_delay);
             extra_delay = if self.healed { 0 } else { self.rng.below(60_000) };
@@ -435,7 +433,6 @@ impl World {
         self.wakes.remove(&node);
     }
 
-    /// Sends a message with `extra_delay` on top of the network's delay.
     fn transmit(&mut self, envelope: Envelope, extra_delay: u64) {
         let Envelope { from, to, .. } = envelope;
         let sent_in = self.nodes[&from].incarnation;
@@ -476,7 +473,7 @@ impl World {
     pub(super) fn check_fact(&mut self, fact: &Fact) -> Result<(), Violation> {
         match self.invariants.check(fact) {
             Err(violation) if self.ignored.contains(&violation.rule) => Ok(()),
-            judged => judged,
+            result => result,
         }
     }
 }

@@ -83,8 +83,8 @@ impl DecodedTable {
         if op.incarnation < entry.incarnation || op.seq < entry.done_below {
             return DedupStatus::Stale;
         }
-        let known = entry.results.iter().find(|(seq, _)| *seq == op.seq);
-        known.map_or(DedupStatus::New, |(_, reply)| DedupStatus::Applied(reply.clone()))
+        let found = entry.results.iter().find(|(seq, _)| *seq == op.seq);
+        found.map_or(DedupStatus::New, |(_, reply)| DedupStatus::Applied(reply.clone()))
     }
 
     /// Records the result of `op`, after dropping the results that its router has finished. Records
@@ -94,8 +94,8 @@ impl DecodedTable {
         if self.lookup(op) != DedupStatus::New {
             return;
         }
-        let kept = self.results_bytes() + RESULT_BYTES + reply.size() <= RESULTS_BYTES_MAX;
-        let result = (op.seq, kept.then(|| reply.clone()));
+        let fits = self.results_bytes() + RESULT_BYTES + reply.size() <= RESULTS_BYTES_MAX;
+        let result = (op.seq, fits.then(|| reply.clone()));
         if let Some(entry) = self.routers.iter_mut().find(|entry| entry.router == op.router) {
             entry.results.push(result);
         }
@@ -105,12 +105,12 @@ impl DecodedTable {
     pub(crate) fn forget_finished(&mut self, watermarks: &Watermarks) {
         for entry in &mut self.routers {
             let op = |seq| OpId { router: entry.router, incarnation: entry.incarnation, seq };
-            let over = entry
+            let finished = entry
                 .results
                 .iter()
                 .map(|(seq, _)| *seq)
                 .filter(|seq| watermarks.is_finished(op(*seq)));
-            if let Some(last) = over.max() {
+            if let Some(last) = finished.max() {
                 entry.done_below = entry.done_below.max(last.saturating_add(1));
                 entry.results.retain(|(seq, _)| *seq > last);
             }
@@ -154,8 +154,8 @@ impl DecodedTable {
             done_below,
             results: SmallVec::new(),
         };
-        let known = self.routers.iter_mut().find(|entry| entry.router == op.router);
-        match known {
+        let found = self.routers.iter_mut().find(|entry| entry.router == op.router);
+        match found {
             None => self.routers.push(fresh),
             Some(entry) if entry.incarnation < op.incarnation => *entry = fresh,
             Some(entry) if entry.incarnation > op.incarnation => {}

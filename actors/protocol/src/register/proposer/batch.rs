@@ -124,7 +124,7 @@ impl Proposer {
 
     /// Takes the next round's requests from the queue, and applies them.
     pub(super) fn apply_batch(&mut self, now: Now) -> (StateBuilder, Vec<AppliedRequest>) {
-        let mut builder = StateBuilder::new(self.known.record.as_ref(), self.context(now));
+        let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
         builder.dedup.forget_finished(&self.watermarks);
         let mut served = Vec::with_capacity(self.queue.len().min(BATCH_MAX));
         let mut bytes = 0;
@@ -185,7 +185,7 @@ mod tests {
         let mut builder = full();
         assert_eq!(builder.serve(&increment(1, 9_000, 1), false), overloaded());
         assert_eq!(builder.serve(&increment(1, 9_000, 9_000), false), counted(RESULTS_MAX + 1));
-        assert_eq!(builder.dedup.len(), 1, "what is over is forgotten");
+        assert_eq!(builder.dedup.len(), 1, "finished results are dropped");
     }
 
     #[test]

@@ -9,8 +9,8 @@
 //!
 //! Requests that change nothing (reads, failed conditions) query the replicas. If a write quorum
 //! holds the same stamp, that state is chosen, and answers them. Otherwise the state is written
-//! back first. A [thrifty](Proposer::be_thrifty) proposer queries only a write quorum at first, and
-//! the other replicas if that quorum does not agree within [`LAST_REPLICA_WAIT`].
+//! back first. A [thrifty](Proposer::set_thrifty) proposer queries only a write quorum at first,
+//! and the other replicas if that quorum does not agree within [`LAST_REPLICA_WAIT`].
 //!
 //! ```text
 //!            reads, nothing changes          writes, owned
@@ -116,12 +116,11 @@ struct QueuedRequest {
 pub struct Proposer {
     key: Key,
     config: Config,
-    known: CachedState,
+    cache: CachedState,
     queue: VecDeque<QueuedRequest>,
     phase: Phase,
     /// When the current phase times out. Meaningless while idle.
     until: Time,
-    /// The largest round seen.
     max_round: u64,
     /// Recent failed rounds. Each successful round subtracts one.
     failures: u32,
@@ -132,14 +131,14 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// `ask` is the first RPC id. Its incarnation and caller id must never have been used together.
+    /// `rpc` is the first RPC id. Its incarnation and caller id must never have been used together.
     /// `seed` drives the random backoff.
     #[must_use]
-    pub fn new(key: Key, config: Config, known: CachedState, rpc: RpcId, seed: u64) -> Proposer {
+    pub fn new(key: Key, config: Config, cache: CachedState, rpc: RpcId, seed: u64) -> Proposer {
         Proposer {
             key,
             config,
-            known,
+            cache,
             queue: VecDeque::new(),
             phase: Phase::Idle,
             until: Time::default(),
@@ -198,7 +197,7 @@ impl Proposer {
     }
 
     /// Discards the votes of `node`, which has lost its store, from the current round. Call this
-    /// **before the node is welcomed**, and deliver none of its earlier responses afterwards.
+    /// **before sending it a `Welcome`**, and deliver none of its earlier responses afterwards.
     ///
     /// The node relearns from the other two replicas what was chosen with its forgotten votes. If
     /// such a vote still counted after they have responded, it could choose a state that neither of
@@ -238,7 +237,7 @@ impl Proposer {
 
     #[must_use]
     pub fn into_cached(self) -> CachedState {
-        self.known
+        self.cache
     }
 
     /// Starts the next round, if the proposer is idle and requests are waiting.
@@ -250,7 +249,7 @@ impl Proposer {
         if self.queue.is_empty() {
             return;
         }
-        if self.known.owned.is_some() {
+        if self.cache.owned.is_some() {
             self.write_or_confirm(now, out);
         } else if self.queue.front().is_some_and(QueuedRequest::may_query) {
             self.start_query(now, out);
@@ -259,7 +258,6 @@ impl Proposer {
         }
     }
 
-    /// Answers the requests whose deadline has passed.
     fn expire(&mut self, now: Now, out: &mut Effects) {
         if self.queue.iter().all(|waiting| waiting.deadline > now.mono) {
             return;
@@ -295,12 +293,12 @@ impl Proposer {
                 Some([].as_slice())
             }
         };
-        let patience = batch
+        let deadline = batch
             .into_iter()
             .flat_map(|batch| batch.iter().chain(&self.queue))
             .map(|waiting| waiting.deadline)
             .min();
-        self.until = patience.map_or(until, |patience| until.min(patience));
+        self.until = deadline.map_or(until, |deadline| until.min(deadline));
         self.phase = phase;
     }
 

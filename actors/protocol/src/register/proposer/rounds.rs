@@ -64,7 +64,7 @@ impl Proposer {
     /// Requests a new ballot from the local replica. Only the replica knows which rounds this node
     /// has used, including those before a restart.
     pub(super) fn start_ballot(&mut self, now: Now, out: &mut Effects) {
-        self.known.owned = None;
+        self.cache.owned = None;
         self.enter(Phase::Beginning, now.mono + self.config.round_timeout);
         let batch = self.queue.iter().take(BATCH_MAX);
         Self::note_round(RoundKind::Begin, Stamp::default(), batch, out);
@@ -111,11 +111,12 @@ impl Proposer {
         let state = promises.values().flatten().max_by_key(|record| record.stamp).cloned();
         let stamp = Stamp { ballot, version: stamp_of(state.as_ref()).map_or(0, |at| at.version) };
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Prepare, stamp }));
-        let same =
-            promises.iter().filter(|(_, held)| stamp_of(held.as_ref()) == stamp_of(state.as_ref()));
-        self.known.chosen = self.config.write_quorum().is_met_by(same.map(|(node, _)| *node));
-        self.known.record = state;
-        self.known.owned = Some(ballot);
+        let same = promises
+            .iter()
+            .filter(|(_, stored)| stamp_of(stored.as_ref()) == stamp_of(state.as_ref()));
+        self.cache.chosen = self.config.write_quorum().is_met_by(same.map(|(node, _)| *node));
+        self.cache.record = state;
+        self.cache.owned = Some(ballot);
         self.advance(now, out);
     }
 
@@ -127,14 +128,14 @@ impl Proposer {
     /// that is not known to be chosen is written back. Otherwise the replicas are queried, because
     /// another coordinator may have taken over the key.
     pub(super) fn write_or_confirm(&mut self, now: Now, out: &mut Effects) {
-        let Some(ballot) = self.known.owned else { return };
+        let Some(ballot) = self.cache.owned else { return };
         let (builder, served) = self.apply_batch(now);
         if builder.changed() {
-            let record = builder.into_record(ballot, self.known.record.as_ref());
+            let record = builder.into_record(ballot, self.cache.record.as_ref());
             return self.start_accept(now, record, served, out);
         }
-        match self.known.record.clone() {
-            Some(state) if !self.known.chosen => {
+        match self.cache.record.clone() {
+            Some(state) if !self.cache.chosen => {
                 // Use a new stamp if this ballot has already sent this one. Delayed votes for the
                 // old stamp would not prove that this node still owns the key.
                 let again = state.stamp.ballot == ballot;
@@ -163,8 +164,8 @@ impl Proposer {
         for &to in &self.config.replicas {
             self.send(to, Accept { key: self.key.clone(), record: record.clone() }, out);
         }
-        self.known.record = Some(record.clone());
-        self.known.chosen = false;
+        self.cache.record = Some(record.clone());
+        self.cache.chosen = false;
         let phase = Phase::Accepting { record, served, refused: false, tally: self.tally() };
         self.enter(phase, now.mono + self.config.round_timeout);
     }
@@ -184,10 +185,10 @@ impl Proposer {
             return;
         };
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Accept, stamp }));
-        self.known.chosen = true;
+        self.cache.chosen = true;
         self.failures = self.failures.saturating_sub(1);
         if refused {
-            self.known.owned = None;
+            self.cache.owned = None;
         }
         for served in served {
             served.send_answer(out);
@@ -200,23 +201,23 @@ impl Proposer {
     /// Queries the replicas for the requests at the front of the queue that need no write. Later
     /// requests cannot join, because a query must not answer a read that arrived after it.
     pub(super) fn start_query(&mut self, now: Now, out: &mut Effects) {
-        let owned = self.known.owned.is_some();
+        let owned = self.cache.owned.is_some();
         let fits = |waiting: &QueuedRequest| !waiting.changes && (owned || waiting.may_query());
         let count = self.queue.iter().take(BATCH_MAX).take_while(|waiting| fits(waiting)).count();
         let batch: Vec<_> = self.queue.drain(..count).collect();
         self.rpc.n += 1;
-        let (rpc, cached) = (self.rpc, self.known.record.clone());
+        let (rpc, cached) = (self.rpc, self.cache.record.clone());
         let stamp = stamp_of(cached.as_ref()).unwrap_or_default();
         Self::note_round(RoundKind::Query, stamp, batch.iter(), out);
-        let mut asked = self.config.replicas.clone();
+        let mut targets = self.config.replicas.clone();
         let (mut unqueried, mut wait) = (Vec::new(), self.config.round_timeout);
         if self.thrifty {
             // Prefer the local replica, which responds fastest.
-            asked.sort_by_key(|node| *node != self.config.me);
-            let first = self.config.write_quorum().pick(asked.iter().copied()).count();
-            (unqueried, wait) = (asked.split_off(first), LAST_REPLICA_WAIT);
+            targets.sort_by_key(|node| *node != self.config.me);
+            let first = self.config.write_quorum().pick(targets.iter().copied()).count();
+            (unqueried, wait) = (targets.split_off(first), LAST_REPLICA_WAIT);
         }
-        for to in asked {
+        for to in targets {
             let query = Query { key: self.key.clone(), rpc, cached: stamp_of(cached.as_ref()) };
             self.send(to, query, out);
         }
@@ -251,7 +252,7 @@ impl Proposer {
         tally.vote(from);
         answers.insert(from, body.stored.stamp());
         let stamp = body.stored.stamp();
-        let same = answers.iter().filter(|(_, held)| **held == stamp);
+        let same = answers.iter().filter(|(_, stored)| **stored == stamp);
         if self.config.write_quorum().is_met_by(same.map(|(node, _)| *node)) {
             let record = match body.stored {
                 StoredRecord::Nothing => None,
@@ -271,15 +272,15 @@ impl Proposer {
         };
         let stamp = stamp_of(state.as_ref()).unwrap_or_default();
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Query, stamp }));
-        if stamp_of(self.known.record.as_ref()) != stamp_of(state.as_ref()) {
-            self.known.owned = None;
+        if stamp_of(self.cache.record.as_ref()) != stamp_of(state.as_ref()) {
+            self.cache.owned = None;
         }
-        self.known.record = state;
-        self.known.chosen = true;
+        self.cache.record = state;
+        self.cache.chosen = true;
         self.failures = self.failures.saturating_sub(1);
         let mut batch = batch.into_iter();
         let mut back = Vec::new();
-        let mut builder = StateBuilder::new(self.known.record.as_ref(), self.context(now));
+        let mut builder = StateBuilder::new(self.cache.record.as_ref(), self.context(now));
         for mut waiting in batch.by_ref() {
             let outcome = builder.serve(&waiting.request, waiting.proposed);
             if builder.changed() {
@@ -319,9 +320,9 @@ impl Proposer {
             return;
         };
         out.push(Effect::Note(Note::WriteBack));
-        self.known.chosen = false;
-        if self.known.owned.is_none() || self.known.record.is_none() {
-            self.known.owned = None;
+        self.cache.chosen = false;
+        if self.cache.owned.is_none() || self.cache.record.is_none() {
+            self.cache.owned = None;
             if let Some(first) = batch.first_mut() {
                 first.changes = true;
             }
@@ -356,8 +357,8 @@ impl Proposer {
     pub(super) fn on_refused(&mut self, now: Now, from: NodeId, body: &Refused, out: &mut Effects) {
         let previous_max = self.max_round;
         self.max_round = self.max_round.max(body.promised.round);
-        if self.known.owned == Some(body.ballot) && !matches!(self.phase, Phase::Accepting { .. }) {
-            self.known.owned = None;
+        if self.cache.owned == Some(body.ballot) && !matches!(self.phase, Phase::Accepting { .. }) {
+            self.cache.owned = None;
         }
         match &mut self.phase {
             Phase::Preparing { ballot, tally, .. } if *ballot == body.ballot => {
@@ -387,17 +388,19 @@ impl Proposer {
     pub(super) fn on_no_vote(&mut self, now: Now, from: NodeId, body: &NoVote, out: &mut Effects) {
         match (&mut self.phase, body.round) {
             (Phase::Beginning, Round::Begin) if from == self.config.me => self.give_up(now, out),
-            (Phase::Preparing { ballot, tally, .. }, Round::Ballot(asked)) if *ballot == asked => {
-                tally.refuse(from);
-                self.check_votes(now, out);
-            }
-            (Phase::Accepting { record, tally, .. }, Round::Ballot(asked))
-                if record.stamp.ballot == asked =>
+            (Phase::Preparing { ballot, tally, .. }, Round::Ballot(requested))
+                if *ballot == requested =>
             {
                 tally.refuse(from);
                 self.check_votes(now, out);
             }
-            (Phase::Querying { rpc, tally, .. }, Round::Query(asked)) if *rpc == asked => {
+            (Phase::Accepting { record, tally, .. }, Round::Ballot(requested))
+                if record.stamp.ballot == requested =>
+            {
+                tally.refuse(from);
+                self.check_votes(now, out);
+            }
+            (Phase::Querying { rpc, tally, .. }, Round::Query(requested)) if *rpc == requested => {
                 tally.refuse(from);
                 self.check_query(now, out);
             }
@@ -436,7 +439,7 @@ impl Proposer {
         let taken_over = matches!(self.phase, Phase::Accepting { refused: true, .. });
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Accepting { served, .. } => {
-                self.known = super::CachedState::default();
+                self.cache = super::CachedState::default();
                 self.requeue(served.into_iter().map(|served| QueuedRequest {
                     proposed: served.waiting.proposed || served.is_in_state(),
                     ..served.waiting
@@ -444,7 +447,7 @@ impl Proposer {
             }
             Phase::Querying { batch, .. } => self.requeue(batch.into_iter()),
             Phase::Idle | Phase::Beginning | Phase::Preparing { .. } | Phase::BackingOff => {
-                self.known.owned = None;
+                self.cache.owned = None;
             }
         }
         self.expire(now, out);
@@ -452,8 +455,8 @@ impl Proposer {
             return;
         }
         if taken_over && self.failures == 0 && !self.config.contended {
-            // Two, so that one success does not allow another immediate retry. Competing
-            // coordinators would then never back off.
+            // Count two failures, so that one success does not allow another immediate retry.
+            // Otherwise competing coordinators would never back off.
             self.failures = 2;
             return self.advance(now, out);
         }

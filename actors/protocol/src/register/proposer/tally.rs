@@ -49,7 +49,6 @@ impl VoteTally {
         self.answers.contains(&(node, false))
     }
 
-    /// Whether all replicas have responded, apart from `unqueried` of them.
     pub(super) fn all_responded_except(&self, unqueried: usize) -> bool {
         self.answers.len() + unqueried >= self.replicas
     }

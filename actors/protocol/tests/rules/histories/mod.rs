@@ -68,7 +68,6 @@ impl Generator {
     }
 }
 
-/// Parameters of [`record`].
 pub struct Workload {
     pub seed: u64,
     pub clients: u64,

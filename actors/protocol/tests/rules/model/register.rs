@@ -196,9 +196,9 @@ impl Scenario {
         let (acceptor, stored) = (&mut state.acceptors[at], (*state.rows[at]).clone());
         let mut effects = Effects::new();
         match message {
-            Message::Prepare(rpc) => acceptor.prepare(from, &rpc, stored.as_ref(), &mut effects),
-            Message::Accept(rpc) => acceptor.accept(from, rpc, stored.as_ref(), &mut effects),
-            Message::Query(rpc) => acceptor.query(from, &rpc, stored.as_ref(), &mut effects),
+            Message::Prepare(body) => acceptor.prepare(from, &body, stored.as_ref(), &mut effects),
+            Message::Accept(body) => acceptor.accept(from, body, stored.as_ref(), &mut effects),
+            Message::Query(body) => acceptor.query(from, &body, stored.as_ref(), &mut effects),
             Message::Promise(promise) if self.broken == Some(Rule::AdoptHighest) && from != to => {
                 let lower = stamp_of(stored.as_ref()) < stamp_of(promise.record.as_ref());
                 let record = if lower { stored } else { promise.record.clone() };

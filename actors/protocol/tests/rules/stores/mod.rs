@@ -84,11 +84,12 @@ impl Store {
         }
     }
 
-    fn list(&self, rpc: &message::AskList) -> Listed {
-        let limit = self.rows_max.min(rpc.rows as usize);
+    fn list(&self, request: &message::AskList) -> Listed {
+        let limit = self.rows_max.min(request.rows as usize);
         let (mut rows, mut next, mut last) = (Vec::new(), None, None);
         for ((prefix, key), record) in &self.rows {
-            let within = (rpc.from..=rpc.to).contains(prefix) && ring().range_of(key) == rpc.range;
+            let within = (request.from..=request.to).contains(prefix)
+                && ring().range_of(key) == request.range;
             if !within {
                 continue;
             }
@@ -100,27 +101,28 @@ impl Store {
             rows.push(row(key, record));
         }
         let votes = self.acceptor.voter_state() == VoterState::Voter;
-        Listed { rpc: rpc.rpc, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
+        Listed { rpc: request.rpc, rows, next, votes, absent_floor: self.acceptor.absent_floor() }
     }
 
     pub fn answer(&mut self, message: &Message) -> Option<Message> {
         match message {
-            Message::AskDigests(rpc) => {
-                let tally = self.digests.of(rpc.range)?;
+            Message::AskDigests(request) => {
+                let digest = self.digests.of(request.range)?;
                 let votes = self.acceptor.voter_state() == VoterState::Voter;
-                let (rpc, range, live) = (rpc.rpc, rpc.range, tally.live);
-                let buckets = tally.buckets.clone();
+                let (rpc, range, live) = (request.rpc, request.range, digest.live);
+                let buckets = digest.buckets.clone();
                 Some(message::Digests { rpc, range, buckets, votes, live }.into())
             }
-            Message::AskList(rpc) => Some(self.list(rpc).into()),
-            Message::Fetch(rpc) => {
+            Message::AskList(request) => Some(self.list(request).into()),
+            Message::Fetch(request) => {
                 let entry = |key: &Key| Some((key.clone(), self.get(key)?.clone()));
-                let records = rpc.keys.iter().filter_map(entry).take(self.records_max).collect();
-                Some(Records { rpc: rpc.rpc, records }.into())
+                let records =
+                    request.keys.iter().filter_map(entry).take(self.records_max).collect();
+                Some(Records { rpc: request.rpc, records }.into())
             }
-            Message::Collect(rpc) => {
-                let (stored, mut out) = (self.get(&rpc.key).cloned(), Effects::new());
-                self.acceptor.collect(rpc, stored.as_ref(), &mut out);
+            Message::Collect(request) => {
+                let (stored, mut out) = (self.get(&request.key).cloned(), Effects::new());
+                self.acceptor.collect(request, stored.as_ref(), &mut out);
                 self.persist(out);
                 None
             }

@@ -3,7 +3,7 @@
 //! treat an applied operation as new or change its result. Sources: CASPaxos (Rystsov, 2018),
 //! appendix A; RIFL (Lee et al., 2015), §3.
 
-use super::{Fact, Violation, known, violation};
+use super::{Fact, Violation, recorded_ops, violation};
 use simpledynamo_protocol::{
     record::{
         Key, Record,
@@ -85,7 +85,7 @@ fn contains(key: &Key, old: &Record, new: &Record, ops: &BTreeSet<OpId>) -> Resu
     if new.stamp.version < old.stamp.version || (new.stamp.version == old.stamp.version && !same) {
         return violation("chosen", format!("{key}: {new} does not follow {old}"));
     }
-    for op in known(old, ops) {
+    for op in recorded_ops(old, ops) {
         let kept = match (old.dedup.lookup(*op), new.dedup.lookup(*op)) {
             (_, DedupStatus::Stale) => true,
             (DedupStatus::Applied(old), DedupStatus::Applied(new)) => old == new,

@@ -20,12 +20,12 @@ impl Epochs {
                 if first != config {
                     return violation("epochs", format!("range {}: {first} and {config}", range.0));
                 }
-                let known = self.latest.entry((*at, *range)).or_default();
-                if config.epoch < *known {
-                    let text = format!("{at} range {}: e{known}, then {config}", range.0);
+                let latest = self.latest.entry((*at, *range)).or_default();
+                if config.epoch < *latest {
+                    let text = format!("{at} range {}: e{latest}, then {config}", range.0);
                     return violation("epochs", text);
                 }
-                *known = config.epoch;
+                *latest = config.epoch;
             }
             Fact::Wiped { at } => self.latest.retain(|(node, _), _| node != at),
             _ => {}

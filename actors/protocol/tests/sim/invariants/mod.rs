@@ -92,7 +92,7 @@ impl Invariants {
 }
 
 /// The operations among `ops` that the record's deduplication table marks as applied or stale.
-fn known<'a>(record: &Record, ops: &'a BTreeSet<OpId>) -> Vec<&'a OpId> {
+fn recorded_ops<'a>(record: &Record, ops: &'a BTreeSet<OpId>) -> Vec<&'a OpId> {
     use simpledynamo_protocol::record::dedup::DedupStatus;
     ops.iter().filter(|op| record.dedup.lookup(**op) != DedupStatus::New).collect()
 }
