@@ -66,16 +66,13 @@ impl Node {
 fn a_script_beyond_a_limit_has_no_effect_and_the_node_survives() {
     let node = Node::start();
     for (hostile, why) in [
-        ("table.insert({}, -2^31 + 2, 1)", "steps"),
+        ("table.insert({}, -2^31 + 2, 1)", "step limit"),
         ("pcall(string.rep, 'x', 1e9)", "memory"),
         ("local s, t = ('x'):rep(1e6), {} for i = 1, 5000 do t[i] = s end return t", "memory"),
     ] {
         let script = format!("redis.call('set', KEYS[1], 'written') {hostile}");
         let reply = node.ask(&["EVAL", &script, "1", "k"]);
-        assert!(
-            reply.contains(why) && reply.ends_with("nothing of it has taken effect"),
-            "{reply}"
-        );
+        assert!(reply.contains(why) && reply.ends_with("had no effect"), "{reply}");
         assert_eq!(node.ask(&["EXISTS", "k"]), ":0", "{hostile}");
     }
     let deep = "return ('a'):rep(1e5):find(('a?'):rep(1e5))";

@@ -511,7 +511,7 @@ impl Execution {
             total += bytes;
             if has_script && total > KEY_MEMORY_MAX {
                 return Err(format!(
-                    "ERR the script would store more than {} MiB; nothing of it has taken effect",
+                    "ERR the script would store more than {} MiB, so it had no effect",
                     KEY_MEMORY_MAX >> 20
                 )
                 .into());

@@ -41,7 +41,8 @@ impl TransactionBudget {
     /// Executes one command. As in Redis, a command's error becomes its reply. Exceeding the budget
     /// fails the whole transaction.
     pub(super) fn execute(&mut self, exec: &mut Execution, args: &[Bytes]) -> Result<Frame, Stop> {
-        const TOO_COSTLY: &str = "ERR the transaction would process too much data, and nothing of it has taken effect: split it";
+        const TOO_COSTLY: &str =
+            "ERR the transaction would process too much data, so it had no effect: split it";
         let spec = args.first().and_then(|name| table::find(name));
         let keys = || spec.map_or_else(Vec::new, |spec| spec.keys_of(args));
         let name = spec.map_or("", |spec| spec.name);

@@ -210,9 +210,8 @@ impl Interpreter {
             Halt::Output => ("memory for its writes and its reply", OUTPUT_BYTES_MAX),
         };
         let max = bytes >> 20;
-        let text = format!(
-            "ERR the script needs more than {max} MiB of {what}; nothing of it has taken effect"
-        );
+        let text =
+            format!("ERR the script needs more than {max} MiB of {what}, so it had no effect");
         Err(exec.abort(text.into()))
     }
 

@@ -76,7 +76,7 @@ fn needs_too_much_memory(mut exec: Execution, script: &str) {
     let _ = exec.execute(&exec_arguments(&[], &[set, eval]));
     let changes = exec.changes().map(|changes| changes.len());
     assert!(
-        matches!(&changes, Err(Stop::Error(text)) if text.contains("MiB") && text.ends_with("nothing of it has taken effect")),
+        matches!(&changes, Err(Stop::Error(text)) if text.contains("MiB") && text.ends_with("had no effect")),
         "{script}: {changes:?}"
     );
 }
