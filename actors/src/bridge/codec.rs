@@ -57,7 +57,7 @@ pub enum CodecError {
         bytes: usize,
         limit: usize,
     },
-    /// The declared length is smaller than the header.
+    /// The declared length does not cover the tag and the checksum.
     TooShort(usize),
     Checksum,
 }
@@ -177,7 +177,6 @@ struct Frame<'a> {
     size: usize,
 }
 
-/// The size of the first frame, including its announcement. `None` if it is incomplete.
 #[cfg(feature = "harness")]
 pub(crate) fn front_bytes(bytes: &[u8]) -> Result<Option<usize>, CodecError> {
     Ok(front(bytes, FRAME_BYTES_MAX)?.map(|frame| frame.size))

@@ -40,7 +40,6 @@ pub(super) struct DialBack {
     answered: RefCell<BTreeMap<NodeId, PeerIdentity>>,
 }
 
-/// A connecting peer.
 #[derive(Clone, Copy)]
 pub(super) struct Dialer {
     pub(super) peer: PeerIdentity,
@@ -76,13 +75,13 @@ impl DialBack {
         let address = address.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
         let (dial_back, net) = (self.clone(), net.clone());
         // A separate task, so that a late answer is still recorded for the dialer's next attempt.
-        let asked = spawn_local(async move { dial_back.find(&net, dialer).await });
-        let there = match timeout(WAIT, asked).await {
-            Ok(there) => there.unwrap_or_else(|error| Err(io::Error::other(error).into())),
+        let lookup = spawn_local(async move { dial_back.find(&net, dialer).await });
+        let answerer = match timeout(WAIT, lookup).await {
+            Ok(answerer) => answerer.unwrap_or_else(|error| Err(io::Error::other(error).into())),
             Err(_) => Err(HandshakeError::TooSlow),
         };
-        match there {
-            Ok(there) if there == peer => Ok(()),
+        match answerer {
+            Ok(answerer) if answerer == peer => Ok(()),
             Ok(_) => Err(HandshakeError::Elsewhere { peer: peer.id, address }),
             Err(why) => {
                 Err(HandshakeError::DialBackFailed { peer: peer.id, address, why: why.to_string() })
@@ -110,23 +109,23 @@ impl DialBack {
     async fn find<N: Net>(&self, net: &N, dialer: Dialer) -> Result<PeerIdentity, HandshakeError> {
         let peer = dialer.peer;
         let next = self.addresses.next(net, peer.id).await;
-        let configured = async { with_timeout(self.ask(net, next?, peer.id)).await };
+        let configured = async { with_timeout(self.identify_at(net, next?, peer.id)).await };
         let Some(elsewhere) = self.elsewhere(dialer) else {
-            let there = configured.await?;
-            self.note(there);
-            return Ok(there);
+            let answerer = configured.await?;
+            self.note(answerer);
+            return Ok(answerer);
         };
         // Dial both in parallel, because the configured address may time out. An answer from it
         // wins immediately: a host with several addresses may dial from one on which it does not
         // listen.
         let configured = pin!(configured);
-        let moved = pin!(with_timeout(self.ask(net, elsewhere, peer.id)));
+        let moved = pin!(with_timeout(self.identify_at(net, elsewhere, peer.id)));
         let (configured, moved) = match select(configured, moved).await {
-            Either::Left((Ok(there), _)) => (Ok(there), None),
+            Either::Left((Ok(answerer), _)) => (Ok(answerer), None),
             Either::Left((failed, moved)) => (failed, moved.await.ok()),
             Either::Right((moved, configured)) => (configured.await, moved.ok()),
         };
-        let there = match (configured, moved) {
+        let answerer = match (configured, moved) {
             (Err(_), Some(moved)) if moved == peer => {
                 if dialer.has_proved {
                     log::info!("node {} has moved: it authenticated at {}", peer.id, elsewhere.0);
@@ -136,11 +135,11 @@ impl DialBack {
             }
             (configured, _) => configured?,
         };
-        self.note(there);
-        Ok(there)
+        self.note(answerer);
+        Ok(answerer)
     }
 
-    async fn ask<N: Net>(
+    async fn identify_at<N: Net>(
         &self,
         net: &N,
         (socket, host): (SocketAddr, Host),

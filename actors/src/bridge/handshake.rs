@@ -171,7 +171,7 @@ pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     };
     let past = remembers(&hello).await;
     match offer(stream, credentials, hello, past).await? {
-        Ok(known) => Ok(known),
+        Ok(dialer) => Ok(dialer),
         Err(refusal) => refuse(stream, refusal).await,
     }
 }

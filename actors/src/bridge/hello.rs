@@ -81,7 +81,6 @@ pub struct Offer {
 /// An HMAC-SHA256.
 pub type Proof = [u8; 32];
 
-/// A handshake packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Packet {
     /// From the dialer.
@@ -119,7 +118,6 @@ pub enum Refusal {
         incarnation: u64,
         connection: u64,
     },
-    /// An unexpected packet.
     OutOfTurn,
 }
 
@@ -167,7 +165,6 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Whether handshakes authenticate the peer.
     #[must_use]
     pub fn has_secret(&self) -> bool {
         self.secrets.borrow().iter().any(|secret| !secret.is_empty())
@@ -329,7 +326,6 @@ impl Offering {
         Ok(Offering { key, transcript, proof })
     }
 
-    /// The offer to send.
     #[must_use]
     pub fn packet(&self) -> Packet {
         let Transcript { offer, past, .. } = self.transcript;

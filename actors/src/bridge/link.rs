@@ -79,7 +79,6 @@ const TURNS: usize = 3;
 /// The capacity in bytes that an empty buffer may keep.
 const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
 
-/// The result of sending a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
     /// Queued for the network. Delivery is not guaranteed.
@@ -92,7 +91,6 @@ pub enum Sent {
     TooLarge,
     /// Dropped: the request has expired.
     TooLate,
-    /// Dropped: no such peer.
     NoSuchPeer,
 }
 
@@ -143,14 +141,14 @@ struct Queue {
     /// Encoded frames.
     waiting: BytesMut,
     frames: u64,
-    /// Messages queued so far, per message family.
+    /// Messages queued so far, per [`MessageClass`].
     sent: [u64; MessageClass::ALL.len()],
     /// The unwritten bytes of the current write. `writing_frames` counts all its frames.
     writing_bytes: usize,
     writing_frames: u64,
     state: State,
     /// The peer's version cannot read traces.
-    plain: bool,
+    omit_traces: bool,
     clock: PeerClock,
     /// An incarnation of the peer and its first measured clock offset, in milliseconds. Steady
     /// clocks are never set, so the offset should stay constant.
@@ -267,7 +265,7 @@ impl Link {
             self.0.config.peer_bytes.saturating_sub(waiting)
         };
         let idle = queue.waiting.is_empty();
-        let trace = trace.filter(|_| !queue.plain);
+        let trace = trace.filter(|_| !queue.omit_traces);
         queue.traced |= trace.is_some();
         let timed = match message {
             Message::Request(request) => {
@@ -313,26 +311,25 @@ impl Link {
     }
 
     /// Records that this incarnation's steady clock is at least `by` milliseconds ahead. `exact`
-    /// means that the measurement is tight. Returns whether the local clock must have been
+    /// means that the round trip was short. Returns whether the local clock must have been
     /// suspended since the first measurement.
     pub(super) fn update_peer_clock(&self, incarnation: u64, by: i64, exact: bool) -> bool {
         let mut queue = self.0.queue.lock();
         if !matches!(queue.state, State::Connected(peer) if peer.incarnation == incarnation) {
             return false;
         }
-        let known = queue.first_ahead.filter(|(first, _)| *first == incarnation);
-        if known.is_none() && exact {
+        let baseline = queue.first_ahead.filter(|(first, _)| *first == incarnation);
+        if baseline.is_none() && exact {
             queue.first_ahead = Some((incarnation, by));
         }
         let most = i64::try_from(STALL_MAX.as_millis()).unwrap_or(i64::MAX);
-        if known.is_some_and(|(_, first)| by.saturating_sub(first) > most) {
+        if baseline.is_some_and(|(_, first)| by.saturating_sub(first) > most) {
             return true;
         }
         queue.clock = PeerClock::Ahead(by);
         false
     }
 
-    /// The connected peer, if any.
     pub(super) fn identity(&self) -> Option<PeerIdentity> {
         match self.0.queue.lock().state {
             State::Connected(peer) => Some(peer),
@@ -382,7 +379,7 @@ impl Link {
                     let since = Instant::now();
                     self.connected(identity, version, &recorder);
                     inbound.met(identity);
-                    let end = self.carry(stream).await;
+                    let end = self.write_frames(stream).await;
                     self.0.logs.ended.info(|| format!("connection to node {peer} ended: {end}"));
                     self.lost();
                     failures = if since.elapsed() >= STABLE_AFTER { 0 } else { failures + 1 };
@@ -391,8 +388,8 @@ impl Link {
                     failures += 1;
                     self.0.counters.lock().dial_failures += 1;
                     addresses.failed(peer);
-                    // Only `info`: peers start and stop, and the failure detector warns if one is
-                    // missed.
+                    // Only `info`: peers start and stop, and the failure detector warns if a
+                    // request times out.
                     let line =
                         || format!("cannot reach node {peer} at {}: {error}", addresses.name(peer));
                     self.0.logs.unreachable.info(line);
@@ -426,14 +423,14 @@ impl Link {
         let number = self.0.connections.fetch_add(1, Ordering::Relaxed) + 1;
         let (socket, host) = addresses.next(net, peer).await?;
         let mut stream = net.connect(socket, host).await?;
-        let judge = |peer, past| inbound.has_forgotten(peer, past);
-        let dialed = handshake::dial(&mut stream, credentials, peer, number, judge).await;
+        let has_forgotten = |peer, past| inbound.has_forgotten(peer, past);
+        let dialed = handshake::dial(&mut stream, credentials, peer, number, has_forgotten).await;
         let (identity, version) = dialed?;
         Ok((stream, identity, version))
     }
 
     /// Writes queued frames until the connection ends. Returns the reason.
-    async fn carry<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Error {
+    async fn write_frames<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Error {
         let mut batch = BytesMut::new();
         loop {
             if self.take(&mut batch) {
@@ -501,15 +498,15 @@ impl Link {
     fn connected(&self, identity: PeerIdentity, version: u16, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::Connected(identity);
-        queue.plain = version < VERSION_TRACES;
+        queue.omit_traces = version < VERSION_TRACES;
         if version < VERSION_PAST {
             queue.clock = PeerClock::OldVersion;
         }
         // The peer was downgraded and could not read the queued traces.
-        let unreadable = (queue.plain && queue.traced).then(|| queue.forget());
+        let unreadable = (queue.omit_traces && queue.traced).then(|| queue.take_frames());
         drop(queue);
-        if let Some(forgotten) = unreadable {
-            self.record_dropped(&forgotten, "that node was set back to an older version", recorder);
+        if let Some(dropped) = unreadable {
+            self.record_dropped(&dropped, "that node was set back to an older version", recorder);
         }
         self.0.counters.lock().connects += 1;
     }
@@ -527,18 +524,18 @@ impl Link {
     fn back_off(&self, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::BackingOff;
-        let forgotten = queue.forget();
+        let dropped = queue.take_frames();
         drop(queue);
-        self.record_dropped(&forgotten, "no connection", recorder);
+        self.record_dropped(&dropped, "no connection", recorder);
     }
 
     /// The queue must be unlocked: senders hold the recorder's lock while they wait for the
     /// queue's.
-    fn record_dropped(&self, forgotten: &DroppedFrames, why: &'static str, recorder: &Recorder) {
-        if forgotten.traced {
-            recorder.forgotten(&codec::traced(&forgotten.waiting), why);
+    fn record_dropped(&self, dropped: &DroppedFrames, why: &'static str, recorder: &Recorder) {
+        if dropped.traced {
+            recorder.record_dropped(&codec::traced(&dropped.waiting), why);
         }
-        self.0.counters.lock().dropped_unconnected += forgotten.frames;
+        self.0.counters.lock().dropped_unconnected += dropped.frames;
     }
 }
 
@@ -555,7 +552,7 @@ impl Queue {
         self.clock = PeerClock::Unknown;
     }
 
-    fn forget(&mut self) -> DroppedFrames {
+    fn take_frames(&mut self) -> DroppedFrames {
         DroppedFrames {
             waiting: std::mem::take(&mut self.waiting),
             traced: std::mem::take(&mut self.traced),

@@ -77,7 +77,7 @@ struct Shared {
     active: RefCell<ActiveConnections>,
     open: RefCell<OpenConnections>,
     refusals: LogLimiter,
-    strangers: LogLimiter,
+    bad_hellos: LogLimiter,
     failures: LogLimiter,
     logs: BTreeMap<NodeId, ConnectionLogs>,
 }
@@ -127,13 +127,12 @@ impl PeerListener {
             active: RefCell::default(),
             open: RefCell::default(),
             refusals: LogLimiter::default(),
-            strangers: LogLimiter::default(),
+            bad_hellos: LogLimiter::default(),
             failures: LogLimiter::default(),
             logs,
         }))
     }
 
-    /// Accepts connections until the task is aborted.
     pub(super) async fn run<N: Net>(self, net: N, mut listener: N::Listener) {
         loop {
             match net.accept(&mut listener).await {
@@ -176,7 +175,7 @@ impl PeerListener {
             task.abort();
         }
         self.0.counters.lock().crowded_out += 1;
-        self.0.strangers.warn(|| {
+        self.0.bad_hellos.warn(|| {
             format!(
                 "more than {UNAUTHENTICATED_MAX} unauthenticated connections: closed the oldest"
             )
@@ -257,7 +256,7 @@ impl PeerListener {
             | HandshakeError::TooLong(_)
             | HandshakeError::Unreadable => {
                 self.0.counters.lock().strangers += 1;
-                self.0.strangers.warn(|| format!("closed a connection from {from}: {error}"));
+                self.0.bad_hellos.warn(|| format!("closed a connection from {from}: {error}"));
             }
         }
     }
@@ -339,7 +338,6 @@ impl PeerListener {
     }
 }
 
-/// An authenticated connection.
 struct Admitted {
     peer: PeerIdentity,
     /// Notified when a newer connection of the peer replaces this one.
@@ -387,7 +385,6 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// The newest connection of each peer.
 #[derive(Default)]
 struct ActiveConnections(BTreeMap<NodeId, ActiveConnection>);
 
@@ -399,7 +396,6 @@ struct ActiveConnection {
 
 #[derive(Debug)]
 struct Registered {
-    /// Notified when a newer connection replaces this one.
     close: Rc<Notify>,
     /// Whether this connection replaced an open one.
     superseded: bool,

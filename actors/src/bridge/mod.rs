@@ -59,13 +59,12 @@ pub struct PeerIdentity {
     pub id: NodeId,
     /// The store's id. An empty data directory gets a new one.
     pub store: u64,
-    /// The number of starts, stored with the data.
+    /// Derived from the start time, and larger at each start.
     pub incarnation: u64,
 }
 
 /// The receiver of peers' messages. It runs on the bridge's thread and may block only on the store.
 pub trait Inbound: 'static {
-    /// Delivers a message from an authenticated peer.
     fn deliver(&self, from: NodeId, message: Message, cause: Cause);
 
     /// Called after each completed handshake, in either direction. It identifies the peer's
@@ -94,7 +93,6 @@ pub struct Counters {
     /// Frames written completely.
     pub frames_out: u64,
     pub bytes_out: u64,
-    /// Write calls.
     pub writes: u64,
     pub frames_in: u64,
     /// Excludes handshakes.
@@ -196,13 +194,13 @@ impl Bridge {
         let mut tasks = Vec::new();
         let addresses = Rc::new(PeerAddresses::new(&settings.peers));
         let dial_back = Rc::new(DialBack::new(credentials.clone(), addresses.clone()));
-        let meeting = |dialed_us| {
+        let redialing = |dialed_us| {
             Rc::new(Redialing { inbound: inbound.clone(), links: links.clone(), dialed_us })
         };
         for link in links.0.values() {
-            let known = (credentials.clone(), dial_back.clone(), addresses.clone());
-            let inbound = meeting(false);
-            let run = link.clone().run(net.clone(), known, inbound, recorder.clone());
+            let dialing = (credentials.clone(), dial_back.clone(), addresses.clone());
+            let inbound = redialing(false);
+            let run = link.clone().run(net.clone(), dialing, inbound, recorder.clone());
             tasks.push(spawn_local(run).abort_handle());
         }
         let listener = PeerListener::new(
@@ -210,14 +208,21 @@ impl Bridge {
             settings.peers.iter().map(|peer| peer.id).collect(),
             dial_back,
             (settings.limits.frame_bytes, settings.request_lifetime()),
-            meeting(true),
+            redialing(true),
             counters.clone(),
             recorder.clone(),
         );
         tasks.push(spawn_local(listener.clone().run(net, socket)).abort_handle());
         let sender = links.sender(recorder.clone());
-        let known = (credentials, addresses);
-        Ok(BridgeHandle(Rc::new(RunningBridge { local, sender, listener, tasks, counters, known })))
+        let reloadable = (credentials, addresses);
+        Ok(BridgeHandle(Rc::new(RunningBridge {
+            local,
+            sender,
+            listener,
+            tasks,
+            counters,
+            reloadable,
+        })))
     }
 }
 
@@ -311,13 +316,13 @@ struct RunningBridge {
     tasks: Vec<AbortHandle>,
     counters: Arc<Mutex<Counters>>,
     /// The settings that a reload can change.
-    known: (Rc<Credentials>, Rc<PeerAddresses>),
+    reloadable: (Rc<Credentials>, Rc<PeerAddresses>),
 }
 
 impl BridgeHandle {
     /// Sets the addresses and secrets for new connections. Open connections stay.
     pub fn renew(&self, peers: &[Peer], secrets: &[Secret]) {
-        let (credentials, addresses) = &self.0.known;
+        let (credentials, addresses) = &self.0.reloadable;
         credentials.secrets.replace(keys(secrets));
         addresses.renew(peers);
         self.links_by_peer().values().for_each(Link::redial);
@@ -326,7 +331,7 @@ impl BridgeHandle {
     /// The configured address of `peer`.
     #[must_use]
     pub fn address(&self, peer: NodeId) -> Option<Address> {
-        self.0.known.1.address(peer)
+        self.0.reloadable.1.address(peer)
     }
 
     pub fn send(&self, to: NodeId, message: &Message, origin: impl Into<Origin>) -> Sent {
@@ -372,7 +377,6 @@ impl BridgeHandle {
         self.links_by_peer().get(&peer)?.identity()
     }
 
-    /// Bytes queued for `peer`.
     #[must_use]
     pub fn waiting(&self, peer: NodeId) -> usize {
         self.links_by_peer().get(&peer).map_or(0, Link::waiting)

@@ -91,7 +91,6 @@ impl PeerAddresses {
         PeerAddresses(RefCell::new(addresses.collect()))
     }
 
-    /// Applies a changed configuration.
     pub(super) fn renew(&self, peers: &[Peer]) {
         let mut addresses = self.0.borrow_mut();
         for peer in peers {
@@ -103,7 +102,6 @@ impl PeerAddresses {
         }
     }
 
-    /// The configured address.
     pub(super) fn address(&self, peer: NodeId) -> Option<Address> {
         self.0.borrow().get(&peer).map(|location| location.address)
     }
@@ -166,7 +164,6 @@ impl PeerAddresses {
         }
     }
 
-    /// Records a failed connection attempt.
     pub(super) fn failed(&self, peer: NodeId) {
         if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
             location.is_stale = true;

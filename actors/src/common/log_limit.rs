@@ -9,7 +9,6 @@ use tokio::time::Instant;
 /// The sustained rate: one line per limiter in this time.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
-/// Limits one kind of log line.
 #[derive(Default)]
 pub struct LogLimiter {
     /// The burst allowance, as time by which lines may run ahead of the sustained rate.
@@ -65,7 +64,6 @@ impl LogLimiter {
     }
 }
 
-/// The log target for a source file.
 fn module(file: &str) -> String {
     let (package, file) = file.rsplit_once("src/").unwrap_or(("", file));
     let package = if package.ends_with("actors/") { "simpledynamo_actors" } else { "simpledynamo" };

@@ -65,7 +65,6 @@ pub const COMMANDS: [&str; 31] = [
 ];
 /// The index of the first group in [`COMMANDS`].
 const GROUPS: usize = 18;
-/// The outcome labels.
 pub const OUTCOMES: [&str; 4] = ["ok", "error", "not_applied", "unknown"];
 /// The round labels: a quorum read, a write under an owned ballot, a write that needs a prepare
 /// phase first, and a write-back of an existing state to a quorum.
@@ -205,9 +204,7 @@ pub struct Metrics {
     pub suspicions: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
-    /// Anti-entropy passes started.
     pub passes: Counter,
-    /// Operations per commit.
     pub commit_operations: Histogram,
     /// Microseconds per commit.
     pub commit_time: Histogram,
@@ -243,7 +240,7 @@ impl Metrics {
     }
 
     /// Counts an operation that was rejected on arrival.
-    pub fn turned_away(&self, command: CommandKind) {
+    pub fn rejected(&self, command: CommandKind) {
         self.count(command, 2);
     }
 
@@ -333,7 +330,6 @@ pub struct RoundClassifier {
 }
 
 impl RoundClassifier {
-    /// Observes an incoming message.
     pub fn heard(&mut self, message: &Message) {
         let version = match message {
             Message::Promise(promise) => promise.record.as_ref().map(|record| record.stamp.version),

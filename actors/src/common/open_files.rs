@@ -24,7 +24,6 @@ const CLIENTS_MIN: usize = 16;
 pub struct FileBudget {
     /// Table files that the store keeps open.
     pub tables: usize,
-    /// Client connections.
     pub clients: usize,
 }
 
@@ -56,7 +55,6 @@ pub fn allowed() -> Option<usize> {
     if soft == "unlimited" { Some(usize::MAX) } else { soft.parse().ok() }
 }
 
-/// Table files that the store of this process keeps open.
 pub(crate) fn tables() -> usize {
     let shares = allowed().and_then(|files| FileBudget::of(files).ok());
     shares.map_or(TABLES_MIN, |shares| shares.tables.max(TABLES_MIN))

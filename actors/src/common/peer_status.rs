@@ -45,7 +45,7 @@ pub struct PeerStatuses {
     /// Whether any peer's last report was of a full disk.
     any_full: Arc<AtomicBool>,
     /// The newest value format that every node can read.
-    contents: Arc<AtomicU32>,
+    data_format: Arc<AtomicU32>,
 }
 
 impl PeerStatuses {
@@ -57,8 +57,8 @@ impl PeerStatuses {
     /// Whether the peer has recently reported that its disk takes no new values.
     #[must_use]
     pub fn is_full(&self, peer: NodeId) -> bool {
-        let full = |known: &PeerStatus| {
-            known.condition.disk == Disk::Full && known.heard.elapsed() < DISK_STATUS_TTL
+        let full = |status: &PeerStatus| {
+            status.condition.disk == Disk::Full && status.heard.elapsed() < DISK_STATUS_TTL
         };
         self.table.read().get(&peer).is_some_and(full)
     }
@@ -71,33 +71,34 @@ impl PeerStatuses {
 
     /// Whether the peer has reported that it can read this value format.
     #[must_use]
-    pub fn reads(&self, peer: NodeId, contents: u32) -> bool {
-        self.table.read().get(&peer).is_some_and(|known| known.condition.data_format >= contents)
+    pub fn reads(&self, peer: NodeId, data_format: u32) -> bool {
+        self.table
+            .read()
+            .get(&peer)
+            .is_some_and(|status| status.condition.data_format >= data_format)
     }
 
     /// Whether every node can read this value format, so that clients may create such values.
     #[must_use]
-    pub fn all_read(&self, contents: u32) -> bool {
-        self.contents.load(Ordering::Relaxed) >= contents
+    pub fn all_read(&self, data_format: u32) -> bool {
+        self.data_format.load(Ordering::Relaxed) >= data_format
     }
 
-    /// Records that every node can read this value format.
-    pub fn allow(&self, contents: u32) {
-        self.contents.fetch_max(contents, Ordering::Relaxed);
+    pub fn allow(&self, data_format: u32) {
+        self.data_format.fetch_max(data_format, Ordering::Relaxed);
     }
 
-    /// The measured offsets of the peers' wall clocks.
     #[must_use]
     pub fn clocks(&self) -> Vec<(NodeId, ClockOffset)> {
         let table = self.table.read();
-        table.iter().filter_map(|(peer, known)| Some((*peer, known.clock?))).collect()
+        table.iter().filter_map(|(peer, status)| Some((*peer, status.clock?))).collect()
     }
 
     /// Descriptions of the mismatches between this node and its peers.
     #[must_use]
     pub fn differences(&self) -> Vec<String> {
         let table = self.table.read();
-        table.values().flat_map(|known| known.differences.iter()).map(str::to_owned).collect()
+        table.values().flat_map(|status| status.differences.iter()).map(str::to_owned).collect()
     }
 
     /// Stores a peer's report, and returns the mismatches that are new. The previous clock offset
@@ -113,15 +114,15 @@ impl PeerStatuses {
         let last = table.get(&peer);
         let clock = clock.or_else(|| last?.clock);
         let differences = PeerMismatch::between(own, peer, NodeLimits::of(&condition), clock);
-        let known = last.map(|last| last.differences.clone()).unwrap_or_default();
+        let previous = last.map(|last| last.differences.clone()).unwrap_or_default();
         let changed = PeerMismatch {
-            clocks: differences.clocks.clone().filter(|_| known.clocks.is_none()),
-            limits: differences.limits.clone().filter(|now| known.limits.as_ref() != Some(now)),
+            clocks: differences.clocks.clone().filter(|_| previous.clocks.is_none()),
+            limits: differences.limits.clone().filter(|now| previous.limits.as_ref() != Some(now)),
         };
         let heard = Instant::now();
-        let known = PeerStatus { condition: Arc::new(condition), heard, clock, differences };
-        table.insert(peer, known);
-        let full = table.values().any(|known| known.condition.disk == Disk::Full);
+        let status = PeerStatus { condition: Arc::new(condition), heard, clock, differences };
+        table.insert(peer, status);
+        let full = table.values().any(|status| status.condition.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
         changed
     }

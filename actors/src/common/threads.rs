@@ -7,7 +7,6 @@ thread_local! {
     static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks the current thread as belonging to a node.
 pub(crate) fn claim_thread() {
     IS_NODE_THREAD.set(true);
 }

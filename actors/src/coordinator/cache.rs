@@ -14,7 +14,7 @@ use simpledynamo_protocol::{
 };
 
 /// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
-const KNOWN_BYTES: u64 = 32 * 1024 * 1024;
+const CACHE_BYTES: u64 = 32 * 1024 * 1024;
 /// The approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
 
@@ -24,16 +24,16 @@ struct Weight;
 /// Stores its size, because the cache asks for the weight often.
 #[derive(Clone)]
 struct Entry {
-    known: CachedState,
+    cached: CachedState,
     bytes: u64,
     /// [`Key::prefix`].
     prefix: u64,
 }
 
 impl Entry {
-    fn new(key: &Key, known: CachedState) -> Entry {
-        let record = known.record.as_ref().map_or(0, Record::bytes);
-        Entry { known, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
+    fn new(key: &Key, cached: CachedState) -> Entry {
+        let record = cached.record.as_ref().map_or(0, Record::bytes);
+        Entry { cached, bytes: (ENTRY_BYTES + key.len() + record) as u64, prefix: key.prefix() }
     }
 }
 
@@ -50,20 +50,20 @@ impl ProposerCache {
     /// A cache with the capacity for one of `count` shards.
     #[must_use]
     pub(crate) fn one_of(count: usize) -> ProposerCache {
-        let bytes = KNOWN_BYTES / count.max(1) as u64;
+        let bytes = CACHE_BYTES / count.max(1) as u64;
         let items = usize::try_from(bytes).unwrap_or(usize::MAX) / (2 * ENTRY_BYTES);
         ProposerCache(Cache::with_weighter(items, bytes, Weight))
     }
 
-    pub(crate) fn put(&mut self, key: Key, known: CachedState) {
-        if known.owned.is_some() || known.record.is_some() {
-            let entry = Entry::new(&key, known);
+    pub(crate) fn put(&mut self, key: Key, cached: CachedState) {
+        if cached.owned.is_some() || cached.record.is_some() {
+            let entry = Entry::new(&key, cached);
             self.0.insert(key, entry);
         }
     }
 
-    /// Sets the key's [ring position](Key::place), without hashing if the key is cached.
-    pub(crate) fn place(&self, key: &mut Key) {
+    /// Sets the key's [ring position](Key::prefix), without hashing if the key is cached.
+    pub(crate) fn set_position(&self, key: &mut Key) {
         match self.0.peek(key) {
             Some(entry) => key.set_prefix(entry.prefix),
             None => key.cache_prefix(),
@@ -72,6 +72,6 @@ impl ProposerCache {
 
     /// Removes and returns the entry, which the key's new coordinator then owns.
     pub(crate) fn take(&mut self, key: &Key) -> CachedState {
-        self.0.remove(key).map(|(_, entry)| entry.known).unwrap_or_default()
+        self.0.remove(key).map(|(_, entry)| entry.cached).unwrap_or_default()
     }
 }

@@ -53,9 +53,8 @@ pub struct Coordinator {
     status: Rc<CoordinatorStatus>,
     proposer: Option<Proposer>,
     effects: Effects,
-    /// The last clock reading.
     now: Now,
-    watch: RoundClassifier,
+    rounds: RoundClassifier,
     requests: RequestTracker,
     #[cfg(feature = "broken-rules")]
     tamper: crate::broken::Tamper,
@@ -76,7 +75,7 @@ impl Coordinator {
             proposer: None,
             effects: Effects::new(),
             now: Now::default(),
-            watch: RoundClassifier::default(),
+            rounds: RoundClassifier::default(),
             requests: RequestTracker::default(),
             #[cfg(feature = "broken-rules")]
             tamper: Default::default(),
@@ -89,19 +88,19 @@ impl Coordinator {
             return;
         }
         self.leave_key();
-        let (config, known, rpc) = self.shared.proposer_parts(key);
+        let (config, cached, rpc) = self.shared.proposer_parts(key);
         #[cfg(feature = "broken-rules")]
         self.tamper.begin(key.clone(), config.clone(), rpc);
         let seed = rpc.caller ^ rpc.incarnation << 32 ^ u64::from(config.me.0) << 48;
-        self.proposer = Some(Proposer::new(key.clone(), config, known, rpc, seed));
-        (self.key, self.watch, self.requests) =
+        self.proposer = Some(Proposer::new(key.clone(), config, cached, rpc, seed));
+        (self.key, self.rounds, self.requests) =
             (key.clone(), RoundClassifier::default(), RequestTracker::default());
     }
 
     fn leave_key(&mut self) {
         if let Some(proposer) = self.proposer.take() {
             debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
-            self.shared.known.borrow_mut().put(self.key.clone(), proposer.into_cached());
+            self.shared.cache.borrow_mut().put(self.key.clone(), proposer.into_cached());
         }
     }
 
@@ -122,7 +121,7 @@ impl Coordinator {
     }
 
     /// The current round, as the flow cause of timeouts and resends.
-    fn of_round(&self) -> Cause {
+    fn round_cause(&self) -> Cause {
         let (id, at) = (self.requests.round, self.deps.recorder.now());
         Cause { id, at, keep: false }
     }
@@ -133,7 +132,7 @@ impl Coordinator {
         let from = *me;
         let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {
-            self.watch.sent(*me, &effect, metrics);
+            self.rounds.sent(*me, &effect, metrics);
             match effect {
                 Effect::Send { to, message } => {
                     let origin = self.requests.origin(cause, &message);
@@ -186,33 +185,35 @@ impl Actor for Coordinator {
 impl Handler<FromNode> for Coordinator {
     type Result = ();
 
-    fn handle(&mut self, take: FromNode, _: &mut Context<Self>) {
+    fn handle(&mut self, delivery: FromNode, _: &mut Context<Self>) {
         self.status.unread.update(|unread| unread - 1);
-        if let message::Message::Request(request) = &take.message {
+        if let message::Message::Request(request) = &delivery.message {
             self.switch_to(&request.key);
         }
-        let receipt = self.deps.recorder.receipt(take.from, &take.message, take.cause);
+        let receipt = self.deps.recorder.receipt(delivery.from, &delivery.message, delivery.cause);
         let Some(proposer) = &mut self.proposer else {
             return self.deps.recorder.finish_receipt(receipt);
         };
-        proposer.set_thrifty(self.shared.calm.get());
-        if matches!(take.message, message::Message::Request(_)) {
+        proposer.set_thrifty(self.shared.all_trusted.get());
+        if matches!(delivery.message, message::Message::Request(_)) {
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
-        if proposer.needs_time(&take.message) {
+        if proposer.needs_time(&delivery.message) {
             self.now = self.deps.clock.now();
         }
         let now = self.now;
-        self.watch.heard(&take.message);
+        self.rounds.heard(&delivery.message);
         if self.deps.recorder.is_on() {
-            self.requests.asked(&take.message, take.cause);
+            self.requests.track(&delivery.message, delivery.cause);
         }
         #[cfg(feature = "broken-rules")]
-        for (from, message) in self.tamper.incoming(take.from, take.message) {
-            self.step(take.cause, |proposer, out| proposer.message(now, from, message, out));
+        for (from, message) in self.tamper.incoming(delivery.from, delivery.message) {
+            self.step(delivery.cause, |proposer, out| proposer.message(now, from, message, out));
         }
         #[cfg(not(feature = "broken-rules"))]
-        self.step(take.cause, |proposer, out| proposer.message(now, take.from, take.message, out));
+        self.step(delivery.cause, |proposer, out| {
+            proposer.message(now, delivery.from, delivery.message, out)
+        });
         self.deps.recorder.finish_receipt(receipt);
     }
 }
@@ -222,7 +223,7 @@ impl Handler<Wake> for Coordinator {
 
     fn handle(&mut self, _: Wake, _: &mut Context<Self>) {
         let now = self.deps.clock.now();
-        self.step(self.of_round(), |proposer, out| proposer.wake(now, out));
+        self.step(self.round_cause(), |proposer, out| proposer.wake(now, out));
     }
 }
 
@@ -230,7 +231,7 @@ impl Handler<Resend> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Resend(node): Resend, _: &mut Context<Self>) {
-        self.step(self.of_round(), |proposer, out| proposer.resend(node, out));
+        self.step(self.round_cause(), |proposer, out| proposer.resend(node, out));
     }
 }
 

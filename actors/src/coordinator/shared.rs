@@ -12,19 +12,19 @@ use std::cell::{Cell, RefCell};
 
 /// The round timeout, in request timeouts. Any two of three replicas end a round, so only overload
 /// or a double failure reaches it, and an earlier retry would add to the overload.
-const ROUND: u32 = 5;
+const ROUND_TIMEOUT_FACTOR: u32 = 5;
 
 pub(crate) struct CoordinatorShared {
     ring: Ring,
     /// A template: `replicas` is filled in per key.
     config: Config,
     /// The next unused query id.
-    next_ask: Cell<RpcId>,
+    next_rpc: Cell<RpcId>,
     routers: u64,
-    pub(crate) known: RefCell<ProposerCache>,
+    pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
     /// True while no peer is suspected.
-    pub(crate) calm: Cell<bool>,
+    pub(crate) all_trusted: Cell<bool>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,
 }
@@ -33,27 +33,27 @@ impl CoordinatorShared {
     pub(crate) fn new(
         settings: &Settings,
         incarnation: u64,
-        share: ShardIndex,
+        shard_index: ShardIndex,
     ) -> CoordinatorShared {
         let config = Config {
             me: settings.me,
             replicas: Vec::new(),
             read_quorum: settings.read_quorum,
             write_quorum: settings.write_quorum,
-            round_timeout: settings.request_timeout * ROUND,
+            round_timeout: settings.request_timeout * ROUND_TIMEOUT_FACTOR,
             value_bytes_max: settings.limits.value_bytes,
             entities: settings.entities,
             contended: false,
         };
-        let caller = callers::FIRST_COORDINATOR + share.index as u64;
+        let caller = callers::FIRST_COORDINATOR + shard_index.index as u64;
         CoordinatorShared {
             ring: settings.ring.clone(),
             config,
-            next_ask: Cell::new(RpcId { incarnation, caller, n: 0 }),
-            routers: share.of as u64,
-            known: RefCell::new(ProposerCache::one_of(share.of)),
+            next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
+            routers: shard_index.of as u64,
+            cache: RefCell::new(ProposerCache::one_of(shard_index.of)),
             watermarks: RefCell::default(),
-            calm: Cell::new(true),
+            all_trusted: Cell::new(true),
             first_wake: Cell::new(None),
         }
     }
@@ -62,9 +62,9 @@ impl CoordinatorShared {
     /// that no two proposers own it.
     pub(super) fn proposer_parts(&self, key: &Key) -> (Config, CachedState, RpcId) {
         let config = Config { replicas: self.ring.replicas_of_key(key).to_vec(), ..self.config };
-        let rpc = self.next_ask.get();
-        self.next_ask.set(RpcId { caller: rpc.caller + self.routers, ..rpc });
-        (config, self.known.borrow_mut().take(key), rpc)
+        let rpc = self.next_rpc.get();
+        self.next_rpc.set(RpcId { caller: rpc.caller + self.routers, ..rpc });
+        (config, self.cache.borrow_mut().take(key), rpc)
     }
 
     /// Schedules a wake-up no later than `at`.

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 #[derive(Default)]
 pub(super) struct RequestTracker {
     /// Nearly always at most one, which needs no allocation.
-    asked: SmallVec<[(OpId, u32, Cause); 1]>,
+    pending: SmallVec<[(OpId, u32, Cause); 1]>,
     /// How many of them have the `keep` flag.
     kept: usize,
     /// The record of the latest round.
@@ -22,10 +22,10 @@ pub(super) struct RequestTracker {
 
 impl RequestTracker {
     /// Tracks `message` until it is answered, if it is a request.
-    pub(super) fn asked(&mut self, message: &Message, cause: Cause) {
+    pub(super) fn track(&mut self, message: &Message, cause: Cause) {
         if let Message::Request(Request { op, attempt, .. }) = message {
             self.kept += usize::from(cause.keep);
-            self.asked.push((*op, *attempt, cause));
+            self.pending.push((*op, *attempt, cause));
         }
     }
 
@@ -41,17 +41,16 @@ impl RequestTracker {
         let Message::Answer(answer) = message else { return cause.into() };
         let answered =
             |(op, attempt, _): &(OpId, u32, Cause)| (*op, *attempt) == (answer.op, answer.attempt);
-        let found = self.asked.iter().position(answered);
-        let Some((_, _, asked)) = found.map(|at| self.asked.swap_remove(at)) else {
+        let found = self.pending.iter().position(answered);
+        let Some((_, _, arrival)) = found.map(|at| self.pending.swap_remove(at)) else {
             return cause.into();
         };
-        self.kept -= usize::from(asked.keep);
-        let handling = u32::try_from(cause.at.saturating_sub(asked.at)).unwrap_or(u32::MAX);
-        Origin { cause: Cause { keep: asked.keep, ..cause }, queue: 0, handling }
+        self.kept -= usize::from(arrival.keep);
+        let handling = u32::try_from(cause.at.saturating_sub(arrival.at)).unwrap_or(u32::MAX);
+        Origin { cause: Cause { keep: arrival.keep, ..cause }, queue: 0, handling }
     }
 }
 
-/// Records a decision.
 pub(super) fn describe(record: &mut Draft<'_>, note: Note, me: NodeId, key: &Key, cause: Cause) {
     record.from(me, Actor::Coordinator);
     record.key(key);

@@ -11,7 +11,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Faster changes are logged once in this time.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
-/// The logging state for one peer.
 #[derive(Debug, Default)]
 pub(super) struct LivenessLog {
     suspected: bool,

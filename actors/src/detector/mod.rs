@@ -47,7 +47,7 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// Initially trusts all `peers`. `ask` is the id of its probes.
+    /// Initially trusts all `peers`. `rpc` is the id of its probes.
     #[must_use]
     pub fn new(
         peers: impl IntoIterator<Item = NodeId>,

@@ -43,7 +43,6 @@ impl<E: Look<M> + Takes<M>, M: DeserializeOwned> ViaLook for &Tied<E, M> {
     }
 }
 
-/// A `REFUSED` error for this entity.
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {
     HandlingError::Refused(format!("REFUSED {}/{}: {why}", E::NAME, handling.name).into())
 }

@@ -158,8 +158,8 @@ impl<E: Entity> Cx<E> {
     }
 
     fn write(&mut self, message: &impl Serialize) -> Option<Vec<u8>> {
-        let to_command = postcard::to_stdvec(message);
-        to_command.map_err(|error| self.encode_error = Some(error.to_string())).ok()
+        let encoded = postcard::to_stdvec(message);
+        encoded.map_err(|error| self.encode_error = Some(error.to_string())).ok()
     }
 }
 
@@ -227,13 +227,14 @@ pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
 ///
 /// # Errors
 /// If this program cannot read the state's version.
-pub fn state<E: Entity>(seen: &EntitySnapshot) -> Result<E, String> {
-    let stored = (seen.type_version > 0).then_some((seen.type_version, &seen.state[..]));
+pub fn state<E: Entity>(snapshot: &EntitySnapshot) -> Result<E, String> {
+    let stored =
+        (snapshot.type_version > 0).then_some((snapshot.type_version, &snapshot.state[..]));
     invoke::read(stored).ok_or_else(|| {
         format!(
             "{}: the state has version {}, and this program cannot read it",
             E::NAME,
-            seen.type_version
+            snapshot.type_version
         )
     })
 }

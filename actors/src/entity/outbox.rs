@@ -63,7 +63,6 @@ struct RetryState {
 }
 
 impl Outbox {
-    /// Runs until the node stops.
     pub(crate) async fn run(self) {
         if self.entities == EntityTypes::NONE {
             return;

@@ -93,7 +93,6 @@ impl Interner {
         at
     }
 
-    /// Interns a string.
     pub(super) fn text(&mut self, text: &'static str) -> u8 {
         if text.is_empty() {
             return 0;

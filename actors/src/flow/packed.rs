@@ -44,7 +44,6 @@ pub(super) struct Packed {
 const _: () = assert!(size_of::<Packed>() == 128, "two cache lines");
 
 impl Packed {
-    /// An empty record with this timestamp.
     pub(super) const fn at(mono: u64) -> Packed {
         Packed {
             mono,
@@ -107,7 +106,6 @@ impl Packed {
 
 /// The bits of a request and a key in a 128-bit Bloom filter: one for each that is present.
 pub(super) fn bloom_bits(request: u64, key: &ShortKey) -> u128 {
-    // Fibonacci hashing.
     let bit = |number: u64| 1 << (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 57);
     let request = if request == 0 { 0 } else { bit(request) };
     request | key.hint().map_or(0, bit)

@@ -71,7 +71,6 @@ fn three(text: &str, between: char) -> Option<(u32, u64, u64)> {
 }
 
 names! {
-    /// The kind of a record.
     Event {
         /// A client's command arrived, which starts a request.
         Command = "command",
@@ -80,7 +79,6 @@ names! {
         /// A message was sent to a peer or a local actor. `queue` and `handling` are the waiting
         /// and processing times of its cause.
         Send = "send",
-        /// A message from a peer arrived.
         Receive = "receive",
         /// A message was dropped before it was written to the network.
         Drop = "drop",
@@ -88,9 +86,7 @@ names! {
         Choose = "choose",
         /// A coordinator did not answer in time. `handling` is the time waited.
         TimeOut = "timeout",
-        /// The request is retried.
         Retry = "retry",
-        /// A node became suspected.
         Suspect = "suspect",
         /// A suspected node answered again.
         Trust = "trust",
@@ -100,7 +96,7 @@ names! {
         Join = "join",
         /// The round reached its quorum.
         Quorum = "quorum",
-        /// A read found no agreement and writes the state back.
+        /// A read found that the replicas disagree, and writes the newest state back.
         WriteBack = "write-back",
         /// The round and its ballot were abandoned.
         GiveUp = "give-up",
@@ -108,7 +104,6 @@ names! {
         BackOff = "back-off",
         /// An anti-entropy pass finished. `bytes` counts the records copied.
         Level = "level",
-        /// The node started.
         Start = "start",
         /// The node shut down cleanly.
         Stop = "stop",
@@ -180,7 +175,6 @@ impl ShortKey {
         self.is_some().then(|| words.iter().fold(u64::from(self.crc), mix))
     }
 
-    /// The stored prefix.
     #[must_use]
     pub fn start(&self) -> &[u8] {
         let stored = usize::try_from(self.length).unwrap_or(usize::MAX).min(KEY_BYTES);

@@ -53,7 +53,6 @@ use std::{
 /// How long a crashing node waits for the record buffer's lock.
 const CRASH_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the recorders, the writer and readers share.
 pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
@@ -127,7 +126,6 @@ impl RecorderHandle {
 }
 
 impl Recorder {
-    /// A recorder that records nothing.
     #[must_use]
     pub fn off(clock: Clock) -> Recorder {
         Common { shared: None, clock, all: false, slow: u64::MAX, one_in: 0 }.open(false)
@@ -323,11 +321,11 @@ impl Recorder {
         Cause { at: self.now(), ..origin.cause }
     }
 
-    /// Records that queued messages were dropped. `sendings` are the sequence numbers of their send
-    /// records.
-    pub fn forgotten(&self, sendings: &[u64], why: &'static str) {
+    /// Records that queued messages were dropped. `send_seqs` are the sequence numbers of their
+    /// send records.
+    pub fn record_dropped(&self, send_seqs: &[u64], why: &'static str) {
         let Some(shared) = &self.0.common.shared else { return };
-        for seq in sendings {
+        for seq in send_seqs {
             let sent = shared.buffer.lock().find(*seq);
             self.record_at(shared, |record, _| {
                 if let Some(sent) = sent {

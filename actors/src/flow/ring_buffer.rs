@@ -50,7 +50,6 @@ pub(super) struct RecordBuffer {
     /// blocks.
     filters: Vec<u128>,
     interner: Interner,
-    /// The next slot to write.
     next: usize,
     capacity: usize,
     seq: u64,
@@ -248,7 +247,7 @@ impl RecordBuffer {
     }
 
     /// The records that match `filter`. A key also matches all records of the requests on that key.
-    pub(super) fn filtered(&mut self, filter: &Filter, life: u64) -> Vec<Record> {
+    pub(super) fn filtered(&mut self, filter: &Filter, incarnation: u64) -> Vec<Record> {
         self.flush_staged();
         let mut requests = BTreeSet::new();
         if let Some(key) = filter.key {
@@ -256,7 +255,7 @@ impl RecordBuffer {
             let of_key = of_key.map(|record| self.interner.op(record.request()));
             requests.extend(of_key.filter(|request| request.seq != 0));
         }
-        self.select(filter.most, |record| filter.takes(record, &requests, life))
+        self.select(filter.most, |record| filter.takes(record, &requests, incarnation))
     }
 
     /// All records as JSON lines, followed by the `crash` record.
@@ -292,8 +291,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn takes(&self, record: &Record, of_key: &BTreeSet<OpId>, life: u64) -> bool {
-        if (record.seq <= self.after && self.life == life)
+    fn takes(&self, record: &Record, of_key: &BTreeSet<OpId>, incarnation: u64) -> bool {
+        if (record.seq <= self.after && self.life == incarnation)
             || record.wall < self.since
             || (self.until != 0 && record.wall > self.until)
         {
@@ -329,10 +328,6 @@ mod tests {
             draft.request(op(n % 97), 1);
             if !n.is_multiple_of(3) {
                 draft.key(key(n % 89).as_bytes());
-            }
-            if n.is_multiple_of(77) {
-                // A reader looks at the buffer between records.
-                buffer.last_mono();
             }
         }
     }

@@ -27,7 +27,6 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// If no poll was sent for this long, this process was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_secs(STATUS_INTERVAL.as_secs() * 2);
 
-/// When this node first and last polled its peers.
 #[derive(Debug)]
 pub(super) struct PollTimes {
     first: Instant,
@@ -50,7 +49,6 @@ impl Membership {
         self.request_all_statuses();
     }
 
-    /// This node's ranges that have no quorum.
     pub(super) fn unserved(&self) -> Vec<Unserved> {
         let settings = &self.settings;
         let links = self.deps.bridge.links().into_iter();
@@ -68,7 +66,7 @@ impl Membership {
 
     /// Whether this node is in sync, and has the quorums and fresh status to know that.
     pub(super) fn is_in_sync(&self, unserved: &[Unserved]) -> bool {
-        self.progress.level && unserved.is_empty() && !self.is_stalled()
+        self.progress.in_sync && unserved.is_empty() && !self.is_stalled()
     }
 
     /// Call this before a peer's new status replaces its last one.
@@ -81,7 +79,7 @@ impl Membership {
     }
 
     /// Polls a peer that has just polled this node, because it may have started to vote.
-    pub(super) fn ask_back(&mut self, peer: NodeId) {
+    pub(super) fn poll_back(&mut self, peer: NodeId) {
         // Only once this node votes: two non-voters would poll each other in a tight loop.
         if self.phase == Phase::Serving && !self.votes(peer, false) {
             self.request_status(peer);
@@ -90,11 +88,11 @@ impl Membership {
 
     fn votes(&self, peer: NodeId, connected: bool) -> bool {
         let incarnation = self.met.get(&peer).map(|met| met.incarnation);
-        let known = self.exchange.peers().of(peer);
-        match known.filter(|known| {
-            incarnation.is_none_or(|incarnation| known.condition.incarnation == incarnation)
+        let status = self.exchange.peers().of(peer);
+        match status.filter(|status| {
+            incarnation.is_none_or(|incarnation| status.condition.incarnation == incarnation)
         }) {
-            Some(known) => known.condition.ready && known.heard.elapsed() < SILENCE,
+            Some(status) => status.condition.ready && status.heard.elapsed() < SILENCE,
             None => connected && self.polls.first.elapsed() >= SILENCE,
         }
     }
@@ -105,7 +103,7 @@ impl Membership {
 
     fn note_absence(&mut self) {
         // Chains detect lagging members themselves.
-        self.progress.level &= self.settings.replication == Replication::Chain;
+        self.progress.in_sync &= self.settings.replication == Replication::Chain;
         self.deps.anti_entropy.do_send(WasDisconnected);
     }
 }

@@ -103,7 +103,7 @@ impl Membership {
             met: BTreeMap::new(),
             greetings: 0,
             admitted: false,
-            progress: Progress { level: false, caught_up: false, copied: 0 },
+            progress: Progress { in_sync: false, caught_up: false, copied: 0 },
             exchange,
             polls: PollTimes::new(),
         }
@@ -136,7 +136,6 @@ impl Membership {
         self.settings.peers.iter().map(|peer| peer.id)
     }
 
-    /// Greets the peers that have not answered yet.
     fn greet(&mut self, ctx: &mut Context<Self>) {
         if self.phase != Phase::Starting {
             return;
@@ -195,8 +194,7 @@ impl Membership {
             self.enter(Phase::Learning);
             #[cfg(feature = "broken-rules")]
             if crate::broken::is_broken(crate::broken::Rule::LearnerSilent) {
-                let me = self.deps.replica.clone();
-                me.do_send(RoleChange::Vote);
+                self.deps.replica.do_send(RoleChange::Vote);
                 self.phase = Phase::Serving;
                 self.set_router_phase(Phase::Serving);
             }
@@ -278,7 +276,7 @@ impl Actor for Membership {
     fn started(&mut self, ctx: &mut Context<Self>) {
         let is_voter = {
             let identity = self.identity();
-            self.exchange.peers().allow(identity.contents());
+            self.exchange.peers().allow(identity.data_format());
             identity.is_member() && identity.learner().is_none()
         };
         // A single-node cluster has no peer status to wait for.
@@ -325,9 +323,9 @@ impl Handler<FromNode> for Membership {
                     }
                 }
             }
-            message::Message::AskCondition(question) => {
-                self.send_status(from, question);
-                self.ask_back(from);
+            message::Message::AskCondition(poll) => {
+                self.send_status(from, poll);
+                self.poll_back(from);
             }
             message::Message::Condition(condition) => self.receive_status(from, condition),
             other => log::debug!("from {from}: not for membership: {other}"),
@@ -400,10 +398,10 @@ impl Handler<AskStatus> for Membership {
             unserved,
             ..Status::default()
         };
-        let asked: Vec<_> =
+        let pending: Vec<_> =
             self.deps.routers.iter().map(|router| router.send(AskRequestStats)).collect();
         Box::pin(async move {
-            let stats = join_all(asked).await.into_iter().flatten();
+            let stats = join_all(pending).await.into_iter().flatten();
             let requests = stats.fold(RequestStats::default(), RequestStats::and);
             Status { requests, ..status }
         })
@@ -413,10 +411,10 @@ impl Handler<AskStatus> for Membership {
 impl Handler<Broadcast> for Membership {
     type Result = ();
 
-    fn handle(&mut self, Broadcast(news): Broadcast, _: &mut Context<Self>) {
-        let news = news.into();
+    fn handle(&mut self, Broadcast(notification): Broadcast, _: &mut Context<Self>) {
+        let notification = notification.into();
         for peer in self.peers() {
-            self.deps.bridge.send(peer, &news, Cause::NONE);
+            self.deps.bridge.send(peer, &notification, Cause::NONE);
         }
     }
 }

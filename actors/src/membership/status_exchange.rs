@@ -27,7 +27,7 @@ pub struct StatusExchange {
 }
 
 impl StatusExchange {
-    /// `ask` is the id of the polls. The answers are stored in `peers`.
+    /// `rpc` is the id of the polls. The answers are stored in `peers`.
     #[must_use]
     pub fn new(
         settings: &Settings,
@@ -51,7 +51,7 @@ impl StatusExchange {
     }
 
     /// A new poll. Its number is the steady clock's time, so the answer gives the round-trip time.
-    fn question(&mut self) -> AskCondition {
+    fn poll(&mut self) -> AskCondition {
         self.rpc.n = self.clock.steady();
         AskCondition { rpc: self.rpc }
     }
@@ -65,22 +65,22 @@ impl StatusExchange {
         }
         let trip = (condition.rpc.n, self.clock.steady());
         let clock = ClockOffset::measure(trip, self.clock.now().wall, condition.wall);
-        let news = self.peers.note(from, condition, clock, self.own);
-        news.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
+        let mismatches = self.peers.note(from, condition, clock, self.own);
+        mismatches.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
     }
 }
 
 impl Membership {
     pub(super) fn request_all_statuses(&mut self) {
-        let question = self.exchange.question().into();
+        let poll = self.exchange.poll().into();
         for peer in self.peers() {
-            self.deps.bridge.send(peer, &question, Cause::NONE);
+            self.deps.bridge.send(peer, &poll, Cause::NONE);
         }
     }
 
     pub(super) fn request_status(&mut self, peer: NodeId) {
-        let question = self.exchange.question();
-        self.deps.bridge.send(peer, &question.into(), Cause::NONE);
+        let poll = self.exchange.poll();
+        self.deps.bridge.send(peer, &poll.into(), Cause::NONE);
     }
 
     pub(super) fn receive_status(&mut self, from: NodeId, condition: Condition) {
@@ -101,20 +101,20 @@ impl Membership {
     /// even if a peer is down at the next start.
     pub(super) fn allow_data_format(&mut self) {
         let peers = self.exchange.peers();
-        let are_read = |form: &u32| self.peers().all(|peer| peers.reads(peer, *form));
-        let Some(form) =
-            (1..=DATA_FORMAT).rev().find(are_read).filter(|form| !peers.all_read(*form))
+        let all_support = |version: &u32| self.peers().all(|peer| peers.reads(peer, *version));
+        let Some(version) =
+            (1..=DATA_FORMAT).rev().find(all_support).filter(|version| !peers.all_read(*version))
         else {
             return;
         };
-        let noted = self.identity().allow_data_format(form);
+        let noted = self.identity().allow_data_format(version);
         match noted {
-            Ok(()) => self.exchange.peers().allow(form),
+            Ok(()) => self.exchange.peers().allow(version),
             Err(error) => self.fatal.store(&error),
         }
     }
 
-    pub(super) fn send_status(&self, to: NodeId, question: AskCondition) {
+    pub(super) fn send_status(&self, to: NodeId, poll: AskCondition) {
         let (store, incarnation) = {
             let identity = self.identity();
             (identity.store(), identity.incarnation())
@@ -122,7 +122,7 @@ impl Membership {
         let StatusExchange { clock, own, .. } = &self.exchange;
         let disk = self.deps.space.measure();
         let condition = Condition {
-            rpc: question.rpc,
+            rpc: poll.rpc,
             wall: clock.now().wall,
             steady: clock.steady(),
             store,
@@ -135,7 +135,7 @@ impl Membership {
             frame_bytes: own.frame_bytes,
             tombstone_grace: own.tombstone_grace,
             ready: self.phase == Phase::Serving,
-            in_sync: self.progress.level,
+            in_sync: self.progress.in_sync,
             data_format: DATA_FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };

@@ -163,8 +163,8 @@ pub struct Install {
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Progress {
-    /// In sync: the last pass found nothing missing, and nothing can have been missed since.
-    pub level: bool,
+    /// The last pass found nothing missing, and nothing can have been missed since.
+    pub in_sync: bool,
     /// Everything missed before the start and during the last stall or partition has been copied.
     pub caught_up: bool,
     /// Records copied since the start.

@@ -161,7 +161,7 @@ pub struct Member {
     pub position: String,
     /// The fraction of the ring that it coordinates, from 0 to 1.
     pub share: f64,
-    /// Its liveness.
+    /// This node's view of its liveness.
     pub standing: Liveness,
 }
 
@@ -187,7 +187,7 @@ pub struct AskStatus;
 pub struct Status {
     /// Whether it is starting, learning or serving.
     pub phase: Phase,
-    /// The number of its starts.
+    /// Derived from its start time, and larger at each start.
     pub incarnation: u64,
     /// Its store's id.
     pub store: u64,

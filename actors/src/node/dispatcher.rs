@@ -103,7 +103,7 @@ impl Inbound for Dispatcher {
         let Some(incarnations) = self.identity().peer(peer) else {
             return PeerRecollection::default();
         };
-        let status = self.peers.of(peer).map(|known| known.condition);
+        let status = self.peers.of(peer).map(|status| status.condition);
         let status = status
             .filter(|it| (it.store, it.incarnation) == (store, incarnations.latest_incarnation));
         incarnations.recollection(store, status.map_or(0, |condition| condition.commits))

@@ -76,7 +76,6 @@ const NOTIFICATIONS_MAX: usize = 16 * 1024;
 /// Why a node cannot start. `Display` includes advice.
 #[derive(Debug)]
 pub enum StartError {
-    /// The data directory is unusable.
     Store(StoreError),
     /// A socket or thread could not be created.
     Io(io::Error),
@@ -105,7 +104,6 @@ impl From<io::Error> for StartError {
     }
 }
 
-/// Stops a node.
 pub struct Stopper {
     bridge: BridgeHandle,
     replica: Addr<Replica>,
@@ -156,9 +154,9 @@ impl Stopper {
         if let Some(threads) = self.threads {
             threads.end().await;
         }
-        let me = self.recorder.reader();
+        let reader = self.recorder.reader();
         self.recorder.node_event(flow::Event::Stop, NodeId(0), |_| {});
-        me.close();
+        reader.close();
         if let Some(writer) = self.flow_writer.take() {
             // `Err`: the thread panicked, which the panic hook has logged.
             let _ = tokio::task::spawn_blocking(move || writer.join()).await;
@@ -257,15 +255,15 @@ pub(crate) async fn wire<N: Net>(
         }
     };
     let meta = store.meta().inspect_err(mark_damage)?;
-    let durable = AcceptorState { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
+    let persisted = AcceptorState { ceiling: meta.ceiling, absent_floor: meta.absent_floor };
     let chain_state = store.chains().inspect_err(mark_damage)?;
-    let protocol = protocol(&settings, incarnation, durable, &chain_state, voter_state, &clock);
+    let protocol = protocol(&settings, incarnation, persisted, &chain_state, voter_state, &clock);
     let ring = settings.ring.clone();
     let metrics = Arc::new(Metrics::of(settings.entities));
     let due = TimerIndex::default();
     let watched = WatchedKeys::default();
     let (expired, _) = broadcast::channel(NOTIFICATIONS_MAX);
-    let watch = WriterDeps {
+    let deps = WriterDeps {
         metrics: metrics.clone(),
         time_from,
         space: space.clone(),
@@ -275,7 +273,7 @@ pub(crate) async fn wire<N: Net>(
     };
     let (durability, writer_store) = (settings.durability, store.clone());
     let (writer, queue, shared) =
-        Writer::new(protocol, writer_store, durability, ring, clock.clone(), fatal.clone(), watch)
+        Writer::new(protocol, writer_store, durability, ring, clock.clone(), fatal.clone(), deps)
             .inspect_err(mark_damage)?;
 
     let actors = Contexts::default();
@@ -302,7 +300,7 @@ pub(crate) async fn wire<N: Net>(
     };
     let bridge = bridge.start(net, &settings, myself, &recorder, dispatcher).await?;
     let flow = recorder.reader();
-    let shortage = FullDisks::new(me, space, peers.clone());
+    let full_disks = FullDisks::new(me, space, peers.clone());
     let node = Node {
         addresses,
         replica_handle,
@@ -312,7 +310,7 @@ pub(crate) async fn wire<N: Net>(
         incarnation,
         fatal,
         peers,
-        shortage,
+        full_disks,
         metrics,
         recorder,
     };
@@ -353,13 +351,13 @@ pub(crate) async fn wire<N: Net>(
 fn protocol(
     settings: &Settings,
     incarnation: u64,
-    durable: AcceptorState,
+    persisted: AcceptorState,
     chain_state: &chain::StoredChains,
     voter_state: VoterState,
     clock: &Clock,
 ) -> Box<dyn ReplicaProtocol> {
     if settings.replication == Replication::Quorum {
-        return Box::new(Acceptor::new(settings.me, durable, voter_state));
+        return Box::new(Acceptor::new(settings.me, persisted, voter_state));
     }
     let chain_settings = chain::Settings {
         me: settings.me,
@@ -369,7 +367,7 @@ fn protocol(
         entities: settings.entities,
     };
     let chain =
-        Chain::new(chain_settings, incarnation, durable, chain_state, voter_state, clock.mono());
+        Chain::new(chain_settings, incarnation, persisted, chain_state, voter_state, clock.mono());
     Box::new(Chains::new(chain))
 }
 
@@ -383,7 +381,7 @@ struct Node {
     incarnation: u64,
     fatal: Fatal,
     peers: PeerStatuses,
-    shortage: FullDisks,
+    full_disks: FullDisks,
     metrics: Arc<Metrics>,
     recorder: Recorder,
 }
@@ -404,7 +402,7 @@ impl Node {
         let (me, clock, bridge) = (self.settings.me, self.clock.clone(), self.bridge.sender());
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
         let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
-        let part = RouterPart::all(self.shortage.clone());
+        let part = RouterPart::all(self.full_disks.clone());
         Router::new(self.settings.clone(), self.incarnation, part, deps, detector)
     }
 
@@ -416,7 +414,6 @@ impl Node {
         Outbox { me, ring, clock, due, transactions, entities, value_bytes_max, notifier }
     }
 
-    /// Starts the main thread's heartbeat.
     fn heartbeat(&self) -> Arc<Heartbeat> {
         let peers = self.settings.peers.iter().map(|peer| peer.id);
         let heartbeat = Arc::new(Heartbeat::new(self.clock.clone(), peers));
@@ -448,7 +445,7 @@ impl Node {
             queue: queue.clone(),
             fatal: self.fatal.clone(),
             heartbeat: self.heartbeat(),
-            shortage: self.shortage.clone(),
+            full_disks: self.full_disks.clone(),
             addresses: self.addresses.clone(),
         }
     }
@@ -468,7 +465,7 @@ impl Node {
     fn membership(&self, identity: Arc<Mutex<Identity>>, shared: Arc<Shared>) -> Membership {
         let Addresses { shards, replica, anti_entropy, .. } = self.addresses.clone();
         let routers = shards.map(|shard| shard.router.clone());
-        let (bridge, space) = (self.bridge.clone(), self.shortage.own().clone());
+        let (bridge, space) = (self.bridge.clone(), self.full_disks.own().clone());
         let deps = MembershipDeps { routers, replica, anti_entropy, bridge, shared, space };
         let (clock, rpc) = (self.clock.clone(), self.first_rpc(callers::PEER_STATUS));
         let exchange = StatusExchange::new(&self.settings, clock, rpc, self.peers.clone());
@@ -484,7 +481,7 @@ impl Node {
         let ages = (self.settings.tombstone_grace, self.settings.longest_lifetime());
         let sweep = Sweep::new(me, ring, ages, self.first_rpc(callers::SWEEP));
         let (metrics, recorder) = (self.metrics.clone(), self.recorder.clone());
-        let space = self.shortage.own().clone();
+        let space = self.full_disks.own().clone();
         let deps = AntiEntropyDeps {
             me,
             clock,
@@ -550,11 +547,9 @@ impl Contexts {
     }
 }
 
-/// The addresses of a shard's actors.
 #[derive(Clone)]
 struct Shard {
     router: Addr<Router>,
-    /// Batches protocol messages for the router.
     batcher: MessageBatcher,
     /// Answers queries.
     replica: Addr<Replica>,

@@ -28,7 +28,6 @@ const ROUND: u64 = 1;
 /// Records per commit.
 const BATCH: usize = 4_096;
 
-/// A directory that is being filled.
 pub struct Preload {
     ring: Ring,
     /// This node's ranges, each with its first replica.

@@ -20,7 +20,6 @@ use actix::{Arbiter, AsyncContext, Context};
 use std::{io, sync::Arc};
 use tokio::sync::oneshot;
 
-/// Where the actors of shards run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShardMode {
     /// Each shard on its own thread.
@@ -43,7 +42,7 @@ pub(super) struct ShardParts {
     pub(super) queue: Queue,
     pub(super) fatal: Fatal,
     pub(super) heartbeat: Arc<Heartbeat>,
-    pub(super) shortage: FullDisks,
+    pub(super) full_disks: FullDisks,
     pub(super) addresses: Addresses,
 }
 
@@ -60,7 +59,7 @@ impl ShardContexts {
     }
 
     /// Must be called on the shard's thread.
-    fn run(self, share: ShardIndex, parts: ShardParts) {
+    fn run(self, shard_index: ShardIndex, parts: ShardParts) {
         let router = self.shard().batcher;
         let ShardParts { settings, incarnation, clock, metrics, store, queue, fatal, .. } = parts;
         let recorder = parts.for_other_thread.open();
@@ -70,7 +69,11 @@ impl ShardContexts {
         let replica = ReplicaHandle::new(me, store, queue, false, sender, locals, fatal);
         self.replica.run(Replica::new(replica.clone()).on_worker());
         let deps = CoordinatorDeps { me, clock, router, replica, bridge, metrics, recorder };
-        let part = RouterPart { share, heartbeat: Some(parts.heartbeat), shortage: parts.shortage };
+        let part = RouterPart {
+            shard_index,
+            heartbeat: Some(parts.heartbeat),
+            full_disks: parts.full_disks,
+        };
         let detector = parts.addresses.detector;
         self.router.run(Router::new(settings, incarnation, part, deps, detector));
     }
@@ -92,7 +95,7 @@ impl WaitingShards {
         let (mut addresses, mut parts) = (Vec::new(), Vec::new());
         let mut threads = Threads::default();
         for index in 0..count {
-            let share = ShardIndex { index, of: count };
+            let shard_index = ShardIndex { index, of: count };
             let (send_shard, shard) = oneshot::channel();
             let (send_parts, receive_parts) = oneshot::channel();
             let shard_main = move || async move {
@@ -102,7 +105,7 @@ impl WaitingShards {
                 if send_shard.send(contexts.shard()).is_ok()
                     && let Ok(parts) = receive_parts.await
                 {
-                    contexts.run(share, parts);
+                    contexts.run(shard_index, parts);
                 }
             };
             match mode {
@@ -124,7 +127,6 @@ impl WaitingShards {
         self.addresses.clone()
     }
 
-    /// Starts the shards' actors.
     pub(super) fn run(self, parts: &ShardParts) -> Threads {
         for send_parts in self.parts {
             // Err: this node is stopping.
@@ -139,7 +141,6 @@ impl WaitingShards {
 pub(super) struct Threads(Vec<Arbiter>);
 
 impl Threads {
-    /// Stops and joins the threads.
     pub(super) async fn end(mut self) {
         for thread in std::mem::take(&mut self.0) {
             thread.stop();

@@ -4,7 +4,7 @@
 //! every `PASS_EVERY`. Keys that need repair are rewritten through the router, at most
 //! [`REPAIRS_MAX`](simpledynamo_protocol::register::catchup::REPAIRS_MAX) at a time.
 //!
-//! [`Progress`] has two flags. `level` (in sync) is for operators: it is cleared whenever anything
+//! [`Progress`] has two flags. `in_sync` is for operators: it is cleared whenever anything
 //! may have been missed, until a later pass finds nothing missing. `caught_up` is for
 //! `accept-loss`: only a stall, a partition or a nearly full disk clears it. That matters in a
 //! range without a quorum, where nodes suspect each other many times a second and are never in
@@ -39,16 +39,15 @@ use tokio::sync::oneshot;
 
 /// The interval between passes when nothing is known to be missing.
 const PASS_EVERY: Duration = Duration::from_secs(30);
-/// How often timeouts are checked.
 const TICK: Duration = Duration::from_millis(50);
 /// A longer gap between ticks means that the process was stalled and may have missed messages.
-const STOPPED_FOR: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// How often a long pass reports its progress.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
-/// A transaction that stays at a key for this long is recovered. Its own router needs milliseconds.
+/// A transaction whose intent or marker stays in a key for this long is recovered. A live one needs
+/// milliseconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 
-/// A repair has finished.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 struct Repaired {
@@ -72,7 +71,7 @@ pub struct AntiEntropyDeps {
 #[derive(Default)]
 struct AntiEntropyLogs {
     progress: LogLimiter,
-    level: LogLimiter,
+    in_sync: LogLimiter,
     stalled: LogLimiter,
     learning: LogLimiter,
 }
@@ -87,7 +86,7 @@ pub struct AntiEntropy {
     /// Whether membership has admitted the node.
     entered: bool,
     learner: bool,
-    level: bool,
+    in_sync: bool,
     caught_up: bool,
     /// The disk is nearly full, so this node refuses values that it should store.
     short: bool,
@@ -122,7 +121,7 @@ impl AntiEntropy {
             chains,
             entered: false,
             learner: false,
-            level: false,
+            in_sync: false,
             caught_up: false,
             short: false,
             copied: 0,
@@ -155,15 +154,15 @@ impl AntiEntropy {
         self.catch_up.start(now, &mut self.steps);
     }
 
-    /// Marks the node as out of sync and starts a pass. `away` also clears `caught_up`.
-    fn mark_out_of_sync(&mut self, away: bool) {
+    /// Marks the node as out of sync and starts a pass. `was_absent` also clears `caught_up`.
+    fn mark_out_of_sync(&mut self, was_absent: bool) {
         if self.chains || !self.entered {
             return;
         }
-        let before = (self.level, self.caught_up);
-        self.level = false;
-        self.caught_up &= !away;
-        if before != (self.level, self.caught_up) {
+        let before = (self.in_sync, self.caught_up);
+        self.in_sync = false;
+        self.caught_up &= !was_absent;
+        if before != (self.in_sync, self.caught_up) {
             self.report_progress();
         }
         self.start_pass();
@@ -204,7 +203,7 @@ impl AntiEntropy {
 
     fn pass_finished(&mut self, copied: u64, repaired: u64) {
         if !self.caught_up || copied > 0 || repaired > 0 {
-            self.logs.level.info(|| {
+            self.logs.in_sync.info(|| {
                 format!(
                     "in sync with the other replicas: {copied} records copied, {repaired} repaired"
                 )
@@ -219,15 +218,15 @@ impl AntiEntropy {
         let current = self.catch_up.next_wake().is_none() && !self.short;
         // A learner has now compared everything, and may vote.
         self.caught_up |= current || self.learner;
-        self.level = current;
+        self.in_sync = current;
         self.learner = false;
         self.report_progress();
     }
 
     fn report_progress(&mut self) {
-        let AntiEntropy { level, caught_up, copied, .. } = *self;
+        let AntiEntropy { in_sync, caught_up, copied, .. } = *self;
         self.reported = copied;
-        self.deps.membership.do_send(Progress { level, caught_up, copied });
+        self.deps.membership.do_send(Progress { in_sync, caught_up, copied });
     }
 
     /// Executes a command through the router. If `back` is set, it receives [`Repaired`].
@@ -250,7 +249,7 @@ impl AntiEntropy {
         if !self.entered {
             return;
         }
-        if gap > STOPPED_FOR && !self.chains {
+        if gap > STALL_THRESHOLD && !self.chains {
             let gap = gap.as_millis();
             let line = || format!("this process stalled for {gap} ms: comparing digests");
             self.logs.stalled.warn(line);
@@ -299,7 +298,8 @@ impl AntiEntropy {
     }
 }
 
-/// Recovers the transactions that this node's row of a key shows now and after [`ABANDONED_AFTER`].
+/// Recovers the transactions that are still in this node's row of the key after
+/// [`ABANDONED_AFTER`].
 async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -> Option<()> {
     let locked = async || match replica.send(LocalGet { key: key.clone() }).await.ok()??.datum {
         Datum::Locked(locked) => Some(locked),
@@ -308,8 +308,8 @@ async fn recover(replica: Addr<Replica>, transactions: Transactions, key: Key) -
     let before: BTreeSet<_> = locked().await?.txns().collect();
     tokio::time::sleep(ABANDONED_AFTER).await;
     let locked = locked().await?;
-    for run in locked.txns().filter(|run| before.contains(run)) {
-        transactions.recover(&key, &locked, run).await;
+    for txn in locked.txns().filter(|txn| before.contains(txn)) {
+        transactions.recover(&key, &locked, txn).await;
     }
     Some(())
 }

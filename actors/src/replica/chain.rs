@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use crate::messages::RoleChange;
 
-/// How often timeouts are checked.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
 /// A longer gap between ticks counts as a stall.
@@ -31,7 +30,6 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 /// Ticks after a stall during which nothing times out.
 const UNREAD: u32 = 3;
 
-/// All chains of a node.
 pub struct Chains {
     chain: Chain,
     started: bool,
@@ -86,9 +84,9 @@ impl ReplicaProtocol for Chains {
         rows: &mut BatchRows<'_>,
         out: &mut Effects,
     ) {
-        let is_question =
+        let is_listing =
             matches!(message, Message::AskDigests(_) | Message::AskList(_) | Message::Fetch(_));
-        if is_question && !waits_for_the_epoch(&message) {
+        if is_listing && !waits_for_the_epoch(&message) {
             return out.push(Effect::List { to: from, request: message });
         }
         let rows: Rows<'_> = &mut |key: &Key| rows.read(key).cloned();
@@ -123,7 +121,7 @@ impl ReplicaProtocol for Chains {
         self.tamper.tick(&mut self.chain, now, rows, out);
     }
 
-    fn repeat(&mut self, now: Now, node: NodeId, rows: &mut BatchRows<'_>, out: &mut Effects) {
+    fn resend(&mut self, now: Now, node: NodeId, rows: &mut BatchRows<'_>, out: &mut Effects) {
         let rows = &mut |key: &Key| rows.read(key).cloned();
         self.act(now, rows, out, |chain, now, rows, out| chain.resend(now, node, rows, out));
     }
@@ -191,9 +189,9 @@ fn waits_for_the_epoch(message: &Message) -> bool {
     }
 }
 
-/// Whether a message from this node's chains to this node goes back to the writer. A request does,
-/// because it was forwarded to this node for a decision.
-pub(super) fn is_own(message: &Message) -> bool {
+/// Whether a message that a chain addresses to its own node is for the writer. A request is,
+/// because this node must decide it.
+pub(super) fn is_for_writer(message: &Message) -> bool {
     match message {
         Message::Request(_) => true,
         // It comes from the writer, and is meant for the routers.
@@ -215,7 +213,7 @@ mod tests {
     fn listings_count_only_once_the_node_votes() {
         let me = NodeId(5554);
         let ring = Ring::new([me, NodeId(5556), NodeId(5558)], 3);
-        let kept = StoredChains::first(&ring, me);
+        let stored = StoredChains::first(&ring, me);
         let rpc = RpcId { incarnation: 1, caller: callers::CHAIN, n: 1 };
         for (voter_state, counts) in [(VoterState::Unconfirmed, false), (VoterState::Voter, true)] {
             let request_timeout = Duration::from_millis(100);
@@ -226,9 +224,10 @@ mod tests {
                 value_bytes_max: 64,
                 entities: simpledynamo_data::entity::EntityTypes::NONE,
             };
-            let (durable, now) = (AcceptorState::default(), Time::default());
-            let chains = Chains::new(Chain::new(settings, 2, durable, &kept, voter_state, now));
-            assert!(kept.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
+            let (acceptor_state, now) = (AcceptorState::default(), Time::default());
+            let chains =
+                Chains::new(Chain::new(settings, 2, acceptor_state, &stored, voter_state, now));
+            assert!(stored.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }
     }
 }

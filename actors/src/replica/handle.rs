@@ -33,7 +33,6 @@ struct Inner {
     store: Arc<CachedStore<Arc<dyn Store>>>,
     /// `None` after [`ReplicaHandle::close`].
     queue: RefCell<Option<Queue>>,
-    /// Whether the cluster uses chain replication.
     chains: bool,
     bridge: BridgeSender,
     locals: LocalRecipients,
@@ -73,7 +72,7 @@ impl ReplicaHandle {
     }
 
     /// Answers a query of the local router. Also returns the cause for flow records.
-    pub fn query_of_own(&self, query: &Query, cause: Cause) -> Option<(Message, Cause)> {
+    pub fn query_local(&self, query: &Query, cause: Cause) -> Option<(Message, Cause)> {
         let PendingAnswer { message, origin, .. } = self.query(self.0.me, query, cause)?;
         let cause = self.0.locals.recorder.local(&message, origin);
         Some((message, cause))
@@ -113,7 +112,7 @@ impl ReplicaHandle {
         }
         let from = *me;
         let cause = locals.recorder.local(&message, origin);
-        if *chains && chain::is_own(&message) {
+        if *chains && chain::is_for_writer(&message) {
             return self.enqueue(Work::Message { from, message, cause });
         }
         let receiver = message.receiver();
@@ -128,8 +127,8 @@ impl ReplicaHandle {
     /// Queues work for the writer. If the queue is full, the round continues without this replica.
     pub(super) fn enqueue(&self, work: Work) {
         let pushed = self.0.queue.borrow().as_ref().map_or(Ok(()), |queue| queue.push(work));
-        let Err(result) = pushed else { return };
-        let RejectedWork { work, reason } = *result;
+        let Err(rejected) = pushed else { return };
+        let RejectedWork { work, reason } = *rejected;
         let origin = Origin::from(work.cause());
         if let Some((to, message)) = no_vote(self.0.me, &work, reason) {
             self.send_answer(PendingAnswer { to, message, origin });
@@ -139,7 +138,7 @@ impl ReplicaHandle {
     /// Queues work that must not be lost. Returns the work if the caller must retry it.
     pub(super) fn enqueue_reliably(&self, work: Work) -> Option<Work> {
         match self.0.queue.borrow().as_ref() {
-            Some(queue) => queue.push_reliably(work).err().map(|result| result.work),
+            Some(queue) => queue.push_reliably(work).err().map(|rejected| rejected.work),
             None => Some(work),
         }
     }
@@ -171,8 +170,10 @@ fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)>
     let (to, key, round) = match work {
         Work::Begin { key, .. } => (me, key, Round::Begin),
         Work::Message { from, message, .. } => match message {
-            Message::Prepare(rpc) => (*from, &rpc.key, Round::Ballot(rpc.ballot)),
-            Message::Accept(rpc) => (*from, &rpc.key, Round::Ballot(rpc.record.stamp.ballot)),
+            Message::Prepare(prepare) => (*from, &prepare.key, Round::Ballot(prepare.ballot)),
+            Message::Accept(accept) => {
+                (*from, &accept.key, Round::Ballot(accept.record.stamp.ballot))
+            }
             _ => return None,
         },
         Work::Install { .. }

@@ -23,12 +23,12 @@ const KEYS_BYTES_MAX: usize = 512 * 1024;
 /// The digests of a range, or its key counts for a scan. `None` if the range is unknown.
 pub(super) fn digests(
     digests: &Digests,
-    rpc: &AskDigests,
+    request: &AskDigests,
     votes: bool,
     wall: WallMillis,
 ) -> Option<Message> {
-    let tally = digests.of(rpc.range)?;
-    let AskDigests { rpc, range } = *rpc;
+    let tally = digests.of(request.range)?;
+    let AskDigests { rpc, range } = *request;
     let (buckets, live) = if rpc.caller == callers::SCAN {
         let (live, numbers) = counts::encode_counts(&tally.count(wall));
         (numbers, live)
@@ -42,26 +42,29 @@ pub(super) fn digests(
 pub(super) fn list<S: Store>(
     store: &CachedStore<S>,
     ring: &Ring,
-    rpc: &AskList,
+    request: &AskList,
     votes: bool,
     absent_floor: u64,
 ) -> Result<Message, StoreError> {
-    let mut page = Page::new(rpc.rows.min(ROWS_MAX));
-    store.list(rpc.from, rpc.to, &mut |ListedRow { row, .. }| {
-        if ring.range_of_key(&row.key) != rpc.range {
+    let mut page = Page::new(request.rows.min(ROWS_MAX));
+    store.list(request.from, request.to, &mut |ListedRow { row, .. }| {
+        if ring.range_of_key(&row.key) != request.range {
             return ControlFlow::Continue(());
         }
         let bytes = row.key.len() + 32;
         page.push(row.key.prefix(), bytes, row)
     })?;
     let Page { rows, next, .. } = page;
-    Ok(Listed { rpc: rpc.rpc, rows, next, votes, absent_floor }.into())
+    Ok(Listed { rpc: request.rpc, rows, next, votes, absent_floor }.into())
 }
 
 /// The records of the requested keys, as many as fit in one answer.
-pub(super) fn fetch<S: Store>(store: &CachedStore<S>, rpc: &Fetch) -> Result<Message, StoreError> {
+pub(super) fn fetch<S: Store>(
+    store: &CachedStore<S>,
+    request: &Fetch,
+) -> Result<Message, StoreError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
-    for key in &rpc.keys {
+    for key in &request.keys {
         let Some(record) = store.read(key)? else { continue };
         bytes += key.len() + size(&record);
         if bytes > RECORDS_BYTES_MAX && !records.is_empty() {
@@ -69,10 +72,9 @@ pub(super) fn fetch<S: Store>(store: &CachedStore<S>, rpc: &Fetch) -> Result<Mes
         }
         records.push((key.clone(), record));
     }
-    Ok(Records { rpc: rpc.rpc, records }.into())
+    Ok(Records { rpc: request.rpc, records }.into())
 }
 
-/// A page of all rows that this node stores.
 pub(super) fn local_page<S: Store>(
     store: &CachedStore<S>,
     from: u64,

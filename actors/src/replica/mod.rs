@@ -58,7 +58,7 @@ pub struct PendingAnswer {
 pub struct Committed {
     pub out: Vec<PendingAnswer>,
     /// With chains: whether this node votes and is in sync in all its ranges.
-    pub level: Option<bool>,
+    pub in_sync: Option<bool>,
 }
 
 /// Stopper → replica: accept no more work. The writer exits when its queue is empty.
@@ -79,7 +79,7 @@ pub struct LocalRecipients {
 pub struct Replica {
     handle: ReplicaHandle,
     /// With chains, whether this replica is in sync. `None` with quorums.
-    level: Option<bool>,
+    in_sync: Option<bool>,
     overflow: VecDeque<Work>,
     yields: YieldCounter,
 }
@@ -88,8 +88,8 @@ impl Replica {
     /// With chains, the actor also sends the writer its timeout ticks.
     #[must_use]
     pub fn new(handle: ReplicaHandle) -> Replica {
-        let level = handle.has_chains().then_some(false);
-        Replica { handle, level, overflow: VecDeque::new(), yields: YieldCounter::default() }
+        let in_sync = handle.has_chains().then_some(false);
+        Replica { handle, in_sync, overflow: VecDeque::new(), yields: YieldCounter::default() }
     }
 
     /// Makes the actor yield regularly, because other threads fill its mailbox.
@@ -125,7 +125,7 @@ impl Actor for Replica {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        if self.level.is_some() {
+        if self.in_sync.is_some() {
             ctx.run_interval(chain::TICK, |replica, _| replica.handle.enqueue(Work::Tick));
         }
     }
@@ -158,8 +158,8 @@ impl Handler<Resend> for Replica {
 impl Handler<FromNode> for Replica {
     type Result = ();
 
-    fn handle(&mut self, rpc: FromNode, ctx: &mut Context<Self>) {
-        let FromNode { from, message, cause } = rpc;
+    fn handle(&mut self, delivery: FromNode, ctx: &mut Context<Self>) {
+        let FromNode { from, message, cause } = delivery;
         self.yields.count(ctx);
         self.handle.locals().recorder.turn_if_worker();
         self.handle.take(from, message, cause);
@@ -191,9 +191,9 @@ impl Handler<Committed> for Replica {
     fn handle(&mut self, committed: Committed, _: &mut Context<Self>) {
         let LocalRecipients { recorder, membership, .. } = self.handle.locals();
         recorder.turn();
-        if let Some(level) = committed.level.filter(|_| committed.level != self.level) {
-            self.level = Some(level);
-            membership.do_send(Progress { level, caught_up: level, copied: 0 });
+        if let Some(in_sync) = committed.in_sync.filter(|_| committed.in_sync != self.in_sync) {
+            self.in_sync = Some(in_sync);
+            membership.do_send(Progress { in_sync, caught_up: in_sync, copied: 0 });
         }
         self.drain_overflow();
         for out in committed.out {

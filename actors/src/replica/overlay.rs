@@ -15,7 +15,7 @@ const OVERLAY_BYTES: usize = 32 << 20;
 
 #[derive(Default)]
 pub(super) struct Overlay {
-    /// In order. Their keys have their [ring position](Key::place) set.
+    /// In order. Their keys have their [ring position](Key::prefix) cached.
     writes: Vec<Write>,
     /// Each key that the batch has read or written.
     rows: FastMap<Key, TouchedRow>,

@@ -43,11 +43,10 @@ pub trait ReplicaProtocol: Send {
 
     fn change_role(&mut self, now: Now, change: RoleChange, out: &mut Effects);
 
-    /// Checks for timeouts.
     fn tick(&mut self, _now: Now, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
     /// Resends messages that may have been lost with the last connection to `node`.
-    fn repeat(&mut self, _now: Now, _node: NodeId, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
+    fn resend(&mut self, _now: Now, _node: NodeId, _rows: &mut BatchRows<'_>, _out: &mut Effects) {}
 
     /// Discards the earlier votes of `node`.
     fn forget(&mut self, _node: NodeId) {}
@@ -89,19 +88,19 @@ impl ReplicaProtocol for Acceptor {
         out: &mut Effects,
     ) {
         match message {
-            Message::Prepare(rpc) => {
-                let stored = rows.read(&rpc.key);
-                self.prepare(from, &rpc, stored, out);
+            Message::Prepare(request) => {
+                let stored = rows.read(&request.key);
+                self.prepare(from, &request, stored, out);
             }
-            Message::Accept(rpc) => {
-                let stored = rows.read(&rpc.key);
-                self.accept(from, rpc, stored, out);
+            Message::Accept(request) => {
+                let stored = rows.read(&request.key);
+                self.accept(from, request, stored, out);
             }
-            Message::Collect(rpc) => {
-                let stored = rows.read(&rpc.key);
-                self.collect(&rpc, stored, out);
+            Message::Collect(request) => {
+                let stored = rows.read(&request.key);
+                self.collect(&request, stored, out);
             }
-            question => out.push(Effect::List { to: from, request: question }),
+            request => out.push(Effect::List { to: from, request }),
         }
     }
 

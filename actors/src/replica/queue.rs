@@ -62,7 +62,7 @@ impl Work {
     fn bytes(&self) -> usize {
         let record = |record: &Record| 64 + record.bytes();
         match self {
-            Work::Message { message: Message::Accept(rpc), .. } => record(&rpc.record),
+            Work::Message { message: Message::Accept(accept), .. } => record(&accept.record),
             Work::Message { message: Message::Forward(forward), .. } => {
                 64 + forward.record.as_ref().map_or(0, record)
             }
@@ -100,9 +100,7 @@ pub struct Shared {
     /// The number of the last durable commit, across all incarnations. 0 if the store does not
     /// number its commits.
     pub last_commit: AtomicU64,
-    /// Operations in the queue.
     pub queued: AtomicUsize,
-    /// Bytes in the queue.
     pub waiting: AtomicUsize,
 }
 

@@ -76,7 +76,6 @@ impl WatchedKeys {
         self.0.any.store(true, Relaxed);
     }
 
-    /// Removes the watches that were not renewed.
     fn expire(&self) {
         let mut keys = self.0.keys.lock();
         keys.retain(|_, until| *until > Instant::now());
@@ -85,7 +84,6 @@ impl WatchedKeys {
 }
 
 impl WatchNotifier {
-    /// Runs until the node stops.
     pub(crate) async fn run(self) {
         let mut heard = self.news.subscribe();
         let mut expired_at = Instant::now();

@@ -44,7 +44,6 @@ use tokio::{
 pub(super) const BATCH_OPERATIONS: usize = 1_024;
 pub(super) const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How often the store's size on disk is measured.
 const DISK_USAGE_EVERY: Duration = Duration::from_secs(1);
 /// Chain changes that are logged before the rate limit applies: more than one start or failure
 /// causes.
@@ -77,7 +76,6 @@ pub struct Writer {
     metrics: Arc<Metrics>,
     measured_at: Option<Instant>,
     changes: LogLimiter,
-    /// The zero point of flow record timestamps. `None` if recording is off.
     time_from: Option<Instant>,
     space: Arc<DiskSpace>,
     due: TimerIndex,
@@ -85,7 +83,6 @@ pub struct Writer {
     watched: WatchedKeys,
 }
 
-/// The state of one group commit.
 #[derive(Default)]
 struct Batch {
     overlay: Overlay,
@@ -219,7 +216,7 @@ impl Writer {
             out.iter_mut().for_each(|out| out.origin.handling = handling);
         }
         self.publish_votes();
-        replica.do_send(Committed { out, level: self.protocol.is_in_sync() });
+        replica.do_send(Committed { out, in_sync: self.protocol.is_in_sync() });
         for done in std::mem::take(&mut self.batch.settled) {
             // Best effort: the receiver may be gone.
             let _ = done.send(());
@@ -233,7 +230,6 @@ impl Writer {
         u64::try_from(micros).unwrap_or(u64::MAX)
     }
 
-    /// Runs the protocol on one work item.
     fn step(&mut self, work: Work) -> Result<(), StoreError> {
         let cause = work.cause();
         let origin = Origin { cause, queue: waited(cause.at, self.batch.gathered), handling: 0 };
@@ -250,7 +246,7 @@ impl Writer {
                 protocol.change_role(now, change, out);
             }
             Work::Tick => protocol.tick(now, rows, out),
-            Work::Resend(node) => protocol.repeat(now, node, rows, out),
+            Work::Resend(node) => protocol.resend(now, node, rows, out),
             Work::Forget { node, done } => {
                 settled = Some(done);
                 protocol.forget(node);
@@ -279,9 +275,7 @@ impl Writer {
                 Effect::Send { to, message } => {
                     self.batch.out.push(PendingAnswer { to, message, origin })
                 }
-                Effect::List { to, request: question } => {
-                    self.batch.reads.push((to, question, origin))
-                }
+                Effect::List { to, request } => self.batch.reads.push((to, request, origin)),
                 // Only coordinators begin ballots and note decisions.
                 Effect::Begin { .. } | Effect::Note(_) => {}
             }
@@ -344,16 +338,16 @@ impl Writer {
 
     fn read(&self, message: Message) -> Result<Option<Message>, StoreError> {
         match message {
-            Message::AskDigests(rpc) => {
-                let votes = self.protocol.votes(rpc.range, rpc.rpc);
-                Ok(listing::digests(&self.digests, &rpc, votes, self.clock.now().wall))
+            Message::AskDigests(request) => {
+                let votes = self.protocol.votes(request.range, request.rpc);
+                Ok(listing::digests(&self.digests, &request, votes, self.clock.now().wall))
             }
-            Message::AskList(rpc) => {
-                let votes = self.protocol.votes(rpc.range, rpc.rpc);
+            Message::AskList(request) => {
+                let votes = self.protocol.votes(request.range, request.rpc);
                 let floor = self.protocol.absent_floor();
-                listing::list(&self.store, &self.ring, &rpc, votes, floor).map(Some)
+                listing::list(&self.store, &self.ring, &request, votes, floor).map(Some)
             }
-            Message::Fetch(rpc) => listing::fetch(&self.store, &rpc).map(Some),
+            Message::Fetch(request) => listing::fetch(&self.store, &request).map(Some),
             other => {
                 log::debug!("not for a replica: {other}");
                 Ok(None)
@@ -368,7 +362,6 @@ fn ends_expired(old: Option<&Record>, new: Option<&Record>) -> bool {
     matches!((expired_at, new.map(|record| &record.datum)), (Some(end), Some(Datum::Tombstone { at })) if end <= *at)
 }
 
-/// The size of a record's value.
 fn bytes_of(record: Option<&Record>) -> u64 {
     let value = record.and_then(|record| record.datum.value());
     value.map_or(0, |value| value.len() as u64)

@@ -22,7 +22,7 @@ impl Router {
     pub(super) fn coordinate(&mut self, mut delivery: FromNode) {
         let Message::Request(request) = &mut delivery.message else { return };
         if delivery.from != self.me {
-            self.pool.place(&mut request.key);
+            self.pool.set_position(&mut request.key);
         }
         let is_replica = self.settings.ring.replicas_of_key(&request.key).contains(&self.me);
         let reason = match (is_replica, self.may_coordinate(), self.settings.replication) {

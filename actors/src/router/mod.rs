@@ -61,7 +61,6 @@ const TICK: Duration = Duration::from_millis(5);
 /// messages has the same effect, because mailboxes are drained before timers run.
 const STALL_THRESHOLD: Duration = Duration::from_millis(25);
 
-/// A client that waits for its operation.
 struct Client {
     reply: oneshot::Sender<Completed>,
     key: Key,
@@ -79,7 +78,7 @@ pub struct Router {
     routing: Routing,
     steps: Vec<Step>,
     /// The local replica's answers to this router's reads, not yet handled.
-    own: Vec<(message::Message, Cause)>,
+    local_answers: Vec<(message::Message, Cause)>,
     clients: FastMap<u64, Client>,
     /// An allocation to reuse for the next [`MessageBatch`].
     emptied: VecDeque<FromNode>,
@@ -91,7 +90,7 @@ pub struct Router {
     pool: CoordinatorPool,
     incarnation: u64,
     heartbeat: Option<Arc<Heartbeat>>,
-    shortage: FullDisks,
+    full_disks: FullDisks,
     yields: YieldCounter,
     last_tick: Time,
     /// The time and content of the last watermark report.
@@ -107,7 +106,7 @@ impl Router {
     pub fn new(
         mut settings: Settings,
         incarnation: u64,
-        RouterPart { share, heartbeat, shortage }: RouterPart,
+        RouterPart { shard_index, heartbeat, full_disks }: RouterPart,
         deps: CoordinatorDeps,
         detector: Addr<Detector>,
     ) -> Router {
@@ -124,18 +123,18 @@ impl Router {
             chains: settings.replication == Replication::Chain,
         };
         let routing = Routing::new(settings.me, incarnation, settings.ring.clone(), config)
-            .sharded(share.of as u64, share.index as u64);
+            .sharded(shard_index.of as u64, shard_index.index as u64);
         let limits = &mut settings.limits;
-        limits.requests = limits.requests.div_ceil(share.of);
-        let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(share.of));
-        let shared = CoordinatorShared::new(&settings, incarnation, share);
+        limits.requests = limits.requests.div_ceil(shard_index.of);
+        let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));
+        let shared = CoordinatorShared::new(&settings, incarnation, shard_index);
         Router {
             me: settings.me,
             phase: Phase::Starting,
             reported: (Time::default(), routing.finished()),
             routing,
             steps: Vec::new(),
-            own: Vec::new(),
+            local_answers: Vec::new(),
             clients: FastMap::default(),
             emptied: VecDeque::new(),
             now: Now::default(),
@@ -146,7 +145,7 @@ impl Router {
             incarnation,
             yields: YieldCounter::of(heartbeat.is_some()),
             heartbeat,
-            shortage,
+            full_disks,
             last_tick: Time::default(),
             stats: RequestStats::default(),
             #[cfg(feature = "broken-rules")]
@@ -167,42 +166,42 @@ impl Router {
     }
 
     /// The verdict on an operation that is rejected on arrival, or `None` if it is accepted.
-    fn turned_away(&self, key: &Key, command: &Command) -> Option<Verdict> {
+    fn rejected(&self, key: &Key, command: &Command) -> Option<Verdict> {
         if self.routing.in_flight() >= self.settings.limits.requests {
             return Some(Verdict::NotApplied(Reason::Overloaded));
         }
         if self.phase == Phase::Starting {
             return Some(Verdict::NotApplied(Reason::Learning));
         }
-        if !(self.shortage.is_any_full() && command.needs_space()) {
+        if !(self.full_disks.is_any_full() && command.needs_space()) {
             return None;
         }
         let chain = || self.routing.chain(self.settings.ring.range_of(key));
-        let full = self.shortage.blocking_nodes(&self.settings, key, chain);
+        let full = self.full_disks.blocking_nodes(&self.settings, key, chain);
         (!full.is_empty()).then_some(Verdict::DiskFull(full))
     }
 
     /// Executes the pending steps. `cause` is the message that led to them.
     fn apply_effects(&mut self, cause: Cause) {
         self.apply_steps(cause);
-        self.take_own();
+        self.take_local_answers();
     }
 
-    /// Executes the pending steps, but leaves the local replica's answers in `own`.
+    /// Executes the pending steps, but leaves the local replica's answers in `local_answers`.
     fn apply_steps(&mut self, cause: Cause) {
-        // A step may finish an operation but never starts another, so the list only becomes
-        // shorter.
+        // A step may finish an operation but never starts another, so no step is added during the
+        // loop.
         let mut steps = std::mem::take(&mut self.steps);
         // The last timeout, which is the flow cause of its operation's retry or failure.
-        let mut silent: Option<(OpId, Cause)> = None;
-        let caused = |op: OpId, silent: Option<(OpId, Cause)>, otherwise: Cause| {
-            silent.filter(|(of, _)| *of == op).map_or(otherwise, |(_, silence)| silence)
+        let mut last_timeout: Option<(OpId, Cause)> = None;
+        let caused = |op: OpId, last_timeout: Option<(OpId, Cause)>, otherwise: Cause| {
+            last_timeout.filter(|(of, _)| *of == op).map_or(otherwise, |(_, timeout)| timeout)
         };
         for step in steps.drain(..) {
             match step {
                 Step::Request { to, request, why } => {
-                    let cause = caused(request.op, silent, cause);
-                    self.ask(to, request, why, cause);
+                    let cause = caused(request.op, last_timeout, cause);
+                    self.send_request(to, request, why, cause);
                 }
                 Step::Query { to, op, query, first } => {
                     self.deps.metrics.read_round(first);
@@ -212,13 +211,13 @@ impl Router {
                     let agreement = agreed.map(|stamp| self.note_agreement(op, stamp, cause));
                     let cause = agreement.map_or(cause, |agreement| agreement.cause);
                     let unrecorded = agreement.and_then(|agreement| agreement.unrecorded);
-                    self.finish(op, verdict, caused(op, silent, cause), unrecorded);
+                    self.finish(op, verdict, caused(op, last_timeout, cause), unrecorded);
                 }
-                Step::TimedOut { op, node, role: by, sent } => {
-                    let silence = self.note_silence(op, node, by, sent);
-                    silent = Some((op, silence));
+                Step::TimedOut { op, node, role, sent } => {
+                    let timeout = self.note_timeout(op, node, role, sent);
+                    last_timeout = Some((op, timeout));
                     if node != self.me {
-                        let (heard, cause) = (self.routing.last_heard(node), silence.id);
+                        let (heard, cause) = (self.routing.last_heard(node), timeout.id);
                         self.detector.do_send(TimedOut { node, sent, heard, op, cause });
                     }
                 }
@@ -229,7 +228,13 @@ impl Router {
     }
 
     /// Sends a request to a coordinator. `why` is the reason, if `cause` does not imply it.
-    fn ask(&mut self, to: NodeId, request: Request, why: Option<&'static str>, cause: Cause) {
+    fn send_request(
+        &mut self,
+        to: NodeId,
+        request: Request,
+        why: Option<&'static str>,
+        cause: Cause,
+    ) {
         if request.attempt > 1 {
             // Count only attempts at another coordinator. With a `why`, it is the same coordinator.
             self.stats.retries += u64::from(why.is_none());
@@ -266,7 +271,6 @@ impl Router {
         }
     }
 
-    /// Handles a coordinator's answer.
     fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
         let receipt = self.deps.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
@@ -278,7 +282,6 @@ impl Router {
         self.deps.recorder.finish_receipt(receipt);
     }
 
-    /// Dispatches a protocol message.
     fn take(&mut self, delivery: FromNode) {
         match &delivery.message {
             message::Message::Request(_) => return self.coordinate(delivery),
@@ -359,10 +362,10 @@ impl Handler<Execute> for Router {
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
         let Execute { key, command, keep, reply } = execute;
         self.yields.count(ctx);
-        if let Some(verdict) = self.turned_away(&key, &command) {
+        if let Some(verdict) = self.rejected(&key, &command) {
             let op = OpId { router: self.me, incarnation: self.incarnation, seq: 0 };
             self.stats.refused += 1;
-            self.deps.metrics.turned_away(CommandKind::from(&command));
+            self.deps.metrics.rejected(CommandKind::from(&command));
             let _ = reply.send(Completed { op, verdict, took: Duration::ZERO });
             return;
         }
@@ -382,8 +385,8 @@ impl Handler<Execute> for Router {
 impl Handler<MessageBatch> for Router {
     type Result = ();
 
-    fn handle(&mut self, arrivals: MessageBatch, ctx: &mut Context<Self>) {
-        let mut messages = arrivals.take(std::mem::take(&mut self.emptied));
+    fn handle(&mut self, batch: MessageBatch, ctx: &mut Context<Self>) {
+        let mut messages = batch.take(std::mem::take(&mut self.emptied));
         self.now = self.deps.clock.now();
         self.deps.recorder.turn_if_worker();
         for message in messages.drain(..) {
@@ -402,7 +405,7 @@ impl Handler<LivenessChanged> for Router {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
-        self.pool.shared.calm.set(self.suspected.is_empty());
+        self.pool.shared.all_trusted.set(self.suspected.is_empty());
     }
 }
 

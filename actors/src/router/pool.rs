@@ -27,7 +27,7 @@ struct PoolEntry {
     coordinator: Addr<Coordinator>,
     status: Rc<CoordinatorStatus>,
     /// When its last request arrived.
-    asked: Time,
+    last_request: Time,
     /// The clock algorithm's reference bit: the key was requested again since the last check.
     is_wanted: bool,
 }
@@ -80,11 +80,11 @@ impl CoordinatorPool {
         self.entries.iter().filter(|entry| !entry.status.is_idle()).map(|entry| &entry.coordinator)
     }
 
-    /// Sets the key's [ring position](Key::place), without hashing if it has or had a coordinator.
-    pub(super) fn place(&self, key: &mut Key) {
+    /// Sets the key's [ring position](Key::prefix), without hashing if it has or had a coordinator.
+    pub(super) fn set_position(&self, key: &mut Key) {
         match self.index.get_key_value(key) {
-            Some((placed, _)) => key.set_prefix(placed.prefix()),
-            None => self.shared.known.borrow().place(key),
+            Some((cached, _)) => key.set_prefix(cached.prefix()),
+            None => self.shared.cache.borrow().set_position(key),
         }
     }
 
@@ -92,10 +92,10 @@ impl CoordinatorPool {
     #[inline]
     pub(super) fn request(&mut self, now: Time, request: FromNode) {
         let Some(key) = request.message.key() else { return };
-        let known = self.index.get(key).copied();
-        let at = known.unwrap_or_else(|| self.assign(key));
+        let existing = self.index.get(key).copied();
+        let at = existing.unwrap_or_else(|| self.assign(key));
         if let Some(entry) = self.entries.get_mut(at) {
-            (entry.asked, entry.is_wanted) = (now, known.is_some());
+            (entry.last_request, entry.is_wanted) = (now, existing.is_some());
             entry.send(request);
         }
     }
@@ -117,8 +117,14 @@ impl CoordinatorPool {
             let (deps, shared, status) = (self.deps.clone(), self.shared.clone(), Rc::default());
             let coordinator =
                 Coordinator::new(key.clone(), deps, shared, Rc::clone(&status)).start();
-            let (key, asked) = (key.clone(), Time::default());
-            self.entries.push(PoolEntry { key, coordinator, status, asked, is_wanted: false });
+            let (key, last_request) = (key.clone(), Time::default());
+            self.entries.push(PoolEntry {
+                key,
+                coordinator,
+                status,
+                last_request,
+                is_wanted: false,
+            });
             self.entries.len() - 1
         });
         self.index.insert(key.clone(), at);
@@ -167,7 +173,7 @@ impl CoordinatorPool {
             self.retiring = at;
             let is_over = self.entries.len() > self.limit;
             let ends = |entry: &PoolEntry| {
-                (is_over || now.since(entry.asked) >= IDLE_FOR) && entry.status.is_idle()
+                (is_over || now.since(entry.last_request) >= IDLE_FOR) && entry.status.is_idle()
             };
             if self.entries.get(at).is_some_and(ends) {
                 let entry = self.entries.swap_remove(at);

@@ -19,7 +19,7 @@ impl Router {
             let cause = self.deps.recorder.local_request(&message, cause.into());
             // The answer is handled after the current steps, so that queries to peers go out first.
             if let Message::Query(query) = &message {
-                self.own.extend(self.deps.replica.query_of_own(query, cause));
+                self.local_answers.extend(self.deps.replica.query_local(query, cause));
             }
         } else {
             self.deps.bridge.send(to, &message, cause);
@@ -28,8 +28,8 @@ impl Router {
 
     /// Handles the local replica's answers, including those to follow-up queries. A loop instead of
     /// recursion, because thousands of reads may turn to the local replica together.
-    pub(super) fn take_own(&mut self) {
-        while let Some((message, cause)) = self.own.pop() {
+    pub(super) fn take_local_answers(&mut self) {
+        while let Some((message, cause)) = self.local_answers.pop() {
             self.decide_answer(self.me, message);
             self.apply_steps(cause);
         }

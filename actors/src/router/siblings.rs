@@ -10,18 +10,17 @@ use std::sync::Arc;
 
 /// A router's shard, and the state that it shares with the other routers.
 pub struct RouterPart {
-    pub share: ShardIndex,
+    pub shard_index: ShardIndex,
     /// The main thread's heartbeat, if the node has workers.
     pub heartbeat: Option<Arc<Heartbeat>>,
-    /// The nodes whose disks are nearly full.
-    pub shortage: FullDisks,
+    pub full_disks: FullDisks,
 }
 
 impl RouterPart {
     /// The only router, on the main thread.
     #[must_use]
-    pub fn all(shortage: FullDisks) -> RouterPart {
-        RouterPart { share: ShardIndex::ALL, heartbeat: None, shortage }
+    pub fn all(full_disks: FullDisks) -> RouterPart {
+        RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks }
     }
 }
 

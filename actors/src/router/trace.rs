@@ -22,7 +22,6 @@ pub(super) struct Agreement {
 }
 
 impl Router {
-    /// Records the start of a request.
     pub(super) fn note_command(
         &self,
         op: OpId,
@@ -49,13 +48,13 @@ impl Router {
     }
 
     /// Records that a coordinator or a queried replica has timed out.
-    pub(super) fn note_silence(&self, op: OpId, node: NodeId, by: PeerRole, sent: Time) -> Cause {
+    pub(super) fn note_timeout(&self, op: OpId, node: NodeId, role: PeerRole, sent: Time) -> Cause {
         let waited = self.deps.clock.mono().since(sent);
         // `NONE` if another coordinator has completed the request meanwhile.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let id = self.deps.recorder.record(|record| {
             self.about(record, (op, 0), node);
-            match by {
+            match role {
                 PeerRole::Coordinator => {}
                 PeerRole::Replica => record.to(node, Actor::Replica),
             }

@@ -16,7 +16,6 @@ use tokio::net::lookup_host;
 const NAME_CHARS_MAX: usize = 253;
 const LABEL_CHARS_MAX: usize = 63;
 
-/// The interned names.
 static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
 /// An IP address or a DNS name.
@@ -56,7 +55,6 @@ impl Host {
     }
 }
 
-/// Interns a name.
 fn intern(name: &str) -> &'static str {
     let mut names = NAMES.lock();
     if let Some(known) = names.get(name) {

@@ -33,20 +33,20 @@ const LOST_ROUNDS: u64 = 1 << 40;
 pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, StoreError> {
     let dir = DataDir::open(path)?;
     let location = IdentityLocation::Disk(dir.clone());
-    let Some(mut content) = location.load()? else { return Ok(None) };
-    if content.member && content.learner.is_none() {
+    let Some(mut file) = location.load()? else { return Ok(None) };
+    if file.member && file.learner.is_none() {
         return Ok(None);
     }
-    let why = content.learner.take().unwrap_or_else(|| "its store was new".to_owned());
+    let why = file.learner.take().unwrap_or_else(|| "its store was new".to_owned());
     let rows = path.join(STORE);
-    if !content.clean && rows.is_dir() {
+    if !file.clean && rows.is_dir() {
         journal_rewrite::rewrite_journals(&rows)?;
     }
     // Every file system supports `fdatasync`.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir);
     // A lost store may already have raised its ceiling this way. The incarnation follows the clock
     // in microseconds, and so grows faster than rounds do.
-    let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(content.incarnation);
+    let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(file.incarnation);
     let states =
         chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));
     let writes: Vec<_> = states.chain([Write::Ceiling(ceiling)]).collect();
@@ -57,7 +57,7 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     store.settle()?;
     // Reset the end mark, so that the next start does not detect the same loss again.
     EndMark::begin(path, store.last_commit())?;
-    content.member = true;
-    location.save(&content)?;
+    file.member = true;
+    location.save(&file)?;
     Ok(Some(why))
 }

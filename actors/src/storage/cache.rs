@@ -29,7 +29,6 @@ use std::{
 
 /// Approximate overhead per entry, here and in `quick_cache`.
 const ENTRY_BYTES: usize = 256;
-/// Number of independently locked shards.
 const SHARDS: usize = 4;
 /// Affects only the initial allocation.
 const TYPICAL_ENTRY_BYTES: usize = 512;
@@ -39,7 +38,6 @@ pub type Cached = Option<Record>;
 
 type Inner = Cache<Key, Entry, Weight, SeedableRandomState, DefaultLifecycle<Key, Entry>>;
 
-/// A thread-safe cache of records with a limit in bytes.
 pub struct RecordCache {
     cache: Inner,
     entry_bytes_max: u64,
@@ -102,7 +100,6 @@ impl RecordCache {
         RecordCache { cache, entry_bytes_max: shard_bytes / 2 }
     }
 
-    /// Returns `None` on a cache miss.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Cached> {
         self.cache.get(key).map(|entry| entry.cached)
@@ -144,7 +141,6 @@ impl RecordCache {
         }
     }
 
-    /// Approximate size of the cached entries.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.cache.weight()

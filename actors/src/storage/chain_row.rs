@@ -45,7 +45,6 @@ fn decode<T: DeserializeOwned>(row_key: &[u8], value: &[u8]) -> Result<T, Damage
     if rest.is_empty() { Ok(content) } else { Err("trailing bytes after the row") }
 }
 
-/// Decodes a row and adds it to the chain state.
 pub(super) fn add(chains: &mut StoredChains, row_key: &[u8], value: &[u8]) -> Result<(), Damage> {
     let range = |name: &[u8]| {
         let digits = row_key.strip_prefix(name)?.try_into().ok()?;

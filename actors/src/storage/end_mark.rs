@@ -28,14 +28,11 @@ use std::{
 
 const FILE: &str = "store.end";
 const LINE_BYTES: usize = 49;
-/// Position of the commit number in the line.
 const NUMBER: Range<usize> = 12..32;
-/// Position of the checksum in the line.
 const CHECK: Range<usize> = 40..48;
 /// The minimum time between two syncs.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// The result of reading the end mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkState {
     Missing,
@@ -45,7 +42,6 @@ pub enum MarkState {
 }
 
 impl MarkState {
-    /// Reads the end mark in the data directory `dir`.
     pub(super) fn read(dir: &Path) -> Result<MarkState, StoreError> {
         let path = dir.join(FILE);
         match fs::read(&path) {
@@ -56,7 +52,6 @@ impl MarkState {
     }
 }
 
-/// The end mark of an open store.
 pub(super) struct EndMark {
     path: PathBuf,
     shared: Arc<MarkFile>,

@@ -39,7 +39,6 @@ const KEYSPACE: &str = "rows";
 const WORKER_THREADS: usize = 2;
 /// Size at which fjall flushes its own memtable to a table file.
 const MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
-/// Size of the block cache.
 const CACHE_BYTES: u64 = 32 * 1024 * 1024;
 /// Total journal size that forces a flush. Limits the recovery time.
 const JOURNAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
@@ -194,7 +193,6 @@ impl Engine {
         StoreError::Failed { path: self.path.clone() }
     }
 
-    /// The error for a damaged row.
     pub(super) fn damage(&self, row_key: &[u8], damage: Damage) -> StoreError {
         let shown = row_key.get(..40).unwrap_or(row_key);
         StoreError::corrupt(&self.path, format!("row {}: {damage}", shown.escape_ascii()))
@@ -354,7 +352,6 @@ impl Engine {
         self.size_on_disk.store(self.database.disk_space().unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// The size on disk at the last measurement.
     pub(super) fn disk_bytes(&self) -> u64 {
         self.size_on_disk.load(Ordering::Relaxed)
     }
@@ -377,7 +374,6 @@ impl Engine {
         self.error("write", fjall::Error::Poisoned)
     }
 
-    /// Starts a background flush.
     pub(super) fn start_flush(&self) {
         assert!(self.rows.rotate_memtable().unwrap());
     }

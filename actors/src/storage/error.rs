@@ -10,7 +10,6 @@ use std::{
 /// journal copies.
 pub const START_BYTES: u64 = 16 << 20;
 
-/// An error of the store or the data directory.
 #[derive(Debug)]
 pub enum StoreError {
     /// Another process has locked the directory.

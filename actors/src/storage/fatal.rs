@@ -6,7 +6,6 @@ use simpledynamo_protocol::{node::incarnation::PeerRecollection, ring::NodeId};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
-/// Why a node stopped itself.
 #[derive(Clone, Debug)]
 pub(crate) struct StopReason {
     pub(crate) why: String,

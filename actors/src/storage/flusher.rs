@@ -45,7 +45,6 @@ pub(super) struct FlushState {
     failed: AtomicBool,
 }
 
-/// The flusher's pending work and results.
 #[derive(Default)]
 struct FlushWork {
     /// A sealed memtable, and the segment that keeps it durable until its flush.
@@ -165,7 +164,6 @@ impl FlushState {
         }
     }
 
-    /// Sets the listener for a failure in the flusher or the engine.
     pub(super) fn on_failure(&self, listener: FailureListener) {
         self.work.lock().listener = Some(listener);
     }

@@ -49,7 +49,7 @@ pub struct ExpectedIdentity {
 #[derive(Debug)]
 pub struct Identity {
     location: IdentityLocation,
-    content: IdentityFile,
+    file: IdentityFile,
     durability: Durability,
     new: bool,
     was_clean: bool,
@@ -68,30 +68,30 @@ impl Identity {
     ) -> Result<Identity, StoreError> {
         let old = location.load()?;
         let new = old.is_none();
-        let mut content = match old {
-            Some(content) => content,
+        let mut file = match old {
+            Some(file) => file,
             None => fresh(location.fresh_store()?, expected),
         };
-        let before = content.incarnation;
-        check_owner(&location, &content, expected)?;
-        let unsynced = content.unsynced && !content.clean;
-        let same_boot = !expected.boot.is_empty() && content.boot == expected.boot;
+        let before = file.incarnation;
+        check_owner(&location, &file, expected)?;
+        let unsynced = file.unsynced && !file.clean;
+        let same_boot = !expected.boot.is_empty() && file.boot == expected.boot;
         if unsynced && !same_boot {
-            record_loss(&mut content, "it ran with durability = \"os\" and the host went down");
-        } else if content.incarnations.is_empty() && !new {
-            content.incarnations.begin(before);
+            record_loss(&mut file, "it ran with durability = \"os\" and the host went down");
+        } else if file.incarnations.is_empty() && !new {
+            file.incarnations.begin(before);
         }
         // Commits that an earlier incarnation left unsynced stay so until `synced` is called.
-        content.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
-        let was_clean = std::mem::replace(&mut content.clean, false);
-        content.boot.clone_from(&expected.boot);
-        content.format = FORMAT;
-        content.incarnation = next_incarnation(before, expected.now, expected.salt);
-        content.incarnations.begin(content.incarnation);
-        location.save(&content)?;
+        file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
+        let was_clean = std::mem::replace(&mut file.clean, false);
+        file.boot.clone_from(&expected.boot);
+        file.format = FORMAT;
+        file.incarnation = next_incarnation(before, expected.now, expected.salt);
+        file.incarnations.begin(file.incarnation);
+        location.save(&file)?;
         Ok(Identity {
             location,
-            content,
+            file,
             durability: expected.durability,
             new,
             was_clean,
@@ -99,7 +99,6 @@ impl Identity {
         })
     }
 
-    /// Whether this start created the identity.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.new
@@ -115,72 +114,72 @@ impl Identity {
     /// The store's random id.
     #[must_use]
     pub fn store(&self) -> u64 {
-        self.content.store.0
+        self.file.store.0
     }
 
     #[must_use]
     pub fn node(&self) -> NodeId {
-        NodeId(self.content.node)
+        NodeId(self.file.node)
     }
 
     /// The current incarnation, which exceeds all earlier ones.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
-        self.content.incarnation
+        self.file.incarnation
     }
 
     /// Whether the peers have admitted this store. Only then does its empty state count as a vote.
     #[must_use]
     pub fn is_member(&self) -> bool {
-        self.content.member
+        self.file.member
     }
 
     /// The reason why the node must catch up before it votes, if it must.
     #[must_use]
     pub fn learner(&self) -> Option<&str> {
-        self.content.learner.as_deref()
+        self.file.learner.as_deref()
     }
 
     /// The description of damage in a store that has not been set aside yet.
     #[must_use]
     pub fn damaged(&self) -> Option<&str> {
-        self.content.damaged.as_deref()
+        self.file.damaged.as_deref()
     }
 
     #[must_use]
     pub fn peers(&self) -> BTreeMap<NodeId, PeerIncarnations> {
-        self.content.peers.iter().map(|peer| (NodeId(peer.node), peer.incarnations())).collect()
+        self.file.peers.iter().map(|peer| (NodeId(peer.node), peer.incarnations())).collect()
     }
 
     #[must_use]
     pub fn peer(&self, peer: NodeId) -> Option<PeerIncarnations> {
-        self.content.peers.iter().find(|known| known.node == peer.0).map(Peer::incarnations)
+        self.file.peers.iter().find(|known| known.node == peer.0).map(Peer::incarnations)
     }
 
     /// Whether a peer remembers state that this directory has lost. `commits` is the store's last
     /// commit when this incarnation began.
     #[must_use]
     pub fn has_forgotten(&self, past: PeerRecollection, commits: u64) -> bool {
-        let content = &self.content;
+        let file = &self.file;
         // A learner that has not begun will copy everything anyway. It only needs a store id and an
         // incarnation that its peers accept.
-        let copies_all = content.learner.is_some() && !content.begun;
+        let copies_all = file.learner.is_some() && !file.begun;
         self.rolled_back
             || past.replaced
-            || past.incarnation > content.incarnation
-            || !copies_all && content.incarnations.is_rolled_back(past, commits)
+            || past.incarnation > file.incarnation
+            || !copies_all && file.incarnations.is_rolled_back(past, commits)
     }
 
     /// Records that the peers have admitted this store.
     pub fn admit(&mut self) -> Result<(), StoreError> {
-        self.change(|content| content.member = true)
+        self.change(|file| file.member = true)
     }
 
     /// Makes the node a learner, across restarts.
     pub fn start_learning(&mut self, why: &str) -> Result<(), StoreError> {
-        self.change(|content| {
-            if content.learner.is_none() {
-                record_loss(content, why);
+        self.change(|file| {
+            if file.learner.is_none() {
+                record_loss(file, why);
             }
         })
     }
@@ -188,19 +187,19 @@ impl Identity {
     /// Whether [`Identity::begin_learning`] was called since the last loss.
     #[must_use]
     pub fn has_begun_learning(&self) -> bool {
-        self.content.learner.is_some() && self.content.begun
+        self.file.learner.is_some() && self.file.begun
     }
 
     /// Records that the store no longer holds state that the loss may have made stale.
     pub fn begin_learning(&mut self) -> Result<(), StoreError> {
-        self.change(|content| content.begun = true)
+        self.change(|file| file.begun = true)
     }
 
     /// Makes the node a learner if the store ends before its end mark, or the mark is unreadable. A
     /// store from a release without end marks is trusted.
     pub fn check_end_mark(&mut self, last_commit: u64, mark: MarkState) -> Result<(), StoreError> {
         let why = match mark {
-            _ if !self.content.marked => return Ok(()),
+            _ if !self.file.marked => return Ok(()),
             MarkState::At(number) if number <= last_commit => return Ok(()),
             MarkState::At(number) => format!(
                 "its commit log is truncated: the store ends at commit {last_commit}, but the node \
@@ -210,62 +209,62 @@ impl Identity {
             MarkState::Damaged => "store.end, which records its last commit, is damaged".to_owned(),
         };
         log::error!("this node may have lost data: {why}; copying from peers; check the disk");
-        self.change(|content| {
+        self.change(|file| {
             // Keep an earlier reason: a missing store also fails this check.
-            let why = content.learner.take().unwrap_or(why);
-            record_loss(content, &why);
+            let why = file.learner.take().unwrap_or(why);
+            record_loss(file, &why);
         })
     }
 
     /// The newest data format version that all nodes are known to support.
     #[must_use]
-    pub fn contents(&self) -> u32 {
-        self.content.contents
+    pub fn data_format(&self) -> u32 {
+        self.file.contents
     }
 
     /// Records that all nodes support this data format version.
-    pub fn allow_data_format(&mut self, form: u32) -> Result<(), StoreError> {
-        self.change(|content| content.contents = content.contents.max(form))
+    pub fn allow_data_format(&mut self, version: u32) -> Result<(), StoreError> {
+        self.change(|file| file.contents = file.contents.max(version))
     }
 
     /// Records that the store has an end mark from now on.
     pub fn enable_end_mark(&mut self) -> Result<(), StoreError> {
-        self.change(|content| content.marked = true)
+        self.change(|file| file.marked = true)
     }
 
     /// Records that catch-up is complete and durable. This also admits the node.
     pub fn end_learning(&mut self) -> Result<(), StoreError> {
-        self.change(|content| {
-            content.learner = None;
-            content.member = true;
+        self.change(|file| {
+            file.learner = None;
+            file.member = true;
         })
     }
 
     /// Records damage. The next start sets the store aside and becomes a learner.
     pub fn mark_damaged(&mut self, what: &str) -> Result<(), StoreError> {
-        self.change(|content| content.damaged = Some(what.to_owned()))
+        self.change(|file| file.damaged = Some(what.to_owned()))
     }
 
     /// Records that the damaged store was set aside, and makes the node a learner.
     pub(super) fn damage_set_aside(&mut self, why: String) -> Result<(), StoreError> {
-        self.change(|content| {
-            content.damaged = None;
-            record_loss(content, &why);
+        self.change(|file| {
+            file.damaged = None;
+            record_loss(file, &why);
         })
     }
 
     /// Records that the commits of all earlier incarnations are synced.
     pub fn synced(&mut self) -> Result<(), StoreError> {
         let unsynced = self.durability == Durability::Os;
-        self.change(|content| content.unsynced = unsynced)
+        self.change(|file| file.unsynced = unsynced)
     }
 
     /// Records a clean shutdown. Call this only after the last commit and
     /// [`settle`](super::Store::settle).
     pub fn stop_clean(&mut self) -> Result<(), StoreError> {
-        self.change(|content| {
-            content.clean = true;
-            content.format = FORMAT_CLEAN;
+        self.change(|file| {
+            file.clean = true;
+            file.format = FORMAT_CLEAN;
         })
     }
 
@@ -274,10 +273,10 @@ impl Identity {
         let mut incarnations =
             self.peer(peer).unwrap_or_else(|| PeerIncarnations::new(store, incarnation));
         incarnations.observe(store, incarnation);
-        self.change(|content| {
-            content.peers.retain(|other| other.node != peer.0);
-            content.peers.push(Peer::new(peer, &incarnations));
-            content.peers.sort_by_key(|peer| peer.node);
+        self.change(|file| {
+            file.peers.retain(|other| other.node != peer.0);
+            file.peers.push(Peer::new(peer, &incarnations));
+            file.peers.sort_by_key(|peer| peer.node);
         })
     }
 
@@ -288,27 +287,27 @@ impl Identity {
         past: PeerRecollection,
         why: &str,
     ) -> Result<(), StoreError> {
-        let store = Hex(self.location.next_store(self.content.store.0)?);
+        let store = Hex(self.location.next_store(self.file.store.0)?);
         self.rolled_back = true;
-        self.change(|content| {
-            content.store = store;
-            content.incarnation = content.incarnation.max(past.incarnation);
-            record_loss(content, why);
+        self.change(|file| {
+            file.store = store;
+            file.incarnation = file.incarnation.max(past.incarnation);
+            record_loss(file, why);
         })
     }
 
     /// Ensures that the next incarnation exceeds `incarnation`.
     pub fn raise_incarnation(&mut self, incarnation: u64) -> Result<(), StoreError> {
-        self.change(|content| content.incarnation = content.incarnation.max(incarnation))
+        self.change(|file| file.incarnation = file.incarnation.max(incarnation))
     }
 
     /// Persists a change before applying it in memory. Writes nothing if nothing changes.
     fn change(&mut self, edit: impl FnOnce(&mut IdentityFile)) -> Result<(), StoreError> {
-        let mut content = self.content.clone();
-        edit(&mut content);
-        if content != self.content {
-            self.location.save(&content)?;
-            self.content = content;
+        let mut file = self.file.clone();
+        edit(&mut file);
+        if file != self.file {
+            self.location.save(&file)?;
+            self.file = file;
         }
         Ok(())
     }
@@ -337,16 +336,16 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
 }
 
 /// Makes the node a learner, because acknowledged data may be lost.
-pub(super) fn record_loss(content: &mut IdentityFile, why: &str) {
-    content.learner = Some(why.to_owned());
-    content.begun = false;
+pub(super) fn record_loss(file: &mut IdentityFile, why: &str) {
+    file.learner = Some(why.to_owned());
+    file.begun = false;
     // What peers remember of earlier incarnations is no longer comparable.
-    content.incarnations = Incarnations::default();
+    file.incarnations = Incarnations::default();
 }
 
 fn check_owner(
     location: &IdentityLocation,
-    content: &IdentityFile,
+    file: &IdentityFile,
     expected: &ExpectedIdentity,
 ) -> Result<(), StoreError> {
     let differs = |what, found: String, expected: String| {
@@ -356,10 +355,10 @@ fn check_owner(
             Err(StoreError::Foreign { path: location.path(), what, found, expected })
         }
     };
-    differs("node", content.node.to_string(), expected.node.to_string())?;
-    differs("strategy", content.strategy.clone(), expected.strategy.clone())?;
+    differs("node", file.node.to_string(), expected.node.to_string())?;
+    differs("strategy", file.strategy.clone(), expected.strategy.clone())?;
     // Checked last: the digest covers the strategy, whose message is clearer.
-    differs("cluster", content.cluster.to_string(), Hex(expected.cluster).to_string())
+    differs("cluster", file.cluster.to_string(), Hex(expected.cluster).to_string())
 }
 
 /// The host's boot id. It is empty if unavailable, and every start then counts as a reboot.

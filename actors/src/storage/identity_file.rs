@@ -60,7 +60,6 @@ pub(super) struct IdentityFile {
     /// Whether the learner has dropped the state that its loss may have made stale.
     #[serde(default)]
     pub(super) begun: bool,
-    /// The description of known damage in the store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) damaged: Option<String>,
     #[serde(default, rename = "peer")]
@@ -138,7 +137,6 @@ impl fmt::Debug for Hex {
     }
 }
 
-/// Where an identity is stored.
 #[derive(Clone, Debug)]
 pub enum IdentityLocation {
     Disk(DataDir),
@@ -197,7 +195,6 @@ impl IdentityLocation {
         }
     }
 
-    /// Returns the id for a new store.
     pub(super) fn fresh_store(&self) -> Result<u64, StoreError> {
         match self {
             IdentityLocation::Disk(_) => random_id(),

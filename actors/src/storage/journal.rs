@@ -32,7 +32,6 @@ use xxhash_rust::xxh3::Xxh3;
 const TRAILER: [u8; 4] = *b"FJL\x03";
 /// Length of an end entry: tag, checksum and trailer.
 const END_BYTES: usize = 13;
-/// The item type of an insertion.
 const VALUE: u8 = 0;
 /// The item type of a removal. fjall panics if such an item has a value.
 const TOMBSTONE: u8 = 1;
@@ -58,7 +57,6 @@ pub(super) struct FirstBatch {
 #[derive(Default)]
 pub(super) struct JournalScan {
     first: Option<FirstBatch>,
-    /// The last commit's number.
     last: Option<u64>,
     /// The newest commit number other than 0.
     last_nonzero: Option<u64>,

@@ -23,7 +23,6 @@ use std::{
 };
 
 const BLOCK_BYTES: usize = 256 * 1024;
-/// Interval between progress lines in the log.
 const LOG_EVERY: Duration = Duration::from_secs(2);
 
 /// Lists the engine's journals, oldest first.

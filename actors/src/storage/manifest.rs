@@ -12,7 +12,6 @@ use super::StoreError;
 use std::{fs, io, path::Path};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Checks the manifest of each keyspace.
 pub(super) fn check(store: &Path) -> Result<(), StoreError> {
     let keyspaces = store.join("keyspaces");
     let failed = |e| read_error(&keyspaces, e);

@@ -77,7 +77,6 @@ impl MemtableRow {
 pub(super) struct Memtable {
     partitions: Box<[HashTable<MemtableRow>; PARTITIONS]>,
     hasher: RandomState,
-    /// Approximate memory use.
     pub(super) bytes: usize,
     /// The number of the last commit, or 0 if there is none.
     pub(super) last: u64,

@@ -71,7 +71,6 @@ use simpledynamo_protocol::{
 };
 use std::{ops::ControlFlow, sync::Arc};
 
-/// A replica's metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     /// No round above this one has been promised or used.
@@ -140,7 +139,6 @@ pub trait Store: Send + Sync + 'static {
     /// commits. This is durable only with that commit.
     fn skip_commit_numbers(&self, number: u64);
 
-    /// Reads the node's chain configurations and member states.
     fn chains(&self) -> Result<chain::StoredChains, StoreError>;
 
     /// Prepares a clean shutdown: makes everything durable, in a form that older releases can read.

@@ -2,7 +2,8 @@
 //!
 //! The identity is written first, so a crash never leaves records without one. A damaged store is
 //! set aside unchanged. The node then starts empty as a learner, as it does if the store is
-//! missing. Other errors (full disk, permissions, I/O) fail the start, because no data may be lost.
+//! missing. Other errors (full disk, permissions, I/O) fail the start, because the data may be
+//! intact.
 //!
 //! After an unclean shutdown the journals are rewritten before the engine reads them
 //! (`journal_rewrite`). Before the first commit the store is compared with its end mark
@@ -19,7 +20,6 @@ use std::path::Path;
 /// The engine's directory in the data directory.
 pub(super) const STORE: &str = "store";
 
-/// A node's durable state.
 pub struct NodeStore {
     pub identity: Identity,
     pub store: EngineStore,
@@ -35,7 +35,6 @@ impl NodeStore {
         NodeStore::open_with(path, expected, SyncMethod::default())
     }
 
-    /// Like [`NodeStore::open`], with the given sync method for the commit log.
     pub(crate) fn open_with(
         path: &Path,
         expected: &ExpectedIdentity,

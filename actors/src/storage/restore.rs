@@ -28,7 +28,7 @@ pub struct Restore {
     // Dropped before the directory's lock.
     store: EngineStore,
     dir: DataDir,
-    content: IdentityFile,
+    file: IdentityFile,
     votes: bool,
 }
 
@@ -50,24 +50,24 @@ impl Restore {
     /// that is marked as damaged, or an I/O error.
     pub fn open(path: &Path) -> Result<Restore, StoreError> {
         let dir = DataDir::open(path)?;
-        let content = IdentityLocation::Disk(dir.clone()).load()?;
-        let content = content.ok_or_else(|| StoreError::Unclaimed { path: path.into() })?;
-        if let Some(what) = &content.damaged {
+        let file = IdentityLocation::Disk(dir.clone()).load()?;
+        let file = file.ok_or_else(|| StoreError::Unclaimed { path: path.into() })?;
+        if let Some(what) = &file.damaged {
             let what = format!("{what}; the next start sets it aside");
             return Err(StoreError::corrupt(&path.join(STORE), what));
         }
         let rows = path.join(STORE);
-        if !content.clean && rows.is_dir() {
+        if !file.clean && rows.is_dir() {
             journal_rewrite::rewrite_journals(&rows)?;
         }
-        let lenient = content.learner.is_some() && !content.begun;
+        let lenient = file.learner.is_some() && !file.begun;
         // Every file system supports `fdatasync`.
         let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;
         // With chains a learner serves each range as soon as it has copied it.
         let joined =
             !lenient && store.chains()?.member_states.values().any(|state| state.in_sync_since > 0);
-        let votes = joined || content.member && content.learner.is_none();
-        Ok(Restore { store, dir, content, votes })
+        let votes = joined || file.member && file.learner.is_none();
+        Ok(Restore { store, dir, file, votes })
     }
 
     /// Whether the node votes with its current store.
@@ -80,7 +80,7 @@ impl Restore {
     /// since.
     #[must_use]
     pub fn is_learner_since(&self, name: &str) -> bool {
-        !self.votes && self.content.learner.as_ref().is_some_and(|why| why.ends_with(name))
+        !self.votes && self.file.learner.as_ref().is_some_and(|why| why.ends_with(name))
     }
 
     /// Merges the set-aside store `name` into the current store.
@@ -94,9 +94,9 @@ impl Restore {
         let intact = matches!(mark, MarkState::At(number) if number <= store.last_commit());
         if !votes || !intact {
             // The next start treats the store as it does after any other loss.
-            let why = self.content.learner.take();
-            record_loss(&mut self.content, why.as_deref().unwrap_or("its commit log is truncated"));
-            IdentityLocation::Disk(self.dir.clone()).save(&self.content)?;
+            let why = self.file.learner.take();
+            record_loss(&mut self.file, why.as_deref().unwrap_or("its commit log is truncated"));
+            IdentityLocation::Disk(self.dir.clone()).save(&self.file)?;
         }
         if let MarkState::At(number) = mark {
             store.skip_commit_numbers(number);

@@ -32,7 +32,6 @@ const ENGINE_KEY_BYTES_MAX: usize = 65_535;
 const HEADER_BYTES: usize = 9;
 /// Approximate overhead of an encoded record, to reserve memory only once.
 const OVERHEAD_BYTES: usize = 64;
-/// Length of a SHA-256.
 const DIGEST_BYTES: usize = 32;
 /// The longest client key that is stored unabridged. It is one byte less than would fit, so that
 /// the maximum length identifies long keys.
@@ -105,7 +104,6 @@ pub(super) fn row_range(from: u64, to: u64) -> (Vec<u8>, Vec<u8>) {
     (row_key_at(from), to.checked_add(1).map_or(vec![END_TABLE], row_key_at))
 }
 
-/// Encodes a row's value.
 pub(super) fn encode(row_key: &[u8], key: &[u8], record: &Record) -> Result<Vec<u8>, Damage> {
     let mut row = row_key.to_vec();
     append_value(&mut row, 0, key, record)?;
@@ -142,7 +140,6 @@ pub(super) fn encode_number(row_key: &[u8], number: u64) -> Vec<u8> {
     seal(row_key, value)
 }
 
-/// Decodes a row into the client key and the record.
 pub(super) fn decode(row_key: &[u8], value: &[u8]) -> Result<(Key, Record), Damage> {
     let (key, mut rest) = open(row_key, value)?;
     let record = Record::take(&mut rest).ok_or("the record cannot be decoded")?;
@@ -309,11 +306,11 @@ mod tests {
     };
 
     fn record(datum: Datum) -> Record {
-        let mut recent = DedupTable::default();
+        let mut dedup = DedupTable::default();
         let op = OpId { router: NodeId(5554), incarnation: 2, seq: 300 };
-        recent.record(op, 299, &Reply::Int(-1));
+        dedup.record(op, 299, &Reply::Int(-1));
         let stamp = Stamp { ballot: Ballot { round: 3, node: NodeId(5556) }, version: 7 };
-        Record { stamp, datum, dedup: recent }
+        Record { stamp, datum, dedup }
     }
 
     fn live() -> Record {

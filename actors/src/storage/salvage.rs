@@ -75,7 +75,6 @@ fn read_rows(engine: &Engine, log: &Path, visit: Visit<'_>) -> Result<u64, Store
     Ok(gaps + bad_blocks + bad_rows)
 }
 
-/// Receives a row's key and value.
 type VisitBytes<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError>;
 
 /// Visits the engine's rows in order. After an error the scan resumes at a later ring position, and

@@ -21,7 +21,6 @@ pub fn damaged_stores(dir: &Path) -> Vec<String> {
     stores.into_iter().map(|(_, name)| name).collect()
 }
 
-/// The commit log of a set-aside store.
 pub(super) fn log_of_damaged(store: &Path) -> PathBuf {
     let mut log = store.as_os_str().to_owned();
     log.push(".log");

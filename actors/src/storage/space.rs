@@ -1,9 +1,9 @@
 //! Disk space: monitors the free space of this node and its peers, and triggers compactions.
 //!
-//! [`DiskSpace`] measures the local disk on demand, at most once per `MEASURE_EVERY`. The writer calls
-//! it before each batch, and anti-entropy calls it while the node is idle. [`Headroom`] classifies
-//! the result. [`FullDisks`] adds the peers' reports, so that a write that no quorum can store is
-//! refused immediately, and is certainly not applied.
+//! [`DiskSpace`] measures the local disk on demand, at most once per `MEASURE_EVERY`. The writer
+//! calls it before each batch, and anti-entropy calls it while the node is idle. [`Headroom`]
+//! classifies the result. [`FullDisks`] adds the peers' reports, so that a write that no quorum can
+//! store is refused immediately, and is certainly not applied.
 //!
 //! The engine reclaims deleted data only as new rows are written, and a nearly full disk takes
 //! none. [`DiskSpace`] therefore starts a compaction when enough has been deleted.
@@ -47,7 +47,6 @@ const COMPACT_SMALL_EVERY: Duration = Duration::from_secs(60);
 /// Consecutive state changes that are logged before the rate limit applies.
 const LOG_BURST: u32 = 8;
 
-/// The result of a disk measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStatus {
     /// Zeros if the disk could not be measured.
@@ -55,10 +54,8 @@ pub struct DiskStatus {
     pub headroom: Headroom,
 }
 
-/// The time and result of the last measurement.
 type LastMeasurement = (Option<Instant>, DiskStatus);
 
-/// Monitors the free space on this node's disk.
 pub struct DiskSpace {
     store: Arc<dyn Store>,
     last: Mutex<LastMeasurement>,
@@ -173,7 +170,6 @@ impl FullDisks {
         FullDisks { me, space, peers }
     }
 
-    /// This node's disk.
     #[must_use]
     pub fn own(&self) -> &Arc<DiskSpace> {
         &self.space
@@ -221,7 +217,6 @@ mod tests {
     use simpledynamo_protocol::{chain::StoredChains, effect::Write, record::Record};
     use std::ops::ControlFlow;
 
-    /// An empty store that counts compactions.
     #[derive(Default)]
     struct CompactionCounter(AtomicU64);
 

@@ -64,7 +64,6 @@ struct Disk {
     failed: bool,
 }
 
-/// The in-memory [`Store`].
 #[derive(Clone, Debug, Default)]
 pub struct VolatileStore {
     disk: Arc<Mutex<Disk>>,

@@ -21,7 +21,7 @@ impl TransactionsInner {
         }
         let shared = self.clone();
         tokio::task::spawn_local(async move {
-            // Twice the time, because a node that recovers the transaction may be late.
+            // Twice the retention, because a node that recovers the transaction may be late.
             tokio::time::sleep(2 * MARKER_RETENTION).await;
             shared.clone().forget(markers.clone()).await;
             let mut scheduled = shared.to_forget.borrow_mut();

@@ -21,7 +21,7 @@ pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 impl TxnDriver {
     pub(super) async fn compute_within_limits(&self, work: TxnWork) -> TxnOutput {
         if self.computed.get() > COMPUTE_MAX {
-            // With no steps a script fails. Other commands need none.
+            // A script fails with a budget of 0 steps. Other commands use no steps.
             return work.compute(0);
         }
         let began = Instant::now();

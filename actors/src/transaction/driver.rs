@@ -27,15 +27,15 @@ pub(super) struct TxnDriver {
 }
 
 impl TransactionsInner {
-    pub(super) fn driver(self: &Rc<Self>, keep: bool, patience: Duration) -> TxnDriver {
-        let until = Instant::now() + patience;
+    pub(super) fn driver(self: &Rc<Self>, keep: bool, time_limit: Duration) -> TxnDriver {
+        let until = Instant::now() + time_limit;
         TxnDriver { shared: self.clone(), keep, until, computed: Cell::default() }
     }
 }
 
 impl Registers for TxnDriver {
-    async fn execute_all(&self, asks: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
-        let ends = asks.into_iter().map(|(key, command)| {
+    async fn execute_all(&self, commands: Vec<(Key, Command)>) -> Vec<KeyAnswer> {
+        let ends = commands.into_iter().map(|(key, command)| {
             let read = command.is_read();
             let end = errors::check_key(&key).map(|()| self.start(key, command));
             async move {
@@ -87,7 +87,9 @@ impl TxnDriver {
 fn answer(end: Option<Completed>, read: bool) -> KeyAnswer {
     let error_text = |end| errors::into_reply(end, read).err().unwrap_or_default();
     match end {
-        Some(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) => KeyAnswer::Txn(*word),
+        Some(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
+            KeyAnswer::Txn(*txn_reply)
+        }
         Some(Completed { verdict: Verdict::Reply(reply), .. }) => KeyAnswer::Reply(reply),
         None | Some(Completed { verdict: Verdict::Unknown, .. }) if !read => {
             KeyAnswer::Unknown(error_text(end))

@@ -54,9 +54,7 @@ const LOCK_TIMEOUT_ERROR: Failure = Failure::Borrowed(
 /// The part of a node that starts a transaction. It is encoded in the transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Initiator {
-    /// The client front end.
     Clients,
-    /// The entity outbox.
     Outbox,
     /// The program that embeds the node.
     Program,
@@ -167,7 +165,7 @@ impl Transactions {
         keys.dedup();
         let began = Instant::now();
         let locks = self.0.locks.take(&keys);
-        let (locks, patience) = match self.0.initiator {
+        let (locks, time_limit) = match self.0.initiator {
             Initiator::Clients => {
                 let locks = timeout(TIMEOUT, locks).await.map_err(|_| LOCK_TIMEOUT_ERROR)?;
                 (locks, TIMEOUT.saturating_sub(began.elapsed()))
@@ -175,7 +173,7 @@ impl Transactions {
             // These callers do not retry, so they wait for the locks without a timeout.
             Initiator::Outbox | Initiator::Program | Initiator::Recovery => (locks.await, TIMEOUT),
         };
-        let driver = self.0.driver(keep, patience);
+        let driver = self.0.driver(keep, time_limit);
         let done = transaction::execute(
             &driver,
             &args,

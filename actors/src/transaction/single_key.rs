@@ -24,8 +24,8 @@ impl Transactions {
         let read = command.is_read();
         let end = self.0.driver(keep, TIMEOUT).start(key.clone(), command.clone()).await.ok();
         match errors::into_reply(end, read)? {
-            Reply::Txn(word) => {
-                self.resume(key, &command, *word, (context, keep), on_applied).await
+            Reply::Txn(txn_reply) => {
+                self.resume(key, &command, *txn_reply, (context, keep), on_applied).await
             }
             reply => Ok(TxnResult { reply: reply.into(), committed: None, published: Vec::new() }),
         }
@@ -37,17 +37,17 @@ impl Transactions {
         &self,
         key: &Key,
         command: &Command,
-        word: TxnReply,
+        txn_reply: TxnReply,
         (context, keep): (Context, bool),
         on_applied: impl FnOnce(&[Key]) + 'static,
     ) -> Result<TxnResult, Failure> {
         let driver = self.0.driver(keep, TIMEOUT);
-        let (mut word, mut patience) = (word, ConflictTracker::default());
+        let (mut txn_reply, mut tracker) = (txn_reply, ConflictTracker::default());
         for tries in 1.. {
-            let other = match word {
-                TxnReply::Busy { txn: run, primary: first } => {
-                    let obstacles = vec![Conflict { key: key.clone(), txn: run, first }];
-                    if !patience.wait(&driver, tries, obstacles).await {
+            let other = match txn_reply {
+                TxnReply::Busy { txn, primary } => {
+                    let conflicts = vec![Conflict { key: key.clone(), txn, first: primary }];
+                    if !tracker.wait(&driver, tries, conflicts).await {
                         return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
                     }
                     None
@@ -57,12 +57,12 @@ impl Transactions {
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
             if let Some(other) = other {
-                let result = with_more_keys(key, command, other, context, keep)?;
-                return self.execute(result, on_applied).await;
+                let atomic = with_more_keys(key, command, other, context, keep)?;
+                return self.execute(atomic, on_applied).await;
             }
             let mut answers = driver.execute_all(vec![(key.clone(), command.clone())]).await;
             match answers.pop() {
-                Some(KeyAnswer::Txn(next)) => word = next,
+                Some(KeyAnswer::Txn(next)) => txn_reply = next,
                 Some(KeyAnswer::Reply(reply)) => {
                     let reply = Frame::from(reply);
                     return Ok(TxnResult { reply, committed: None, published: Vec::new() });

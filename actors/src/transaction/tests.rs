@@ -47,7 +47,7 @@ fn block_thread() -> (mpsc::Sender<()>, oneshot::Receiver<()>) {
     (release, started)
 }
 
-/// Executes a script within the limits of `way`. Returns whether it ran to its end.
+/// Executes a script within the driver's limits. Returns whether it ran to its end.
 async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
     let args = ["EVAL".into(), script.into(), "0".into()];
     let context = Context::new(0, 1024 * 1024);
@@ -58,8 +58,8 @@ async fn completes(driver: &TxnDriver, script: &'static str) -> bool {
 #[test]
 fn a_third_long_script_waits_until_one_of_two_has_ended() {
     with_one_blocking_thread(async |transactions| {
-        let deps = [(); 3].map(|()| transactions.0.driver(false, TIMEOUT));
-        let mut scripts = deps.each_ref().map(|driver| Box::pin(completes(driver, LONG_SCRIPT)));
+        let drivers = [(); 3].map(|()| transactions.0.driver(false, TIMEOUT));
+        let mut scripts = drivers.each_ref().map(|driver| Box::pin(completes(driver, LONG_SCRIPT)));
         let (before, _) = block_thread();
         for script in &mut scripts {
             assert_eq!(poll_immediate(script).await, None);

@@ -27,10 +27,10 @@ pub(super) fn examples() -> Vec<Message> {
     let ballot = Ballot { round: 3, node: NodeId(5554) };
     let stamp = Stamp { ballot, version: 9 };
     let range = RangeId(4);
-    let mut recent = DedupTable::default();
-    recent.record(op, 299, &Reply::Int(-1));
+    let mut dedup = DedupTable::default();
+    dedup.record(op, 299, &Reply::Int(-1));
     let datum = Datum::Live { value: "v".into(), expires_at: Some(1_000) };
-    let record = Record { stamp, datum, dedup: recent };
+    let record = Record { stamp, datum, dedup };
     let command = Command::Set {
         value: "v".into(),
         condition: command::Condition::IfEquals("w".into()),
@@ -79,7 +79,7 @@ pub(super) fn examples() -> Vec<Message> {
         News { topic: Topic::Channel, name: "c".into(), body: "m".into() }.into(),
         Finished { incarnation: 2, routers: 1, below: 300 }.into(),
     ];
-    all.extend(of_chains(range, rpc, (key, record), answer));
+    all.extend(chain_examples(range, rpc, (key, record), answer));
     all
 }
 
@@ -104,7 +104,7 @@ fn condition(rpc: RpcId) -> Condition {
     }
 }
 
-fn of_chains(
+fn chain_examples(
     range: RangeId,
     rpc: RpcId,
     (key, record): (Key, Record),

@@ -89,7 +89,6 @@ impl MemoryNet {
         self.0.names.borrow_mut().insert(named.host, vec![at]);
     }
 
-    /// Cuts every connection.
     pub(super) fn cut(&self) {
         self.0.pumps.take().iter().for_each(AbortHandle::abort);
     }

@@ -25,13 +25,13 @@ fn other_protocols_are_closed_without_an_answer() {
     run(async {
         let net = MemoryNet::default();
         let (two, at_two) = start(&net, &settings(2)).await;
-        let deps: [&[u8]; 4] = [
+        let greetings: [&[u8]; 4] = [
             b"*1\r\n$4\r\nPING\r\n",
             b"GET / HTTP/1.1\r\n\r\n",
             b"PING\r\n",
             b"\x16\x03\x01\x02\0",
         ];
-        for (count, greeting) in (1..).zip(deps) {
+        for (count, greeting) in (1..).zip(greetings) {
             let mut stream = reach(&net, 2).await.unwrap();
             stream.write_all(greeting).await.unwrap();
             assert_eq!(closed(&mut stream).await, b"");

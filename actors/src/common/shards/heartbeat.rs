@@ -37,7 +37,6 @@ impl Heartbeat {
         Time(self.beat.load(Ordering::Relaxed))
     }
 
-    /// Records that a message from `peer` arrived.
     pub(crate) fn note(&self, now: Time, peer: NodeId) {
         if let Some(heard) = self.heard.get(&peer) {
             heard.fetch_max(now.0, Ordering::Relaxed);

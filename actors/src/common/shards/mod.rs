@@ -34,7 +34,6 @@ use std::{fmt, iter, sync::Arc};
 /// round-robin.
 const SLICE_BITS: u32 = 12;
 
-/// A shard's index, and the number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardIndex {
     pub index: usize,
@@ -87,7 +86,6 @@ impl<T> Shards<T> {
         Shards { first: of_first(&self.first), others: self.others.iter().map(f).collect() }
     }
 
-    /// The shard that owns `key`.
     #[must_use]
     pub fn of(&self, key: &[u8]) -> &T {
         if self.others.is_empty() {

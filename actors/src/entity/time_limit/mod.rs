@@ -6,8 +6,8 @@
 //! background, and abandons it after [`HANDLER_MAX`].
 //!
 //! Caveats. An abandoned thread runs until its handler returns. A handler that was always fast and
-//! then hangs blocks the node's thread, which the [`watchdog`] logs. The request is retried at
-//! other nodes as one in doubt, which they do not handle inline.
+//! then hangs blocks the node's thread, which the [`watchdog`] logs. Other nodes never handle the
+//! retry inline, so it cannot block them too.
 
 mod watchdog;
 
@@ -53,8 +53,8 @@ pub(super) fn with_time_limit(
     handling: &Handling<'_>,
     handler: Handler,
 ) -> Result<Handled, HandlingError> {
-    let (figures, name) = (&handling.message.figures, handling.message.name);
-    let (pace, now) = (figures.pace.load(Relaxed), millis(Instant::now()));
+    let (stats, name) = (&handling.message.figures, handling.message.name);
+    let (pace, now) = (stats.pace.load(Relaxed), millis(Instant::now()));
     match handling.waiter {
         Waiter::Nobody => handler(handling),
         Waiter::Thread if pace == QUICK => run_inline(type_name, handling, handler),
@@ -62,7 +62,7 @@ pub(super) fn with_time_limit(
         Waiter::Thread | Waiter::ThreadInDoubt => {
             match run_on_thread(handling, handler, INLINE_MAX) {
                 ThreadOutcome::Ended(end) => {
-                    figures.pace.store(QUICK, Relaxed);
+                    stats.pace.store(QUICK, Relaxed);
                     end
                 }
                 ThreadOutcome::NotBegun => Err(HandlingError::Slow),
@@ -77,7 +77,7 @@ pub(super) fn with_time_limit(
                 let text = format!("REFUSED {type_name}/{}: {name} {why}", handling.name);
                 Err(HandlingError::Refused(text.into()))
             };
-            if figures.abandoned.load(Relaxed) >= GIVEN_UP_MAX {
+            if stats.abandoned.load(Relaxed) >= GIVEN_UP_MAX {
                 return refused("timed out earlier, and some of those handlers are still running");
             }
             match run_on_thread(handling, handler, HANDLER_MAX) {
@@ -94,9 +94,9 @@ pub(super) fn with_time_limit(
 
 /// Marks the message type as slow for [`SLOW_FOR`], and logs a warning.
 fn slow(type_name: &str, handling: &Handling<'_>, how: &str) {
-    let figures = &handling.message.figures;
-    figures.was_slow();
-    figures.pace.store(millis(Instant::now() + SLOW_FOR).max(QUICK + 1), Relaxed);
+    let stats = &handling.message.figures;
+    stats.was_slow();
+    stats.pace.store(millis(Instant::now() + SLOW_FOR).max(QUICK + 1), Relaxed);
     let (entity, message) = (handling.name, handling.message.name);
     LOG.warn(|| {
         format!("{type_name}/{entity}: the handler of {message} {how}; a handler should only change its state and return")
@@ -145,15 +145,15 @@ fn run_on_thread(handling: &Handling<'_>, handler: Handler, most: Duration) -> T
         form: handling.form,
         message: handling.message.clone(),
     };
-    let (figures, is_over) = (handling.message.figures.clone(), over.clone());
+    let (stats, is_over) = (handling.message.figures.clone(), over.clone());
     let thread_main = move || {
         // `Err`: the caller has stopped waiting, which `over` shows too.
         let _ = sender.send(HandlerProgress::Begun);
         let began = Instant::now();
         let end = work.execute(handler);
-        figures.ended(end.is_ok(), began.elapsed());
+        stats.ended(end.is_ok(), began.elapsed());
         if is_over.swap(true, Relaxed) {
-            figures.abandoned.fetch_sub(1, Relaxed);
+            stats.abandoned.fetch_sub(1, Relaxed);
         } else {
             let _ = sender.send(HandlerProgress::Ended(end));
         }

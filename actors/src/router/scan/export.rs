@@ -27,12 +27,12 @@ const LISTED: u32 = 2 * RECORDS;
 impl Handler<ExportKeys> for Scan {
     type Result = ResponseActFuture<Scan, Result<ExportPage, Reason>>;
 
-    fn handle(&mut self, rpc: ExportKeys, _: &mut Context<Self>) -> Self::Result {
-        let segment = self.segment(rpc.from).filter(|(from, ..)| *from <= rpc.to);
+    fn handle(&mut self, request: ExportKeys, _: &mut Context<Self>) -> Self::Result {
+        let segment = self.segment(request.from).filter(|(from, ..)| *from <= request.to);
         let Some((from, to, range)) = segment else {
             return Box::pin(std::future::ready(Ok(ExportPage::default())).into_actor(self));
         };
-        let to = to.min(rpc.to);
+        let to = to.min(request.to);
         let own = self.deps.replica.send(LocalPage { from, rows: RECORDS });
         let page = own.into_actor(self).then(move |own, scan, _| {
             let own = own.unwrap_or_default();
@@ -53,7 +53,7 @@ impl Handler<ExportKeys> for Scan {
                 doubtful.extend(live.into_keys());
                 doubtful.sort_by_cached_key(|key| Position::of(key));
                 let next = merged.next.or_else(|| to.checked_add(1));
-                Ok(ExportPage { chosen, doubtful, next: next.filter(|next| *next <= rpc.to) })
+                Ok(ExportPage { chosen, doubtful, next: next.filter(|next| *next <= request.to) })
             };
             page.into_actor(scan)
         });

@@ -38,13 +38,13 @@ use tokio::sync::oneshot;
 const TICK: Duration = Duration::from_millis(100);
 
 /// The interval for resending a query, because a frame may be lost or a chain may have changed.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RESEND_EVERY: Duration = Duration::from_millis(500);
 
 /// The delay before the first resend, which signals to a chain that its tail may be dead.
-const ASK_AGAIN_FIRST: Duration = Duration::from_millis(200);
+const FIRST_RESEND_AFTER: Duration = Duration::from_millis(200);
 
 /// Doubtful keys that are read concurrently.
-const DOUBTFUL_AT_ONCE: usize = 64;
+const DOUBTFUL_CONCURRENCY: usize = 64;
 
 pub struct ScanDeps {
     pub me: NodeId,
@@ -65,7 +65,6 @@ pub struct Config {
 }
 
 struct PendingQuery {
-    /// Answers needed.
     needed: usize,
     ends: Time,
     /// When to resend.
@@ -80,22 +79,22 @@ pub struct Scan {
     deps: ScanDeps,
     config: Config,
     rpc: RpcId,
-    questions: BTreeMap<RpcId, PendingQuery>,
+    queries: BTreeMap<RpcId, PendingQuery>,
     transactions: Transactions,
 }
 
 impl Scan {
-    /// `ask` is the id of its queries.
+    /// `rpc` is the id of its queries.
     #[must_use]
     pub fn new(deps: ScanDeps, config: Config, rpc: RpcId) -> Scan {
         let (routers, clock) = (deps.routers.clone(), deps.clock.clone());
         let transactions = Transactions::new(deps.me, routers, clock, Initiator::Recovery);
-        Scan { deps, config, rpc, questions: BTreeMap::new(), transactions }
+        Scan { deps, config, rpc, queries: BTreeMap::new(), transactions }
     }
 
     /// Queries all replicas of a range. The receiver yields `needed` answers, or fails at the
     /// deadline.
-    fn question(
+    fn query(
         &mut self,
         range: RangeId,
         needed: usize,
@@ -105,12 +104,11 @@ impl Scan {
         let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
         let (now, message) = (self.deps.clock.mono(), message(rpc));
-        let (ends, again) = (now + self.config.deadline, now + ASK_AGAIN_FIRST);
-        let answers_of = BTreeMap::new();
-        let question =
-            PendingQuery { needed, ends, again, range, message, answers: answers_of, back };
-        self.send(&question);
-        self.questions.insert(rpc, question);
+        let (ends, again) = (now + self.config.deadline, now + FIRST_RESEND_AFTER);
+        let query =
+            PendingQuery { needed, ends, again, range, message, answers: BTreeMap::new(), back };
+        self.send(&query);
+        self.queries.insert(rpc, query);
         answers
     }
 
@@ -130,8 +128,8 @@ impl Scan {
         (from, to): (u64, u64),
         rows: u32,
     ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
-        let rpc = |rpc| AskList { rpc, range, from, to, rows }.into();
-        let answers = self.question(range, needed, rpc);
+        let message = |rpc| AskList { rpc, range, from, to, rows }.into();
+        let answers = self.query(range, needed, message);
         async move {
             let answers = answers.await.map_err(|_| Reason::NoQuorum)?;
             let listings = answers.into_iter().filter_map(|answer| match answer {
@@ -143,15 +141,15 @@ impl Scan {
     }
 
     /// Sends the query to the replicas that have not answered.
-    fn send(&self, question: &PendingQuery) {
-        let silent = |node: &NodeId| !question.answers.contains_key(node);
-        for to in self.config.ring.preference_list(question.range).into_iter().filter(silent) {
+    fn send(&self, query: &PendingQuery) {
+        let silent = |node: &NodeId| !query.answers.contains_key(node);
+        for to in self.config.ring.preference_list(query.range).into_iter().filter(silent) {
             let cause = Cause::NONE;
             if to == self.deps.me {
-                let message = question.message.clone();
+                let message = query.message.clone();
                 self.deps.replica.do_send(FromNode { from: to, message, cause });
             } else {
-                self.deps.bridge.send(to, &question.message, cause);
+                self.deps.bridge.send(to, &query.message, cause);
             }
         }
     }
@@ -159,12 +157,12 @@ impl Scan {
     /// Drops expired and abandoned queries, and resends those that are due.
     fn tick(&mut self) {
         let now = self.deps.clock.mono();
-        self.questions.retain(|_, question| question.ends > now && !question.back.is_closed());
-        for question in self.questions.values().filter(|question| question.again <= now) {
-            self.send(question);
+        self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
+        for query in self.queries.values().filter(|query| query.again <= now) {
+            self.send(query);
         }
-        for question in self.questions.values_mut().filter(|question| question.again <= now) {
-            question.again = now + ASK_AGAIN;
+        for query in self.queries.values_mut().filter(|query| query.again <= now) {
+            query.again = now + RESEND_EVERY;
         }
     }
 }
@@ -186,15 +184,15 @@ impl Handler<FromNode> for Scan {
             | message::Message::Digests(Digests { rpc, votes, .. }) => (*rpc, *votes),
             other => return log::debug!("from {from}: not for a scan: {other}"),
         };
-        let Some(question) = self.questions.get_mut(&rpc).filter(|_| votes) else { return };
-        question.answers.insert(from, message);
-        let replicas = self.config.ring.preference_list(question.range);
-        if !Quorum::new(&replicas, question.needed).is_met_by(question.answers.keys().copied()) {
+        let Some(query) = self.queries.get_mut(&rpc).filter(|_| votes) else { return };
+        query.answers.insert(from, message);
+        let replicas = self.config.ring.preference_list(query.range);
+        if !Quorum::new(&replicas, query.needed).is_met_by(query.answers.keys().copied()) {
             return;
         }
-        if let Some(question) = self.questions.remove(&rpc) {
+        if let Some(query) = self.queries.remove(&rpc) {
             // The caller may be gone.
-            let _ = question.back.send(question.answers.into_values().collect());
+            let _ = query.back.send(query.answers.into_values().collect());
         }
     }
 }
@@ -214,7 +212,7 @@ impl Handler<ScanPage> for Scan {
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
             let mut doubtful = stream::iter(merged.doubtful)
                 .map(|key| exists(&routers, &transactions, key))
-                .buffer_unordered(DOUBTFUL_AT_ONCE);
+                .buffer_unordered(DOUBTFUL_CONCURRENCY);
             while let Some(key) = doubtful.try_next().await? {
                 keys.extend(key);
             }
@@ -230,16 +228,16 @@ impl Handler<CountKeys> for Scan {
 
     fn handle(&mut self, _: CountKeys, _: &mut Context<Self>) -> Self::Result {
         let needed = self.config.read_quorum;
-        let questions: Vec<_> = self
+        let queries: Vec<_> = self
             .config
             .ring
             .ranges()
-            .map(|range| self.question(range, needed, |rpc| AskDigests { rpc, range }.into()))
+            .map(|range| self.query(range, needed, |rpc| AskDigests { rpc, range }.into()))
             .collect();
         Box::pin(async move {
             let mut all = KeyCounts::default();
-            for question in questions {
-                let answers = question.await.map_err(|_| Reason::NoQuorum)?;
+            for query in queries {
+                let answers = query.await.map_err(|_| Reason::NoQuorum)?;
                 let per_replica = answers.iter().filter_map(|answer| match answer {
                     message::Message::Digests(digests) => {
                         Some(counts::decode_counts(digests.live, &digests.buckets))
@@ -263,10 +261,10 @@ async fn exists(
     routers.do_send(Execute { key: key.clone(), command: Command::Exists, keep: false, reply });
     let exists = match end.await {
         // The key has an intent. Wait for its transaction, and recover it if necessary.
-        Ok(Completed { verdict: Verdict::Reply(Reply::Txn(word)), .. }) => {
+        Ok(Completed { verdict: Verdict::Reply(Reply::Txn(txn_reply)), .. }) => {
             // `EXISTS` does not use the context.
             let unused = (command::Context::new(0, 0), false);
-            let end = transactions.resume(&key, &Command::Exists, *word, unused, |_| {}).await;
+            let end = transactions.resume(&key, &Command::Exists, *txn_reply, unused, |_| {}).await;
             // If the outcome stays unknown, listing an extra key is better than missing one.
             end.map_or(true, |end| end.reply == Frame::Int(1))
         }

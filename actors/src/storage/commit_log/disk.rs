@@ -13,7 +13,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A segment file that is open for writing.
 pub(super) struct SegmentFile {
     file: File,
     path: PathBuf,

@@ -44,7 +44,6 @@ impl Frame {
         self.bytes.len() <= HEADER_BYTES
     }
 
-    /// Adds a client key's row.
     pub(in crate::storage) fn put(&mut self, key: &Key, record: &Record) -> Result<(), Damage> {
         self.add(|bytes| {
             let key_at = bytes.len();
@@ -55,7 +54,6 @@ impl Frame {
         })
     }
 
-    /// Adds the removal of a client key's row.
     pub(in crate::storage) fn remove(&mut self, key: &Key) -> Result<(), Damage> {
         self.add(|bytes| {
             row::append_key(bytes, key.prefix(), key);
@@ -189,13 +187,11 @@ impl Header {
     }
 }
 
-/// A commit read from a segment.
 pub(super) struct StoredCommit<'a> {
     pub(super) number: u64,
     /// The previous commit's number.
     pub(super) before: u64,
     pub(super) rows: Rows<'a>,
-    /// Offset of the frame's end.
     pub(super) end: usize,
 }
 

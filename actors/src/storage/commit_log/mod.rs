@@ -115,7 +115,6 @@ impl CommitLog {
         self.current.append(bytes, durability, self.method, &mut self.blocks)
     }
 
-    /// Syncs the current segment.
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
         self.current.sync()
     }
@@ -131,7 +130,6 @@ impl CommitLog {
         self.current.end - BLOCK_BYTES as u64
     }
 
-    /// Whether the log should rotate.
     pub(super) fn is_full(&self) -> bool {
         self.current.end >= self.current.capacity.max(UNFILLED_BYTES)
     }

@@ -41,7 +41,6 @@ pub(in crate::storage) fn start_recording() {
     RECORDED.set(Some(Vec::new()));
 }
 
-/// The number of recorded operations.
 pub(in crate::storage) fn recorded() -> usize {
     RECORDED.with_borrow(|all| all.as_ref().map_or(0, Vec::len))
 }

@@ -44,7 +44,6 @@ pub(super) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Creates a header with a new seed.
     pub(super) fn new(checkpoint: u64) -> Result<SegmentHeader, StoreError> {
         let failed = |e| StoreError::io(Path::new("/dev/urandom"), "read", io::Error::other(e));
         Ok(SegmentHeader { seed: getrandom::u64().map_err(failed)?, checkpoint })
@@ -78,7 +77,6 @@ impl SegmentHeader {
     }
 }
 
-/// A segment that is open for writing.
 pub(super) struct Segment {
     file: SegmentFile,
     /// The same file, opened for direct writes, if the system supports them.
@@ -149,7 +147,6 @@ impl Segment {
         self.file.path()
     }
 
-    /// Appends a frame with the requested durability.
     pub(super) fn append(
         &mut self,
         frame: &[u8],

@@ -71,7 +71,6 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     before
 }
 
-/// Returns the offsets of a segment's frames.
 fn frames(path: &Path) -> Vec<usize> {
     let segment = fs::read(path).unwrap();
     let seed = SegmentHeader::read(&segment).unwrap().seed;

@@ -40,7 +40,6 @@ use std::{
 /// Memtable rows that a scan copies at a time. Commits wait during the copy.
 const SCAN_ROWS: usize = 1_024;
 
-/// The on-disk [`Store`].
 pub struct EngineStore {
     flusher: Flusher,
     writer: Mutex<LogWriter>,
@@ -61,7 +60,6 @@ struct LogWriter {
     frame: Frame,
     /// A closed segment has unsynced commits, which only its flush makes durable.
     unsynced: bool,
-    /// A commit has failed.
     failed: bool,
 }
 
@@ -207,7 +205,6 @@ impl EngineStore {
     }
 }
 
-/// The directory of a store's commit log.
 pub(super) fn log_of(store: &Path) -> PathBuf {
     store.with_extension("log")
 }
