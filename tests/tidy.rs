@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The allowed number of type names that several source files define. It may only decrease.
-const SHARED_TYPE_NAMES: usize = 66;
+const SHARED_TYPE_NAMES: usize = 42;
 /// The packages' source directories.
 const SOURCES: [&str; 4] = ["src", "actors/src", "actors/protocol/src", "actors/data/src"];
 /// Folders whose modules must not import each other in a cycle.

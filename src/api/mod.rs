@@ -181,7 +181,9 @@ impl Joining {
                     Transactions::new(NodeId(id), execute.clone(), clock.clone(), initiator);
                 let value_bytes_max = cluster.limits.value_bytes;
                 let executor = KeyExecutor { transactions, clock, entities, value_bytes_max };
-                if let Err(error) = jobs::start(jobs, executor.clone(), node.news.subscribe()) {
+                if let Err(error) =
+                    jobs::start(jobs, executor.clone(), node.notifications.subscribe())
+                {
                     return drop(started_tx.send(Err(error)));
                 }
                 tokio::task::spawn_local(serve_requests(
@@ -392,7 +394,7 @@ async fn serve_requests(
         tokio::task::spawn_local(async move {
             let began = Instant::now();
             let end = loop {
-                let end = if peers.all_read(FORMAT_ENTITIES) {
+                let end = if peers.all_support(FORMAT_ENTITIES) {
                     executor.execute(&key, command.clone()).await
                 } else {
                     Err(DISABLED.into())

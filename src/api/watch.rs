@@ -100,7 +100,7 @@ pub(super) async fn watch(
     key: Key,
     mut sender: WatchSender,
 ) {
-    let mut notifications = node.news.subscribe();
+    let mut notifications = node.notifications.subscribe();
     let (mut announced, mut pause) = (None, POLL_INTERVALS.0);
     loop {
         if announced.is_none_or(|announced: Instant| announced.elapsed() > WATCH_TTL / 2) {
@@ -108,7 +108,7 @@ pub(super) async fn watch(
             let (name, body) = (Value::from(&key[..]), Value::from(&b""[..]));
             let awaited = News { topic: Topic::Awaited, name, body };
             // There may be no local subscriber.
-            let _ = node.news.send(awaited.clone());
+            let _ = node.notifications.send(awaited.clone());
             node.broadcast.do_send(Broadcast(awaited));
         }
         // A failed read is retried in the next iteration.

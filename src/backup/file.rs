@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use simpledynamo_data::{
         rdb::{self, FragmentWriter},
-        types::{KeyContent, LiveKey},
+        types::{KeyData, LiveKey},
         value::database::Database,
     };
 
@@ -186,7 +186,7 @@ mod tests {
         let mut writer = BackupWriter::new(Vec::new()).unwrap();
         for number in 0..40_u8 {
             let value = vec![number; 60_000];
-            let content = KeyContent::Text((&value[..]).into());
+            let content = KeyData::Text((&value[..]).into());
             let mut live = LiveKey { content, expires_at: (number % 2 == 0).then_some(5) };
             let mut keys = FragmentWriter::default();
             keys.add(Database::new(usize::from(number % 3)).unwrap(), &[number], &mut live);

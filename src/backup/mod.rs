@@ -24,7 +24,7 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     rdb,
-    types::KeyContent,
+    types::KeyData,
     value::database::{DATABASES, Database},
 };
 use std::{
@@ -83,7 +83,7 @@ impl KeySender {
         &self,
         (database, key): (Database, Bytes),
         expires_at: Option<u64>,
-        mut content: KeyContent,
+        mut content: KeyData,
         counts: &CopyCounts,
     ) -> bool {
         const TOO_LARGE: &str = "the value exceeds the maximum of limits.value_bytes";
@@ -115,8 +115,8 @@ impl KeySender {
 
 /// A lower bound on a stream's stored size: its fields and the consumer names of its pending
 /// entries. The decoded stream shares repeated strings, so it can be far smaller.
-fn shared_bytes(content: &KeyContent) -> usize {
-    let KeyContent::Stream(stream) = content else { return 0 };
+fn shared_bytes(content: &KeyData) -> usize {
+    let KeyData::Stream(stream) = content else { return 0 };
     let fields = stream.range(..).flat_map(|(_, fields)| fields);
     let pending = stream.groups().flat_map(|(_, group)| group.pending(..));
     fields.chain(pending.map(|(_, delivery)| &delivery.consumer)).map(Bytes::len).sum()

@@ -36,9 +36,9 @@ impl FlowQuery {
             key: self.key.as_deref().map(str::parse).transpose()?,
             since: self.since,
             until: self.until,
-            life: self.life,
+            incarnation: self.life,
             after: self.after,
-            most: self.most.unwrap_or(RECORDS_MAX).min(RECORDS_MAX),
+            limit: self.most.unwrap_or(RECORDS_MAX).min(RECORDS_MAX),
         })
     }
 }

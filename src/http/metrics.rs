@@ -68,7 +68,7 @@ fn node(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "1 while the node can serve all of its ranges.";
     out.gauge("dynamo_ready", help, u8::from(ready::not_ready_reason(status, table).is_none()));
     let help = "1 while the node is known to be in sync with the other replicas.";
-    out.gauge("dynamo_level", help, u8::from(status.level));
+    out.gauge("dynamo_level", help, u8::from(status.in_sync));
     out.gauge("dynamo_memory_resident_bytes", "Resident memory of the process.", resident);
     out.gauge("dynamo_http_streams", "Open event streams of the web page.", streams);
 }
@@ -137,7 +137,7 @@ fn clients(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.gauge("dynamo_client_connections", "Clients connected.", now);
     out.counter("dynamo_client_connections_total", "Clients accepted.", opened);
     let help = "Clients rejected at the connection limit.";
-    out.counter("dynamo_client_rejections_total", help, metrics.clients_turned_away.get());
+    out.counter("dynamo_client_rejections_total", help, metrics.clients_rejected.get());
     let help = "Commands received from clients, including keyless and invalid ones.";
     out.counter("dynamo_client_commands_total", help, metrics.client_commands.get());
     let help = "Bytes received from clients.";
@@ -187,8 +187,8 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Times a node became suspected.";
     out.counter("dynamo_suspicions_total", help, metrics.suspicions.get());
     let mut suspected = out.gauges("dynamo_peer_suspected", "1 while this node suspects the peer.");
-    for node in table.nodes.iter().filter(|node| node.standing != Liveness::Me) {
-        suspected.sample(&[("peer", &node.id)], u8::from(node.standing == Liveness::Suspected));
+    for node in table.nodes.iter().filter(|node| node.liveness != Liveness::Me) {
+        suspected.sample(&[("peer", &node.id)], u8::from(node.liveness == Liveness::Suspected));
     }
     let help = "Seconds by which the peer's wall clock is ahead of this node's.";
     let mut clocks = out.gauges("dynamo_peer_clock_offset_seconds", help);
@@ -249,7 +249,7 @@ fn bridge(out: &mut Exposition, inputs: &MetricInputs<'_>) {
         ("accepted", counters.accepts),
         ("superseded", counters.superseded),
         ("refused", counters.refused),
-        ("stranger", counters.strangers),
+        ("stranger", counters.unauthenticated),
         ("crowded_out", counters.crowded_out),
         ("damaged", counters.damaged),
     ] {
@@ -270,7 +270,7 @@ fn flow(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "Slow, failed and retried requests, by whether their records were written.";
     let mut kept = out.counters("dynamo_flow_kept_requests_total", help);
     kept.sample(&[("written", &"yes")], counts.kept);
-    kept.sample(&[("written", &"no")], counts.spared);
+    kept.sample(&[("written", &"no")], counts.skipped);
 }
 
 #[cfg(test)]
@@ -304,7 +304,7 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.5,
-            standing: Liveness::Suspected,
+            liveness: Liveness::Suspected,
         };
         let link =
             LinkStats { peer, connected: true, waiting: 5, sent: [1; MessageClass::ALL.len()] };

@@ -213,7 +213,7 @@ impl HttpState {
         let is_learner = |peer: &NodeId| {
             let peer_status = self.node.peers.of(*peer);
             peer_status
-                .is_some_and(|it| !it.condition.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
+                .is_some_and(|it| !it.status.ready && it.heard.elapsed() < PEER_STATUS_AGE_MAX)
         };
         self.settings.ring.nodes().filter(is_learner).collect()
     }

@@ -93,7 +93,7 @@ mod tests {
             peer: Address::read("127.0.0.1:1").unwrap(),
             position: String::new(),
             share: 0.25,
-            standing: Liveness::Trusted,
+            liveness: Liveness::Trusted,
         };
         let table = Table { me: NodeId(1), nodes: [1, 2, 3, 4].map(member).into() };
         let mut status = Status { phase: Phase::Serving, ..Status::default() };

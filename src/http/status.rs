@@ -139,13 +139,13 @@ impl StatusPage {
             peer: member.peer.to_string(),
             position: member.position.clone(),
             share: member.share,
-            standing: member.standing.name().to_owned(),
+            standing: member.liveness.name().to_owned(),
         };
         StatusPage {
             id: table.me.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             phase: status.phase.name().to_owned(),
-            level: status.level,
+            level: status.in_sync,
             incarnation: status.incarnation,
             store: format!("{:016x}", status.store),
             rows: status.rows,

@@ -40,7 +40,7 @@ impl Handler<AskTable> for Node {
             peer: Address::read("127.0.0.1:1207").unwrap(),
             position: "00".repeat(20),
             share: 0.25,
-            standing: Liveness::Suspected,
+            liveness: Liveness::Suspected,
         };
         MessageResult(Table { me: NodeId(5), nodes: vec![member] })
     }

@@ -7,7 +7,7 @@ use crate::{
     frame::Protocol,
     operation::Context,
     rdb,
-    types::KeyContent,
+    types::KeyData,
     value::{Datum, Key},
 };
 use bytes::Bytes;
@@ -63,7 +63,7 @@ fn execute(args: &[Bytes], store: &mut BTreeMap<Key, Datum>) {
     }
     for (key, datum) in changes.unwrap_or_default() {
         if let Datum::Packed { kind, value, .. } = &datum {
-            let mut content = KeyContent::Packed(*kind, value.clone());
+            let mut content = KeyData::Packed(*kind, value.clone());
             let dumped = Bytes::from(rdb::dump(&mut content));
             let restored = rdb::restore(&dumped).map(|mut content| rdb::dump(&mut content));
             assert_eq!(

@@ -293,7 +293,7 @@ impl Link {
             }
         };
         queue.frames += 1;
-        if let Some(count) = queue.sent.get_mut(message.family() as usize) {
+        if let Some(count) = queue.sent.get_mut(message.class() as usize) {
             *count += 1;
         }
         (Sent::Queued, bytes, idle)

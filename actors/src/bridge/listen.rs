@@ -255,7 +255,7 @@ impl PeerListener {
             | HandshakeError::ForeignProtocol(_)
             | HandshakeError::TooLong(_)
             | HandshakeError::Unreadable => {
-                self.0.counters.lock().strangers += 1;
+                self.0.counters.lock().unauthenticated += 1;
                 self.0.bad_hellos.warn(|| format!("closed a connection from {from}: {error}"));
             }
         }

@@ -115,7 +115,7 @@ pub struct Counters {
     /// Inbound handshakes refused by either side.
     pub refused: u64,
     /// Inbound connections that sent no valid hello.
-    pub strangers: u64,
+    pub unauthenticated: u64,
     /// Unauthenticated connections closed because there were too many.
     pub crowded_out: u64,
     /// Inbound connections closed because of a corrupt frame.

@@ -211,7 +211,7 @@ pub struct Metrics {
     pub clients_opened: Counter,
     pub clients_closed: Counter,
     /// Client connections refused at the connection limit.
-    pub clients_turned_away: Counter,
+    pub clients_rejected: Counter,
     /// Includes keyless and invalid commands.
     pub client_commands: Counter,
     pub client_bytes_in: Counter,

@@ -28,7 +28,7 @@ const DISK_STATUS_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    pub condition: Arc<Condition>,
+    pub status: Arc<Condition>,
     /// When the report arrived.
     pub heard: Instant,
     /// The last measured offset of the peer's wall clock. `None` until a round trip was short
@@ -58,7 +58,7 @@ impl PeerStatuses {
     #[must_use]
     pub fn is_full(&self, peer: NodeId) -> bool {
         let full = |status: &PeerStatus| {
-            status.condition.disk == Disk::Full && status.heard.elapsed() < DISK_STATUS_TTL
+            status.status.disk == Disk::Full && status.heard.elapsed() < DISK_STATUS_TTL
         };
         self.table.read().get(&peer).is_some_and(full)
     }
@@ -72,15 +72,12 @@ impl PeerStatuses {
     /// Whether the peer has reported that it can read this value format.
     #[must_use]
     pub fn reads(&self, peer: NodeId, data_format: u32) -> bool {
-        self.table
-            .read()
-            .get(&peer)
-            .is_some_and(|status| status.condition.data_format >= data_format)
+        self.table.read().get(&peer).is_some_and(|status| status.status.data_format >= data_format)
     }
 
     /// Whether every node can read this value format, so that clients may create such values.
     #[must_use]
-    pub fn all_read(&self, data_format: u32) -> bool {
+    pub fn all_support(&self, data_format: u32) -> bool {
         self.data_format.load(Ordering::Relaxed) >= data_format
     }
 
@@ -120,9 +117,9 @@ impl PeerStatuses {
             limits: differences.limits.clone().filter(|now| previous.limits.as_ref() != Some(now)),
         };
         let heard = Instant::now();
-        let status = PeerStatus { condition: Arc::new(condition), heard, clock, differences };
+        let status = PeerStatus { status: Arc::new(condition), heard, clock, differences };
         table.insert(peer, status);
-        let full = table.values().any(|status| status.condition.disk == Disk::Full);
+        let full = table.values().any(|status| status.status.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
         changed
     }

@@ -39,7 +39,7 @@ pub struct Counts {
     /// Slow, failed or retried requests whose records were written.
     pub kept: u64,
     /// Slow, failed or retried requests that the rate limit skipped.
-    pub spared: u64,
+    pub skipped: u64,
 }
 
 pub(super) struct RecordBuffer {
@@ -185,7 +185,7 @@ impl RecordBuffer {
         if may {
             self.counts.kept += 1;
         } else {
-            self.counts.spared += 1;
+            self.counts.skipped += 1;
         }
         may
     }
@@ -237,11 +237,11 @@ impl RecordBuffer {
     }
 
     /// The newest `most` records that match `wanted`, oldest first.
-    pub(super) fn select(&mut self, most: usize, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
+    pub(super) fn select(&mut self, limit: usize, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
         self.flush_staged();
         let newest = self.newest_first().filter_map(|(seq, at)| Some((seq, self.ring.get(at)?)));
         let unpacked = newest.map(|(seq, record)| record.unpack(seq, &self.interner, self.offset));
-        let mut found: Vec<_> = unpacked.filter(|record| wanted(record)).take(most).collect();
+        let mut found: Vec<_> = unpacked.filter(|record| wanted(record)).take(limit).collect();
         found.reverse();
         found
     }
@@ -255,7 +255,7 @@ impl RecordBuffer {
             let of_key = of_key.map(|record| self.interner.op(record.request()));
             requests.extend(of_key.filter(|request| request.seq != 0));
         }
-        self.select(filter.most, |record| filter.takes(record, &requests, incarnation))
+        self.select(filter.limit, |record| filter.takes(record, &requests, incarnation))
     }
 
     /// All records as JSON lines, followed by the `crash` record.
@@ -283,16 +283,16 @@ pub struct Filter {
     /// The latest wall time, in microseconds, or 0 for no limit.
     pub until: u64,
     /// The incarnation to which `after` applies.
-    pub life: u64,
+    pub incarnation: u64,
     /// Skips records up to this sequence number.
     pub after: u64,
     /// Returns at most this many records, the newest.
-    pub most: usize,
+    pub limit: usize,
 }
 
 impl Filter {
     fn takes(&self, record: &Record, of_key: &BTreeSet<OpId>, incarnation: u64) -> bool {
-        if (record.seq <= self.after && self.life == incarnation)
+        if (record.seq <= self.after && self.incarnation == incarnation)
             || record.wall < self.since
             || (self.until != 0 && record.wall > self.until)
         {

@@ -61,8 +61,8 @@ impl Sim {
     fn describe_unready(&self, statuses: &BTreeMap<NodeId, Status>) -> String {
         let lagging = self.ids().into_iter().filter_map(|id| match statuses.get(&id) {
             Some(status) if self.is_ready(status) => None,
-            Some(Status { phase, level, .. }) => {
-                Some(format!("{id} is {phase:?}, in sync: {level}"))
+            Some(Status { phase, in_sync, .. }) => {
+                Some(format!("{id} is {phase:?}, in sync: {in_sync}"))
             }
             None => Some(format!("{id} is down")),
         });

@@ -273,7 +273,7 @@ impl Sim {
     /// Whether the node serves and, with chains, is in sync.
     pub(super) fn is_ready(&self, status: &Status) -> bool {
         let chains = self.config.replication == Replication::Chain;
-        status.phase == Phase::Serving && (status.level || !chains)
+        status.phase == Phase::Serving && (status.in_sync || !chains)
     }
 
     /// Returns the seed of the run.

@@ -72,7 +72,7 @@ impl Membership {
     /// Call this before a peer's new status replaces its last one.
     pub(super) fn detect_partition(&mut self, from: NodeId, condition: &Condition) {
         let last = self.exchange.peers().of(from);
-        let same_incarnation = |it: &PeerStatus| it.condition.incarnation == condition.incarnation;
+        let same_incarnation = |it: &PeerStatus| it.status.incarnation == condition.incarnation;
         if last.filter(same_incarnation).is_some_and(|last| last.heard.elapsed() >= SILENCE) {
             self.note_absence();
         }
@@ -90,9 +90,9 @@ impl Membership {
         let incarnation = self.met.get(&peer).map(|met| met.incarnation);
         let status = self.exchange.peers().of(peer);
         match status.filter(|status| {
-            incarnation.is_none_or(|incarnation| status.condition.incarnation == incarnation)
+            incarnation.is_none_or(|incarnation| status.status.incarnation == incarnation)
         }) {
-            Some(status) => status.condition.ready && status.heard.elapsed() < SILENCE,
+            Some(status) => status.status.ready && status.heard.elapsed() < SILENCE,
             None => connected && self.polls.first.elapsed() >= SILENCE,
         }
     }

@@ -265,7 +265,7 @@ impl Membership {
             peer: self.deps.bridge.address(id).unwrap_or_else(own),
             position: position.map(|position| format!("{position:?}")).unwrap_or_default(),
             share: self.settings.ring.share(id),
-            standing: self.liveness.get(&id).copied().unwrap_or(Liveness::Trusted),
+            liveness: self.liveness.get(&id).copied().unwrap_or(Liveness::Trusted),
         }
     }
 }
@@ -389,7 +389,7 @@ impl Handler<AskStatus> for Membership {
             store,
             rows: shared.rows.load(Ordering::Relaxed),
             live: shared.live.load(Ordering::Relaxed),
-            level: self.is_in_sync(&unserved),
+            in_sync: self.is_in_sync(&unserved),
             caught_up: self.progress.caught_up,
             copied: self.progress.copied,
             dropped: self.deps.bridge.counters().dropped(),

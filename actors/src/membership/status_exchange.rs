@@ -102,8 +102,10 @@ impl Membership {
     pub(super) fn allow_data_format(&mut self) {
         let peers = self.exchange.peers();
         let all_support = |version: &u32| self.peers().all(|peer| peers.reads(peer, *version));
-        let Some(version) =
-            (1..=DATA_FORMAT).rev().find(all_support).filter(|version| !peers.all_read(*version))
+        let Some(version) = (1..=DATA_FORMAT)
+            .rev()
+            .find(all_support)
+            .filter(|version| !peers.all_support(*version))
         else {
             return;
         };

@@ -99,7 +99,7 @@ pub struct ExportPage {
     /// Keys with their newest chosen state, in ring order.
     pub chosen: Vec<(Key, Datum)>,
     /// Keys on which the replicas disagree. They must be read through their coordinators.
-    pub doubtful: Vec<Key>,
+    pub needs_quorum_read: Vec<Key>,
     /// The start of the next page, or `None` after the last.
     pub next: Option<u64>,
 }
@@ -162,7 +162,7 @@ pub struct Member {
     /// The fraction of the ring that it coordinates, from 0 to 1.
     pub share: f64,
     /// This node's view of its liveness.
-    pub standing: Liveness,
+    pub liveness: Liveness,
 }
 
 names! {
@@ -197,7 +197,7 @@ pub struct Status {
     pub live: u64,
     /// Whether it is in sync: the last check found nothing missing, and nothing can have been
     /// missed since.
-    pub level: bool,
+    pub in_sync: bool,
     /// Whether it has copied everything missed before its start and during its last stall or
     /// partition.
     pub caught_up: bool,
@@ -320,7 +320,7 @@ pub struct NodeHandle {
     /// How long tombstones are kept.
     pub tombstone_grace: Duration,
     /// Notifications from other nodes for this node's clients.
-    pub news: broadcast::Sender<News>,
+    pub notifications: broadcast::Sender<News>,
     /// Keys that this node's store has deleted because they expired. They are reported only while
     /// there is a subscriber.
     pub expired: broadcast::Sender<Key>,

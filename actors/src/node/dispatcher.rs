@@ -28,7 +28,7 @@ pub(super) struct Dispatcher {
     /// The store's last commit number when this incarnation started.
     pub(super) commits: u64,
     pub(super) peers: PeerStatuses,
-    pub(super) news: broadcast::Sender<News>,
+    pub(super) notifications: broadcast::Sender<News>,
     pub(super) fatal: Fatal,
     pub(super) recorder: Recorder,
 }
@@ -80,9 +80,9 @@ impl Inbound for Dispatcher {
                 }
             }
             Actor::Client => {
-                if let Message::News(news) = message {
+                if let Message::News(notifications) = message {
                     // Fails only if there is no subscriber.
-                    drop(self.news.send(news));
+                    drop(self.notifications.send(notifications));
                 }
             }
         }
@@ -103,7 +103,7 @@ impl Inbound for Dispatcher {
         let Some(incarnations) = self.identity().peer(peer) else {
             return PeerRecollection::default();
         };
-        let status = self.peers.of(peer).map(|status| status.condition);
+        let status = self.peers.of(peer).map(|status| status.status);
         let status = status
             .filter(|it| (it.store, it.incarnation) == (store, incarnations.latest_incarnation));
         incarnations.recollection(store, status.map_or(0, |condition| condition.commits))

@@ -285,7 +285,7 @@ pub(crate) async fn wire<N: Net>(
     let replica_handle =
         ReplicaHandle::new(me, store.clone(), queue.clone(), chains, sender, locals, fatal.clone());
     let peers = PeerStatuses::default();
-    let (news, _) = broadcast::channel(NOTIFICATIONS_MAX);
+    let (notifications, _) = broadcast::channel(NOTIFICATIONS_MAX);
     let dispatcher = Dispatcher {
         addresses: addresses.clone(),
         routers: addresses.routers(),
@@ -294,7 +294,7 @@ pub(crate) async fn wire<N: Net>(
         identity: identity.clone(),
         commits: store.last_commit(),
         peers: peers.clone(),
-        news: news.clone(),
+        notifications: notifications.clone(),
         fatal: fatal.clone(),
         recorder: recorder.clone(),
     };
@@ -322,7 +322,7 @@ pub(crate) async fn wire<N: Net>(
     actors.run(&node, membership, (voter, has_shards));
 
     let others = node.addresses.membership.clone().recipient();
-    let notifier = WatchNotifier { watched, news: news.clone(), others };
+    let notifier = WatchNotifier { watched, notifications: notifications.clone(), others };
     let outbox = node.outbox(due, notifier.clone());
     let mut tasks = JoinSet::new();
     tasks.spawn_local(outbox.run());
@@ -344,7 +344,10 @@ pub(crate) async fn wire<N: Net>(
         tasks,
     };
     let grace = node.settings.tombstone_grace;
-    Ok((node.addresses.handle((node.peers, news, expired), node.metrics, flow, grace), stopper))
+    Ok((
+        node.addresses.handle((node.peers, notifications, expired), node.metrics, flow, grace),
+        stopper,
+    ))
 }
 
 /// The writer's state machine for the configured replication strategy.
@@ -595,7 +598,11 @@ impl Addresses {
 
     fn handle(
         self,
-        (peers, news, expired): (PeerStatuses, broadcast::Sender<News>, broadcast::Sender<Key>),
+        (peers, notifications, expired): (
+            PeerStatuses,
+            broadcast::Sender<News>,
+            broadcast::Sender<Key>,
+        ),
         metrics: Arc<Metrics>,
         flow: flow::Reader,
         tombstone_grace: std::time::Duration,
@@ -612,7 +619,7 @@ impl Addresses {
             status: self.membership.clone().recipient(),
             traffic: self.membership.clone().recipient(),
             broadcast: self.membership.recipient(),
-            news,
+            notifications,
             expired,
             peers,
             metrics,

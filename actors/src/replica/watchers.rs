@@ -51,7 +51,7 @@ struct WatchTable {
 #[derive(Clone)]
 pub(crate) struct WatchNotifier {
     pub(crate) watched: WatchedKeys,
-    pub(crate) news: broadcast::Sender<News>,
+    pub(crate) notifications: broadcast::Sender<News>,
     pub(crate) others: Recipient<Broadcast>,
 }
 
@@ -85,11 +85,11 @@ impl WatchedKeys {
 
 impl WatchNotifier {
     pub(crate) async fn run(self) {
-        let mut heard = self.news.subscribe();
+        let mut heard = self.notifications.subscribe();
         let mut expired_at = Instant::now();
         loop {
             tokio::select! {
-                news = heard.recv() => match news {
+                notifications = heard.recv() => match notifications {
                     // An announcement with a body is about a blocking command, not an entity.
                     Ok(News { topic: Topic::Awaited, name, body }) if body.is_empty() => {
                         self.watched.watch(Key::from(&name[..]));
@@ -113,9 +113,9 @@ impl WatchNotifier {
     /// Notifies the watchers on all nodes that a key may have changed.
     pub(crate) fn notify(&self, key: &Key) {
         let body = Value::from(&b""[..]);
-        let news = News { topic: Topic::Written, name: Value::from(&key[..]), body };
+        let notifications = News { topic: Topic::Written, name: Value::from(&key[..]), body };
         // `Err`: there is no local subscriber.
-        let _ = self.news.send(news.clone());
-        self.others.do_send(Broadcast(news));
+        let _ = self.notifications.send(notifications.clone());
+        self.others.do_send(Broadcast(notifications));
     }
 }

@@ -161,8 +161,8 @@ impl Router {
     ) -> R {
         let (me, able, suspected) = (self.me, self.may_coordinate(), &self.suspected);
         // A node that cannot coordinate tries itself last.
-        let doubtful = |node: NodeId| suspected.contains(&node) || node == me && !able;
-        decision(&mut self.routing, self.now, &doubtful, &mut self.steps)
+        let needs_quorum_read = |node: NodeId| suspected.contains(&node) || node == me && !able;
+        decision(&mut self.routing, self.now, &needs_quorum_read, &mut self.steps)
     }
 
     /// The verdict on an operation that is rejected on arrival, or `None` if it is accepted.
@@ -274,8 +274,8 @@ impl Router {
     fn answered(&mut self, from: NodeId, message: message::Message, cause: Cause) {
         let receipt = self.deps.recorder.receipt(from, &message, cause);
         if let message::Message::Answer(answer) = message {
-            self.decide(|routing, now, doubtful, out| {
-                routing.answer(now.mono, from, answer, doubtful, out);
+            self.decide(|routing, now, needs_quorum_read, out| {
+                routing.answer(now.mono, from, answer, needs_quorum_read, out);
             });
             self.apply_effects(cause);
         }
@@ -334,7 +334,9 @@ impl Router {
         self.pool.wake(now);
         self.report_finished();
         if self.routing.next_wake().is_some_and(|at| at <= now) {
-            self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
+            self.decide(|routing, now, needs_quorum_read, out| {
+                routing.wake(now.mono, needs_quorum_read, out)
+            });
             self.apply_effects(Cause::NONE);
         }
     }
@@ -371,8 +373,9 @@ impl Handler<Execute> for Router {
         }
         self.now = self.deps.clock.now();
         let (kind, name, of) = (CommandKind::from(&command), command.name(), key.clone());
-        let op = self
-            .decide(|routing, now, doubtful, out| routing.submit(now, of, command, doubtful, out));
+        let op = self.decide(|routing, now, needs_quorum_read, out| {
+            routing.submit(now, of, command, needs_quorum_read, out)
+        });
         self.deps.recorder.turn_at(self.now.mono);
         let cause = self.note_command(op, name, &key, keep);
         let since = self.now.mono;
@@ -415,7 +418,9 @@ impl Handler<Restarted> for Router {
     fn handle(&mut self, Restarted(node): Restarted, _: &mut Context<Self>) {
         self.now = self.deps.clock.now();
         self.routing.restarted(self.now.mono, node);
-        self.decide(|routing, now, doubtful, out| routing.wake(now.mono, doubtful, out));
+        self.decide(|routing, now, needs_quorum_read, out| {
+            routing.wake(now.mono, needs_quorum_read, out)
+        });
         self.apply_effects(Cause::NONE);
     }
 }

@@ -46,7 +46,7 @@ impl Transactions {
         for tries in 1.. {
             let other = match txn_reply {
                 TxnReply::Busy { txn, primary } => {
-                    let conflicts = vec![Conflict { key: key.clone(), txn, first: primary }];
+                    let conflicts = vec![Conflict { key: key.clone(), txn, primary }];
                     if !tracker.wait(&driver, tries, conflicts).await {
                         return Err("BUSY - not applied: transactions at this key did not end in time, try again".into());
                     }

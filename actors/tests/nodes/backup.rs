@@ -27,8 +27,8 @@ async fn local(node: NodeHandle, from: u64) -> Option<ExportPage> {
     let page = node.local_page.send(LocalPage { from, rows: 100 }).await.ok()?;
     let chosen: Vec<_> = page.rows.into_iter().map(|(key, record)| (key, record.datum)).collect();
     let is_there = |key: &Key| chosen.iter().any(|(there, _)| there == key);
-    let doubtful = keys().into_iter().filter(|key| !is_there(key)).collect();
-    Some(ExportPage { chosen, doubtful, next: page.next })
+    let needs_quorum_read = keys().into_iter().filter(|key| !is_there(key)).collect();
+    Some(ExportPage { chosen, needs_quorum_read, next: page.next })
 }
 
 fn keys() -> Vec<Key> {
@@ -61,7 +61,7 @@ where
                 let position = Position::of(&key).prefix();
                 if position < at
                     || page.next.is_some_and(|next| position >= next)
-                    || page.doubtful.contains(&key)
+                    || page.needs_quorum_read.contains(&key)
                 {
                     continue;
                 }

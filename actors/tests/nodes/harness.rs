@@ -561,7 +561,7 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     t.advance(ms(5_000))?;
     let begun = passes(&mut t)?;
     t.advance(ms(40_000))?;
-    let in_sync = t.statuses()?.get(&LATE).map(|status| status.level);
+    let in_sync = t.statuses()?.get(&LATE).map(|status| status.in_sync);
     assert_eq!(in_sync, Some(false), "the pass is too short to show anything");
     assert_eq!(passes(&mut t)?, begun);
     t.heal_and_settle()

@@ -226,7 +226,7 @@ fn from_hex(hex: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use simpledynamo_actors::entity::{Cx, Entity, Handle};
-    use simpledynamo_data::types::{KeyContent, StoredEntity};
+    use simpledynamo_data::types::{KeyData, StoredEntity};
     use simpledynamo_protocol::record::{ballot::Stamp, dedup::DedupTable};
     use std::rc::Rc;
 
@@ -249,13 +249,13 @@ mod tests {
     #[test]
     fn entity_state_is_shown_if_its_type_is_known() {
         let entity = StoredEntity { version: 1, state: vec![7].into(), ..StoredEntity::default() };
-        let datum = KeyContent::Entity(Rc::new(entity)).store(None);
+        let datum = KeyData::Entity(Rc::new(entity)).store(None);
         let record = Record { stamp: Stamp::default(), datum, dedup: DedupTable::default() };
         let shown = |types| RecordView::new(b"stock/shelf", &record, types).entity.unwrap();
         let known = EntityTypes::new([Stock::entity_type()]).unwrap();
         assert_eq!(shown(known).state.as_deref(), Some("{\n  \"cups\": 7\n}"));
         assert_eq!(shown(EntityTypes::NONE), EntityView { state: None, letters: 0, timers: 0 });
-        let text = Record { datum: KeyContent::Text("7".into()).store(None), ..record.clone() };
+        let text = Record { datum: KeyData::Text("7".into()).store(None), ..record.clone() };
         assert_eq!(RecordView::new(b"stock/shelf", &text, known).entity, None);
     }
 

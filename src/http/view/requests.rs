@@ -107,7 +107,7 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
         Err(what) => return (StatusCode::BAD_REQUEST, format!("{what}\n")).into_response(),
     };
     // First find the request's key and time, which narrow the second query.
-    let filter = Filter { request: Some(id), most: RECORDS_PER_NODE, ..Filter::default() };
+    let filter = Filter { request: Some(id), limit: RECORDS_PER_NODE, ..Filter::default() };
     let path = format!("/flow?request={id}&most={RECORDS_PER_NODE}");
     let (texts, _) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let Ok(summary) = spawn_blocking(move || read(&texts).summary(id)).await else {
@@ -130,7 +130,7 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
             let near = SLACK_MICROS - NEAR_MICROS;
             let (since, until) = (since.saturating_add(near), until - near);
             let path = format!("/flow?most={RECORDS_PER_NODE}&since={since}&until={until}");
-            let filter = Filter { since, until, most: RECORDS_PER_NODE, ..Filter::default() };
+            let filter = Filter { since, until, limit: RECORDS_PER_NODE, ..Filter::default() };
             let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
             match draw(texts, id).await {
                 Ok(Some(fuller)) if fuller.missing.len() < drawn.missing.len() => {

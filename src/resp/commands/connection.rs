@@ -142,7 +142,7 @@ fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
             .shared
             .node
             .peers
-            .all_read(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
+            .all_support(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
     {
         return Err(UPGRADE_NEEDED);
     }

@@ -47,7 +47,7 @@ fn as_task(call: &Call<'_>) -> Action {
 pub(super) fn on_one_key(call: &Call<'_>, args: &[Bytes]) -> Option<Result<Action, Failure>> {
     let spec = args.first().and_then(|name| table::find(name))?;
     let [key] = &distinct(spec, args)[..] else { return None };
-    call.shared.node.peers.all_read(FORMAT_COLLECTIONS).then(|| {
+    call.shared.node.peers.all_support(FORMAT_COLLECTIONS).then(|| {
         let typed = operation::TypedCommand::new(args, call.shared.random());
         call.single(key, Command::Call(typed), ReplyShape::Plain)
     })

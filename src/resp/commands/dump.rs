@@ -31,7 +31,7 @@ pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
 async fn page(executor: &Executor, request: ExportKeys) -> Result<Frame, Failure> {
     let page = executor.shared.node.chosen.send(request).await.map_err(|_| errors::STOPPING)?;
     let page = page.map_err(|reason| errors::not_applied(None, reason))?;
-    let ExportPage { chosen, doubtful, next } = page;
+    let ExportPage { chosen, needs_quorum_read, next } = page;
     let mut found = FragmentWriter::default();
     for (key, datum) in chosen {
         if let Some(mut live) = LiveKey::of(&datum) {
@@ -39,7 +39,7 @@ async fn page(executor: &Executor, request: ExportKeys) -> Result<Frame, Failure
             found.add(database, name, &mut live);
         }
     }
-    let reads = stream::iter(doubtful).map(|key| read(executor, key));
+    let reads = stream::iter(needs_quorum_read).map(|key| read(executor, key));
     let mut reads = std::pin::pin!(reads.buffered(KEYS_IN_FLIGHT));
     while let Some((key, reply)) = reads.next().await {
         let (database, name) = Database::of(&key);

@@ -128,7 +128,7 @@ fn replicas(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 fn ask(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, message, rest @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    if !call.shared.node.peers.all_read(FORMAT_ENTITIES) {
+    if !call.shared.node.peers.all_support(FORMAT_ENTITIES) {
         return Err(entity::DISABLED.into());
     }
     let key = call.key(key)?;
@@ -268,7 +268,7 @@ fn row(member: Member) -> Frame {
         ("peer", Frame::text(member.peer.to_string())),
         ("position", Frame::text(member.position)),
         ("share", Frame::text(format!("{:.4}", member.share))),
-        ("standing", Frame::text(member.standing.name())),
+        ("standing", Frame::text(member.liveness.name())),
     ])
 }
 
@@ -279,7 +279,7 @@ fn status(call: &mut Call<'_>) -> Result<Action, Failure> {
 
 async fn own_status(shared: &Shared) -> Result<Frame, Failure> {
     let status = shared.node.status.send(AskStatus).await.map_err(|_| errors::STOPPING)?;
-    let Status { phase, level, .. } = status;
+    let Status { phase, in_sync, .. } = status;
     let counters = [
         ("incarnation", status.incarnation),
         ("rows", status.rows),
@@ -299,7 +299,7 @@ async fn own_status(shared: &Shared) -> Result<Frame, Failure> {
     let texts = [
         ("node", Frame::Int(shared.settings.me.0.into())),
         ("phase", Frame::text(phase.name())),
-        ("level", Frame::text(if level { "yes" } else { "no" })),
+        ("level", Frame::text(if in_sync { "yes" } else { "no" })),
         ("store", Frame::text(format!("{:016x}", status.store))),
     ];
     let counters = counters.into_iter().map(|(name, counter)| (name, Frame::count(counter)));

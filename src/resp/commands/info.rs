@@ -228,7 +228,7 @@ fn replication(shared: &Shared, status: &Status) -> String {
         ring.nodes().len(),
         ring.replicas(),
         shared.settings.write_quorum,
-        u8::from(status.level),
+        u8::from(status.in_sync),
         status.copied
     )
 }

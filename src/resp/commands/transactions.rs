@@ -209,7 +209,7 @@ impl WatchSet {
             self.refused.set(true);
             return Err(format!("ERR a connection can watch at most {WATCHED_MAX} keys").into());
         }
-        if !executor.shared.node.peers.all_read(FORMAT_COLLECTIONS) {
+        if !executor.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
             self.refused.set(true);
             return Err(UPGRADE_NEEDED);
         }

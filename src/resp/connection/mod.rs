@@ -477,7 +477,7 @@ pub(super) fn accept(
 ) {
     if connections.len() >= shared.clients_max.get() {
         increment(&shared.rejected);
-        shared.node.metrics.clients_turned_away.increment();
+        shared.node.metrics.clients_rejected.increment();
         if shared.settings.tls.is_none() {
             // Best effort: the accept loop must not wait for a rejected client.
             let _ = stream.try_write(b"-ERR max number of clients reached\r\n");

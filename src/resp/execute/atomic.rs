@@ -71,7 +71,8 @@ impl Executor {
         let args = exec_arguments(watched, commands);
         // A key's coordinator compares plain versions, which restart after a tombstone is
         // collected. A watched tombstone therefore needs a full transaction.
-        let has_tombstone = watched.iter().any(|watched| intent::is_of_tombstone(watched.version));
+        let has_tombstone =
+            watched.iter().any(|watched| intent::is_tombstone_fingerprint(watched.version));
         let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))
         else {
             return self.execute_without_events(&args).await;

@@ -73,7 +73,7 @@ impl Executor {
             let command = parse(args, self.context())?;
             return Ok(self.execute_on_key(self.database.key(key), command, shape).await);
         }
-        if !self.shared.node.peers.all_read(FORMAT_COLLECTIONS) {
+        if !self.shared.node.peers.all_support(FORMAT_COLLECTIONS) {
             return Err(UPGRADE_NEEDED);
         }
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();

@@ -29,7 +29,10 @@ impl Shared {
     /// Whether commands must report their events. This needs transactions, which older nodes lack.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
-            && self.node.peers.all_read(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
+            && self
+                .node
+                .peers
+                .all_support(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
     }
 
     /// Applies a new `notify-keyspace-events`.

@@ -184,7 +184,7 @@ impl Shared {
     /// Handles notifications from other nodes: published messages, and wake-ups for blocked
     /// clients. Runs until the node stops.
     pub(crate) async fn receive_notifications(&self) {
-        let mut notifications = self.node.news.subscribe();
+        let mut notifications = self.node.notifications.subscribe();
         loop {
             match notifications.recv().await {
                 Ok(News { topic: topic @ (Topic::Channel | Topic::Shard), name, body }) => {

@@ -116,7 +116,7 @@ impl FakeNode {
             traffic: address.clone().recipient(),
             broadcast: address.recipient(),
             tombstone_grace: std::time::Duration::from_secs(3_600),
-            news: broadcast::channel(16).0,
+            notifications: broadcast::channel(16).0,
             expired,
             peers,
             metrics: Arc::default(),
@@ -167,16 +167,16 @@ impl Handler<ExportKeys> for FakeNode {
     ) -> Self::Result {
         let state = self.state.borrow();
         let mut found = state.live(from).filter(|(at, _)| *at <= to).peekable();
-        let (mut chosen, mut doubtful) = (Vec::new(), Vec::new());
+        let (mut chosen, mut needs_quorum_read) = (Vec::new(), Vec::new());
         // Every second key is reported as needing a quorum read.
         for (at, key) in found.by_ref().take(4) {
-            if chosen.len() > doubtful.len() {
-                doubtful.push(key);
+            if chosen.len() > needs_quorum_read.len() {
+                needs_quorum_read.push(key);
             } else if let Some(record) = state.rows.get(&(at, key.clone())) {
                 chosen.push((key, record.datum.clone()));
             }
         }
-        Ok(ExportPage { chosen, doubtful, next: found.next().map(|(at, _)| at) })
+        Ok(ExportPage { chosen, needs_quorum_read, next: found.next().map(|(at, _)| at) })
     }
 }
 
@@ -225,7 +225,7 @@ impl Handler<AskTable> for FakeNode {
             peer: simpledynamo_actors::settings::address::Address::read("127.0.0.1:12108").unwrap(),
             position: format!("{:?}", self.ring.position(id).unwrap()),
             share: self.ring.share(id),
-            standing: if id == me { Liveness::Me } else { Liveness::Trusted },
+            liveness: if id == me { Liveness::Me } else { Liveness::Trusted },
         };
         MessageResult(Table { me, nodes: self.ring.nodes().map(member).collect() })
     }
@@ -248,7 +248,7 @@ impl Handler<AskStatus> for FakeNode {
             store: 0xabc,
             rows: state.rows.len() as u64,
             live: state.live(0).count() as u64,
-            level: true,
+            in_sync: true,
             requests: RequestStats { operations: state.operations, ..Default::default() },
             ..Status::default()
         })

@@ -16,7 +16,7 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::{KeyContent, LiveKey},
+    types::{KeyData, LiveKey},
 };
 use bytes::Bytes;
 
@@ -186,8 +186,8 @@ fn bitop(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     }
     result.resize(length, 0);
-    let next = (length > 0)
-        .then(|| LiveKey { content: KeyContent::Text(result.into()), expires_at: None });
+    let next =
+        (length > 0).then(|| LiveKey { content: KeyData::Text(result.into()), expires_at: None });
     exec.put(into, next)?;
     Ok(Frame::length(length))
 }

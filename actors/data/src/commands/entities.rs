@@ -94,7 +94,7 @@ fn handle(
     let message = kind.message(message).ok_or(Stop::Unsupported)?;
     let stored = exec.read::<StoredEntity>(key)?;
     let waiter = match exec.context().entities.waiter() {
-        Waiter::Nobody => Waiter::Nobody,
+        Waiter::Unlimited => Waiter::Unlimited,
         _ if exec.is_offloaded() => Waiter::Caller,
         // A transaction can be offloaded to a dedicated thread, so its handlers never block a
         // shared one.

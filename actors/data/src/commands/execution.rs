@@ -12,7 +12,7 @@ use crate::{
     common::{args::Failure, splitmix},
     frame::Frame,
     operation::{self, Command, Context, WRONG_TYPE},
-    types::{Collection, KeyContent, LiveKey},
+    types::{Collection, KeyData, LiveKey},
     value::{Datum, Key, Value, WallMillis, database::Database},
 };
 use bytes::Bytes;
@@ -132,13 +132,13 @@ impl KeySlot {
     /// Updates the memory estimate. Returns the change in bytes.
     fn update_memory(&mut self) -> isize {
         let memory = self.now.as_ref().map_or(0, |live| match &live.content {
-            KeyContent::Text(value) | KeyContent::Packed(_, value) => value.len(),
-            KeyContent::List(list) => list.len() * ELEMENT_BYTES,
-            KeyContent::Set(set) => set.len() * ELEMENT_BYTES,
-            KeyContent::SortedSet(set) => set.len() * 2 * ELEMENT_BYTES,
-            KeyContent::Hash(hash) => hash.len() * 2 * ELEMENT_BYTES,
-            KeyContent::Stream(stream) => stream.len() * 3 * ELEMENT_BYTES,
-            KeyContent::Entity(_) => 0,
+            KeyData::Text(value) | KeyData::Packed(_, value) => value.len(),
+            KeyData::List(list) => list.len() * ELEMENT_BYTES,
+            KeyData::Set(set) => set.len() * ELEMENT_BYTES,
+            KeyData::SortedSet(set) => set.len() * 2 * ELEMENT_BYTES,
+            KeyData::Hash(hash) => hash.len() * 2 * ELEMENT_BYTES,
+            KeyData::Stream(stream) => stream.len() * 3 * ELEMENT_BYTES,
+            KeyData::Entity(_) => 0,
         });
         memory.cast_signed() - std::mem::replace(&mut self.memory, memory).cast_signed()
     }
@@ -386,7 +386,7 @@ impl Execution {
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Value>, Stop> {
         match self.get(key)? {
             None => Ok(None),
-            Some(LiveKey { content: KeyContent::Text(value), .. }) => Ok(Some(value.clone())),
+            Some(LiveKey { content: KeyData::Text(value), .. }) => Ok(Some(value.clone())),
             Some(_) => Err(WRONG_TYPE.into()),
         }
     }
@@ -397,12 +397,11 @@ impl Execution {
             return Err(operation::TOO_LONG.into());
         }
         let live = self.get(key)?;
-        if matches!(&live, Some(LiveKey { content: KeyContent::Text(old), .. }) if **old == *value)
-        {
+        if matches!(&live, Some(LiveKey { content: KeyData::Text(old), .. }) if **old == *value) {
             return Ok(());
         }
         let expires_at = live.and_then(|live| live.expires_at);
-        self.put(key, Some(LiveKey { content: KeyContent::Text(value.into()), expires_at }))?;
+        self.put(key, Some(LiveKey { content: KeyData::Text(value.into()), expires_at }))?;
         Ok(())
     }
 
@@ -465,7 +464,7 @@ impl Execution {
                 self.put(key, None)?;
             }
             Some(Datum::Live { value, expires_at }) => {
-                self.put(key, Some(LiveKey { content: KeyContent::Text(value), expires_at }))?;
+                self.put(key, Some(LiveKey { content: KeyData::Text(value), expires_at }))?;
             }
             Some(Datum::Locked(_)) => {}
             Some(Datum::Packed { expires_at, .. }) => {

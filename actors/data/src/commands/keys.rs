@@ -15,7 +15,7 @@ use crate::{
     frame::Frame,
     operation::Command,
     rdb,
-    types::{Hash, KeyContent, List, LiveKey, Set, SortedSet},
+    types::{Hash, KeyData, List, LiveKey, Set, SortedSet},
     value::{CollectionType, database::Database},
 };
 use bytes::Bytes;
@@ -159,7 +159,7 @@ fn encoding(live: &mut LiveKey) -> Option<&'static str> {
         count <= SMALL.0 && longest.all(|length| length <= SMALL.1)
     };
     let content = &mut live.content;
-    if let KeyContent::Text(value) = content {
+    if let KeyData::Text(value) = content {
         return Some(if number::integer(value).is_some() {
             "int"
         } else if value.len() <= EMBEDDED_MAX {

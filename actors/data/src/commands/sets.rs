@@ -16,7 +16,7 @@ use crate::{
         number,
     },
     frame::Frame,
-    types::{Collection, KeyContent, LiveKey, Set},
+    types::{Collection, KeyData, LiveKey, Set},
 };
 use bytes::Bytes;
 use std::{collections::HashSet, rc::Rc};
@@ -221,7 +221,7 @@ pub(super) fn put<T: Collection>(
     key: &[u8],
     collection: T,
 ) -> Result<(), Stop> {
-    let content: KeyContent = T::into_content(Rc::new(collection));
+    let content: KeyData = T::into_content(Rc::new(collection));
     exec.put(key, Some(LiveKey { content, expires_at: None }))?;
     Ok(())
 }

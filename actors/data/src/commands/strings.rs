@@ -16,7 +16,7 @@ use crate::{
     common::args::{self, Failure},
     frame::Frame,
     operation::{Command, Condition, Context, Expiry},
-    types::{KeyContent, LiveKey},
+    types::{KeyData, LiveKey},
 };
 use bytes::Bytes;
 
@@ -211,7 +211,7 @@ fn mget(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let mut values = Vec::with_capacity(args.len());
     for key in args.iter().skip(1) {
         values.push(match exec.get(key)? {
-            Some(LiveKey { content: KeyContent::Text(value), .. }) => Frame::Bulk(value.clone()),
+            Some(LiveKey { content: KeyData::Text(value), .. }) => Frame::Bulk(value.clone()),
             // As in Redis, a key of another type reads as nil.
             Some(_) | None => Frame::Nil,
         });
@@ -246,7 +246,7 @@ fn put_all(exec: &mut Execution, args: &[Bytes], only_new: bool) -> CommandResul
     let context = exec.context();
     let values: Result<Vec<_>, _> = pairs.iter().map(|[_, value]| context.value(value)).collect();
     for ([key, _], value) in pairs.iter().zip(values?) {
-        exec.put(key, Some(LiveKey { content: KeyContent::Text(value), expires_at: None }))?;
+        exec.put(key, Some(LiveKey { content: KeyData::Text(value), expires_at: None }))?;
     }
     Ok(if only_new { Frame::Int(1) } else { Frame::Ok })
 }

@@ -5,7 +5,7 @@ use super::{
     CHECKSUM, Dialect, ENTITY, Source, UnsupportedValue, read, read_supported,
     unsupported::{module_name, skip_module},
 };
-use crate::types::KeyContent;
+use crate::types::KeyData;
 use bytes::Bytes;
 
 #[derive(Clone, Debug)]
@@ -14,7 +14,7 @@ pub struct FileEntry {
     pub key: Bytes,
     /// Unix milliseconds.
     pub expires_at: Option<u64>,
-    pub content: KeyContent,
+    pub content: KeyData,
 }
 
 #[derive(Clone, Debug)]
@@ -194,10 +194,10 @@ mod tests {
 
     #[test]
     fn a_fragment_survives_a_round_trip() {
-        let (text, entity) = (KeyContent::Text("v".into()), StoredEntity::default());
+        let (text, entity) = (KeyData::Text("v".into()), StoredEntity::default());
         let (mut one, mut other) = (FragmentWriter::default(), FragmentWriter::default());
         for (number, content, expires_at) in
-            [(0, text, Some(7)), (5, KeyContent::Entity(Rc::new(entity)), Some(8))]
+            [(0, text, Some(7)), (5, KeyData::Entity(Rc::new(entity)), Some(8))]
         {
             let database = Database::new(number).unwrap();
             let mut live = LiveKey { content, expires_at };

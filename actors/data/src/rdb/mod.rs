@@ -20,7 +20,7 @@ pub use writer::{FileChecksum, FragmentWriter, put_auxiliary};
 
 use crate::{
     common::number,
-    types::{Hash, KeyContent, List, Set, SortedSet, StoredEntity, Stream},
+    types::{Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream},
     value::CollectionType,
 };
 use bytes::Bytes;
@@ -81,7 +81,7 @@ enum Dialect {
 }
 
 /// A completely parsed value, which this store may not support.
-type Decoded = Result<KeyContent, UnsupportedValue>;
+type Decoded = Result<KeyData, UnsupportedValue>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadError {
@@ -106,7 +106,7 @@ impl std::fmt::Display for PayloadError {
 }
 
 #[must_use]
-pub fn dump(content: &mut KeyContent) -> Vec<u8> {
+pub fn dump(content: &mut KeyData) -> Vec<u8> {
     let mut out = Vec::new();
     write(content, &mut out);
     with_footer(out)
@@ -118,7 +118,7 @@ pub fn dump(content: &mut KeyContent) -> Vec<u8> {
 /// Redis's format can be several times as long as the stored value, and then does not fit into a
 /// message between nodes. Such a collection is dumped in its stored form.
 #[must_use]
-pub fn dump_within(content: &mut KeyContent, value_bytes: usize) -> Vec<u8> {
+pub fn dump_within(content: &mut KeyData, value_bytes: usize) -> Vec<u8> {
     let plain = dump(content);
     let index = (0..).zip(STORED_TYPES).find(|(_, kind)| Some(*kind) == content.kind());
     match index {
@@ -139,7 +139,7 @@ fn with_footer(mut out: Vec<u8>) -> Vec<u8> {
 }
 
 /// Decodes a `DUMP` payload from a trusted source, without a memory limit.
-pub fn restore(dumped: &Bytes) -> Result<KeyContent, PayloadError> {
+pub fn restore(dumped: &Bytes) -> Result<KeyData, PayloadError> {
     restore_within(dumped, usize::MAX)
 }
 
@@ -147,7 +147,7 @@ pub fn restore(dumped: &Bytes) -> Result<KeyContent, PayloadError> {
 ///
 /// Any format version is accepted, because type numbers keep their meaning and unknown types are
 /// refused.
-pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, PayloadError> {
+pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyData, PayloadError> {
     let (rest, sum) = dumped.split_last_chunk::<8>().ok_or(PayloadError::Checksum)?;
     let (body, version) = rest.split_last_chunk::<2>().ok_or(PayloadError::Checksum)?;
     if ![0, CHECKSUM.checksum(rest)].contains(&u64::from_le_bytes(*sum)) {
@@ -170,12 +170,12 @@ pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyContent, 
     }
 }
 
-fn read_stored(from: &mut Source, value_bytes: usize) -> Result<KeyContent, PayloadError> {
+fn read_stored(from: &mut Source, value_bytes: usize) -> Result<KeyData, PayloadError> {
     let kind = from.byte().and_then(|index| STORED_TYPES.get(usize::from(index)));
     match (kind, from.text()) {
         (_, Some(bytes)) if bytes.len() > value_bytes => Err(PayloadError::TooLarge),
         (Some(kind), Some(bytes)) if from.is_empty() => {
-            Ok(KeyContent::Packed(*kind, (&bytes[..]).into()))
+            Ok(KeyData::Packed(*kind, (&bytes[..]).into()))
         }
         _ => Err(PayloadError::Malformed),
     }
@@ -191,9 +191,9 @@ fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Decoded> {
     }
 }
 
-fn read_supported(kind: u8, from: &mut Source) -> Option<KeyContent> {
+fn read_supported(kind: u8, from: &mut Source) -> Option<KeyData> {
     Some(match kind {
-        TEXT => KeyContent::Text((&from.text()?[..]).into()),
+        TEXT => KeyData::Text((&from.text()?[..]).into()),
         LIST => {
             let count = from.length()?;
             list(from.texts(count)?)
@@ -247,11 +247,10 @@ fn read_supported(kind: u8, from: &mut Source) -> Option<KeyContent> {
                 STREAM_4 => 4,
                 _ => 5,
             };
-            KeyContent::Stream(Rc::new(stream::read(from, version)?))
+            KeyData::Stream(Rc::new(stream::read(from, version)?))
         }
         ENTITY => {
-            let mut content =
-                KeyContent::Packed(CollectionType::Entity, (&from.text()?[..]).into());
+            let mut content = KeyData::Packed(CollectionType::Entity, (&from.text()?[..]).into());
             content.collection::<StoredEntity>()?;
             content
         }
@@ -259,29 +258,29 @@ fn read_supported(kind: u8, from: &mut Source) -> Option<KeyContent> {
     })
 }
 
-fn list(elements: Vec<Bytes>) -> KeyContent {
-    KeyContent::List(Rc::new(elements.into_iter().collect()))
+fn list(elements: Vec<Bytes>) -> KeyData {
+    KeyData::List(Rc::new(elements.into_iter().collect()))
 }
 
-fn set(members: Vec<Bytes>) -> KeyContent {
-    KeyContent::Set(Rc::new(members.into_iter().collect()))
+fn set(members: Vec<Bytes>) -> KeyData {
+    KeyData::Set(Rc::new(members.into_iter().collect()))
 }
 
-fn hash(fields: Vec<Bytes>) -> Option<KeyContent> {
+fn hash(fields: Vec<Bytes>) -> Option<KeyData> {
     let (pairs, odd) = fields.as_chunks::<2>();
     let mut hash = Hash::default();
     for [field, value] in pairs {
         hash.insert(field.clone(), value.clone());
     }
-    odd.is_empty().then(|| KeyContent::Hash(Rc::new(hash)))
+    odd.is_empty().then(|| KeyData::Hash(Rc::new(hash)))
 }
 
-fn sorted_set(members: Vec<(Bytes, f64)>) -> Option<KeyContent> {
+fn sorted_set(members: Vec<(Bytes, f64)>) -> Option<KeyData> {
     let numbers = members.iter().all(|(_, score)| !score.is_nan());
-    numbers.then(|| KeyContent::SortedSet(Rc::new(members.into_iter().collect())))
+    numbers.then(|| KeyData::SortedSet(Rc::new(members.into_iter().collect())))
 }
 
-fn scored(parts: Vec<Bytes>) -> Option<KeyContent> {
+fn scored(parts: Vec<Bytes>) -> Option<KeyData> {
     let (pairs, odd) = parts.as_chunks::<2>();
     let read = |[member, score]: &[Bytes; 2]| Some((member.clone(), number::read_double(score)?));
     let members = pairs.iter().map(read).collect::<Option<Vec<_>>>()?;
@@ -322,8 +321,8 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Appends the type and the value.
-fn write(content: &mut KeyContent, out: &mut Vec<u8>) {
-    if let KeyContent::Text(value) = content {
+fn write(content: &mut KeyData, out: &mut Vec<u8>) {
+    if let KeyData::Text(value) = content {
         out.push(TEXT);
         put_text(out, value);
     } else if let Some(list) = content.collection::<List>() {

@@ -18,7 +18,7 @@ fn restored(hex: &str) -> crate::value::Datum {
 
 #[test]
 fn a_string_is_dumped_as_redis_does() {
-    let mut content = KeyContent::Text("hello".into());
+    let mut content = KeyData::Text("hello".into());
     let dumped = dump(&mut content);
     assert_eq!(&dumped[..8], b"\x00\x05hello\x0b");
     assert_eq!(restore(&dumped.into()).unwrap().store(None), content.store(None));
@@ -45,12 +45,12 @@ fn every_type_survives_a_round_trip() {
         [OutgoingMessage { to: "b".into(), message: "Add".into(), body: "1".into() }].into();
     let entity = StoredEntity { version: 2, state: "s".into(), outbox, ..StoredEntity::default() };
     for mut content in [
-        KeyContent::Entity(Rc::new(entity)),
-        KeyContent::List(Rc::new(list)),
-        KeyContent::Set(Rc::new(set)),
-        KeyContent::SortedSet(Rc::new(sorted)),
-        KeyContent::Hash(Rc::new(hash)),
-        KeyContent::Stream(Rc::new(stream)),
+        KeyData::Entity(Rc::new(entity)),
+        KeyData::List(Rc::new(list)),
+        KeyData::Set(Rc::new(set)),
+        KeyData::SortedSet(Rc::new(sorted)),
+        KeyData::Hash(Rc::new(hash)),
+        KeyData::Stream(Rc::new(stream)),
     ] {
         let back = restore(&dump(&mut content).into()).unwrap();
         assert_eq!(back.store(None), content.store(None), "{}", content.store(None).kind_name());
@@ -59,7 +59,7 @@ fn every_type_survives_a_round_trip() {
 
 #[test]
 fn a_damaged_dump_is_refused() {
-    let dumped = dump(&mut KeyContent::Text("hello".into()));
+    let dumped = dump(&mut KeyData::Text("hello".into()));
     for at in 0..dumped.len() {
         let mut bad = dumped.clone();
         bad[at] ^= 1;
@@ -72,7 +72,7 @@ fn a_damaged_dump_is_refused() {
 fn packed_forms_of_redis_are_read() {
     let list = |elements: &[&str]| {
         let list: List = elements.iter().map(|one| Bytes::from(one.to_string())).collect();
-        KeyContent::List(Rc::new(list)).store(None)
+        KeyData::List(Rc::new(list)).store(None)
     };
     // The footer: version 11 and a checksum of 0, which disables the check.
     let end = "0b000000000000000000";
@@ -85,12 +85,12 @@ fn payload(body: &[u8], version: u16) -> Bytes {
     [body, &version.to_le_bytes(), &[0; 8]].concat().into()
 }
 
-fn stored_bytes(content: &KeyContent) -> usize {
+fn stored_bytes(content: &KeyData) -> usize {
     content.store(None).value().unwrap().len()
 }
 
 /// The collections whose dumps are longest in relation to their stored form.
-fn densest() -> Vec<KeyContent> {
+fn densest() -> Vec<KeyData> {
     let mut stream = Stream::default();
     for millis in 1..5_000 {
         stream.append(EntryId { millis, number: 0 }, vec![Bytes::new(); 2]);
@@ -104,9 +104,9 @@ fn densest() -> Vec<KeyContent> {
     vec![
         list(vec![Bytes::new(); 30_000]),
         list(vec![Bytes::from(vec![b'x'; 100]); 300]),
-        KeyContent::Stream(Rc::new(stream)),
-        KeyContent::Stream(Rc::new(pending)),
-        KeyContent::Text((&[b'x'; 30_000][..]).into()),
+        KeyData::Stream(Rc::new(stream)),
+        KeyData::Stream(Rc::new(pending)),
+        KeyData::Text((&[b'x'; 30_000][..]).into()),
     ]
 }
 
@@ -129,7 +129,7 @@ fn a_stream_with_distant_ids_is_restored() {
     for id in [EntryId { millis: 1, number: 1 }, EntryId::LAST] {
         stream.append(id, vec!["f".into(), "v".into()]);
     }
-    let mut content = KeyContent::Stream(Rc::new(stream));
+    let mut content = KeyData::Stream(Rc::new(stream));
     assert_eq!(restore(&dump(&mut content).into()).unwrap().store(None), content.store(None));
 }
 

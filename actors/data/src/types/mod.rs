@@ -40,15 +40,15 @@ pub trait Collection: Clone + Default {
 
     fn is_empty(&self) -> bool;
 
-    fn into_content(this: Rc<Self>) -> KeyContent;
+    fn into_content(this: Rc<Self>) -> KeyData;
 
     /// The decoded collection in `content`, if it has this type.
-    fn of(content: &mut KeyContent) -> Option<&mut Rc<Self>>;
+    fn of(content: &mut KeyData) -> Option<&mut Rc<Self>>;
 }
 
 /// A key's value during an execution.
 #[derive(Clone, Debug)]
-pub enum KeyContent {
+pub enum KeyData {
     /// A string.
     Text(Value),
     /// A collection that has not been decoded yet.
@@ -61,19 +61,19 @@ pub enum KeyContent {
     Entity(Rc<Entity>),
 }
 
-impl KeyContent {
+impl KeyData {
     /// `None` for a string.
     #[must_use]
     pub fn kind(&self) -> Option<CollectionType> {
         match self {
-            KeyContent::Text(_) => None,
-            KeyContent::Packed(kind, _) => Some(*kind),
-            KeyContent::List(_) => Some(CollectionType::List),
-            KeyContent::Set(_) => Some(CollectionType::Set),
-            KeyContent::SortedSet(_) => Some(CollectionType::SortedSet),
-            KeyContent::Hash(_) => Some(CollectionType::Hash),
-            KeyContent::Stream(_) => Some(CollectionType::Stream),
-            KeyContent::Entity(_) => Some(CollectionType::Entity),
+            KeyData::Text(_) => None,
+            KeyData::Packed(kind, _) => Some(*kind),
+            KeyData::List(_) => Some(CollectionType::List),
+            KeyData::Set(_) => Some(CollectionType::Set),
+            KeyData::SortedSet(_) => Some(CollectionType::SortedSet),
+            KeyData::Hash(_) => Some(CollectionType::Hash),
+            KeyData::Stream(_) => Some(CollectionType::Stream),
+            KeyData::Entity(_) => Some(CollectionType::Entity),
         }
     }
 
@@ -81,14 +81,13 @@ impl KeyContent {
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
-            KeyContent::Text(_)
-            | KeyContent::Packed(..)
-            | KeyContent::Stream(_)
-            | KeyContent::Entity(_) => false,
-            KeyContent::List(list) => list.is_empty(),
-            KeyContent::Set(set) => set.is_empty(),
-            KeyContent::SortedSet(set) => set.is_empty(),
-            KeyContent::Hash(hash) => hash.is_empty(),
+            KeyData::Text(_) | KeyData::Packed(..) | KeyData::Stream(_) | KeyData::Entity(_) => {
+                false
+            }
+            KeyData::List(list) => list.is_empty(),
+            KeyData::Set(set) => set.is_empty(),
+            KeyData::SortedSet(set) => set.is_empty(),
+            KeyData::Hash(hash) => hash.is_empty(),
         }
     }
 
@@ -101,22 +100,22 @@ impl KeyContent {
             Datum::Packed { kind: T::KIND, value: bytes.into_value(), expires_at }
         }
         match self {
-            KeyContent::Text(value) => Datum::Live { value: value.clone(), expires_at },
-            KeyContent::Packed(kind, value) => {
+            KeyData::Text(value) => Datum::Live { value: value.clone(), expires_at },
+            KeyData::Packed(kind, value) => {
                 Datum::Packed { kind: *kind, value: value.clone(), expires_at }
             }
-            KeyContent::List(list) => packed(&**list, expires_at),
-            KeyContent::Set(set) => packed(&**set, expires_at),
-            KeyContent::SortedSet(set) => packed(&**set, expires_at),
-            KeyContent::Hash(hash) => packed(&**hash, expires_at),
-            KeyContent::Stream(stream) => packed(&**stream, expires_at),
-            KeyContent::Entity(entity) => packed(&**entity, expires_at),
+            KeyData::List(list) => packed(&**list, expires_at),
+            KeyData::Set(set) => packed(&**set, expires_at),
+            KeyData::SortedSet(set) => packed(&**set, expires_at),
+            KeyData::Hash(hash) => packed(&**hash, expires_at),
+            KeyData::Stream(stream) => packed(&**stream, expires_at),
+            KeyData::Entity(entity) => packed(&**entity, expires_at),
         }
     }
 
     /// The collection, if it has type `T`. It is decoded on first use.
     pub fn collection<T: Collection>(&mut self) -> Option<&mut Rc<T>> {
-        if let KeyContent::Packed(kind, value) = self
+        if let KeyData::Packed(kind, value) = self
             && *kind == T::KIND
         {
             *self = T::into_content(Rc::new(T::read(Unpacker::new(value))?));
@@ -128,7 +127,7 @@ impl KeyContent {
 /// The value and expiry of an existing key.
 #[derive(Clone, Debug)]
 pub struct LiveKey {
-    pub content: KeyContent,
+    pub content: KeyData,
     pub expires_at: Option<WallMillis>,
 }
 
@@ -137,9 +136,9 @@ impl LiveKey {
     #[must_use]
     pub fn of(datum: &Datum) -> Option<LiveKey> {
         let (content, expires_at) = match datum {
-            Datum::Live { value, expires_at } => (KeyContent::Text(value.clone()), *expires_at),
+            Datum::Live { value, expires_at } => (KeyData::Text(value.clone()), *expires_at),
             Datum::Packed { kind, value, expires_at } => {
-                (KeyContent::Packed(*kind, value.clone()), *expires_at)
+                (KeyData::Packed(*kind, value.clone()), *expires_at)
             }
             Datum::Tombstone { .. } => return None,
             // `Locked` is never nested.
@@ -166,13 +165,13 @@ macro_rules! collections {
                 self.len() == 0
             }
 
-            fn into_content(this: Rc<$name>) -> KeyContent {
-                KeyContent::$name(this)
+            fn into_content(this: Rc<$name>) -> KeyData {
+                KeyData::$name(this)
             }
 
-            fn of(content: &mut KeyContent) -> Option<&mut Rc<$name>> {
+            fn of(content: &mut KeyData) -> Option<&mut Rc<$name>> {
                 match content {
-                    KeyContent::$name(this) => Some(this),
+                    KeyData::$name(this) => Some(this),
                     _ => None,
                 }
             }

@@ -1,7 +1,7 @@
 //! The entity registry: the entity types of a node, their messages, and the handler interface.
 
 use super::{
-    KeyContent, MessageStats, StoredEntity,
+    KeyData, MessageStats, StoredEntity,
     entity::{OutgoingMessage, Timer},
 };
 use crate::{
@@ -42,7 +42,7 @@ impl MessageType {
 pub enum Waiter {
     /// No work, as in a simulation or the checker. There is no limit.
     #[default]
-    Nobody,
+    Unlimited,
     /// All requests on a shared thread.
     Thread,
     /// Like `Thread`, but another node did not answer this message, so the handler may hang.
@@ -145,7 +145,7 @@ pub struct EntityTypes {
 
 impl EntityTypes {
     /// The empty registry.
-    pub const NONE: EntityTypes = EntityTypes { table: None, waiter: Waiter::Nobody };
+    pub const NONE: EntityTypes = EntityTypes { table: None, waiter: Waiter::Unlimited };
 
     /// Builds a registry. Its memory is never freed.
     ///
@@ -173,7 +173,7 @@ impl EntityTypes {
             }
         }
         let table = (!table.is_empty()).then(|| &*Box::leak(Box::new(table)));
-        Ok(EntityTypes { table, waiter: Waiter::Nobody })
+        Ok(EntityTypes { table, waiter: Waiter::Unlimited })
     }
 
     /// Limits how long handlers may block a node's shared threads.
@@ -210,7 +210,7 @@ impl EntityTypes {
             Datum::Packed { kind, value, .. } => (*kind, value.clone()),
             Datum::Live { .. } | Datum::Tombstone { .. } => return None,
         };
-        let mut content = KeyContent::Packed(kind, value);
+        let mut content = KeyData::Packed(kind, value);
         let entity = content.collection::<StoredEntity>()?;
         let known = names(key).and_then(|(name, _)| self.find(name));
         let state = known.and_then(|known| (known.show)(entity.version, &entity.state));

@@ -65,7 +65,7 @@ pub fn fingerprint(datum: Option<&Datum>, version: u64) -> u64 {
 
 /// Whether a [`fingerprint`] is that of a tombstone.
 #[must_use]
-pub fn is_of_tombstone(fingerprint: u64) -> bool {
+pub fn is_tombstone_fingerprint(fingerprint: u64) -> bool {
     fingerprint & DELETED != 0
 }
 

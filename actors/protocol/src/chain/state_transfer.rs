@@ -28,7 +28,7 @@ use crate::{
     },
     record::{Key, Record, ballot::Stamp, stamp_of},
     register::{
-        catchup::{ASK_TIMEOUT, DISK_FULL_RETRY_EVERY, LIST_ROWS},
+        catchup::{DISK_FULL_RETRY_EVERY, LIST_ROWS, RPC_TIMEOUT},
         digest,
     },
     ring::NodeId,
@@ -211,7 +211,7 @@ impl RangeChain {
 
     fn start_rpc(&mut self, core: &mut Core, now: Time) -> RpcId {
         self.copy.rpc = core.next_rpc();
-        self.copy.until = now + ASK_TIMEOUT;
+        self.copy.until = now + RPC_TIMEOUT;
         self.copy.rpc
     }
 

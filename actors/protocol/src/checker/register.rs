@@ -22,15 +22,15 @@ pub struct ObservedOp {
 }
 
 /// A key's value and, for a collection, its type. `None` if the key does not exist.
-pub type Content = Option<(Value, Option<CollectionType>)>;
+pub type KeyContents = Option<(Value, Option<CollectionType>)>;
 
-fn string(value: Value) -> Content {
+fn string(value: Value) -> KeyContents {
     Some((value, None))
 }
 
 impl Model for Register {
     type Op = ObservedOp;
-    type State = Content;
+    type State = KeyContents;
 
     fn initial(&self) -> Self::State {
         None

@@ -112,7 +112,7 @@ macro_rules! messages {
             /// The message's metric label.
             #[must_use]
             #[inline]
-            pub fn family(&self) -> MessageClass {
+            pub fn class(&self) -> MessageClass {
                 match self {
                     $(Message::$name(_) => MessageClass::$class,)+
                 }

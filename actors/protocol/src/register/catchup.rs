@@ -58,7 +58,7 @@ const COMPARISONS_MAX: u32 = 32;
 pub const REPAIRS_MAX: usize = 16;
 
 /// Timeout of a request for digests, a listing or records.
-pub const ASK_TIMEOUT: Duration = Duration::from_millis(1_000);
+pub const RPC_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Pause before an incomplete pass is retried.
 pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
@@ -205,7 +205,7 @@ impl CatchUp {
             }
             CatchUpStage::Listing { .. } => self.give_up_range(now, out),
             // Repairs have their own deadlines, and always end.
-            CatchUpStage::Copying { from: None, .. } => self.until = now + ASK_TIMEOUT,
+            CatchUpStage::Copying { from: None, .. } => self.until = now + RPC_TIMEOUT,
             CatchUpStage::Copying { .. } => self.give_up_range(now, out),
         }
     }
@@ -274,7 +274,7 @@ impl CatchUp {
 
     fn start_rpc(&mut self, now: Time) -> RpcId {
         self.rpc.n += 1;
-        self.until = now + ASK_TIMEOUT;
+        self.until = now + RPC_TIMEOUT;
         self.rpc
     }
 
@@ -423,7 +423,7 @@ impl CatchUp {
         if let Some((source, keys)) = self.wanted.iter().find(|(_, keys)| !keys.is_empty()) {
             let source = *source;
             self.rpc.n += 1;
-            self.until = now + ASK_TIMEOUT;
+            self.until = now + RPC_TIMEOUT;
             (*rpc, *from) = (self.rpc, Some(source));
             let fetch = Fetch { rpc: self.rpc, keys: keys.keys().cloned().collect() };
             out.push(Step::Send { to: source, message: fetch.into() });
@@ -431,7 +431,7 @@ impl CatchUp {
         }
         self.wanted.clear();
         if !self.repairing.is_empty() {
-            self.until = now + ASK_TIMEOUT;
+            self.until = now + RPC_TIMEOUT;
             return;
         }
         match (*next, *to) {

@@ -32,7 +32,7 @@ use crate::{
 use simpledynamo_data::value::intent::LOCKED_PRESENT;
 use std::{collections::BTreeMap, time::Duration};
 
-use super::catchup::{ASK_TIMEOUT, LIST_ROWS};
+use super::catchup::{LIST_ROWS, RPC_TIMEOUT};
 
 /// Pause between pages. The resulting 2,000 rows per second cost about 1 % of a core.
 pub const PAGE_EVERY: Duration = Duration::from_millis(250);
@@ -265,7 +265,7 @@ impl Sweep {
 
     fn start_rpc(&mut self, now: Now) -> RpcId {
         self.rpc.n += 1;
-        self.until = now.mono + ASK_TIMEOUT;
+        self.until = now.mono + RPC_TIMEOUT;
         self.rpc
     }
 

@@ -320,7 +320,7 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
                     // The younger of two reservations yields, which prevents a deadlock.
                     gives_up |= reservation.yields_to(txn);
                     left.push(key.clone());
-                    conflicts.push(Conflict { key, txn, first });
+                    conflicts.push(Conflict { key, txn, primary: first });
                 }
                 _ => gives_up = true,
             }
@@ -358,7 +358,7 @@ pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<Key
                 }
                 KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
                     left.push(key.clone());
-                    busy.push(Conflict { key, txn, first });
+                    busy.push(Conflict { key, txn, primary: first });
                 }
                 KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
                     return Err("ERR a key's coordinator does not support transactions".into());
@@ -452,7 +452,7 @@ async fn vote(
     if votes.contains(&Vote::No) {
         let conflicts = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
             KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
-                Some(Conflict { key: key.clone(), txn, first })
+                Some(Conflict { key: key.clone(), txn, primary: first })
             }
             _ => None,
         });

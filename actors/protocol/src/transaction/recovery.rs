@@ -23,7 +23,7 @@ pub struct Conflict {
     pub key: Key,
     pub txn: TxnId,
     /// The attempt's primary key, whose intent lists all its keys.
-    pub first: Key,
+    pub primary: Key,
 }
 
 /// Counts a request's conflicts with each attempt. Only an attempt that persists needs recovery.
@@ -40,24 +40,24 @@ impl ConflictTracker {
         conflicts: Vec<Conflict>,
     ) -> bool {
         let mut attempts: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
-        for Conflict { key, txn, first } in conflicts {
-            attempts.entry(txn).or_insert((first, Vec::new())).1.push(key);
+        for Conflict { key, txn, primary: primary } in conflicts {
+            attempts.entry(txn).or_insert((primary, Vec::new())).1.push(key);
         }
         let mut others = Vec::new();
-        for (txn, (first, blocked)) in attempts {
+        for (txn, (primary, blocked)) in attempts {
             let times = self.0.entry(txn).or_default();
             *times += 1;
             if times.is_multiple_of(CONFLICTS_BEFORE_RECOVERY) {
-                resolve(registers, txn, &first, &blocked).await;
+                resolve(registers, txn, &primary, &blocked).await;
             } else {
-                others.push((txn, first, blocked));
+                others.push((txn, primary, blocked));
             }
         }
         let has_time = registers.back_off(tries).await;
         if !has_time {
             // Recover the rest now: on a slow system, requests may never get enough tries.
-            for (txn, first, blocked) in others {
-                resolve(registers, txn, &first, &blocked).await;
+            for (txn, primary, blocked) in others {
+                resolve(registers, txn, &primary, &blocked).await;
             }
         }
         has_time
@@ -81,9 +81,9 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
 }
 
 /// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it.
-async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &[Key]) {
+async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked: &[Key]) {
     let known_keys: Vec<Key> =
-        BTreeSet::from_iter(blocked.iter().chain([first])).into_iter().cloned().collect();
+        BTreeSet::from_iter(blocked.iter().chain([primary])).into_iter().cloned().collect();
     if txn.is_reservation() {
         // A reservation has no outcome. Its primary key lists the other keys when it is released.
         for answer in release(registers, txn, &known_keys).await {
@@ -94,7 +94,7 @@ async fn resolve(registers: &impl Registers, txn: TxnId, first: &Key, blocked: &
         return;
     }
     let mut answers =
-        step_all(registers, std::slice::from_ref(first), |_| TxnStep::Settle(txn)).await;
+        step_all(registers, std::slice::from_ref(primary), |_| TxnStep::Settle(txn)).await;
     let (keys, committed) = match answers.pop() {
         Some(KeyAnswer::Txn(TxnReply::Yes { keys, finished: true })) => (keys, true),
         Some(KeyAnswer::Txn(TxnReply::Yes { keys, .. })) => {

@@ -3,7 +3,7 @@
 
 use simpledynamo_protocol::{
     message::{AskDigests, Digests, Message},
-    register::catchup::{ASK_TIMEOUT, CatchUp, Step},
+    register::catchup::{CatchUp, RPC_TIMEOUT, Step},
     ring::{NodeId, Ring},
     time::Time,
 };
@@ -61,7 +61,7 @@ fn a_silent_peer_is_not_taken_for_a_learner() {
     catch_up.start(Time(0), &mut steps);
     let mut now = Time(0);
     for _ in 0..10 {
-        now = now + ASK_TIMEOUT;
+        now = now + RPC_TIMEOUT;
         catch_up.wake(now, &mut steps);
     }
     assert!(!steps.iter().any(is_in_sync));

@@ -9,7 +9,7 @@ use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
         database::Database,
-        intent::{Intent, LockedKey, TxnId, is_of_tombstone},
+        intent::{Intent, LockedKey, TxnId, is_tombstone_fingerprint},
     },
 };
 use simpledynamo_protocol::{
@@ -101,7 +101,7 @@ impl Scenario {
     fn answer(&self, key: Key, mut command: Command) -> KeyAnswer {
         if let Command::Step(step) = &mut command
             && let TxnStep::Vote { seen, intent } = &mut **step
-            && is_of_tombstone(*seen)
+            && is_tombstone_fingerprint(*seen)
             && !intent.txn.is_reservation()
         {
             match self.fingerprints {

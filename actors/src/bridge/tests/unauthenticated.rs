@@ -35,7 +35,7 @@ fn other_protocols_are_closed_without_an_answer() {
             let mut stream = reach(&net, 2).await.unwrap();
             stream.write_all(greeting).await.unwrap();
             assert_eq!(closed(&mut stream).await, b"");
-            until(|| two.counters().strangers == count).await;
+            until(|| two.counters().unauthenticated == count).await;
         }
         assert_eq!(at_two.met(), []);
     });
@@ -50,7 +50,7 @@ fn oversized_and_unreadable_hellos_are_closed() {
             let mut stream = reach(&net, 2).await.unwrap();
             stream.write_all(&[&MAGIC, rest].concat()).await.unwrap();
             assert_eq!(closed(&mut stream).await, b"");
-            until(|| two.counters().strangers == count).await;
+            until(|| two.counters().unauthenticated == count).await;
         }
         let mut stream = reach(&net, 2).await.unwrap();
         stream.write_all(b"SDYN\x01\x00\x03").await.unwrap();
@@ -69,7 +69,7 @@ fn silent_connection_is_closed_after_the_timeout() {
         slow.write_all(b"SDYN").await.unwrap();
         closed(&mut silent).await;
         closed(&mut slow).await;
-        until(|| two.counters().strangers == 2).await;
+        until(|| two.counters().unauthenticated == 2).await;
     });
 }
 

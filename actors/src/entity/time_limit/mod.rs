@@ -56,7 +56,7 @@ pub(super) fn with_time_limit(
     let (stats, name) = (&handling.message.figures, handling.message.name);
     let (pace, now) = (stats.pace.load(Relaxed), millis(Instant::now()));
     match handling.waiter {
-        Waiter::Nobody => handler(handling),
+        Waiter::Unlimited => handler(handling),
         Waiter::Thread if pace == QUICK => run_inline(type_name, handling, handler),
         Waiter::Thread | Waiter::ThreadInDoubt if pace > now.max(QUICK) => Err(HandlingError::Slow),
         Waiter::Thread | Waiter::ThreadInDoubt => {
@@ -194,7 +194,7 @@ impl HandlerWork {
     fn execute(&self, handler: Handler) -> Result<Handled, HandlingError> {
         let HandlerWork { name, now, state, body, form, message } = self;
         let state = state.as_ref().map(|(version, state)| (*version, state));
-        let (now, form, waiter) = (*now, *form, Waiter::Nobody);
+        let (now, form, waiter) = (*now, *form, Waiter::Unlimited);
         handler(&Handling { name, now, state, body, form, message, waiter })
     }
 }

@@ -49,11 +49,15 @@ impl Handler<ExportKeys> for Scan {
                         chosen.push((key, record.datum));
                     }
                 }
-                let mut doubtful = merged.doubtful;
-                doubtful.extend(live.into_keys());
-                doubtful.sort_by_cached_key(|key| Position::of(key));
+                let mut needs_quorum_read = merged.needs_quorum_read;
+                needs_quorum_read.extend(live.into_keys());
+                needs_quorum_read.sort_by_cached_key(|key| Position::of(key));
                 let next = merged.next.or_else(|| to.checked_add(1));
-                Ok(ExportPage { chosen, doubtful, next: next.filter(|next| *next <= request.to) })
+                Ok(ExportPage {
+                    chosen,
+                    needs_quorum_read,
+                    next: next.filter(|next| *next <= request.to),
+                })
             };
             page.into_actor(scan)
         });

@@ -210,10 +210,10 @@ impl Handler<ScanPage> for Scan {
         Box::pin(async move {
             let merged = MergedListing::of(listings.await?, wall);
             let mut keys: Vec<Key> = merged.live.into_iter().map(|(key, _)| key).collect();
-            let mut doubtful = stream::iter(merged.doubtful)
+            let mut needs_quorum_read = stream::iter(merged.needs_quorum_read)
                 .map(|key| exists(&routers, &transactions, key))
                 .buffer_unordered(DOUBTFUL_CONCURRENCY);
-            while let Some(key) = doubtful.try_next().await? {
+            while let Some(key) = needs_quorum_read.try_next().await? {
                 keys.extend(key);
             }
             keys.sort_by_cached_key(|key| Position::of(key));
@@ -282,7 +282,7 @@ struct MergedListing {
     /// Live keys on whose stamp all listings agree, sorted by key.
     live: Vec<(Key, Stamp)>,
     /// Keys on which the listings disagree, or that have an intent.
-    doubtful: Vec<Key>,
+    needs_quorum_read: Vec<Key>,
     /// Where the shortest listing ends.
     next: Option<u64>,
 }
@@ -298,18 +298,20 @@ impl MergedListing {
                 seen.entry(row.key).or_default().push((row.stamp, is_live));
             }
         }
-        let (mut live, mut doubtful) = (Vec::new(), Vec::new());
+        let (mut live, mut needs_quorum_read) = (Vec::new(), Vec::new());
         for (key, states) in seen {
             let agreed =
                 states.len() == replicas && states.windows(2).all(|two| two.first() == two.last());
             match states.first() {
-                _ if states.iter().any(|(_, is_live)| is_live.is_none()) => doubtful.push(key),
+                _ if states.iter().any(|(_, is_live)| is_live.is_none()) => {
+                    needs_quorum_read.push(key)
+                }
                 Some((stamp, Some(true))) if agreed => live.push((key, *stamp)),
                 _ if agreed || states.iter().all(|(_, is_live)| *is_live == Some(false)) => {}
-                _ => doubtful.push(key),
+                _ => needs_quorum_read.push(key),
             }
         }
-        MergedListing { live, doubtful, next }
+        MergedListing { live, needs_quorum_read, next }
     }
 }
 

@@ -46,7 +46,8 @@ pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let name = Value::from(&call.key(key)?[..]);
     // Informs this node's replica; the wait queue informs the other nodes. Sending fails only if
     // there is no receiver.
-    let _ = call.shared.node.news.send(News { topic: Topic::Awaited, name, body: "".into() });
+    let _ =
+        call.shared.node.notifications.send(News { topic: Topic::Awaited, name, body: "".into() });
     let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCH_TIMEOUT);
     start(call, plan, owned(call.args))
 }

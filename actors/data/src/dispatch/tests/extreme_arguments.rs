@@ -241,7 +241,7 @@ fn a_transaction_that_multiplies_its_keys_is_refused() {
 fn restore_accepts_a_payload_longer_than_the_largest_value() {
     let mut exec = Execution::new(Context::new(0, LARGE), 0);
     exec.load("k".into(), None, 0);
-    let mut content = crate::types::KeyContent::Text(vec![b'x'; LARGE].into());
+    let mut content = crate::types::KeyData::Text(vec![b'x'; LARGE].into());
     let args = ["RESTORE".into(), "k".into(), "0".into(), crate::rdb::dump(&mut content).into()];
     assert_eq!(exec.execute(&args), Ok(crate::frame::Frame::Ok));
     assert_eq!(exec.changes(), Ok(vec![("k".into(), content.store(None))]));
