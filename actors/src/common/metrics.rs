@@ -54,7 +54,7 @@ pub const COMMANDS: [&str; 31] = [
     "bitmap",
     "hash",
     "list",
-    "set",
+    "sets",
     "sorted-set",
     "geo",
     "hyperloglog",
@@ -309,6 +309,8 @@ impl From<&Command> for CommandKind {
             Command::Step(_) => COMMANDS.len() - 1,
             Command::Call(call) => {
                 let group = call.spec().map_or("generic", |spec| spec.group);
+                // The label "set" belongs to the command SET.
+                let group = if group == "set" { "sets" } else { group };
                 let groups = COMMANDS.iter().skip(GROUPS);
                 GROUPS
                     + groups
@@ -376,6 +378,11 @@ impl RoundClassifier {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn command_labels_are_distinct() {
+        assert_eq!(std::collections::BTreeSet::from(COMMANDS).len(), COMMANDS.len());
+    }
 
     #[test]
     fn buckets_are_contiguous() {
