@@ -316,11 +316,11 @@ async fn reserve(registers: &impl Registers, keys: &[Key]) -> Option<TxnId> {
         for (key, answer) in std::mem::take(&mut left).into_iter().zip(answers) {
             match answer {
                 KeyAnswer::Txn(TxnReply::Yes { .. }) => {}
-                KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
                     // The younger of two reservations yields, which prevents a deadlock.
                     gives_up |= reservation.yields_to(txn);
                     left.push(key.clone());
-                    conflicts.push(Conflict { key, txn, primary: first });
+                    conflicts.push(Conflict { key, txn, primary });
                 }
                 _ => gives_up = true,
             }
@@ -356,9 +356,9 @@ pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<Key
                 KeyAnswer::Txn(TxnReply::Found { datum, version }) => {
                     seen.insert(key, (datum, version));
                 }
-                KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
+                KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
                     left.push(key.clone());
-                    busy.push(Conflict { key, txn, primary: first });
+                    busy.push(Conflict { key, txn, primary });
                 }
                 KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
                     return Err("ERR a key's coordinator does not support transactions".into());
@@ -451,8 +451,8 @@ async fn vote(
     }
     if votes.contains(&Vote::No) {
         let conflicts = keys.iter().zip(answers).filter_map(|(key, answer)| match answer {
-            KeyAnswer::Txn(TxnReply::Busy { txn, primary: first }) => {
-                Some(Conflict { key: key.clone(), txn, primary: first })
+            KeyAnswer::Txn(TxnReply::Busy { txn, primary }) => {
+                Some(Conflict { key: key.clone(), txn, primary })
             }
             _ => None,
         });

@@ -40,7 +40,7 @@ impl ConflictTracker {
         conflicts: Vec<Conflict>,
     ) -> bool {
         let mut attempts: BTreeMap<TxnId, (Key, Vec<Key>)> = BTreeMap::new();
-        for Conflict { key, txn, primary: primary } in conflicts {
+        for Conflict { key, txn, primary } in conflicts {
             attempts.entry(txn).or_insert((primary, Vec::new())).1.push(key);
         }
         let mut others = Vec::new();
