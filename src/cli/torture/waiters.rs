@@ -26,7 +26,8 @@ pub(super) async fn run(mut local: LoadClient, mut remote: LoadClient) {
         local.go_to_any();
         remote.go_to_any();
         // In a short run, faults may have interrupted every round so far.
-        let retry = !checked && round < RETRIES && shared.time_is_over();
+        let undecided = !checked && shared.events.violations() == 0;
+        let retry = undecided && round < RETRIES && shared.time_is_over();
         if !(shared.running() || retry) || !local.connected().await {
             return;
         }

@@ -43,22 +43,21 @@ pub(super) fn send(world: &World, node: NodeId, body: &str) -> Option<SentScript
 pub(super) fn check(case: &Case, world: &World, state: &mut InjectorState) -> Result<u64, String> {
     let mut stopped = 0;
     for SentScript { sent_at, mut result } in std::mem::take(&mut state.scripts) {
-        let Ok(Completed { op, verdict, .. }) = result.try_recv() else { continue };
-        if let Verdict::Reply(reply) = verdict {
-            if !is_over_budget(&reply) {
-                return Err(format!("the hostile script {op} was not stopped: {reply:?}"));
-            }
-            stopped += 1;
+        let Ok(Completed { op, verdict, took }) = result.try_recv() else { continue };
+        let end = sent_at + micros(took);
+        let healthy = availability::guarantees_replies(case)
+            && !case.config.uneven_limits
+            && !world.ids().iter().any(|node| state.disturbed.within(*node, 0, end));
+        match verdict {
+            Verdict::Reply(reply) if is_over_budget(&reply) => stopped += 1,
+            Verdict::NotApplied(_) | Verdict::DiskFull(_) | Verdict::Unknown if !healthy => {}
+            other => return Err(format!("the hostile script {op} ended with {other:?}")),
         }
         // A hedge or a fault is a legitimate reason for a second attempt.
         let hedge_at = sent_at + micros(case.config.hedge_after);
-        let disturbed = world.ids().iter().any(|node| state.disturbed.within(*node, 0, hedge_at));
         let wire = world.wire.borrow();
         let attempts = wire.over_budget.range((op, 0)..=(op, u32::MAX));
-        if attempts.filter(|(_, at)| **at < hedge_at).count() > 1
-            && !disturbed
-            && availability::guarantees_replies(case)
-        {
+        if healthy && attempts.filter(|(_, at)| **at < hedge_at).count() > 1 {
             return Err(format!("the hostile script {op} was retried after it was stopped"));
         }
     }
