@@ -217,6 +217,10 @@ impl Case {
         // Counts the nodes that were still learners when the clients finished.
         injector.poll(t);
         outcome.relearned = injector.state.borrow().relearned;
+        if !injector.state.borrow().scripts.is_empty() {
+            // No client waits for a script, so the last one may still be in flight.
+            t.advance(self.config.deadline).map_err(|failure| (Broke::Convergence, failure))?;
+        }
         let stopped = scripts::check(self, t, &mut injector.state.borrow_mut())
             .map_err(|text| (Broke::Invariant, Failure { text }))?;
         outcome.faults.extend((stopped > 0).then_some(("hostile script", stopped)));
