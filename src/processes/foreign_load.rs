@@ -33,6 +33,14 @@ pub fn host_is_busy() -> bool {
     Ticks::now().zip(before).is_some_and(|(now, before)| now.taken_since(&before) > 0.5)
 }
 
+/// Returns lines for `cluster.toml` with longer timeouts if [`host_is_busy`], and no lines
+/// otherwise. With the default timeouts, nodes on a busy host constantly suspect each other.
+#[must_use]
+pub fn timeouts_for_this_host() -> &'static str {
+    let longer = "request_timeout = \"500ms\"\nhedge_after = \"250ms\"\ndeadline = \"5s\"\n";
+    if host_is_busy() { longer } else { "" }
+}
+
 /// Processor times at one moment, in clock ticks.
 #[derive(Default)]
 pub(super) struct Ticks {

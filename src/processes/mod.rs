@@ -38,7 +38,7 @@ use crate::common::out;
 use clients::{ClientGroup, Connections, work};
 pub use faults::Ring;
 use fleet::{Fleet, FleetConfig, IDS, POLL_INTERVAL, WAIT_TIMEOUT};
-pub use foreign_load::host_is_busy;
+pub use foreign_load::{host_is_busy, timeouts_for_this_host};
 use simpledynamo_actors::harness::{
     Asker, Cluster, Disk, Failure, Faults, Held, Id, Mix, Pairs, Rng, seed_or,
 };

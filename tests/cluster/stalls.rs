@@ -1,15 +1,10 @@
 //! Runs scenarios on processes whose single requests must succeed, unless the host stalls.
 
-use simpledynamo::processes::{Config, Processes, host_is_busy};
+use simpledynamo::processes::{Config, Processes, timeouts_for_this_host};
 use simpledynamo_actors::harness::{Cluster, Failure, play, seed_or};
 
 /// Attempts of a scenario that stalls interrupt.
 const TRIES: usize = 3;
-
-/// Timeouts for a busy host. With the defaults its nodes would constantly suspect each other, and a
-/// scenario would take ten times as long.
-const LONGER_TIMEOUTS: &str =
-    "request_timeout = \"500ms\"\nhedge_after = \"250ms\"\ndeadline = \"5s\"\n";
 
 /// Runs a scenario on a new cluster. `settings` are lines for `cluster.toml`.
 ///
@@ -22,7 +17,7 @@ pub(crate) fn play_unless_stalled(
 ) -> Result<(), Failure> {
     for _ in 0..TRIES {
         let mut interrupted = false;
-        let timeouts = if host_is_busy() { LONGER_TIMEOUTS } else { "" };
+        let timeouts = timeouts_for_this_host();
         let config =
             Config { settings: format!("{timeouts}{settings}"), ..Config::new(seed_or(seed)) };
         play(config.start_beside_others(), |t| match scenario(t) {

@@ -232,7 +232,10 @@ async fn supervise(arguments: &TortureArguments) -> Result<(), Failure> {
         Strategy::Quorum => "quorum",
         Strategy::Chain => "chain",
     };
-    let settings = format!("replication = \"{replication}\"\nworkers = {}\n", arguments.workers);
+    let timeouts =
+        if arguments.excuse_stalls { crate::processes::timeouts_for_this_host() } else { "" };
+    let workers = arguments.workers;
+    let settings = format!("{timeouts}replication = \"{replication}\"\nworkers = {workers}\n");
     let (name, ids) = ("torture", IDS.to_vec());
     let mut fleet = Fleet::new(FleetConfig { name, program, ids, settings, seed })?;
     let end = match shared_state(arguments, seed, &fleet) {
