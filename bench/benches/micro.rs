@@ -23,7 +23,7 @@ const ME: NodeId = NodeId(5554);
 const PEER: NodeId = NodeId(5556);
 /// The frame limit of the default configuration.
 const FRAME_BYTES: usize = 2 << 20;
-/// Messages sent to an actor per iteration.
+/// The number of messages sent to an actor per iteration.
 const HOPS: usize = 1_000;
 
 fn main() {
@@ -65,7 +65,7 @@ fn codec_decode_accept(bencher: Bencher) {
     bencher.with_inputs(input).bench_local_values(|mut frame| decoder.decode(&mut frame));
 }
 
-/// Paxos phase two at a replica, for a new version of an existing key.
+/// Measures Paxos phase two at a replica, for a new version of an existing key.
 #[divan::bench]
 fn acceptor_accept(bencher: Bencher) {
     let mut acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
@@ -78,7 +78,7 @@ fn acceptor_accept(bencher: Bencher) {
     });
 }
 
-/// Paxos phase one at a replica, with a higher ballot each time.
+/// Measures Paxos phase one at a replica, with a higher ballot each time.
 #[divan::bench]
 fn acceptor_prepare(bencher: Bencher) {
     let mut acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
@@ -93,7 +93,7 @@ fn acceptor_prepare(bencher: Bencher) {
     });
 }
 
-/// A read at a replica whose stamp the caller already has.
+/// Measures a read at a replica when the caller already has a record with the same stamp.
 #[divan::bench]
 fn acceptor_query(bencher: Bencher) {
     let acceptor = Acceptor::new(ME, AcceptorState::default(), VoterState::Voter);
@@ -107,7 +107,6 @@ fn acceptor_query(bencher: Bencher) {
     });
 }
 
-/// A pipeline of 16 copies of a command.
 fn commands(one: &[u8]) -> BytesMut {
     let bytes = one.repeat(16);
     bytes.as_slice().into()
@@ -163,7 +162,7 @@ impl Handler<Hop> for Counter {
     }
 }
 
-/// Time from `do_send` to the handler, for a thousand consecutive messages.
+/// Measures the time from `do_send` to the handler, for a thousand consecutive messages.
 #[divan::bench]
 fn mailbox_1000_hops(bencher: Bencher) {
     let system = actix_rt::System::new();

@@ -12,12 +12,12 @@ use simpledynamo_actors::{
 };
 use std::{process::ExitCode, time::Duration};
 
-/// Counted operations per client. As many run first as a warm-up, because the first write of a key
-/// takes an extra round.
+/// The number of measured operations per client. The same number runs first as a warm-up, because
+/// the first write of a key takes an extra round trip.
 const OPERATIONS: u64 = 100;
 /// Keys per client. Clients share no keys.
 const KEYS: u64 = 5;
-/// Simulated time without clients.
+/// The simulated time without clients, during which background traffic is measured.
 const REST: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
@@ -54,7 +54,7 @@ fn measure(system: &str, replication: Replication, nodes: u32) -> Result<(), Fai
     Ok(())
 }
 
-/// Returns the messages per operation, without background traffic.
+/// Runs the clients, and returns the messages per operation minus the background traffic.
 fn messages(cluster: &mut Sim, mix: Mix, nodes: u32, idle: f64) -> Result<f64, Failure> {
     let (sent, since) = (cluster.traffic().sent, cluster.elapsed());
     // One client per node, so that every node receives requests.

@@ -21,7 +21,7 @@ use tokio::{task::spawn_local, time::sleep};
 
 /// How often connections are checked for timeouts.
 const SWEEP: Duration = Duration::from_millis(20);
-/// How long the drain waits beyond the clients' timeout.
+/// How long a run waits for its last replies, in addition to the clients' timeout.
 const GRACE: Duration = Duration::from_millis(500);
 
 /// State shared by all clients of a run.
@@ -46,7 +46,7 @@ impl Run {
         }
     }
 
-    /// Whether the address belongs to a server other than the fault's victim.
+    /// Whether the server at `address` is not the target of the injected fault.
     pub fn is_live(&self, address: std::net::SocketAddr) -> bool {
         self.plan.victim != Some(address)
     }
@@ -114,12 +114,11 @@ pub async fn run(plan: Plan) -> io::Result<Record> {
     Ok(meter.record(&run.plan, between(before.0, after.0), between(before.1, after.1)))
 }
 
-/// CPU time of the servers and of this process.
+/// Returns the CPU time of the servers and of this process.
 fn cpu_times(run: &Run) -> (Option<Duration>, Option<Duration>) {
     (processor_times(&run.plan.server_pid), processor_time(std::process::id()))
 }
 
-/// Issues operations at the offered rate.
 async fn offer(run: Rc<Run>, clients: Rc<dyn Clients>, begin: Instant, until: Instant) {
     let timer = match Timer::new() {
         Ok(timer) => timer,
@@ -146,8 +145,7 @@ async fn sweep(clients: Rc<dyn Clients>) {
     }
 }
 
-/// Raises the descriptor limit for thousands of connections. If that fails, a later connect reports
-/// the problem.
+/// Raises the file descriptor limit. A failure is ignored, because a later connect reports it.
 fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -93,7 +93,7 @@ impl Clients for Etcd {
         }
     }
 
-    /// Every call has its own timeout.
+    /// Does nothing, because every call has its own timeout.
     fn sweep(&self, _now: Instant) {}
 
     fn is_idle(&self) -> bool {
@@ -131,7 +131,7 @@ impl Client {
             }
         };
         self.in_flight.set(self.in_flight.get() - 1);
-        // `give_up` has already counted this operation.
+        // If the entry is gone, `give_up` has already counted this operation as failed.
         if self.due.borrow_mut().remove(&number).is_none() {
             return;
         }

@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Concurrent connections.
+/// The number of connections that write concurrently.
 const WRITERS: usize = 16;
 /// Keys per batch; etcd allows 128 operations per transaction.
 const BATCH_KEYS: u64 = 100;
@@ -24,7 +24,6 @@ const BATCH_BYTES: u64 = 1 << 20;
 /// Retries per connection, because a cluster that has just started may refuse some writes.
 const ATTEMPTS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(10);
-/// Timeout of a probe.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Fill {

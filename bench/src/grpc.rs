@@ -19,7 +19,7 @@ pub struct PutRequest {
     pub value: Bytes,
 }
 
-/// Linearizable, because `serializable` is omitted.
+/// A read request. It is linearizable, because the field `serializable` is omitted.
 #[derive(Clone, PartialEq, Message)]
 pub struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -47,7 +47,7 @@ pub struct TxnRequest {
     pub success: Vec<RequestOp>,
 }
 
-/// Only the put variant of the operation.
+/// One operation of a transaction. Only the put variant is declared.
 #[derive(Clone, PartialEq, Message)]
 pub struct RequestOp {
     #[prost(message, optional, tag = "2")]
@@ -108,7 +108,7 @@ impl Channel {
         let mut builder = Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-        // Each call on the connection reports the error itself.
+        // A connection error is ignored here, because each call reports it.
         spawn_local(async move { drop(connection.await) });
         Ok(Channel { sender, authority: address.to_string() })
     }

@@ -31,7 +31,7 @@ pub fn processor_times(pids: &[u32]) -> Option<Duration> {
     pids.iter().map(|pid| processor_time(*pid)).sum()
 }
 
-/// Sends SIGKILL or SIGSTOP.
+/// Sends SIGKILL if `kill` is set, otherwise SIGSTOP.
 pub fn send_signal(pid: u32, kill: bool) -> io::Result<()> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| io::Error::other("no such process"))?;
@@ -82,7 +82,7 @@ pub struct Stalls {
     /// How often a spinning thread was not scheduled for at least [`STALL`].
     pub count: usize,
     pub longest: Duration,
-    /// Their total duration, as a share of the observed CPU time.
+    /// The total duration of the stalls, as a fraction of the observed CPU time.
     pub share: f64,
 }
 

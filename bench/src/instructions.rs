@@ -195,13 +195,13 @@ impl Cluster {
             .map_err(|_| io::Error::other(format!("DYNAMO WHERE returned {response:?}")))
     }
 
-    /// A node that is not a replica of the first key.
+    /// Returns the index of a node that is not a replica of `key:0`.
     fn front(&self) -> io::Result<usize> {
         let replicas = self.replicas("key:0")?;
         Ok((0..IDS.len()).find(|at| !replicas.contains(at)).unwrap_or_default())
     }
 
-    /// Finds keys with the same replicas as the first key.
+    /// Finds keys with the same replicas as `key:0`.
     fn keys(&self, front: usize) -> io::Result<Vec<String>> {
         let wanted = self.replicas("key:0")?;
         let (mut keys, mut connection) = (Vec::new(), Connection::open(self.clients[front])?);
@@ -252,7 +252,6 @@ impl Cluster {
     }
 }
 
-/// Runs `operations` operations, spread over all clients.
 fn drive(front: SocketAddr, kind: &str, keys: &[String], operations: u32) -> io::Result<()> {
     let (begun, value) = (AtomicU32::new(0), "v".repeat(100));
     let client = || -> io::Result<()> {

@@ -24,11 +24,11 @@ const LATENCY_MAX: Duration = Duration::from_secs(300);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The name of the suite's part that produced it.
+    /// The name of the suite part that produced this result.
     pub part: String,
     /// Hash of the measured `dynamo` executable; empty for other systems.
     pub build: String,
-    /// Unix time in seconds at which it was stored.
+    /// When the result was stored, in Unix seconds.
     pub at: u64,
     pub kind: String,
     pub system: String,
@@ -54,7 +54,7 @@ pub struct Record {
     pub error: Option<String>,
     /// The longest period without a success.
     pub gap_us: f64,
-    /// The gap lasted until the end of the run, so it is a lower limit.
+    /// Whether the gap lasted until the end of the run, which makes `gap_us` a lower bound.
     pub gap_at_end: bool,
     /// CPU time of all server processes per operation; `None` if one died.
     pub server_cpu_us: Option<f64>,
@@ -65,7 +65,7 @@ pub struct Record {
     /// The injected fault: `kill` or `stop`.
     #[serde(rename = "blow")]
     pub fault: Option<String>,
-    /// The slowest operation and the error count, excluding connections to the victim.
+    /// The highest latency and the error count, excluding connections to the faulted server.
     pub slowest_live_us: f64,
     pub errors_live: u64,
     /// A run's label, or the name, value and unit of a single measurement from [`crate::suite`].
@@ -116,8 +116,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Counts the operations in `from..until`: by due time in an open loop, and by completion time
-    /// in a closed loop.
+    /// Creates a meter for the operations in `from..until`: by due time in an open loop, and by
+    /// completion time in a closed loop.
     pub fn new(from: Instant, until: Instant, open: bool) -> io::Result<Meter> {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MAX.as_nanos() as u64, 3);
         Ok(Meter {
@@ -141,7 +141,7 @@ impl Meter {
         at >= self.from && at < self.until
     }
 
-    /// Records a success. `live` is false for a connection to the victim.
+    /// Counts a successful operation. `live` is false if it went to the faulted server.
     pub fn done(&mut self, due: Instant, now: Instant, live: bool) {
         if now >= self.from {
             self.gap = self.gap.max(now.min(self.until).saturating_duration_since(self.last));
@@ -155,7 +155,7 @@ impl Meter {
         }
     }
 
-    /// Records a failure or an unknown outcome.
+    /// Counts an operation that failed or whose outcome is unknown.
     pub fn failed(&mut self, due: Instant, now: Instant, live: bool, why: &str) {
         if self.counts(due, now) {
             self.errors += 1;

@@ -16,7 +16,6 @@ use std::{io, net::SocketAddr, ops::Range, rc::Rc, time::Duration};
 
 /// Size of the table of Zipf draws; many times the number of hot keys.
 const ZIPF_DRAWS: usize = 1 << 20;
-/// YCSB's exponent.
 const ZIPF_EXPONENT: f64 = 0.99;
 /// Number of distinct offsets into the random block.
 const VALUE_OFFSETS: usize = 4096;
@@ -232,8 +231,8 @@ impl Dataset {
         Ok(Dataset { keys, value_bytes, block, zipf, workload, round: 0 })
     }
 
-    /// Seeds the draws by round, so that a round does not repeat the cached keys of the previous
-    /// one.
+    /// Seeds the key choice with `round`, so that a round does not reuse keys that are still
+    /// cached.
     pub fn of_round(self, round: u32) -> Dataset {
         Dataset { round, ..self }
     }
@@ -259,7 +258,7 @@ impl Dataset {
 pub struct Operation {
     pub write: bool,
     pub key: u64,
-    /// For [`Dataset::put_value`].
+    /// The value's offset into the random block, for [`Dataset::put_value`].
     pub offset: usize,
 }
 

@@ -78,10 +78,10 @@ struct State {
     expected: VecDeque<Expected>,
     /// Due times of answered writes whose WAIT is pending.
     unacked: Vec<Instant>,
-    /// Due times of operations that await a connection.
+    /// The due times of operations that cannot be sent until the client has reconnected.
     backlog: VecDeque<Instant>,
     generator: Generator,
-    /// Since when the connection has been waiting for its oldest reply.
+    /// When the connection started to wait for its next reply.
     waiting_since: Option<Instant>,
 }
 
@@ -179,8 +179,8 @@ impl Clients for Redis {
 }
 
 impl Client {
-    /// Runs a client, with reconnects, until its task is dropped. It must outlive the measurement,
-    /// because a late open loop still issues operations afterward.
+    /// Runs a client, with reconnects, until its task is dropped. The task outlives the
+    /// measurement, because an open loop that is behind schedule still issues operations afterward.
     async fn serve(self: Rc<Client>, reader: OwnedReadHalf) {
         let mut reader = Some(reader);
         let mut index = self.number;
@@ -427,7 +427,7 @@ async fn master(sentinel: SocketAddr) -> io::Result<SocketAddr> {
     let mut stream = open(sentinel).await?;
     stream.write_all(b"SENTINEL GET-MASTER-ADDR-BY-NAME bench\r\n").await?;
     let mut bytes = BytesMut::new();
-    // *2, $length, host, $length, port
+    // The reply has five lines: `*2`, `$length`, host, `$length`, port.
     loop {
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let lines: Vec<_> = text.split("\r\n").collect();

@@ -58,7 +58,7 @@ pub fn command(out: &mut BytesMut, dataset: &Dataset, op: &Operation) {
     }
 }
 
-/// Sets all its keys to one value.
+/// A Lua script that sets all its keys to one value.
 const SCRIPT: &str = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end return 1";
 
 /// Appends a write of the run's workload. Each data type has its own key prefix.
@@ -91,7 +91,6 @@ fn write(out: &mut BytesMut, dataset: &Dataset, op: &Operation) {
     }
 }
 
-/// Appends a command as an array of bulk strings.
 fn array(out: &mut BytesMut, args: &[&[u8]]) {
     // Writing to memory cannot fail.
     let _ = write!(out.writer(), "*{}\r\n", args.len());
@@ -102,7 +101,7 @@ fn array(out: &mut BytesMut, args: &[&[u8]]) {
     }
 }
 
-/// Appends a SET of key `number` to the value at `offset`.
+/// Appends a `SET` of key `number`, whose value is taken from the random block at `offset`.
 pub fn set(out: &mut BytesMut, dataset: &Dataset, number: u64, offset: usize) {
     out.put_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
     out.put_slice(&key(number));

@@ -42,7 +42,7 @@ pub enum Frame {
     /// An integer of any length: a bulk string in RESP2.
     BigNumber(String),
     Bulk(Value),
-    /// Text as a bulk string.
+    /// Text that is sent as a bulk string.
     Text(Cow<'static, str>),
     /// A verbatim string in RESP3, and a bulk string in RESP2.
     Verbatim(String),
@@ -266,7 +266,6 @@ fn part_of_packed(packed: &[u8]) -> Option<Frame> {
 /// or `None` if it is malformed.
 fn unpack<'a>(packed: &'a [u8], resp2: bool, out: &mut Vec<u8>) -> Option<&'a [u8]> {
     let mut rest = packed;
-    // The number of frames still expected.
     let mut expected: usize = 1;
     while expected > 0 {
         let (kind, after) = rest.split_first()?;
@@ -390,7 +389,7 @@ fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Replaces line breaks, because an error may quote client input.
+/// Writes a one-line reply. Line breaks become spaces, because an error may quote client input.
 fn line(out: &mut Vec<u8>, kind: u8, text: &str) {
     out.push(kind);
     out.extend(text.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));

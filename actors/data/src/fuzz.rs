@@ -14,14 +14,13 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Small, so that commands reach the limit.
+/// A small value size limit, so that commands reach it.
 const VALUE_BYTES_MAX: usize = 4 * 1024;
 const STEPS: u64 = 20_000;
 /// Commands that run other commands, and so may fail after some writes.
 const EXECUTE_OTHERS: [&str; 5] = ["eval", "eval_ro", "evalsha", "evalsha_ro", "exec"];
 
-/// Executes one command per line, with space-separated arguments. An unknown name is hashed to a
-/// known command.
+/// Executes one command per line. An unknown command name is mapped to a known one.
 pub fn commands(bytes: &[u8]) {
     let mut store = BTreeMap::new();
     for line in bytes.split(|byte| *byte == b'\n') {
@@ -110,7 +109,7 @@ mod tests {
         select(KEYS.to_vec())
     }
 
-    /// A valid command, with one argument replaced half of the time.
+    /// Generates a valid command, and replaces one of its arguments half of the time.
     fn valid_command() -> impl Strategy<Value = String> {
         let args: Vec<&str> = WORDS.split_whitespace().collect();
         let change = (any::<prop::sample::Index>(), select(args), any::<bool>());
@@ -129,7 +128,6 @@ mod tests {
         })
     }
 
-    /// A random command with random arguments.
     fn random_command() -> impl Strategy<Value = String> {
         let names: Vec<&str> = TABLE.iter().map(|spec| spec.name).collect();
         let args: Vec<&str> = WORDS.split_whitespace().collect();

@@ -10,7 +10,7 @@ use crate::{meter::Record, plan::Workload};
 use std::{collections::BTreeMap, fs, io, path::Path};
 pub use tables::thousands;
 
-/// The parameters that identify a cell.
+/// The parameters that are equal in all rounds of one measurement (a cell).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub kind: String,

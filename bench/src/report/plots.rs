@@ -100,7 +100,7 @@ fn by_system(
     systems(cells, wanted).into_iter().map(line).collect()
 }
 
-/// Messages per read and write, by the number of nodes.
+/// Returns the lines for simulated messages per read and write, by the number of nodes.
 fn simulated(cells: &Cells) -> Vec<Line> {
     let mut lines = std::collections::BTreeMap::<String, Vec<(f64, f64)>>::new();
     for (key, runs) in cells.iter().filter(|(key, _)| key.kind == "simulation") {
@@ -129,7 +129,7 @@ fn by_workload(
     [("writes", Workload::Write), ("reads", Workload::Read)].into_iter().map(line).collect()
 }
 
-/// An axis range, slightly wider than the points.
+/// Returns an axis range that is slightly wider than the points.
 fn range(points: impl Iterator<Item = f64>) -> std::ops::Range<f64> {
     let (mut least, mut most) = (f64::MAX, f64::MIN_POSITIVE);
     for point in points.filter(|point| *point > 0.0) {

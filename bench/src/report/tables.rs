@@ -147,12 +147,11 @@ fn columns(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// A system's position in the report.
 fn rank(system: &str) -> usize {
     SYSTEMS.iter().position(|known| *known == system).unwrap_or(SYSTEMS.len())
 }
 
-/// The systems with matching cells, in report order.
+/// Returns the systems that have a result matching `wanted`, in report order.
 pub fn systems(cells: &Cells, wanted: impl Fn(&Key) -> bool) -> Vec<&str> {
     let found: BTreeSet<_> = cells
         .keys()
@@ -162,7 +161,7 @@ pub fn systems(cells: &Cells, wanted: impl Fn(&Key) -> bool) -> Vec<&str> {
     found.into_iter().map(|(_, system)| system).collect()
 }
 
-/// 12345.6 → `12,346`
+/// Rounds a number and inserts thousands separators: 12345.6 becomes `12,346`.
 pub fn thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut out = String::new();
@@ -201,7 +200,7 @@ fn name(workload: Option<Workload>) -> &'static str {
     }
 }
 
-/// Ratios from the paired runs.
+/// Appends the table of ratios from the paired runs.
 fn duels(text: &mut String, records: &[Record]) {
     if !records.iter().any(|record| record.kind == duels::KIND) {
         return;
@@ -237,7 +236,7 @@ fn duels(text: &mut String, records: &[Record]) {
     }
 }
 
-/// Tables of rate, latency and CPU time, for each workload and pipeline depth.
+/// Appends tables of rate, latency and CPU time for each workload and pipeline depth.
 fn throughput(text: &mut String, cells: &Cells) {
     let of_kind = |key: &&Key| key.kind == "throughput";
     let groups: BTreeSet<_> =
@@ -314,7 +313,7 @@ fn processor(runs: &[Record]) -> String {
     format!("{server:.1} + {generator:.1}")
 }
 
-/// The largest difference between the rounds of a cell, in percent of its median.
+/// Returns the largest difference in rate between rounds of one measurement, in % of its median.
 fn spread(cells: &Cells) -> f64 {
     let of_cell = |runs: &Vec<Record>| {
         let rates = || runs.iter().map(|run| run.ops_per_second);
@@ -330,7 +329,7 @@ fn spread(cells: &Cells) -> f64 {
 
 type Metric = fn(&Record) -> f64;
 
-/// The systems to compare with: those with the most similar guarantees.
+/// Returns the systems to compare `system` with: those with the most similar guarantees.
 fn baselines(system: &str, workload: Option<Workload>) -> Vec<&'static str> {
     let reads = workload == Some(Workload::Read);
     match (system, reads) {
@@ -344,7 +343,7 @@ fn baselines(system: &str, workload: Option<Workload>) -> Vec<&'static str> {
     }
 }
 
-/// SimpleDynamo's results divided by those of its baselines.
+/// Appends tables of SimpleDynamo's results divided by those of its baselines.
 fn ratios(text: &mut String, cells: &Cells) {
     let compared: Vec<_> = cells
         .iter()
@@ -402,7 +401,7 @@ fn ratios(text: &mut String, cells: &Cells) {
     }
 }
 
-/// Other write commands, compared with `SET`.
+/// Appends tables that compare other write commands with `SET`.
 fn commands(text: &mut String, cells: &Cells) {
     let runs = |system: &str, workload, clients| {
         let mine = |key: &&Key| {
@@ -514,7 +513,7 @@ fn failover(text: &mut String, cells: &Cells) {
     }
 }
 
-/// The longest period without a success, with `≥` if it outlasted the run.
+/// Formats the longest period without a success, with `≥` if it outlasted the run.
 fn gap(runs: &[Record]) -> String {
     let mark = if runs.iter().any(|run| run.gap_at_end) { "≥ " } else { "" };
     format!("{mark}{}", ms(median(runs, |run| run.gap_us)))
@@ -599,7 +598,7 @@ fn measurements(text: &mut String, records: &[Record], kind: &str, title: &str) 
     }
 }
 
-/// Messages per operation, by the number of nodes.
+/// Appends the table of simulated messages per operation, by the number of nodes.
 fn simulation(text: &mut String, records: &[Record]) {
     let of_kind: Vec<_> = records.iter().filter(|record| record.kind == "simulation").collect();
     let names: BTreeSet<_> = of_kind.iter().filter_map(|record| record.name.clone()).collect();

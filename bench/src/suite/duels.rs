@@ -8,7 +8,7 @@
 use super::servers::Group;
 use crate::meter::Record;
 
-/// The kind of these records. Their system is one of [`SIDES`], and their name is the duel's.
+/// The `kind` of a paired run's records. Their `system` is one of [`SIDES`].
 pub const KIND: &str = "duel";
 /// The stored names of SimpleDynamo and its baseline.
 pub const SIDES: [&str; 2] = ["ring", "rival"];
@@ -41,7 +41,7 @@ impl Scenario {
 #[derive(Clone, Copy)]
 pub struct Duel {
     pub cluster: Group,
-    /// Redis and Valkey receive `WAIT 1`.
+    /// The system to compare with. Redis and Valkey receive `WAIT 1` after writes.
     pub baseline: Group,
     pub scenario: Scenario,
 }

@@ -80,7 +80,6 @@ impl Interrupt {
         Ok(Interrupt(flag))
     }
 
-    /// Fails if an interrupt has arrived.
     pub fn check(&self) -> io::Result<()> {
         let wanted = self.0.load(Ordering::Relaxed);
         if wanted { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
@@ -100,8 +99,7 @@ impl Interrupt {
     }
 }
 
-/// Runs a future until it ends or is interrupted. Its runtime is then dropped, with all tasks and
-/// connections.
+/// Runs a future until it ends or is interrupted, and then drops all its tasks and connections.
 pub fn run_interruptible<T>(
     interrupt: &Interrupt,
     future: impl Future<Output = io::Result<T>>,
@@ -181,7 +179,7 @@ impl Suite {
     }
 }
 
-/// Prevents concurrent suites, which would distort each other's results.
+/// Takes a file lock, because concurrent suites would distort each other's results.
 fn lock(results: &std::path::Path) -> io::Result<File> {
     let file = File::create(results.join("lock"))?;
     match file.try_lock() {
@@ -319,7 +317,7 @@ impl Session {
         println!("{:3}:{:02}  {what}", seconds / 60, seconds % 60);
     }
 
-    /// Records the host and the program versions for the report, replacing older entries.
+    /// Stores a description of the host and the program versions, replacing the previous one.
     fn about(&mut self, suite: &Suite) -> io::Result<()> {
         self.records.retain(|record| record.kind != "about");
         let first = |path: &str, start: &str| {

@@ -30,8 +30,8 @@ use std::{
 const VALUE: usize = 100;
 /// Delay between the last write and the memory measurement.
 const IDLE_TIME: Duration = Duration::from_secs(5);
-/// Preloading overloads the cluster, so some replicas fall behind. Within this time every node has
-/// started an anti-entropy pass.
+/// The pause after preloading, which overloads the cluster and leaves some replicas behind. Within
+/// this time every node starts an anti-entropy pass.
 const SETTLING: Duration = Duration::from_secs(45);
 const HALF_PEAK_CLIENTS: usize = 64;
 /// Client timeout in failover runs, in milliseconds.
@@ -63,8 +63,8 @@ fn measurement(kind: &str, system: &str, name: &str, value: f64, unit: &str) -> 
     }
 }
 
-/// Operations per second for single-client runs. The low rate lets a transaction finish its writes
-/// after the reply, before the next one starts.
+/// Operations per second in single-client runs. The rate is low, so that a transaction can apply
+/// its writes, which happens after its reply, before the next one starts.
 const SINGLE_CLIENT_RATE: f64 = 100.0;
 
 impl Session {
@@ -288,7 +288,7 @@ impl Session {
 
     fn catch_up(&self, bench: &mut Bench) -> io::Result<Record> {
         let servers = bench.servers()?;
-        // Wait until the other replicas have its data; a new cluster may not be fully replicated.
+        // A new cluster may not be fully replicated, so wait before wiping a node's data.
         servers.wait_in_sync(WIPED)?;
         servers.kill(WIPED)?;
         servers.wipe(WIPED)?;
@@ -335,7 +335,7 @@ impl Session {
                 break ended;
             }
             if let Err(interrupted) = self.interrupt.sleep(Duration::from_millis(50)) {
-                // Kill its child processes too.
+                // Kill the whole process group, so that the program's children end too.
                 if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
                     kill_process_group(group, Signal::KILL)?;
                 }

@@ -14,7 +14,6 @@ use super::{
 use crate::plan::{Fault, Workload};
 use clap::ValueEnum;
 
-/// The size of the suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Size {
     Quick,
@@ -32,7 +31,7 @@ impl Size {
     }
 }
 
-/// The parameters of a suite size.
+/// The parameters of one suite size: quick, default or full.
 pub struct Settings {
     pub rounds: u32,
     /// Seconds of measurement per run.
@@ -49,12 +48,12 @@ pub struct Settings {
     pub after_fault: f64,
     /// Indexes of the nodes that failover runs kill or stop.
     victims: &'static [usize],
-    /// Keys for the memory, restart and catch-up measurements.
+    /// The number of keys for the memory, restart and catch-up measurements.
     pub many_keys: u64,
     key_counts: &'static [u64],
     value_sizes: &'static [usize],
     client_counts: &'static [usize],
-    /// Keys with [`CACHE_VALUE`] bytes each, for runs with more data than memory.
+    /// The number of keys, of [`CACHE_VALUE`] bytes each, in runs with more data than memory.
     pub cache_keys: u64,
     ring_sizes: &'static [u32],
     /// How many of [`DUELS`] to run.
@@ -63,7 +62,7 @@ pub struct Settings {
 
 /// Value size in bytes for runs with more data than memory.
 pub const CACHE_VALUE: usize = 4_000;
-/// Limit on the total data in value size runs, so that it fits in the cache.
+/// The most bytes of data in the runs that vary the value size, so that all data is cached.
 const SIZES_BYTES: u64 = 32 << 20;
 /// Operations offered per second in failover runs.
 pub const FAILOVER_RATE: f64 = 2_000.0;
@@ -71,21 +70,21 @@ pub const FAILOVER_CLIENTS: usize = 32;
 /// Seconds from the start of the measurement to the fault.
 pub const FAULT_AFTER: f64 = 2.0;
 pub const DUEL_PAIRS: u32 = 9;
-/// Seconds of warm-up before a duel, during which a new node preallocates its log segments.
+/// Seconds of warm-up before paired runs, during which a new node preallocates its log segments.
 pub const DUEL_WARMUP: f64 = 6.0;
-/// A node's 64 MiB cache holds about 150,000 records of 100 B, and five nodes keep three copies of
-/// each key.
+/// Ten times the keys that the cluster can cache: each of five nodes caches about 150,000 records
+/// of 100 B in 64 MiB, and each key has three copies.
 pub const TEN_CACHES_KEYS: u64 = 2_500_000;
 
 use Workload::{Mixed, Read, Write, Zipf};
 
-/// The record kind of runs with other commands.
+/// The record kind of runs that compare other write commands with `SET`.
 pub const COMMANDS: &str = "commands";
 
-/// The shapes and workloads for secondary groups.
+/// The (clients, pipeline depth) pairs and the workloads of groups that get only a few runs.
 const SECONDARY: (&[(usize, usize)], &[Workload]) = (&[(64, 1), (64, 16)], &[Write, Read]);
 
-/// Systems whose other commands are measured.
+/// The systems on which write commands other than `SET` are measured.
 const COMPARED: [&str; 2] = ["redis-aof-wait", "ring-sync"];
 
 const QUICK: Settings = Settings {
@@ -229,7 +228,7 @@ pub fn systems(group: Group) -> &'static [&'static str] {
     }
 }
 
-/// The number of replicas that each write waits for.
+/// Returns the number of replicas to `WAIT` for after each write.
 pub fn wait(system: &str) -> u32 {
     u32::from(system.ends_with("-wait"))
 }
@@ -251,7 +250,7 @@ fn word(workload: Workload) -> &'static str {
 }
 
 impl Settings {
-    /// All blocks, in execution order.
+    /// Returns all blocks of the suite, in execution order.
     pub fn blocks(&self) -> Vec<Block> {
         let mut blocks: Vec<_> =
             DUELS.iter().take(self.duels).map(|duel| self.duel(*duel)).collect();
@@ -278,7 +277,7 @@ impl Settings {
         self.warmup + self.seconds + 0.1
     }
 
-    /// The number of keys that SimpleDynamo holds in a duel.
+    /// Returns the number of keys that SimpleDynamo holds during paired runs.
     pub fn dynamo_keys(&self, duel: Duel) -> u64 {
         if duel.scenario == Scenario::ManyKeys { TEN_CACHES_KEYS } else { self.keys }
     }
@@ -332,7 +331,7 @@ impl Settings {
         Block { title, group: Some(group), limits: "", fill: self.keys, parts }
     }
 
-    /// Runs of all write commands, for the two systems with the most similar guarantees.
+    /// Plans a run of each write command, if the group has a system in `COMPARED`.
     fn commands(&self, group: Group) -> Vec<Part> {
         let compared = systems(group).iter().filter(|name| COMPARED.contains(name));
         let runs = compared.flat_map(|system| {
@@ -384,7 +383,7 @@ impl Settings {
         Block { title, group: Some(group), limits: "", fill: self.many_keys, parts }
     }
 
-    /// A write run and a read run for each value of one parameter.
+    /// Plans a write run and a read run for each value of one parameter.
     fn sweep<T: Copy>(
         &self,
         group: Group,
@@ -456,13 +455,12 @@ fn without_servers(title: &str, part: Part) -> Block {
     Block { title: title.to_owned(), group: None, limits: "", fill: 0, parts: vec![part] }
 }
 
-/// Estimated time to preload the keys.
 fn fill_seconds(keys: u64, bytes: usize) -> f64 {
     keys as f64 / 50_000.0 + (keys * bytes as u64) as f64 / 20e6
 }
 
 impl Block {
-    /// Estimated duration with the given parts.
+    /// Estimates the seconds to start the servers, preload the keys and run `parts`.
     pub fn seconds(&self, parts: &[&Part]) -> f64 {
         let start = if self.group.is_some() { 1.5 } else { 0.0 };
         start + fill_seconds(self.fill, 100) + parts.iter().map(|part| part.seconds).sum::<f64>()

@@ -90,7 +90,7 @@ impl Group {
         }
     }
 
-    /// Only Valkey is optional; `bench/run` installs the others.
+    /// Whether the server program exists. Only Valkey is checked; `bench/run` installs the others.
     pub fn is_installed(self) -> bool {
         !matches!(self, Group::Valkey | Group::ValkeyAof)
             || Command::new(self.program()).arg("--version").output().is_ok()
@@ -301,7 +301,7 @@ impl Servers {
         }
     }
 
-    /// Fails with the end of a server's log if that server has exited.
+    /// Fails if a server has exited. The error quotes the last lines of its log.
     pub fn check(&mut self) -> io::Result<()> {
         for (at, child) in self.children.iter_mut().enumerate() {
             let Some(ended) = child.as_mut().map(Child::try_wait).transpose()?.flatten() else {
@@ -355,7 +355,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Sends SIGCONT.
+    /// Resumes a stopped server with SIGCONT.
     pub fn resume(&self, at: usize) -> io::Result<()> {
         signal(self.pid(at), rustix::process::Signal::CONT)
     }
@@ -400,8 +400,7 @@ impl Servers {
         Ok(serde_json::from_str(body)?)
     }
 
-    /// Waits until all nodes serve, are in sync and suspect no peer. Returns the status of node
-    /// `at`.
+    /// Waits until all nodes serve, are in sync and suspect no peer. Returns node `at`'s status.
     pub fn wait_in_sync(&mut self, at: usize) -> io::Result<serde_json::Value> {
         self.wait_for(SYNC_TIMEOUT, "all nodes to be in sync", |servers, _| {
             for (other, id) in IDS.iter().enumerate().take(servers.group.servers()) {

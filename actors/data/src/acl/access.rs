@@ -28,10 +28,10 @@ pub struct CommandAccess {
     /// Lowercase. A subcommand includes its parent: `client|list`.
     pub name: Cow<'static, str>,
     pub categories: Categories,
-    /// The first argument after the name.
+    /// The first argument after the command name.
     pub first: Option<Bytes>,
     pub keys: Vec<(Bytes, KeyAccess)>,
-    /// Each channel, and whether it is a pattern.
+    /// Each channel, with `true` if it is a pattern.
     pub channels: Vec<(Bytes, bool)>,
     /// Set if the call reads keys that its arguments do not name.
     pub reads_any: Option<WildcardRead>,
@@ -46,7 +46,7 @@ pub enum WildcardRead {
     Command,
 }
 
-/// Appends the subcommand to the name, if the first argument is one.
+/// Returns `name|subcommand` if the first argument is a known subcommand, otherwise `name`.
 pub(crate) fn full_name(name: &'static str, args: &[Bytes]) -> Cow<'static, str> {
     let subcommand = names::subcommands(name).zip(args.get(1));
     match subcommand.and_then(|(mut known, input)| known.find(|known| args::is(input, known))) {

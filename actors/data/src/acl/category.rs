@@ -1,6 +1,6 @@
 //! ACL command categories, as named by rules such as `+@read`.
 
-/// In Redis's order, without the leading `@`.
+/// The category names in Redis's order, without the leading `@`.
 const NAMES: [&str; 21] = [
     "keyspace",
     "read",
@@ -25,7 +25,7 @@ const NAMES: [&str; 21] = [
     "scripting",
 ];
 
-/// Categories of Redis 8 whose commands do not exist here.
+/// Redis 8 categories for which SimpleDynamo has no commands.
 const EMPTY: [&str; 9] =
     ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
@@ -49,13 +49,13 @@ impl Categories {
         Some(Categories(1 << at))
     }
 
-    /// Like [`Categories::named`], but also accepts the categories that have no commands here.
+    /// Like [`Categories::named`], but a category in `EMPTY` gives the empty set.
     pub(super) fn in_rule(input: &[u8]) -> Option<Categories> {
         let is_empty = EMPTY.iter().any(|name| input.eq_ignore_ascii_case(name.as_bytes()));
         Categories::named(input).or(is_empty.then(Categories::default))
     }
 
-    /// The categories of a command, derived from its lowercase name, flags and command group.
+    /// Derives a command's categories from its lowercase name, flags and command group.
     #[must_use]
     pub fn of(name: &str, flags: &[&str], group: &str) -> Categories {
         let has = |flag: &str| flags.contains(&flag);

@@ -17,8 +17,7 @@ pub use selector::{Denial, RuleError, Selector, has_whitespace};
 use crate::common::args::Failure;
 use bytes::Bytes;
 
-/// A user's root selector and additional selectors. A call is allowed if a single selector allows
-/// all of it.
+/// A user's ACL selectors. A call is allowed if one selector alone permits the whole call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
     root: Selector,
@@ -48,7 +47,7 @@ impl Permissions {
         let mut selector = Selector::default();
         let words = words.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         for inner in words {
-            // This would close the selector early when the rules are parsed again.
+            // A rule that ends in `)` would close the selector early when it is parsed again.
             if inner.ends_with(b")") {
                 return Err(RuleError::Syntax);
             }
@@ -69,7 +68,7 @@ impl Permissions {
         Ok(permissions)
     }
 
-    /// The rules as text that parses to equal permissions.
+    /// Formats the rules as text that `parse` turns back into equal permissions.
     #[must_use]
     pub fn describe(&self) -> Vec<u8> {
         let mut text = self.root.describe();
@@ -95,7 +94,6 @@ impl Permissions {
         self.each().any(Selector::allows_all)
     }
 
-    /// Whether the user may subscribe to a channel or pattern.
     #[must_use]
     pub fn allow_channel(&self, channel: &Bytes, is_pattern: bool) -> bool {
         self.each().any(|selector| selector.allows_channel(channel, is_pattern))
@@ -117,7 +115,7 @@ impl Permissions {
 }
 
 impl Denial {
-    /// How far the check got before it failed.
+    /// Ranks a denial by the number of checks that the call passed before it was denied.
     fn rank(&self) -> u8 {
         match self {
             Denial::Command => 0,
@@ -127,8 +125,7 @@ impl Denial {
         }
     }
 
-    /// The error text. It names the key or channel only if `verbose` is set, as for an
-    /// administrator.
+    /// Formats the error. Only the `verbose` form, for administrators, names the key or channel.
     #[must_use]
     pub fn text(&self, user: &str, command: &str, verbose: bool) -> String {
         let named = |kind: &str, name: &[u8]| {
@@ -150,8 +147,7 @@ impl Denial {
     }
 }
 
-/// Joins the arguments of each selector in parentheses into one rule. The error is the index of an
-/// unclosed parenthesis.
+/// Joins the words between parentheses into one rule. Fails with the index of an unclosed `(`.
 pub fn merged(words: &[Bytes]) -> Result<Vec<Bytes>, usize> {
     let mut merged = Vec::with_capacity(words.len());
     let mut open: Option<(usize, Vec<u8>)> = None;
@@ -182,7 +178,7 @@ pub struct ScriptUser {
 }
 
 impl ScriptUser {
-    /// Checks a script's call. The error has Redis's text.
+    /// Checks a command that a script calls. Fails with Redis's error text.
     pub fn check(&self, call: &CommandAccess) -> Result<(), Failure> {
         let denied = self.permissions.check(call).err();
         denied.map_or(Ok(()), |denied| {

@@ -34,7 +34,6 @@ const PLAIN: &str = "\
     zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion \
     zunionstore";
 
-/// Commands with their subcommands.
 const CONTAINERS: &[(&str, &str)] = &[
     ("acl", "cat deluser dryrun genpass getuser help list load log save setuser users whoami"),
     (
@@ -72,7 +71,7 @@ static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     PLAIN.split_ascii_whitespace().chain(containers).collect()
 });
 
-/// The subcommands of a lowercase command name. `None` if it has none or is unknown.
+/// Returns the subcommands of a lowercase command name. `None` if it has none or is unknown.
 pub(super) fn subcommands(command: &str) -> Option<impl Iterator<Item = &'static str> + use<>> {
     let (_, names) = CONTAINERS.iter().find(|(name, _)| *name == command)?;
     Some(names.split_ascii_whitespace())

@@ -18,7 +18,7 @@ pub enum RuleError {
     AllKeys,
     /// A channel pattern after `allchannels`.
     AllChannels,
-    /// A first-argument rule for a subcommand.
+    /// A rule that restricts the first argument of a subcommand.
     OfSubcommand,
     /// A Valkey rule that restricts databases. Ignoring it would grant too much.
     Databases,
@@ -76,7 +76,7 @@ impl CommandRule {
             return call.categories.intersects(category);
         }
         let Some(rest) = call.name.strip_prefix(&*self.named) else {
-            // `select|0`: a command with its first argument.
+            // A rule such as `select|0` matches a command together with its first argument.
             let argument = self.named.strip_prefix(&*call.name).and_then(|it| it.strip_prefix('|'));
             let input = argument.zip(call.first.as_ref());
             return input.is_some_and(|(argument, input)| crate::common::args::is(input, argument));
@@ -85,14 +85,14 @@ impl CommandRule {
     }
 }
 
-/// Allows a call if it allows the command and all of its keys and channels.
+/// A set of ACL rules. A call passes if its command, keys and channels are all allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
     all_keys: bool,
     keys: Vec<KeyPattern>,
     all_channels: bool,
     channels: Vec<Bytes>,
-    /// The default for commands that match no rule.
+    /// Whether a command that matches no rule is allowed.
     all_commands: bool,
     commands: Vec<CommandRule>,
 }
@@ -242,7 +242,7 @@ impl Selector {
         }
     }
 
-    /// The command rules in ACL syntax.
+    /// Formats the command rules in ACL syntax.
     #[must_use]
     pub fn commands(&self) -> String {
         let mut text = if self.all_commands { "+@all" } else { "-@all" }.to_owned();
@@ -253,7 +253,7 @@ impl Selector {
         text
     }
 
-    /// The key patterns in ACL syntax.
+    /// Formats the key patterns in ACL syntax.
     #[must_use]
     pub fn keys(&self) -> Vec<u8> {
         if self.all_keys {
@@ -272,7 +272,7 @@ impl Selector {
         self.keys.iter().map(word).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// The channel patterns in ACL syntax.
+    /// Formats the channel patterns in ACL syntax.
     #[must_use]
     pub fn channels(&self) -> Vec<u8> {
         if self.all_channels {
@@ -282,7 +282,7 @@ impl Selector {
         self.channels.iter().map(word).collect::<Vec<_>>().join(&b' ')
     }
 
-    /// All rules as text that parses to an equal selector.
+    /// Formats all rules as text that parses to an equal selector.
     pub(super) fn describe(&self) -> Vec<u8> {
         let reset: &[u8] = if self.all_channels { b"" } else { b"resetchannels" };
         let parts = [self.keys(), reset.to_vec(), self.channels(), self.commands().into_bytes()];
@@ -290,7 +290,7 @@ impl Selector {
     }
 }
 
-/// Whitespace separates rules, so a pattern must not contain any.
+/// Rejects a pattern that contains whitespace, because whitespace separates rules.
 fn without_whitespace(pattern: Bytes) -> Result<Bytes, RuleError> {
     if has_whitespace(&pattern) { Err(RuleError::Syntax) } else { Ok(pattern) }
 }
@@ -301,8 +301,8 @@ pub fn has_whitespace(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
 }
 
-/// Validates the command in a rule. An allow rule may add a first argument to a command without
-/// subcommands.
+/// Validates a rule's command name. A `+` rule may also fix the first argument (`+select|0`) if the
+/// command has no subcommands.
 fn check_command(input: &[u8], allows: bool) -> Result<(), RuleError> {
     let input = std::str::from_utf8(input).map_err(|_| RuleError::Unknown)?.to_lowercase();
     if names::is_known(&input) {

@@ -176,7 +176,6 @@ fn permissions_are_described_in_acl_syntax() {
     assert!(Permissions::all().allow_all() && !permissions_of("~* &* +@all -get").allow_all());
 }
 
-/// Uses random rules, including invalid ones.
 #[test]
 fn accepted_rules_survive_a_round_trip() {
     const PARTS: &str = "~ ~* %R~ %W~ %RW~ % & &* + - +@ -@ +@all -@all ( ) get set client client|kill |x select|0 \

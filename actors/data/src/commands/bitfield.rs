@@ -27,7 +27,7 @@ enum Overflow {
 #[derive(Clone, Copy)]
 struct Field {
     signed: bool,
-    /// 1 to 64 if signed, and 1 to 63 otherwise.
+    /// The width: 1 to 64 if signed, and 1 to 63 if unsigned.
     bits: u32,
     at: usize,
 }
@@ -87,7 +87,7 @@ impl Field {
         i64::try_from(number).unwrap_or(0)
     }
 
-    /// Applies the overflow rule. `None` if the operation must fail.
+    /// Brings `number` into the field's range by the overflow rule. `None` if that rule is `FAIL`.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
         let (low, high) = self.range();
         if (low..=high).contains(&number) {

@@ -44,7 +44,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "6.0.0", "Reads integers of any width within a string."),
 ];
 
-/// Parses a bit offset within the value size limit.
+/// Parses a bit offset. Fails if it lies beyond the value size limit.
 fn offset(exec: &Execution, input: &[u8]) -> Result<usize, Failure> {
     let offset = number::integer(input).and_then(|offset| usize::try_from(offset).ok());
     offset.filter(|offset| offset / 8 < exec.value_bytes_max()).ok_or(BAD_OFFSET)
@@ -151,7 +151,7 @@ fn bitpos(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if let Some(at) = range.find(|at| bit(&value, *at) == wanted) {
         return Ok(Frame::length(at));
     }
-    // Without an explicit end, the string is padded with zeros.
+    // If the range has no explicit end, the string counts as padded with zeros.
     Ok(if wanted || end.is_some() || is_empty { Frame::Int(-1) } else { Frame::length(after) })
 }
 

@@ -18,18 +18,18 @@ use std::collections::{BTreeMap, BTreeSet};
 const REPLY_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Protocol overhead of one reply element: type, length and two CRLFs.
 const ELEMENT_OVERHEAD: usize = 16;
-/// Stored bytes that a command may reread through repeated keys, in addition to one repetition of
-/// its largest key.
+/// The most stored bytes that a command may read again because it names a key repeatedly. One
+/// repetition of its largest key is allowed in addition.
 const REPEATED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The remaining size allowance of a reply.
+/// The bytes that a reply may still grow by.
 pub(crate) struct ReplyBudget {
     left: usize,
     max: usize,
 }
 
 impl ReplyBudget {
-    /// A budget for a reply that is built from `data_bytes` bytes of data.
+    /// Creates a budget for a reply that is built from `data_bytes` bytes of data.
     pub(crate) fn new(data_bytes: usize) -> ReplyBudget {
         let max = REPLY_BYTES_MAX.saturating_add(data_bytes);
         ReplyBudget { left: max, max }
@@ -39,7 +39,7 @@ impl ReplyBudget {
         ReplyBudget::new(elements.iter().map(|element| element.len() + ELEMENT_OVERHEAD).sum())
     }
 
-    /// Charges for one element of this length.
+    /// Deducts one reply element of this length. Fails if the budget is exhausted.
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), Failure> {
         let (left, max) = (self.left.checked_sub(bytes + ELEMENT_OVERHEAD), self.max);
         self.left = left.ok_or_else(|| {
@@ -49,7 +49,7 @@ impl ReplyBudget {
     }
 }
 
-/// Refuses a reply whose elements have these lengths if it would be much larger than its key.
+/// Fails if a reply with elements of these `lengths` would be much larger than the key's value.
 pub(super) fn check_reply(
     exec: &mut Execution,
     key: &[u8],
@@ -67,7 +67,7 @@ pub(crate) fn stored_bytes(exec: &mut Execution, key: &[u8]) -> Result<usize, St
     Ok(stored.as_ref().and_then(|datum| datum.value()).map_or(0, |value| value.len()))
 }
 
-/// Refuses a command that processes the whole value of each key if it repeats large keys too often.
+/// Fails if `keys` repeats large keys too often. For commands that process each whole value.
 pub(super) fn check_repeats<'a>(
     exec: &mut Execution,
     keys: impl IntoIterator<Item = &'a Bytes>,
@@ -90,7 +90,6 @@ pub(super) fn check_repeats<'a>(
     Ok(())
 }
 
-/// The keys in order, without duplicates.
 pub(super) fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
     let mut seen = BTreeSet::new();
     keys.iter().filter(move |key| seen.insert(*key))

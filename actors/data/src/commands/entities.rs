@@ -27,12 +27,11 @@ pub(crate) const GROUP: &str = "entity";
 /// The index of the message name among the arguments.
 pub(crate) const MESSAGE: usize = 2;
 
-/// The limit of outgoing messages plus timers per entity. It stops message loops.
+/// The most outgoing messages and timers that one entity may hold in total. Stops message loops.
 const PENDING_MAX: usize = 10_000;
 /// How long an entity remembers an idempotency key, in milliseconds.
 const IDEMPOTENCY_MILLIS: WallMillis = 3_600_000;
-/// The limit of idempotency keys per entity. Messages with new keys are refused until old ones
-/// expire.
+/// The most idempotency keys per entity. At the limit, messages with new keys are refused.
 const IDEMPOTENCY_KEYS_MAX: usize = 4_096;
 
 #[rustfmt::skip]
@@ -79,7 +78,6 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::bulk(&reply))
 }
 
-/// Runs an entity's handler and returns the reply.
 fn handle(
     exec: &mut Execution,
     key: &Bytes,
@@ -96,8 +94,7 @@ fn handle(
     let waiter = match exec.context().entities.waiter() {
         Waiter::Unlimited => Waiter::Unlimited,
         _ if exec.is_offloaded() => Waiter::Caller,
-        // A transaction can be offloaded to a dedicated thread, so its handlers never block a
-        // shared one.
+        // Offload the transaction to a dedicated thread, so the handler blocks no shared one.
         _ if exec.database().is_ok() => return Err(Stop::Standalone),
         waiter => waiter,
     };
@@ -132,8 +129,8 @@ fn handle(
     Ok(reply)
 }
 
-/// Turns a handler's error into a value. A timer or outgoing message has no caller to fail, so a
-/// refused one is dropped.
+/// Returns a handler's error as `Ok(Some(..))`, so that the refused timer or outgoing message is
+/// dropped: it has no caller to report to.
 fn refusal(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     match handled {
         Ok(_) => Ok(None),
@@ -142,7 +139,7 @@ fn refusal(handled: Result<Vec<u8>, Stop>) -> Result<Option<Failure>, Stop> {
     }
 }
 
-/// The reply after timers or deliveries: the last error, or else the number of messages.
+/// Builds the reply to `WAKE` or `DELIVER`: the last error, or else the number of messages.
 fn batch_reply(refused: Option<Failure>, handled: usize) -> Frame {
     refused.map_or_else(|| Frame::count(handled as u64), Frame::text)
 }

@@ -30,8 +30,8 @@ pub type CommandResult = Result<Frame, Stop>;
 pub enum Stop {
     /// An error for the client. Earlier writes remain.
     Error(Failure),
-    /// The caller must load these keys and start over. They are storage keys if the execution has a
-    /// database.
+    /// The caller must load these keys and start over. They include the database prefix if the
+    /// execution has a selected database.
     Fetch(Vec<Key>),
     /// This node does not know the entity type or message.
     Unsupported,
@@ -72,15 +72,14 @@ pub(crate) struct KeyListing {
     pub(crate) database: Database,
     pub(crate) pattern: Bytes,
     pub(crate) packed: Bytes,
-    /// Cursors and names in ring order.
+    /// The listed keys with their `SCAN` cursors, in ring order.
     pub(crate) sorted: OnceCell<BTreeSet<(u64, Bytes)>>,
 }
 
 #[derive(Debug)]
 pub struct Execution {
     keys: BTreeMap<Key, KeySlot>,
-    /// The selected database. `None` at a coordinator, which loads its single key without a
-    /// database prefix.
+    /// The selected database. `None` at a coordinator, which loads its one key without a prefix.
     database: Option<Database>,
     context: Context,
     /// RNG state for commands such as `SPOP`.
@@ -92,9 +91,9 @@ pub struct Execution {
     bytes: usize,
     key_memory: usize,
     pub(crate) listings: Vec<Rc<KeyListing>>,
-    /// The error that discards all effects of the execution.
+    /// Set if the execution was aborted: this error is returned, and all effects are discarded.
     aborted: Option<Failure>,
-    /// `None` if the caller cannot publish.
+    /// The messages to publish after the commit. `None` if the caller cannot publish.
     published: Option<Vec<Publication>>,
     /// The ACL user of scripts. `None` allows everything.
     user: Option<Rc<ScriptUser>>,
@@ -119,12 +118,10 @@ struct KeySlot {
     before: Option<Datum>,
     now: Option<LiveKey>,
     written: bool,
-    /// Whether a command stored a whole value. `WATCH` must see that write even if the value is
-    /// equal.
+    /// Whether a command overwrote the whole value. `WATCH` must notice even an identical value.
     replaced: bool,
-    /// Whether a command has accessed the key.
     used: bool,
-    /// The share of `now` in [`Execution::key_memory`].
+    /// The bytes that `now` contributes to [`Execution::key_memory`].
     memory: usize,
 }
 
@@ -145,7 +142,7 @@ impl KeySlot {
 }
 
 impl Execution {
-    /// An inline execution without keys. Equal seeds give equal random choices.
+    /// Creates an inline execution with no keys loaded. Equal seeds give equal random choices.
     #[must_use]
     pub fn new(context: Context, seed: u64) -> Execution {
         Execution {
@@ -176,7 +173,7 @@ impl Execution {
         Execution { database: Some(database), ..self }
     }
 
-    /// The selected database, or [`Stop::Standalone`] if the execution has none.
+    /// Returns the selected database. Fails with [`Stop::Standalone`] if there is none.
     pub fn database(&self) -> Result<Database, Stop> {
         self.database.ok_or(Stop::Standalone)
     }
@@ -188,7 +185,6 @@ impl Execution {
         Ok(before)
     }
 
-    /// Runs `work` with another database selected.
     pub fn within<T>(
         &mut self,
         database: Database,
@@ -241,8 +237,8 @@ impl Execution {
         self.steps = self.steps.saturating_sub(steps);
     }
 
-    /// Counts bytes that a script writes, publishes or returns. False once they exceed
-    /// [`OUTPUT_BYTES_MAX`].
+    /// Counts bytes that a script writes, publishes or returns. Returns false once the total
+    /// reaches [`OUTPUT_BYTES_MAX`].
     pub(crate) fn count_output(&mut self, bytes: usize) -> bool {
         self.bytes = self.bytes.saturating_sub(bytes);
         self.bytes > 0
@@ -257,19 +253,17 @@ impl Execution {
         self.keys.len()
     }
 
-    /// The number of loaded keys that no command has accessed.
     pub(crate) fn unused_key_count(&self) -> usize {
         self.keys.values().filter(|slot| !slot.used).count()
     }
 
-    /// The storage keys that were written, and whether each exists now.
+    /// Returns each written storage key, with `true` if the key exists now.
     pub(crate) fn written_keys(&self) -> impl Iterator<Item = (&Key, bool)> {
         let written = self.keys.iter().filter(|(_, slot)| slot.written);
         written.map(|(key, slot)| (key, slot.now.is_some()))
     }
 
-    /// Makes [`Execution::changes`] fail with this error, so that a transaction around the failed
-    /// command has no effect either.
+    /// Makes [`Execution::changes`] fail with `reason`, so an enclosing transaction has no effect.
     pub(crate) fn abort(&mut self, reason: Failure) -> Stop {
         Stop::Error(self.aborted.get_or_insert(reason).clone())
     }
@@ -315,7 +309,7 @@ impl Execution {
         splitmix::next(&mut self.rng)
     }
 
-    /// A random index below `length`, or 0 if `length` is 0.
+    /// Returns a random index below `length`, or 0 if `length` is 0.
     pub fn random_below(&mut self, length: usize) -> usize {
         let length = length.max(1) as u128;
         usize::try_from((u128::from(self.random()) * length) >> 64).unwrap_or(0)
@@ -351,14 +345,13 @@ impl Execution {
         if missing.is_empty() { Ok(()) } else { Err(Stop::Fetch(missing)) }
     }
 
-    /// The key's value, or `None` if it does not exist. Like all accessors, stops with
-    /// [`Stop::Fetch`] if the key is not loaded.
+    /// Returns the key's value, if any. Stops with [`Stop::Fetch`] if the key is not loaded.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<&mut LiveKey>, Stop> {
         Ok(self.slot(key)?.now.as_mut())
     }
 
-    /// The version at which a key was loaded, plus one if it has expired, because reading an
-    /// expired key writes a tombstone.
+    /// Returns the version at which the key was loaded. An expired key gets one more, because
+    /// reading it writes a tombstone.
     pub fn version(&mut self, key: &[u8]) -> Result<u64, Stop> {
         let wall = self.context.wall;
         let slot = self.slot(key)?;
@@ -382,7 +375,7 @@ impl Execution {
         Ok(before)
     }
 
-    /// The key's string. Fails if the key holds another type.
+    /// Returns the key's string. Fails if the key holds another type.
     pub fn text(&mut self, key: &[u8]) -> Result<Option<Value>, Stop> {
         match self.get(key)? {
             None => Ok(None),
@@ -405,7 +398,7 @@ impl Execution {
         Ok(())
     }
 
-    /// The key's collection. Fails if the key holds another type.
+    /// Returns the key's collection. Fails if the key holds another type.
     pub fn read<T: Collection>(&mut self, key: &[u8]) -> Result<Option<Rc<T>>, Stop> {
         let slot = self.slot(key)?;
         let Some(live) = &mut slot.now else { return Ok(None) };
@@ -415,7 +408,6 @@ impl Execution {
         Ok(Some(collection))
     }
 
-    /// Like [`Execution::read`], but a missing key reads as an empty collection.
     pub fn read_or_empty<T: Collection>(&mut self, key: &[u8]) -> Result<Rc<T>, Stop> {
         Ok(self.read(key)?.unwrap_or_default())
     }
@@ -480,8 +472,8 @@ impl Execution {
         }
     }
 
-    /// The writes of the execution. An expired key gets a tombstone even if it was only read, so
-    /// that a node with a slower clock cannot see its value again.
+    /// Returns the writes of the execution. An expired key gets a tombstone even if it was only
+    /// read, so that a node with a slower clock cannot see its value again.
     ///
     /// Fails if the execution was aborted or a value is too large. Nothing may be applied then.
     pub fn changes(&self) -> Result<Vec<(Key, Datum)>, Stop> {
@@ -506,7 +498,7 @@ impl Execution {
                 )
                 .into());
             }
-            // Copies of a collection share their elements until they are stored.
+            // Copies of a collection share memory until they are encoded, so check the total here.
             total += bytes;
             if has_script && total > KEY_MEMORY_MAX {
                 return Err(format!(

@@ -103,12 +103,12 @@ fn expire(args: &[Bytes], context: Context, unit: ExpiryUnit) -> Result<Command,
     let timestamp = unit.timestamp(number, context.wall);
     let timestamp =
         timestamp.ok_or_else(|| args::invalid_expire(&args::text(name).to_lowercase()))?;
-    // Any time before 1970 is simply in the past.
+    // A time before 1970 becomes 0, which is also in the past.
     let at = WallMillis::try_from(timestamp).unwrap_or(0);
     Ok(Command::ExpireAt { at, only })
 }
 
-/// NX excludes all other options, and GT excludes LT.
+/// Parses the options of `EXPIRE`. NX excludes all others, and GT excludes LT.
 fn condition(options: &[Bytes]) -> Result<ExpireIf, Failure> {
     let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
     for option in options {
@@ -127,7 +127,7 @@ fn condition(options: &[Bytes]) -> Result<ExpireIf, Failure> {
     }
     match (nx, xx, gt, lt) {
         (true, ..) => Ok(ExpireIf::None),
-        // Without an expiry GT never holds, so XX adds nothing to it.
+        // GT never holds for a key without an expiry, so XX with GT is the same as GT.
         (_, _, true, _) => Ok(ExpireIf::Later),
         (_, true, _, true) => Ok(ExpireIf::SomeEarlier),
         (_, _, _, true) => Ok(ExpireIf::Earlier),

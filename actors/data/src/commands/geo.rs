@@ -74,7 +74,7 @@ fn unit(input: &Bytes) -> Result<f64, Stop> {
     Ok(found.ok_or("ERR unsupported unit provided. please use M, KM, FT, MI")?.1)
 }
 
-/// Decodes a score, which is a 52-bit geohash.
+/// Converts a member's score, a 52-bit geohash, to coordinates.
 fn at(score: f64) -> Coordinates {
     Coordinates::of(score as u64)
 }
@@ -243,7 +243,7 @@ fn member_coordinates(
     Ok(Some(at(score)))
 }
 
-/// GEOSEARCH and GEOSEARCHSTORE.
+/// Executes `GEOSEARCH`, or `GEOSEARCHSTORE` if `store` is set.
 fn search(exec: &mut Execution, args: &[Bytes], store: bool) -> CommandResult {
     let (into, key, input) = match args {
         [_, into, key, input @ ..] if store => (Some(into), key, input),
@@ -298,7 +298,7 @@ fn search(exec: &mut Execution, args: &[Bytes], store: bool) -> CommandResult {
     find(exec, &search, has_center)
 }
 
-/// Adds the `STORE` or `STOREDIST` key of `GEORADIUS` or `GEORADIUSBYMEMBER`.
+/// Adds the `STORE` or `STOREDIST` key of a `GEORADIUS` call to the keys that ACL checks.
 fn radius_access(args: &[Bytes], access: &mut CommandAccess) {
     let is_store = |word: &Bytes| args::is(word, "STORE") || args::is(word, "STOREDIST");
     // The options follow the key, the center, the radius and its unit.

@@ -3,20 +3,20 @@
 //! Source: `geohash.c` and `geohash_helper.c` of Redis 7.2. As in Redis, the earth is modeled as a
 //! sphere.
 
-/// Bits for each of longitude and latitude.
+/// The number of geohash bits per coordinate.
 const STEPS: u32 = 26;
 /// The latitude limit of the Web Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
-/// In degrees.
+/// A position in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Coordinates {
     pub(super) longitude: f64,
     pub(super) latitude: f64,
 }
 
-/// The even bits of the result are those of `even`.
+/// Interleaves two numbers: `even` gives the even bits of the result, and `odd` the odd bits.
 fn interleave(even: u32, odd: u32) -> u64 {
     (0..32).fold(0, |bits, at| {
         bits | u64::from(even >> at & 1) << (2 * at) | u64::from(odd >> at & 1) << (2 * at + 1)
@@ -30,7 +30,7 @@ fn even_bits(bits: u64) -> u32 {
 /// Quantizes a value in `-max..=max` to [`STEPS`] bits.
 fn bits(value: f64, max: f64) -> u32 {
     let share = (value + max) / (2.0 * max);
-    // Between 0 and 2^26, because the value is in range.
+    // The result is between 0 and 2^26, because `value` is in range.
     (share * f64::from(1_u32 << STEPS)) as u32
 }
 
@@ -39,12 +39,12 @@ impl Coordinates {
         self.longitude.abs() <= 180.0 && self.latitude.abs() <= LATITUDE_MAX
     }
 
-    /// The geohash that is stored as the score.
+    /// Encodes the position as the geohash that is stored as a member's score.
     pub(super) fn hash(self) -> u64 {
         interleave(bits(self.latitude, LATITUDE_MAX), bits(self.longitude, 180.0))
     }
 
-    /// The center of a geohash cell.
+    /// Returns the center of a geohash cell.
     pub(super) fn of(hash: u64) -> Coordinates {
         let cell_center = |bits: u32, max: f64| {
             let edge = |step: f64| -max + step / f64::from(1_u32 << STEPS) * 2.0 * max;
@@ -56,7 +56,7 @@ impl Coordinates {
         }
     }
 
-    /// The standard base-32 geohash string.
+    /// Formats the position as a standard base-32 geohash string.
     pub(super) fn text(self) -> String {
         const LETTERS: &[u8] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let hash = interleave(bits(self.latitude, 90.0), bits(self.longitude, 180.0));

@@ -32,7 +32,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
 ];
 
 const REGISTERS: usize = 1 << 14;
-/// The hash bits that remain after the register index.
+/// The bits of a 64-bit hash that remain after 14 bits have selected the register.
 const RANK_BITS: u32 = 50;
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = REGISTERS * 6 / 8;
@@ -108,7 +108,7 @@ impl Sketch {
         }
         z += m * sigma(share(0) / m);
         let estimate = (ALPHA * m * m / z).round();
-        // Never negative, and far below the largest integer.
+        // The estimate is never negative, and far below `i64::MAX`.
         estimate as i64
     }
 
@@ -141,7 +141,7 @@ impl Sketch {
         body
     }
 
-    /// The run-length encoded sparse format. `None` if the sketch does not fit into it.
+    /// Encodes the sketch in the run-length sparse format. `None` if it does not fit.
     fn to_sparse(&self) -> Option<Vec<u8>> {
         let mut body = Vec::new();
         for run in self.0.chunk_by(|a, b| a == b) {

@@ -56,7 +56,7 @@ fn select(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::Ok)
 }
 
-/// The time is fixed for the whole execution.
+/// Executes `TIME`. The clock does not advance during one execution.
 fn time(exec: &mut Execution, _: &[Bytes]) -> CommandResult {
     let now = exec.wall();
     let part = |number: u64| Frame::text(number.to_string());

@@ -145,7 +145,7 @@ fn move_key(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::Int(1))
 }
 
-/// The encoding that Redis would use for this value.
+/// Returns the encoding that Redis would use for this value, for `OBJECT ENCODING`.
 fn encoding(live: &mut LiveKey) -> Option<&'static str> {
     /// Redis's listpack limits: the number of elements, and bytes per element.
     const SMALL: (usize, usize) = (128, 64);

@@ -103,7 +103,6 @@ fn push(exec: &mut Execution, args: &[Bytes], end: ListEnd, only_existing: bool)
     Ok(Frame::length(length))
 }
 
-/// Pops up to `count` elements from an existing list.
 fn take(exec: &mut Execution, key: &[u8], end: ListEnd, count: usize) -> Result<Vec<Frame>, Stop> {
     exec.write(key, |list: &mut List| {
         let taken = std::iter::from_fn(|| list.pop(end)).take(count);
@@ -128,7 +127,7 @@ fn pop(exec: &mut Execution, args: &[Bytes], end: ListEnd) -> CommandResult {
     }
 }
 
-/// One non-blocking attempt of `BLPOP` or `BRPOP`.
+/// Tries `BLPOP` or `BRPOP` once, without blocking.
 fn pop_first(exec: &mut Execution, args: &[Bytes], end: ListEnd) -> CommandResult {
     let [_, keys @ .., _timeout] = args else { return Err(arity_error(args).into()) };
     for key in keys {
@@ -140,7 +139,7 @@ fn pop_first(exec: &mut Execution, args: &[Bytes], end: ListEnd) -> CommandResul
     Ok(Frame::NilArray)
 }
 
-/// `LMPOP`, or one attempt of `BLMPOP`. `at` is the index of `numkeys`.
+/// Executes `LMPOP`, or tries `BLMPOP` once. `at` is the index of the `numkeys` argument.
 fn lmpop(exec: &mut Execution, args: &[Bytes], at: usize) -> CommandResult {
     let (keys, options) = split_numkeys(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
@@ -188,7 +187,7 @@ fn move_element(
     from: (&Bytes, ListEnd),
     to: (&Bytes, ListEnd),
 ) -> CommandResult {
-    // The destination is needed only if there is an element to move.
+    // Check the source first, so that the destination is not fetched if there is nothing to move.
     if exec.read::<List>(from.0)?.is_none() {
         return Ok(Frame::Nil);
     }

@@ -47,7 +47,7 @@ pub(crate) fn arity_error(args: &[Bytes]) -> Failure {
     args::wrong_arguments(&name.unwrap_or_default())
 }
 
-/// The indexes from `start` to `end` inclusive. Negative arguments count from the end.
+/// Converts an inclusive Redis range to indexes. Negative arguments count from the end.
 fn index_range(start: i64, end: i64, length: usize) -> Range<usize> {
     let length_signed = i64::try_from(length).unwrap_or(i64::MAX);
     let resolve = |at: i64| if at < 0 { at.saturating_add(length_signed) } else { at };
@@ -84,7 +84,7 @@ impl RandomChoice {
         if count == i64::MIN {
             return Err("ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807".into());
         }
-        // Half of the range, so that the count can be doubled for `WITHVALUES`.
+        // Only half of the `i64` range is valid, so that `WITHVALUES` can double the count.
         if !(-i64::MAX / 2..=i64::MAX / 2).contains(&count) {
             return Err(OUT_OF_RANGE);
         }
@@ -123,7 +123,7 @@ fn help(lines: &[&'static str]) -> Frame {
     Frame::Array(lines.iter().map(|line| Frame::Status((*line).into())).collect())
 }
 
-/// The error for an unknown subcommand, or for a `known` one with the wrong arity.
+/// Builds the error for an unknown subcommand, or for a `known` one with the wrong arity.
 fn no_subcommand(args: &[Bytes], known: &[&str]) -> Stop {
     let [command, subcommand, ..] = args else { return arity_error(args).into() };
     let (command, input) = (args::text(command).to_lowercase(), args::text(subcommand));

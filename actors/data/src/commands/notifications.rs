@@ -27,14 +27,15 @@ pub struct KeyPresence {
     pub after: bool,
 }
 
-/// The events of a command. The simple rules emit one event for the key in the first argument.
+/// The rule for which events a command emits. Unless a function decides, there is at most one
+/// event, for the key in the first argument.
 #[derive(Clone, Copy, Debug)]
 pub enum Notify {
-    /// The command's name, if the reply [shows a change](EventBuilder::changed).
+    /// Emits the command's name if the reply [shows a change](EventBuilder::changed).
     Default,
-    /// The command's name, if the reply shows a change or the key exists afterwards.
+    /// Emits the command's name if the reply shows a change or the key exists afterwards.
     IfKeyExists,
-    /// This event, if the reply shows a change.
+    /// Emits this event if the reply shows a change.
     OnChange(&'static str),
     Always(&'static str),
     Never,
@@ -43,12 +44,12 @@ pub enum Notify {
     Custom(fn(&mut EventBuilder<'_>)),
 }
 
-/// One successful call of a command, and its events so far.
+/// Collects the keyspace events of one successful command.
 pub struct EventBuilder<'a> {
     pub(super) args: &'a [Bytes],
     pub(super) reply: &'a Frame,
     pub(super) keys: &'a [KeyPresence],
-    /// The class of the next events.
+    /// The `notify-keyspace-events` class letter for the events that are emitted next.
     pub(super) class: u8,
     /// The database of the next events, if it is not the selected one.
     pub(super) database: Option<Database>,
@@ -63,7 +64,7 @@ impl EventBuilder<'_> {
         self.push(name.into(), self.args.get(index).cloned().unwrap_or_default());
     }
 
-    /// Emits an event for the key that starts the reply.
+    /// Emits an event for the key that the reply names as its first element.
     pub(super) fn emit_popped(&mut self, name: &'static str) {
         match self.reply.clone().into_parts().as_deref() {
             Some([Frame::Bulk(key), ..]) => self.push(name.into(), Bytes::copy_from_slice(key)),
@@ -98,8 +99,8 @@ impl EventBuilder<'_> {
         self.args.iter().skip(2).any(|arg| args::is(arg, option))
     }
 
-    /// Whether the last of the arguments `first` and `second` is `first`. Keys come before options,
-    /// so a key with such a name does not count.
+    /// Whether option `first` was chosen instead of `second`. The last occurrence decides, because
+    /// an earlier one may be a key with that name.
     pub(super) fn chose(&self, first: &str, second: &str) -> bool {
         let choice = self.args.iter().rfind(|arg| args::is(arg, first) || args::is(arg, second));
         choice.is_some_and(|arg| args::is(arg, first))
@@ -109,8 +110,7 @@ impl EventBuilder<'_> {
         self.keys.iter().any(|key| key.after)
     }
 
-    /// False for nil, an empty array and a count below 1, which most commands return if they
-    /// changed nothing.
+    /// Whether the reply indicates a change: anything but nil, an empty array or a count below 1.
     #[must_use]
     pub fn changed(&self) -> bool {
         match self.reply {
@@ -124,7 +124,7 @@ impl EventBuilder<'_> {
 }
 
 impl CommandSpec<CommandHandler> {
-    /// The events of a call, in order. `keys` are the distinct keys of a write command.
+    /// Returns the events of a call, in order. `keys` are the distinct keys of a write command.
     #[must_use]
     pub fn events(
         &self,

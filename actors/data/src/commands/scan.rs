@@ -25,7 +25,7 @@ pub(super) struct ElementScan {
 }
 
 impl ElementScan {
-    /// Parses the arguments, starting at the cursor.
+    /// Parses `CURSOR [MATCH pattern] [COUNT count]`.
     pub(super) fn parse(input: &[Bytes]) -> Result<ElementScan, Failure> {
         let [cursor, options @ ..] = input else { return Err(args::SYNTAX) };
         let cursor = std::str::from_utf8(cursor).ok().and_then(|cursor| cursor.parse().ok());
@@ -86,8 +86,8 @@ impl ElementScan {
     }
 }
 
-/// A name's position in the scan order: its FNV-1a hash, folded. It is never 0, which starts a
-/// scan, and is below 2^53, because many clients keep cursors in doubles.
+/// Returns a name's position in the scan order: its folded FNV-1a hash. The result is never 0, the
+/// start cursor, and is below 2^53, because many clients keep cursors in doubles.
 fn scan_hash(name: &[u8]) -> u64 {
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -100,8 +100,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Runs a full scan and calls `change` after each page. Returns the elements and the number of
-    /// pages.
+    /// Scans to the end, calling `change` after each page. Returns the elements and the page count.
     fn scan(all: &mut Vec<Bytes>, change: impl Fn(&mut Vec<Bytes>)) -> (BTreeSet<Bytes>, usize) {
         let (mut seen, mut cursor, mut steps) = (BTreeSet::new(), String::from("0"), 0);
         loop {

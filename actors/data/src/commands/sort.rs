@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use std::{cmp::Ordering, rc::Rc};
 
-/// The total length of the patterns of one `SORT`. Each pattern is expanded for each element.
+/// The most bytes in all patterns of one `SORT`, because each is expanded for every element.
 const PATTERN_BYTES_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ pub struct WeightedElement {
 }
 
 impl WeightedElement {
-    /// The length of the `ALPHA` sort key.
+    /// The length in bytes of the `ALPHA` sort key, or 0 in a numeric sort.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.as_ref().map_or(0, |bytes| bytes.len())
@@ -121,7 +121,7 @@ impl SortOptions {
         self.by.iter().chain(&self.get).any(names_keys)
     }
 
-    /// Whether sorting is skipped, because the `BY` pattern is constant.
+    /// Whether sorting is skipped, because the `BY` pattern has no `*`.
     fn keeps_order(&self) -> bool {
         self.by.as_ref().is_some_and(|by| !by.contains(&b'*'))
     }
@@ -138,8 +138,8 @@ impl SortOptions {
         element.into_iter().chain(self.get.iter().map(|pattern| &pattern[..]))
     }
 
-    /// The command that fetches the elements. Without external weights, it also sorts them and
-    /// applies `LIMIT`.
+    /// Builds the `SORT_RO` command that fetches the elements. Unless `BY` refers to other keys,
+    /// that command also sorts them and applies `LIMIT`.
     #[must_use]
     pub fn elements(&self) -> Vec<Bytes> {
         let mut args = vec![Bytes::from("SORT_RO"), self.key.clone()];
@@ -163,8 +163,7 @@ impl SortOptions {
         args
     }
 
-    /// Pairs an element with its weight. Fails if a numeric sort gets a weight that is not a
-    /// number.
+    /// Pairs an element with its weight. A numeric sort fails if the weight is not a number.
     pub fn weigh(&self, element: Bytes, weight: Option<Value>) -> Result<WeightedElement, Failure> {
         const NOT_A_NUMBER: Failure =
             Failure::Borrowed("ERR One or more scores can't be converted into double");
@@ -218,7 +217,7 @@ pub fn sort_lookup<'a>(pattern: &'a [u8], element: &[u8]) -> SortLookup<'a> {
     }
 }
 
-/// Adds the `STORE` key and the wildcard reads of `BY` and `GET`. Other options may be invalid.
+/// Adds the `STORE` key and the `BY` and `GET` reads to the ACL check. Tolerates invalid options.
 pub(super) fn access(args: &[Bytes], access: &mut CommandAccess) {
     let mut store = None;
     let may_store = args.first().is_some_and(|name| args::is(name, "SORT"));
@@ -253,7 +252,6 @@ pub(super) fn events(events: &mut EventBuilder<'_>) {
     events.emit_stored("sortstore");
 }
 
-/// Looks up the value that a pattern refers to for one element.
 fn lookup_value(
     exec: &mut Execution,
     pattern: &[u8],
@@ -278,7 +276,7 @@ fn lookup_value(
     Ok(found)
 }
 
-/// Requests all keys that the patterns refer to, unless their names exceed the budget.
+/// Fetches all keys that the patterns refer to. Fails if their names exceed the reply budget.
 fn need<'a>(
     exec: &Execution,
     patterns: impl Iterator<Item = &'a [u8]>,

@@ -12,8 +12,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A command's properties. Arity, flags and key positions are those of `COMMAND INFO`. `R` is the
-/// type of the handler.
+/// A command's properties, partly those of `COMMAND INFO`. `R` is the type of the handler.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec<R: 'static> {
     /// Lowercase. A subcommand includes its parent: `client|list`.
@@ -31,15 +30,14 @@ pub struct CommandSpec<R: 'static> {
     pub since: &'static str,
     pub summary: &'static str,
     pub run: R,
-    /// Selected by the first argument.
+    /// The subcommands, one of which the first argument selects.
     pub subcommands: &'static [CommandSpec<R>],
     pub may_grow: bool,
-    /// Whether the result of a call depends only on the key's contents, and not on the clock or the
-    /// RNG.
+    /// Whether a call's result depends only on the key's contents, not on the clock or the RNG.
     pub is_deterministic: fn(&[Bytes]) -> bool,
     /// The ACL permissions needed on the first key, and on the other keys.
     pub key_access: (KeyAccess, KeyAccess),
-    /// Adjusts the ACL access of a call if it depends on the arguments.
+    /// Corrects the default ACL access for commands whose access depends on their arguments.
     pub adjust_access: fn(&[Bytes], &mut CommandAccess),
     pub notify: Notify,
 }
@@ -47,7 +45,7 @@ pub struct CommandSpec<R: 'static> {
 /// The implementation of a command on keys.
 #[derive(Clone, Copy, Debug)]
 pub enum CommandHandler {
-    /// Parses the arguments into a dedicated [`Command`] variant on the key in the first argument.
+    /// Parses the arguments into a dedicated [`Command`] variant, which applies to the first key.
     Native(fn(&[Bytes], Context) -> Result<Command, Failure>, ReplyShape),
     /// Runs against the keys of an [`Execution`].
     Function(CommandFn),
@@ -55,7 +53,6 @@ pub enum CommandHandler {
 
 type CommandFn = fn(&mut Execution, &[Bytes]) -> CommandResult;
 
-/// [`CommandSpec::read`] with a [`CommandHandler::Function`].
 pub(crate) const fn reader(
     name: &'static str,
     arity: i64,
@@ -64,7 +61,6 @@ pub(crate) const fn reader(
     CommandSpec::read(name, arity, CommandHandler::Function(run))
 }
 
-/// [`CommandSpec::write`] with a [`CommandHandler::Function`].
 pub(crate) const fn writer(
     name: &'static str,
     arity: i64,
@@ -93,7 +89,7 @@ impl ReplyShape {
 }
 
 impl<R: Copy> CommandSpec<R> {
-    /// A command that reads the key in its first argument.
+    /// Describes a command that reads the key in its first argument.
     #[must_use]
     pub const fn read(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
         let flags = &["readonly", "fast"];
@@ -116,8 +112,8 @@ impl<R: Copy> CommandSpec<R> {
         }
     }
 
-    /// A command that writes the key in its first argument. By default it needs both read and write
-    /// permission, so a new command is never open by mistake.
+    /// Describes a command that writes the key in its first argument. By default it needs both read
+    /// and write permission, so that a new command never requires too little by mistake.
     #[must_use]
     pub const fn write(name: &'static str, arity: i64, run: R) -> CommandSpec<R> {
         CommandSpec {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 type Parsed = Result<Command, Failure>;
 
-/// A handler that parses into a dedicated [`Command`] variant.
+/// Creates a handler that parses its arguments into a dedicated [`Command`] variant.
 pub(super) const fn native(parse: fn(&[Bytes], Context) -> Parsed) -> CommandHandler {
     CommandHandler::Native(parse, ReplyShape::Plain)
 }
@@ -89,8 +89,7 @@ fn get(_: &[Bytes], _: Context) -> Parsed {
     Ok(Command::Get)
 }
 
-/// The options of `SET`. As in Redis, an option may repeat, but conflicting options are a syntax
-/// error.
+/// The options of `SET`. As in Redis, they may repeat, but a conflict is a syntax error.
 #[derive(Default)]
 struct SetOptions<'a> {
     when: Option<SetWhen<'a>>,
@@ -294,7 +293,7 @@ fn setrange(args: &[Bytes], context: Context) -> Parsed {
 
 const EXPIRY_OPTIONS: [&str; 4] = ["EX", "PX", "EXAT", "PXAT"];
 
-/// Whether `SET` has an option after its value.
+/// Whether `option` is among the arguments that follow the value of `SET`.
 fn set_has(args: &[Bytes], option: &str) -> bool {
     args.iter().skip(3).any(|arg| args::is(arg, option))
 }

@@ -8,7 +8,7 @@ pub use crate::common::number::integer;
 /// An error text for the client, starting with its code.
 pub type Failure = Cow<'static, str>;
 
-/// For an unknown, repeated or conflicting option.
+/// The error for an unknown, repeated or conflicting option.
 pub const SYNTAX: Failure = Cow::Borrowed("ERR syntax error");
 pub const NOT_AN_INTEGER: Failure = Cow::Borrowed("ERR value is not an integer or out of range");
 
@@ -16,12 +16,11 @@ pub fn wrong_arguments(command: &str) -> Failure {
     format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
-/// For an expiry that is not positive or overflows.
+/// Builds the error for an expiry that is not positive or overflows.
 pub fn invalid_expire(command: &str) -> Failure {
     format!("ERR invalid expire time in '{command}' command").into()
 }
 
-/// Like [`integer`], but fails with [`NOT_AN_INTEGER`].
 pub fn need_integer(bytes: &[u8]) -> Result<i64, Failure> {
     integer(bytes).ok_or(NOT_AN_INTEGER)
 }

@@ -38,7 +38,7 @@ pub struct Matcher<'a> {
 }
 
 impl<'a> Matcher<'a> {
-    /// `fold` ignores ASCII case.
+    /// Creates a matcher, which ignores ASCII case if `fold` is set.
     #[must_use]
     pub fn new(pattern: &'a [u8], fold: bool) -> Matcher<'a> {
         Matcher { pattern, fold, steps: 0, steps_max: 256 * pattern.len(), automaton: None }
@@ -50,7 +50,6 @@ impl<'a> Matcher<'a> {
         self.steps
     }
 
-    /// Whether all of `text` matches.
     pub fn matches(&mut self, text: &[u8]) -> bool {
         self.steps_max += STEPS_PER_BYTE * (text.len() + 1);
         if self.automaton.is_none()
@@ -64,7 +63,7 @@ impl<'a> Matcher<'a> {
         automaton.matches(text)
     }
 
-    /// `None` if the steps run out.
+    /// Matches `text` by backtracking. Returns `None` if the step limit is reached first.
     fn backtrack(&mut self, text: &[u8]) -> Option<bool> {
         let (mut rest, mut left) = (self.pattern, text);
         let mut star: Option<(&[u8], &[u8])> = None;
@@ -96,11 +95,10 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// A compiled pattern. State `n` means that the first `n` elements, stars not counted, have
-/// matched.
+/// A compiled pattern. State `n` means that the first `n` elements other than `*` have matched.
 #[derive(Debug)]
 struct Automaton {
-    /// For each byte, the states that it can enter.
+    /// For each input byte, the bit set of the states to which that byte can advance.
     entered_by: Vec<Vec<u64>>,
     /// The states that are followed by a star, and so stay active on any byte.
     stars: Vec<u64>,
@@ -150,7 +148,7 @@ impl Automaton {
     }
 }
 
-/// Whether the pattern's first element accepts `byte`, and the pattern after that element.
+/// Tests `byte` against the pattern's first element. Also returns the rest of the pattern.
 fn step(pattern: &[u8], byte: u8, fold: bool) -> (bool, &[u8]) {
     match pattern {
         [] => (false, pattern),

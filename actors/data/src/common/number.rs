@@ -20,8 +20,7 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     if is_negative { Some(negated) } else { negated.checked_neg() }
 }
 
-/// Parses a double like `strtod`: `-1.5e3`, `.5`, `+2`, `inf`. `None` for invalid text, NaN and
-/// overflow.
+/// Parses a double like `strtod`: `-1.5e3`, `.5`, `inf`. `None` for invalid text, NaN or overflow.
 #[must_use]
 pub fn read_double(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
@@ -30,7 +29,7 @@ pub fn read_double(text: &[u8]) -> Option<f64> {
     (!number.is_nan() && (number.is_finite() || is_inf_literal)).then_some(number)
 }
 
-/// The shortest text that parses to this double, in the format of Redis 7.2.
+/// Formats a double as Redis 7.2 does: as the shortest text that parses back to it.
 #[must_use]
 pub fn double(number: f64) -> String {
     /// Integral values up to this limit are printed as integers.

@@ -21,7 +21,7 @@ pub struct ShortBytes(Repr);
 enum Repr {
     /// Padded with zeros after `len` bytes.
     Short { len: u8, bytes: [u8; SHORT_MAX] },
-    /// More than [`SHORT_MAX`].
+    /// A string of more than [`SHORT_MAX`] bytes.
     Long(Arc<[u8]>),
 }
 
@@ -88,7 +88,7 @@ impl Ord for ShortBytes {
     }
 }
 
-/// Two overlapping big-endian integers that have the same order as the bytes.
+/// Converts the bytes to two overlapping big-endian integers, which compare as the bytes do.
 fn numbers(bytes: &[u8; SHORT_MAX]) -> (u128, u64) {
     let first = bytes.first_chunk().copied().map_or(0, u128::from_be_bytes);
     (first, bytes.last_chunk().copied().map_or(0, u64::from_be_bytes))

@@ -2,10 +2,8 @@
 //!
 //! It is predictable, so never use it for secrets.
 
-/// The increment of the state.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Advances the state and returns the next number.
 #[must_use]
 #[inline]
 pub fn next(state: &mut u64) -> u64 {

@@ -83,7 +83,7 @@ impl Command {
             | Command::Type
             | Command::Rewrite => false,
             Command::Call(call) => call.spec().is_none_or(|spec| spec.needs_space()),
-            // Only the vote is refused, so a transaction that has started can always finish.
+            // Only a vote can be refused for lack of space, so a transaction can always finish.
             Command::Step(step) => {
                 matches!(&**step, TxnStep::Vote { intent, .. } if intent.write.as_ref().is_some_and(|write| write.value().is_some()))
             }
@@ -145,7 +145,6 @@ impl TypedCommand {
         message.unwrap_or_else(|| table::label(spec))
     }
 
-    /// Whether the result depends only on the key's contents, and not on the clock or the RNG.
     #[must_use]
     pub fn is_deterministic(&self) -> bool {
         self.spec().zip(self.args()).is_some_and(|(spec, args)| (spec.is_deterministic)(&args))
@@ -163,8 +162,8 @@ impl TypedCommand {
             Err(Stop::Unsupported) => Applied { next: None, reply: TxnReply::Unsupported.into() },
             Err(Stop::Standalone) => Applied { next: None, reply: TxnReply::Standalone.into() },
             Err(Stop::Fetch(keys)) => {
-                // One key is enough: the caller retries as a transaction, which fetches the rest
-                // together.
+                // Reporting one missing key is enough: the caller retries the command as a
+                // transaction, which fetches the rest together.
                 let other = keys.into_iter().next();
                 Applied {
                     next: None,

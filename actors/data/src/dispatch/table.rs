@@ -33,7 +33,7 @@ const ALL: &[&[CommandSpec<CommandHandler>]] = &[
 ];
 
 impl<R: Copy> CommandSpec<R> {
-    /// The keys among `args`, which start with the command name. An invalid `numkeys` adds no keys.
+    /// Extracts the keys from `args`, which start with the name. An invalid `numkeys` adds none.
     #[must_use]
     pub fn keys_of(&self, args: &[Bytes]) -> Vec<Bytes> {
         let (first, last, step) = self.keys;
@@ -77,7 +77,7 @@ impl<R: Copy> CommandSpec<R> {
 }
 
 impl CommandAccess {
-    /// The access that a call needs. `args` start with the command name.
+    /// Computes the ACL access that a call needs. `args` start with the command name.
     #[must_use]
     pub fn of(spec: &CommandSpec<CommandHandler>, args: &[Bytes]) -> CommandAccess {
         let (first, others) = spec.key_access;
@@ -101,15 +101,13 @@ pub static TABLE: LazyLock<Vec<CommandSpec<CommandHandler>>> = LazyLock::new(|| 
     table
 });
 
-/// A command and its uppercase name.
 struct LabeledSpec {
     spec: &'static CommandSpec<CommandHandler>,
     label: String,
 }
 
-/// Buckets of the name index, which hashes a name's length, first letter and last letter. Every
-/// stage of a request looks up its command, so a binary search would cost about 5 % of an entity
-/// message.
+/// The number of buckets in the hash index of command names. Every stage of a request looks up its
+/// command, so a binary search would add about 5 % to the cost of an entity message.
 const BUCKETS: usize = 512;
 
 static NAME_INDEX: LazyLock<Vec<Vec<LabeledSpec>>> = LazyLock::new(|| {

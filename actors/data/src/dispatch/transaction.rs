@@ -100,7 +100,7 @@ pub(super) fn apply_step(step: &TxnStep, current: Option<&Datum>, context: Conte
                         }
                     }
                 }
-                // The caller needs the other keys to release the rest of a reservation.
+                // Return the intent's key list, so the caller can release the other reserved keys.
                 Some(at) => keys = locked.intents.remove(at).keys,
                 None => {}
             }

@@ -11,8 +11,7 @@ use crate::{
     value::{Key, WallMillis},
 };
 
-/// The key prefix of jobs for the worker `name`. The job id is appended when the outgoing message
-/// is stored.
+/// Returns the key prefix of the jobs for worker `name`. The job id is appended to it later.
 #[must_use]
 pub fn address(name: &str) -> String {
     format!("{JOB_TYPE}/{name}/")
@@ -29,9 +28,9 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     super::names(key).filter(|(name, _)| *name == JOB_TYPE)?.1.split_once('/')
 }
 
-/// Takes or renews a job's lease until `next`. Succeeds if the timer is due or still equals
-/// `lease`, the time that the caller set last. The reply is the [job](super::EntitySnapshot), or
-/// nil if it is finished or leased to another worker.
+/// Builds the command that takes or renews a job's lease until `next`. It succeeds if the timer is
+/// due or still equals `lease`, the time that the caller set last. The reply is the
+/// [job](super::EntitySnapshot), or nil if it is finished or leased to another worker.
 #[must_use]
 pub fn postpone(key: &Key, lease: WallMillis, next: WallMillis) -> Command {
     let (lease, next) = (lease.to_string(), next.to_string());

@@ -30,13 +30,13 @@ pub(crate) const ASK: &str = "entity|ask";
 pub(crate) const LOOK: &str = "entity|look";
 /// `KEY MESSAGE BODY`: a message whose body and reply are JSON.
 pub(crate) const CALL: &str = "entity|call";
-/// `KEY`: see [`wake`].
+/// `KEY`: fires the due timers; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY`: see [`deliver`].
+/// `KEY`: delivers the first outgoing message; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
-/// `KEY [SEEN]`: see [`state`].
+/// `KEY [SEEN]`: reads the stored state; see [`state`].
 pub const STATE: &str = "entity|state";
-/// `KEY LEASE NEXT`: see [`jobs::postpone`].
+/// `KEY LEASE NEXT`: takes or renews a job's lease; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The error during a rolling upgrade, while some nodes may not support entities.
@@ -57,7 +57,7 @@ pub enum InvocationKind {
     Call,
 }
 
-/// The command that sends a message to the entity at `key`.
+/// Builds the command that sends a message to the entity at `key`.
 #[must_use]
 pub fn command(kind: InvocationKind, key: &Key, message: &str, body: &[u8]) -> Command {
     let name = match kind {
@@ -69,23 +69,20 @@ pub fn command(kind: InvocationKind, key: &Key, message: &str, body: &[u8]) -> C
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// The command that sends a message with an idempotency key. The entity ignores repetitions of `id`
-/// for an hour.
+/// Like `command`, with an idempotency key: the entity ignores repetitions of `id` for an hour.
 #[must_use]
 pub fn command_once(key: &Key, message: &str, body: &[u8], id: &[u8]) -> Command {
     let args = [ASK.as_bytes(), key, message.as_bytes(), body, id];
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// The command that fires the entity's due timers. The reply is their number, or the error of the
-/// last one that failed.
+/// Builds the command that fires the due timers. It replies with their number or the last error.
 #[must_use]
 pub fn wake(key: &Key) -> Command {
     Command::Call(TypedCommand::new(&[WAKE.as_bytes(), key], 0))
 }
 
-/// The command that reads an [`EntitySnapshot`]. The reply is nil if the key still has the version
-/// `seen`.
+/// Builds the command that reads an [`EntitySnapshot`], or nil if the version is still `seen`.
 #[must_use]
 pub fn state(key: &Key, seen: Option<u64>) -> Command {
     let seen = seen.map(|seen| seen.to_string());
@@ -94,9 +91,8 @@ pub fn state(key: &Key, seen: Option<u64>) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// The arguments of the transaction that delivers the first message in the entity's outbox. It
-/// atomically removes the message and runs the receiver's handler. The reply is 1, 0 if the outbox
-/// is empty, or the receiver's error.
+/// Builds the transaction that removes the first message from the entity's outbox and runs the
+/// receiver's handler. The reply is 1, 0 if the outbox is empty, or the receiver's error.
 #[must_use]
 pub fn deliver(key: &Key) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]

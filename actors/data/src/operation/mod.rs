@@ -35,11 +35,11 @@ pub enum Condition {
 /// What a write does to the key's expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Expiry {
-    /// Keeps it (`KEEPTTL`, or `GETEX` without options).
+    /// Keeps the expiry (`KEEPTTL`, or `GETEX` without options).
     Keep,
-    /// Removes it (`PERSIST`, or `SET` without options).
+    /// Removes the expiry (`PERSIST`, or `SET` without options).
     Clear,
-    /// Sets it. A time in the past deletes the key.
+    /// Sets the expiry. A time in the past deletes the key.
     At(WallMillis),
 }
 
@@ -52,9 +52,9 @@ pub enum ExpireIf {
     None,
     /// XX: only if the key has an expiry.
     Some,
-    /// GT: only if the new expiry is later. No expiry counts as infinite.
+    /// GT: only if the new expiry is later. A persistent key counts as having an infinite expiry.
     Later,
-    /// LT: only if the new expiry is earlier. No expiry counts as infinite.
+    /// LT: only if the new expiry is earlier. A persistent key counts as having an infinite expiry.
     Earlier,
     /// XX and LT: only if the key has an expiry and the new one is earlier.
     SomeEarlier,
@@ -78,8 +78,7 @@ pub enum TtlUnit {
 pub enum Command {
     /// Returns the value, or nil.
     Get,
-    /// Returns `OK`, or nil if the condition fails. With `get`, always returns the old value or
-    /// nil.
+    /// Returns `OK`, or nil if the condition fails. With `get`, returns the old value instead.
     Set {
         /// The new value.
         value: Value,
@@ -135,9 +134,9 @@ pub enum Command {
     Ttl(TtlUnit),
     /// Returns the name of the data type, or `none`.
     Type,
-    /// Internal: writes the current contents again and returns `OK`. One replica may have accepted
-    /// a failed write with a higher ballot than the chosen value. Only a write with a newer ballot
-    /// repairs that replica; a read that finds the other two in agreement does not.
+    /// Internal: writes the current contents again and returns `OK`. This repairs a replica that
+    /// accepted a failed write with a higher ballot than the chosen value. A read would not repair
+    /// it, because the other two replicas already agree.
     Rewrite,
     /// Any other command on one key, with the client's arguments.
     Call(TypedCommand),
@@ -248,7 +247,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// A context for a key that was never written, on a node without entity types.
+    /// Creates a context for a key that was never written, on a node without entity types.
     #[must_use]
     pub const fn new(wall: WallMillis, value_bytes_max: usize) -> Context {
         Context { wall, value_bytes_max, version: 0, entities: EntityTypes::NONE }

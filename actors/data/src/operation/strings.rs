@@ -21,7 +21,7 @@ const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 pub(crate) const NOT_FINITE: &str = "ERR increment would produce NaN or Infinity";
-/// The text names a Redis setting, because clients compare it.
+/// The error for an oversized string. Clients compare the text, so it keeps Redis's setting name.
 pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
 /// Applies a string or expiry operation to a key without transaction state.
@@ -73,7 +73,7 @@ struct Live<'a> {
 }
 
 impl Live<'_> {
-    /// The same value with another expiry.
+    /// Returns the same value with another expiry.
     fn until(self, expires_at: Option<WallMillis>) -> Datum {
         let value = self.value.clone();
         match self.kind {
@@ -202,7 +202,7 @@ fn expire(
     }
 }
 
-/// As in Redis, the remaining time is never negative, and seconds are rounded to the nearest.
+/// Computes the reply of `TTL` and its variants. As in Redis, seconds are rounded to the nearest.
 fn time_to_live(live: Option<Live<'_>>, unit: TtlUnit, wall: WallMillis) -> i64 {
     const ABSENT: i64 = -2;
     const NO_EXPIRY: i64 = -1;
@@ -238,7 +238,7 @@ fn increment_float(live: Option<Live<'_>>, by: &Value, context: Context) -> Appl
         return failed(NOT_A_FLOAT);
     };
     let Some(sum) = current.checked_add(by) else { return failed(NOT_FINITE) };
-    // Up to 4,933 digits, which can exceed a small configured limit.
+    // The sum can have up to 4,933 digits, which may exceed a small value size limit.
     let text = sum.print();
     if text.len() > context.value_bytes_max {
         return failed(TOO_LONG);
@@ -279,9 +279,9 @@ fn set_range(live: Option<Live<'_>>, offset: u64, patch: &Value, context: Contex
     rewritten(live, bytes, size)
 }
 
-/// Negative positions count from the end, and both are then clamped to the value. An end before the
-/// first byte selects the first byte, unless both are negative and `start > end`. Redis keeps this
-/// quirk for compatibility (redis/redis pull request 12272).
+/// Executes `GETRANGE`. Negative positions count from the end, and are clamped to the value. An end
+/// before the first byte selects the first byte, unless both are negative and `start > end`. Redis
+/// keeps this quirk for compatibility (redis/redis pull request 12272).
 fn get_range(live: Option<Live<'_>>, start: i64, end: i64) -> Applied {
     let bytes: &[u8] = live.map_or(&[], |live| live.value);
     let crossed = start < 0 && end < 0 && start > end;

@@ -22,7 +22,7 @@ pub enum TxnStep {
         /// [`fingerprint`](crate::value::intent::fingerprint).
         seen: u64,
     },
-    /// Returns the key's vote. If the key has not voted yet, records a refusal.
+    /// Returns the key's vote. A key that has not voted yet stores a refusal, so its vote is no.
     Settle(TxnId),
     /// Applies or drops the intent. Idempotent.
     Finish {

@@ -105,7 +105,7 @@ impl Listpack {
     pub(super) fn number(&mut self, number: u64) {
         let start = self.entries.len();
         let bytes @ [low, high, third, fourth, ..] = number.to_le_bytes();
-        // The encodings are signed, so each holds half of its range.
+        // Listpack integers are signed, so each width holds only half of its unsigned range.
         match number {
             0..0x80 => self.entries.push(low),
             0x80..0x1000 => self.entries.extend([0xc0 | high, low]),
@@ -215,7 +215,7 @@ pub(super) fn intset(from: &mut Source) -> Option<Vec<Bytes>> {
     Some(members)
 }
 
-/// The alternating fields and values of a zipmap, the hash encoding before Redis 2.6.
+/// Reads the alternating fields and values of a zipmap, the hash encoding before Redis 2.6.
 pub(super) fn zipmap(from: &mut Source) -> Option<Vec<Bytes>> {
     let _count = from.byte()?;
     let mut parts = Vec::new();
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn packed_text_is_unpacked() {
-        // "aaaaaaaaaa": one literal, then nine bytes from one back.
+        // "aaaaaaaaaa": one literal byte, then a back reference of length nine and distance one.
         assert_eq!(unpack_lzf(&[0, b'a', 0xe0, 0, 0], 10).as_deref(), Some(&b"aaaaaaaaaa"[..]));
         assert_eq!(unpack_lzf(&[0, b'a', 0xe0, 0, 0], 9), None);
         assert_eq!(unpack_lzf(&[0x20, 5], 3), None, "before the beginning");

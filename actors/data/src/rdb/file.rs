@@ -33,14 +33,13 @@ pub enum FileItem {
     ClusterNode,
 }
 
-/// A sequential reader of an RDB file.
 #[derive(Debug)]
 pub struct File {
     input: Source,
     total_bytes: usize,
     database: u64,
     dialect: Dialect,
-    /// A fragment has no end marker.
+    /// Whether the input is a fragment of a file, which has no end marker.
     is_fragment: bool,
 }
 
@@ -91,7 +90,7 @@ impl File {
         File { total_bytes, input: Source::new(bytes), database: 0, dialect, is_fragment: true }
     }
 
-    /// The next key, or `None` at the end. Skips other records, and fails on an unsupported value.
+    /// Reads the next key, or `None` at the end. Skips other records; fails on unsupported values.
     pub fn next_entry(&mut self) -> Result<Option<FileEntry>, String> {
         loop {
             match self.next_item()? {
@@ -103,8 +102,7 @@ impl File {
         }
     }
 
-    /// The next record, or `None` at the end. Fails if the file is truncated or a record has an
-    /// unknown type.
+    /// Reads the next record, or `None` at the end. Fails on truncation or an unknown record type.
     pub fn next_item(&mut self) -> Result<Option<FileItem>, String> {
         let at = self.total_bytes - self.input.len();
         match self.item() {
@@ -171,7 +169,7 @@ impl File {
     }
 }
 
-/// `Some` if the leading auxiliary fields mark the file as the preamble of an append-only file.
+/// Returns `Some` if the leading auxiliary fields mark the preamble of an append-only file.
 fn is_append_only(mut from: Source) -> Option<()> {
     while from.byte()? == AUXILIARY {
         let (name, value) = (from.text()?, from.text()?);

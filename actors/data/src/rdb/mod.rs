@@ -32,7 +32,7 @@ use std::rc::Rc;
 const VERSION: u16 = 11;
 /// Valkey's own format versions begin here. Redis keeps the lower numbers.
 const FIRST_VALKEY_VERSION: u16 = 80;
-/// The most bytes that a dump adds to a string or to a stored collection.
+/// The most bytes by which a `DUMP` payload is longer than the string or stored form inside it.
 const DUMP_OVERHEAD: usize = 32;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
@@ -57,9 +57,9 @@ const LIST_QUICKLIST_2: u8 = 18;
 const STREAM_2: u8 = 19;
 const SET_LISTPACK: u8 = 20;
 const STREAM_3: u8 = 21;
-/// Redis 8.6: with the state of idempotent producers.
+/// A stream of Redis 8.6, which adds the state of idempotent producers.
 const STREAM_4: u8 = 26;
-/// Redis 8.8: with pending entries that no consumer owns.
+/// A stream of Redis 8.8, which adds pending entries that no consumer owns.
 const STREAM_5: u8 = 27;
 /// An entity. Redis refuses this type.
 const ENTITY: u8 = 200;
@@ -73,7 +73,7 @@ const STORED_TYPES: [CollectionType; 5] = [
     CollectionType::Stream,
 ];
 
-/// Redis and Valkey give different meanings to the type numbers from 22 on.
+/// The server that wrote the data. Redis and Valkey use the type numbers from 22 on differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Dialect {
     Redis,
@@ -112,8 +112,8 @@ pub fn dump(content: &mut KeyData) -> Vec<u8> {
     with_footer(out)
 }
 
-/// A `RESTORE` payload that exceeds neither the stored value nor `value_bytes`, whichever is
-/// larger, by more than a few bytes.
+/// Builds a `RESTORE` payload that is at most a few bytes longer than the larger of the stored
+/// value and `value_bytes`.
 ///
 /// Redis's format can be several times as long as the stored value, and then does not fit into a
 /// message between nodes. Such a collection is dumped in its stored form.
@@ -158,7 +158,7 @@ pub fn restore_within(dumped: &Bytes, value_bytes: usize) -> Result<KeyData, Pay
     let mut from = Source::for_value(dumped.slice(..body.len()), value_bytes);
     let kind = from.byte().ok_or(PayloadError::Malformed)?;
     if kind == STORED {
-        // The round trip through Redis's format applies the same checks as for any other payload.
+        // Convert to Redis's format and decode again, so the usual validation applies.
         let mut content = read_stored(&mut from, value_bytes)?;
         return restore_within(&dump(&mut content).into(), value_bytes);
     }

@@ -6,12 +6,12 @@
 use super::encodings;
 use bytes::Bytes;
 
-/// The cost of one collection element. Expanded text costs one per byte.
+/// The budget that one collection element costs. Each decompressed byte costs 1.
 const ELEMENT_COST: usize = 16;
 /// Budget per byte of the value size limit. The worst case is a stream of empty fields: five stored
 /// bytes become seven elements and their text.
 const BUDGET_PER_BYTE: usize = 32;
-/// Budget for the headers of a value, whatever its size.
+/// The fixed part of the budget, which covers a value's headers.
 const BUDGET_BASE: usize = 64 * 1024;
 
 /// The unread input. Each method returns `None` if the input is truncated.
@@ -29,12 +29,12 @@ enum Length {
 }
 
 impl Source {
-    /// A cursor without a budget.
+    /// Creates a cursor with an unlimited budget.
     pub(super) fn new(bytes: Bytes) -> Source {
         Source::for_value(bytes, usize::MAX)
     }
 
-    /// A cursor with enough budget for any value that takes up to `value_bytes` when stored.
+    /// Creates a cursor with enough budget for any value whose stored size is up to `value_bytes`.
     pub(super) fn for_value(bytes: Bytes, value_bytes: usize) -> Source {
         let budget = value_bytes.saturating_mul(BUDGET_PER_BYTE).saturating_add(BUDGET_BASE);
         Source { bytes, budget: Some(budget) }
@@ -52,7 +52,7 @@ impl Source {
         self.budget.is_none()
     }
 
-    /// Charges one element, and `copied` bytes that it repeats from elsewhere.
+    /// Deducts the cost of one element, plus `copied` bytes that are decompressed or duplicated.
     pub(super) fn charge(&mut self, copied: usize) -> Option<()> {
         self.budget = self.budget?.checked_sub(copied.saturating_add(ELEMENT_COST));
         self.budget.map(drop)
@@ -83,7 +83,7 @@ impl Source {
         })
     }
 
-    /// The next length or number.
+    /// Reads a length or a number.
     pub(super) fn length(&mut self) -> Option<u64> {
         match self.any_length()? {
             Length::Plain(length) => Some(length),
@@ -95,7 +95,7 @@ impl Source {
         (0..count).try_for_each(|_| self.length().map(drop))
     }
 
-    /// The next string.
+    /// Reads a string, which may be compressed or encoded as an integer.
     pub(super) fn text(&mut self) -> Option<Bytes> {
         let number = |number: i64| Some(Bytes::from(number.to_string()));
         match self.any_length()? {
@@ -114,7 +114,7 @@ impl Source {
         }
     }
 
-    /// The next string, charged as an element of a collection.
+    /// Reads a string, and deducts the cost of one collection element.
     pub(super) fn element(&mut self) -> Option<Bytes> {
         self.charge(0)?;
         self.text()
@@ -129,7 +129,7 @@ impl Source {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// Decodes the next string with `read`, on the same budget.
+    /// Reads a string and decodes its contents with `read`, which shares this cursor's budget.
     pub(super) fn unpack(
         &mut self,
         read: fn(&mut Source) -> Option<Vec<Bytes>>,

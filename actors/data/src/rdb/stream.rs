@@ -107,7 +107,7 @@ fn put_raw_id(out: &mut Vec<u8>, id: EntryId) {
     out.extend(id.number.to_be_bytes());
 }
 
-/// Adds the entries of one listpack. Repeated field names are charged to `from`.
+/// Adds one listpack's entries to `stream`. Duplicated field names count against `from`'s budget.
 fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Source) -> Option<()> {
     let mut parts = parts.iter();
     let number = |parts: &mut std::slice::Iter<'_, Bytes>| number::integer(parts.next()?);
@@ -119,7 +119,7 @@ fn entries(parts: &[Bytes], first: EntryId, stream: &mut Stream, from: &mut Sour
     let _end_of_first = parts.next()?;
     for _ in 0..count {
         let flags = number(&mut parts)?;
-        // A difference of 2^63 or more is written as a negative number.
+        // Ids are offsets from `first`. An offset of 2^63 or more appears as a negative number.
         let id = EntryId {
             millis: first.millis.wrapping_add_signed(number(&mut parts)?),
             number: first.number.wrapping_add_signed(number(&mut parts)?),
@@ -159,8 +159,8 @@ pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
         pack.number(id.number - first.number);
         pack.number(fields.len() as u64 / 2);
         fields.iter().for_each(|part| pack.text(part));
-        // The entry's element count: its fields and values, the flags, both id parts and the field
-        // count.
+        // The number of listpack elements in this entry: fields, values, flags, two id parts and
+        // the field count.
         pack.number(fields.len() as u64 + 4);
     }
     put_length(out, packs.len() as u64);

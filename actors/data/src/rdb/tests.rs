@@ -80,7 +80,7 @@ fn packed_forms_of_redis_are_read() {
     assert_eq!(restored(&format!("{quicklist}{end}")), list(&["a", "1", "-5"]));
 }
 
-/// A payload with this format version and no checksum.
+/// Appends this format version and a zero checksum to `body`.
 fn payload(body: &[u8], version: u16) -> Bytes {
     [body, &version.to_le_bytes(), &[0; 8]].concat().into()
 }
@@ -89,7 +89,7 @@ fn stored_bytes(content: &KeyData) -> usize {
     content.store(None).value().unwrap().len()
 }
 
-/// The collections whose dumps are longest in relation to their stored form.
+/// Returns the values whose dumps are longest in relation to their stored form.
 fn densest() -> Vec<KeyData> {
     let mut stream = Stream::default();
     for millis in 1..5_000 {
@@ -148,7 +148,7 @@ fn a_payload_that_expands_is_refused_before_it_is_decoded() {
     }
 }
 
-/// `XADD s 1-1 a b`, `XADD s 2-1 a b`, both read by `c` of group `g`, and `XNACK` of the first.
+/// A dumped stream with two pending entries of consumer `c`, the first released by `XNACK`.
 const NACKED_STREAM: &str = "\
     1b01100000000000000001000000000000000128280000000f000201000101018161020001020100010001816202\
     04010201010100018162020401ff0202010101000002010167020102020000000000000001000000000000000100\

@@ -8,7 +8,7 @@ use std::fmt;
 /// Redis 7.4: hashes with field expiry.
 const REDIS_HASH_EXPIRING: u8 = 24;
 const REDIS_HASH_LISTPACK_EXPIRING: u8 = 25;
-/// Redis 8.8.
+/// The array type of Redis 8.8.
 const REDIS_ARRAY: u8 = 28;
 /// Valkey 9.0: hashes with field expiry.
 const VALKEY_HASH_EXPIRING: u8 = 22;
@@ -17,7 +17,6 @@ const VALKEY_HASH_EXPIRING: u8 = 22;
 pub enum UnsupportedValue {
     /// A hash in which at least one field expires.
     FieldExpiry,
-    /// An array of Redis 8.8.
     Array,
     /// A value of the module type with this id.
     Module(u64),
@@ -70,7 +69,7 @@ pub(super) fn read(kind: u8, dialect: Dialect, from: &mut Source) -> Option<Deco
         }
         _ => return Some(Err(UnsupportedValue::UnknownType(kind))),
     }
-    // A hash keeps its encoding after its last expiry was removed.
+    // A hash keeps this encoding after its last field expiry is removed, and is then supported.
     if expires { Some(Err(UnsupportedValue::FieldExpiry)) } else { hash(fields).map(Ok) }
 }
 
@@ -107,7 +106,7 @@ pub(super) fn skip_module(from: &mut Source) -> Option<u64> {
     }
 }
 
-/// The name in the id of a module type: nine characters of six bits, above ten bits of version.
+/// Decodes the name in a module type id: nine 6-bit characters, followed by a 10-bit version.
 pub(super) fn module_name(id: u64) -> String {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let character = |at: u32| ALPHABET.get(usize::try_from(id >> (58 - 6 * at) & 63).ok()?);

@@ -46,19 +46,19 @@ pub struct StoredEntity {
 }
 
 impl StoredEntity {
-    /// A job that is due now.
+    /// Creates a job that is due now.
     pub(crate) fn job(now: WallMillis, body: Bytes) -> StoredEntity {
         let next_attempt = Timer { at: now, message: Bytes::new(), body: Bytes::new() };
         StoredEntity { state: body, timers: vec![next_attempt], ..StoredEntity::default() }
     }
 
-    /// The time of the earliest timer, or 0 if the outbox is not empty.
+    /// Returns the time of the earliest timer, or 0 (due at once) if the outbox has a message.
     fn due(&self) -> WallMillis {
         let first = self.timers.iter().map(|timer| timer.at).min().unwrap_or(NEVER);
         if self.outbox.is_empty() { first } else { 0 }
     }
 
-    /// Never 0, because an entity exists even if its state is empty.
+    /// Always returns 1, because an entity exists even if its state is empty.
     pub(super) fn len(&self) -> usize {
         1
     }

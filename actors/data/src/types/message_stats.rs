@@ -12,22 +12,21 @@ pub struct MessageStats {
     refused: AtomicU64,
     slow: AtomicU64,
     micros: AtomicU64,
-    /// State of the handler time limiter, which decides on which thread the next message of this
-    /// type runs.
+    /// The state of the time limiter, which chooses the thread for the next message of this type.
     pub pace: AtomicU64,
     /// Handlers that were abandoned after a timeout and are still running.
     pub abandoned: AtomicU64,
 }
 
 impl MessageStats {
-    /// Records a finished handler. `handled` is false if it refused the message.
+    /// Counts a finished handler call. `handled` is false if the handler refused the message.
     pub fn ended(&self, handled: bool, took: Duration) {
         let count = if handled { &self.handled } else { &self.refused };
         count.fetch_add(1, Relaxed);
         self.micros.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Records a handler that ran longer than it may block a node's thread.
+    /// Counts a handler call that exceeded the time limit for blocking a node's thread.
     pub fn was_slow(&self) {
         self.slow.fetch_add(1, Relaxed);
     }

@@ -62,7 +62,7 @@ pub enum KeyData {
 }
 
 impl KeyData {
-    /// `None` for a string.
+    /// Returns the collection type, or `None` for a string.
     #[must_use]
     pub fn kind(&self) -> Option<CollectionType> {
         match self {
@@ -77,7 +77,7 @@ impl KeyData {
         }
     }
 
-    /// Whether this is an empty collection that deletes its key. Streams and entities may be empty.
+    /// Whether this is an empty list, set, sorted set or hash. Such a key is deleted.
     #[must_use]
     pub fn is_empty_collection(&self) -> bool {
         match self {
@@ -113,7 +113,7 @@ impl KeyData {
         }
     }
 
-    /// The collection, if it has type `T`. It is decoded on first use.
+    /// Returns the collection if it has type `T`, and decodes it on first use.
     pub fn collection<T: Collection>(&mut self) -> Option<&mut Rc<T>> {
         if let KeyData::Packed(kind, value) = self
             && *kind == T::KIND
@@ -132,7 +132,7 @@ pub struct LiveKey {
 }
 
 impl LiveKey {
-    /// `None` for a tombstone.
+    /// Converts stored contents. `None` for a tombstone.
     #[must_use]
     pub fn of(datum: &Datum) -> Option<LiveKey> {
         let (content, expires_at) = match datum {

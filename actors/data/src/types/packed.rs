@@ -54,7 +54,7 @@ impl Unpacker {
         Some(fixed64)
     }
 
-    /// Reads an element count. Also returns a safe capacity to preallocate.
+    /// Reads an element count. Also returns a capped capacity that is safe to preallocate.
     pub fn count(&mut self) -> Option<(u64, usize)> {
         let count = self.number()?;
         Some((count, usize::try_from(count.min(PREALLOCATE_MAX)).ok()?))
@@ -143,7 +143,7 @@ pub fn nth(value: &Value, index: usize) -> Option<&[u8]> {
     after.get(..length)
 }
 
-/// A faster [`nth`] for the command name at index 0.
+/// Returns the first string of a packed list, the command name. Faster than [`nth`].
 #[must_use]
 pub fn first(value: &Value) -> Option<&[u8]> {
     // A command name is shorter than 128 bytes, so its length takes one byte.

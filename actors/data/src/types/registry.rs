@@ -37,17 +37,17 @@ impl MessageType {
     }
 }
 
-/// The work that a running handler blocks, which determines its time limit.
+/// Who has to wait while a handler runs. This determines the handler's time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Waiter {
-    /// No work, as in a simulation or the checker. There is no limit.
+    /// Nobody waits, as in a simulation or the checker, so there is no limit.
     #[default]
     Unlimited,
-    /// All requests on a shared thread.
+    /// All requests on a shared thread wait.
     Thread,
-    /// Like `Thread`, but another node did not answer this message, so the handler may hang.
+    /// Like `Thread`, but the handler may hang: another node got this message and never answered.
     ThreadInDoubt,
-    /// Only the caller.
+    /// Only the caller waits.
     Caller,
 }
 
@@ -74,9 +74,9 @@ pub struct Handling<'a> {
 /// The encoding of a message body and its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyForm {
-    /// Used by programs.
+    /// The binary encoding, used by programs.
     Binary,
-    /// Used by the command line and `DYNAMO CALL`.
+    /// JSON, used by the command line and `DYNAMO CALL`.
     Json,
 }
 
@@ -108,10 +108,9 @@ pub enum HandlingError {
 pub struct EntityType {
     /// The type's name, which contains no slash.
     pub name: &'static str,
-    /// The version of the states that it writes. It also reads older versions that have a
-    /// migration.
+    /// The version that is stored with each new state. Older states are read through migrations.
     pub version: u64,
-    /// The message types that it accepts.
+    /// The message types that the entity accepts.
     pub messages: Vec<MessageType>,
     /// Renders a state of the given version as JSON. `None` if it cannot be decoded.
     pub show: fn(u64, &[u8]) -> Option<String>,
@@ -182,7 +181,7 @@ impl EntityTypes {
         EntityTypes { waiter: Waiter::Thread, ..self }
     }
 
-    /// Marks the message as one that another node received earlier and did not answer.
+    /// Returns a copy for handling a message that another node received and did not answer.
     #[must_use]
     pub fn in_doubt(self) -> EntityTypes {
         let waiter =
@@ -190,7 +189,7 @@ impl EntityTypes {
         EntityTypes { waiter, ..self }
     }
 
-    /// The work that a running handler blocks.
+    /// Returns who has to wait while a handler runs.
     #[must_use]
     pub fn waiter(self) -> Waiter {
         self.waiter
@@ -257,8 +256,8 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
 /// The message names of all registries in this process.
 static KNOWN: RwLock<BTreeSet<&'static str>> = RwLock::new(BTreeSet::new());
 
-/// The static name of a registered message. Metrics and traces keep names forever, so they must not
-/// use arbitrary client input.
+/// Returns the static name of a message, or `None` if it is not registered. Metrics and traces keep
+/// names forever, so they must not use arbitrary client input.
 pub(crate) fn known(message: &[u8]) -> Option<&'static str> {
     let known = KNOWN.read().unwrap_or_else(PoisonError::into_inner);
     known.get(std::str::from_utf8(message).ok()?).copied()

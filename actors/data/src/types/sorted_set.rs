@@ -12,14 +12,14 @@ use std::{
     ops::Range,
 };
 
-/// Linear searches in a large set before the index is built.
+/// The number of linear searches in a large set after which its hash index is built.
 const SEARCHES: u32 = 8;
 /// The size up to which a set never gets an index.
 const UNINDEXED_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct SortedSet {
-    /// No score is NaN.
+    /// The scores and members, in sorted order. No score is NaN.
     members: Vec<(f64, Bytes)>,
     scores: OnceCell<HashMap<Bytes, f64>>,
     searches: Cell<u32>,
@@ -47,7 +47,7 @@ impl<T: PartialOrd> Bound<T> {
         }
     }
 
-    /// Whether `other` is not after a range that ends at this bound.
+    /// Whether a range that ends at this bound extends at least to `other`.
     fn reaches(&self, other: &T) -> bool {
         match self {
             Bound::First => false,

@@ -4,7 +4,6 @@ use super::packed::{Packer, Unpacker};
 use bytes::Bytes;
 use std::{collections::BTreeMap, fmt, ops::RangeBounds};
 
-/// An entry id such as `5-1`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
     /// Usually a Unix time in milliseconds.
@@ -65,12 +64,11 @@ pub struct Stream {
     groups: BTreeMap<Bytes, Group>,
 }
 
-/// A consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// The last delivered id.
     last_id: EntryId,
-    /// The number of entries ever added up to `last_id`. `None` if deletions make it unknown.
+    /// How many entries were ever added with ids up to `last_id`. `None` if deletions obscure it.
     entries_read: Option<u64>,
     /// The pending entries list: delivered but not acknowledged.
     pending: BTreeMap<EntryId, Delivery>,
@@ -90,7 +88,7 @@ pub struct Delivery {
 pub struct Consumer {
     /// The time of the last read or claim attempt, in Unix milliseconds.
     pub seen: u64,
-    /// The time of the last attempt that returned entries.
+    /// The time of the last read or claim that returned entries.
     pub active: Option<u64>,
 }
 
@@ -161,7 +159,7 @@ impl Stream {
         self.entries.first_key_value().map(|(id, _)| *id)
     }
 
-    /// Deletes an entry and records the gap. Returns whether the entry existed.
+    /// Deletes an entry and updates `max_deleted_id`. Returns whether the entry existed.
     pub fn delete(&mut self, id: EntryId) -> bool {
         let was_there = self.entries.remove(&id).is_some();
         if was_there {
@@ -177,7 +175,7 @@ impl Stream {
         self.max_deleted_id > EntryId::FIRST && self.max_deleted_id >= first.max(from)
     }
 
-    /// The number of entries ever added up to `id`. `None` if it cannot be derived.
+    /// Counts the entries ever added with ids up to `id`. `None` if the count cannot be derived.
     #[must_use]
     pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
         if self.entries_added == 0 {
@@ -228,7 +226,7 @@ impl Stream {
         self.entries.insert(id, fields);
     }
 
-    /// Removes the oldest entry. As in Redis, trimming does not count as a gap.
+    /// Removes the oldest entry. As in Redis, trimming does not update `max_deleted_id`.
     pub fn trim_first(&mut self) {
         self.entries.pop_first();
     }
@@ -346,12 +344,12 @@ impl Group {
         self.consumers.contains_key(name)
     }
 
-    /// Creates the consumer if it does not exist.
+    /// Returns the consumer, and creates it if it does not exist.
     pub fn consumer_mut(&mut self, name: &Bytes) -> &mut Consumer {
         self.consumers.entry(name.clone()).or_default()
     }
 
-    /// Removes a consumer and its pending entries. Returns their number.
+    /// Removes a consumer and its pending entries. Returns the number of those entries.
     pub fn remove_consumer(&mut self, name: &[u8]) -> usize {
         self.consumers.remove(name);
         let before = self.pending.len();
@@ -376,8 +374,7 @@ impl Group {
         self.pending.get(&id)
     }
 
-    /// Makes an entry pending, or replaces its delivery. The consumer must exist before the group
-    /// is stored.
+    /// Adds or replaces a pending entry. Its consumer must exist before the group is stored.
     pub fn set_delivery(&mut self, id: EntryId, delivery: Delivery) {
         self.pending.insert(id, delivery);
     }

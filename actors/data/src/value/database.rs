@@ -37,7 +37,7 @@ impl Database {
     /// The database of a new connection.
     pub const ZERO: Database = Database(0);
 
-    /// `None` if the number is out of range.
+    /// Returns the database with this number, or `None` if the number is out of range.
     #[must_use]
     pub fn new(number: usize) -> Option<Database> {
         u8::try_from(number).ok().filter(|_| number < DATABASES).map(Database)
@@ -68,7 +68,7 @@ impl Database {
         usize::from(self.0)
     }
 
-    /// The storage key for a client's key.
+    /// Converts a client's key to its storage key.
     #[must_use]
     pub fn stored(self, name: &[u8]) -> Cow<'_, [u8]> {
         if self == Database::ZERO && split_prefix(name).is_none() {
@@ -90,7 +90,6 @@ impl Database {
     }
 }
 
-/// Splits off the database prefix, if there is one.
 fn split_prefix(stored: &[u8]) -> Option<(Database, &[u8])> {
     let (number, name) = stored.strip_prefix(&MARKER)?.split_first()?;
     Some((Database::new(usize::from(*number))?, name))

@@ -14,7 +14,7 @@ use std::{fmt, sync::Arc};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId(pub u64, pub u64);
 
-/// Set in the second number of a reservation's id.
+/// The bit that is set in the second number of a reservation's id.
 const RESERVATION: u64 = 1 << 63;
 
 impl TxnId {
@@ -38,13 +38,13 @@ impl TxnId {
     }
 }
 
-/// The `seen` version of a vote that makes a reservation. It matches any version, and the vote must
-/// write nothing.
+/// The value of `seen` in a vote that makes a reservation. It matches any version of the key. Such
+/// a vote must write nothing.
 pub const ANY_VERSION: u64 = u64::MAX;
 
 /// This bit marks the [`fingerprint`] of a tombstone. No version is that large.
 const DELETED: u64 = 1 << 62;
-/// Bits of a tombstone's version in its fingerprint. The other 43 hold the time of the deletion.
+/// The number of version bits in a tombstone's fingerprint. The other 43 hold the deletion time.
 const VERSION_BITS: u32 = 19;
 
 /// Identifies a state of a key for `WATCH` and for votes: its version, or for a tombstone its
@@ -116,21 +116,22 @@ pub struct LockedKey {
 /// dropped, because any vote that is still in flight is newer.
 pub(crate) const MARKERS_MAX: usize = 4_096;
 
-/// The expiry that a listing reports for a key with transaction state and no value. Only a read can
-/// tell whether the key exists.
+/// The placeholder expiry that a key listing reports for a key with transaction state and no value.
+/// Only a read can tell whether such a key exists.
 pub const LOCKED_ABSENT: WallMillis = 0;
-/// The expiry that a listing reports for a key with a value and an open intent. Also used for a key
-/// with commit markers or refusals and no expiry, so that the sweep finds them.
+/// The placeholder expiry that a key listing reports for a key with a value and an unfinished
+/// intent. Also reported instead of "no expiry" if the key has commit markers or refusals, so that
+/// the sweep finds them.
 pub const LOCKED_PRESENT: WallMillis = 1;
 
 impl LockedKey {
-    /// The oldest commit marker, if the key has reached [`MARKERS_MAX`].
+    /// Returns the oldest commit marker if the key has reached [`MARKERS_MAX`].
     pub(crate) fn excess_marker(&self) -> Option<&Intent> {
         let full = self.intents.len() >= MARKERS_MAX;
         self.intents.iter().find(|intent| full && intent.finished)
     }
 
-    /// Wraps the contents of a key that has this version, unless they are wrapped already.
+    /// Wraps a key's contents at `version` in a `LockedKey`, or clones the existing wrapper.
     pub(crate) fn new(current: Option<&Datum>, version: u64, wall: WallMillis) -> LockedKey {
         match current {
             Some(Datum::Locked(locked)) => LockedKey::clone(locked),
@@ -154,9 +155,9 @@ impl LockedKey {
         self.intents.is_empty() && self.refused.is_empty()
     }
 
-    /// The contents to store at `version`. The wrapper is dropped only if it has no transaction
-    /// state and `written` equals `version`. Otherwise it stays until the next write, so that
-    /// `WATCH` does not mistake a vote for a change.
+    /// Returns the contents to store at `version`. They are unwrapped only if there is no
+    /// transaction state and `written` equals `version`. Otherwise the wrapper stays until the next
+    /// write, so that `WATCH` does not mistake a vote for a change.
     pub(crate) fn into_datum(self, version: u64) -> Datum {
         if self.written == version && self.is_free() {
             self.datum
@@ -165,21 +166,20 @@ impl LockedKey {
         }
     }
 
-    /// The open intent that conflicts with a read, or with a write if `writes` is set.
+    /// Finds an unfinished intent that blocks a read, or a write if `writes` is set.
     pub(crate) fn conflict(&self, writes: bool) -> Option<&Intent> {
         let open = self.intents.iter().filter(|intent| !intent.finished);
         open.into_iter().find(|intent| writes || intent.write.is_some())
     }
 
-    /// The open intent that conflicts with a vote for `txn`, ignoring the attempt's own
-    /// reservation.
+    /// Like `conflict`, for a vote on `txn`. The attempt's own reservation does not block it.
     pub(crate) fn conflict_for(&self, txn: TxnId, writes: bool) -> Option<&Intent> {
         let others = self.intents.iter().filter(|other| other.txn != txn.reservation());
         let mut open = others.filter(|intent| !intent.finished);
         open.find(|intent| writes || intent.write.is_some())
     }
 
-    /// The expiry, which is suspended while the key has an open intent.
+    /// Returns the expiry, or `None` while an unfinished intent keeps the key from expiring.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallMillis> {
         self.datum.expires_at().filter(|_| self.conflict(true).is_none())
@@ -191,7 +191,7 @@ impl LockedKey {
         self.datum.deleted_at().filter(|_| self.is_free())
     }
 
-    /// The expiry that a listing reports.
+    /// Returns the expiry for key listings, which may be `LOCKED_ABSENT` or `LOCKED_PRESENT`.
     #[must_use]
     pub fn listed_expiry(&self) -> Option<WallMillis> {
         match (self.datum.value(), self.conflict(true)) {
@@ -208,7 +208,7 @@ impl LockedKey {
         self.intents.iter().map(|intent| intent.txn).chain(self.refused.iter().copied())
     }
 
-    /// Whether an open intent would write this value.
+    /// Whether an unfinished intent would write this value.
     #[must_use]
     pub fn intends(&self, value: &Value) -> bool {
         let writes = self.intents.iter().filter_map(|intent| intent.write.as_ref());

@@ -16,7 +16,7 @@ use std::{
 #[derive(Clone)]
 pub(crate) struct KeyBytes {
     bytes: ShortBytes,
-    /// The ring position, or `None` until it is cached. A position of zero is recomputed each time.
+    /// The cached ring position, if any. A position of zero cannot be cached, and is recomputed.
     prefix: Option<NonZeroU64>,
 }
 

@@ -125,7 +125,7 @@ impl Key {
         self.set_prefix(self.prefix());
     }
 
-    /// Caches a known prefix without hashing. `prefix` must be the [`Key::prefix`] of an equal key.
+    /// Caches a known ring position. `prefix` must be the [`Key::prefix`] of an equal key.
     #[inline]
     pub fn set_prefix(&mut self, prefix: u64) {
         self.0.set_prefix(prefix);
@@ -135,7 +135,7 @@ impl Key {
 /// The due time of an entity without outgoing messages or timers.
 pub(crate) const NEVER: WallMillis = WallMillis::MAX;
 
-/// Reads the due time from the first eight bytes of an encoded entity.
+/// Reads when an encoded entity next has a message or timer to process, from its first 8 bytes.
 #[must_use]
 pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
     stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
@@ -176,8 +176,8 @@ pub enum Datum {
     },
     /// The key was deleted or has expired.
     Tombstone {
-        /// The time of deletion by the coordinator's clock. It starts the grace period of tombstone
-        /// collection.
+        /// The time of deletion by the coordinator's clock. The tombstone may be collected after a
+        /// grace period from then.
         at: WallMillis,
     },
     /// A collection or an entity.

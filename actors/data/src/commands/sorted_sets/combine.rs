@@ -93,7 +93,7 @@ impl CombineOptions {
     }
 }
 
-/// Reads a sorted set, or a set as a sorted set.
+/// Reads a sorted set. A plain set is converted, with a score of 1 for each member.
 fn members(exec: &mut Execution, key: &[u8]) -> Result<Rc<SortedSet>, Stop> {
     match exec.get(key)? {
         None => Ok(Rc::default()),
@@ -148,7 +148,7 @@ fn combine(
     Ok(kept.map(|(member, (score, _))| (member, score)).collect())
 }
 
-/// `ZUNION`, `ZINTER` and `ZDIFF`.
+/// Executes `ZUNION`, `ZINTER` or `ZDIFF`.
 pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
     let (keys, input) = keys(args, 1)?;
     let options = CombineOptions::parse(input, keys.len(), how, false)?;
@@ -156,7 +156,7 @@ pub(super) fn combined(exec: &mut Execution, args: &[Bytes], how: Combine) -> Co
     Ok(members_frame(set.iter(), options.with_scores))
 }
 
-/// `ZUNIONSTORE`, `ZINTERSTORE` and `ZDIFFSTORE`.
+/// Executes `ZUNIONSTORE`, `ZINTERSTORE` or `ZDIFFSTORE`.
 pub(super) fn stored(exec: &mut Execution, args: &[Bytes], how: Combine) -> CommandResult {
     let into = args.get(1).ok_or(SYNTAX)?;
     let (keys, input) = keys(args, 2)?;
@@ -167,8 +167,7 @@ pub(super) fn stored(exec: &mut Execution, args: &[Bytes], how: Combine) -> Comm
     Ok(Frame::length(length))
 }
 
-/// Parses `numkeys` at index `at`, with the error texts of these commands. Returns the keys and the
-/// options.
+/// Like `split_numkeys`, but with the error texts of the sorted set commands.
 fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
     let count = args::need_integer(args.get(at).ok_or(SYNTAX)?)?;
     if count < 1 {
@@ -180,7 +179,7 @@ fn keys(args: &[Bytes], at: usize) -> Result<(&[Bytes], &[Bytes]), Stop> {
     Ok(after.split_at_checked(count).ok_or(SYNTAX)?)
 }
 
-/// `ZINTERCARD`.
+/// Executes `ZINTERCARD`.
 pub(super) fn count(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let (keys, options) = keys(args, 1)?;
     let max = match options {

@@ -29,7 +29,7 @@ use std::collections::{HashMap, HashSet};
 const GROUP: &str = "sorted-set";
 const BLOCKING: &[&str] = &["write", "blocking", "fast"];
 
-/// The longest text of a score.
+/// The most bytes that a score takes as text.
 const SCORE_BYTES: usize = 24;
 /// The most members that a command inserts or removes individually. Each change shifts part of the
 /// set, so a larger command rebuilds the set instead.
@@ -332,7 +332,6 @@ fn members_frame(
     }
 }
 
-/// Pops up to `count` members from one end.
 fn take(
     exec: &mut Execution,
     key: &[u8],
@@ -370,7 +369,7 @@ fn pop(exec: &mut Execution, args: &[Bytes], lowest: bool) -> CommandResult {
     })
 }
 
-/// One non-blocking attempt of `BZPOPMIN` or `BZPOPMAX`.
+/// Tries `BZPOPMIN` or `BZPOPMAX` once, without blocking.
 fn pop_first(exec: &mut Execution, args: &[Bytes], lowest: bool) -> CommandResult {
     let [_, keys @ .., _timeout] = args else { return Err(arity_error(args).into()) };
     for key in keys {
@@ -384,7 +383,7 @@ fn pop_first(exec: &mut Execution, args: &[Bytes], lowest: bool) -> CommandResul
     Ok(Frame::NilArray)
 }
 
-/// `ZMPOP`, or one attempt of `BZMPOP`. `at` is the index of `numkeys`.
+/// Executes `ZMPOP`, or tries `BZMPOP` once. `at` is the index of the `numkeys` argument.
 fn zmpop(exec: &mut Execution, args: &[Bytes], at: usize) -> CommandResult {
     let (keys, options) = split_numkeys(args, at)?;
     let [end, options @ ..] = options else { return Err(SYNTAX.into()) };
@@ -452,7 +451,7 @@ fn zscan(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     ))
 }
 
-/// Without `NX`, a score may have changed even if the reply counts no new member.
+/// Emits `zadd` even for a reply of 0, because a score may have changed, unless `NX` was given.
 pub(super) fn zadd_events(events: &mut EventBuilder<'_>) {
     let is_option = |arg: &&Bytes| ["NX", "CH", "INCR"].iter().any(|name| args::is(arg, name));
     let only_adds = events.args.iter().skip(2).take_while(is_option).any(|arg| args::is(arg, "NX"));
@@ -471,7 +470,7 @@ mod tests {
     use crate::operation::Context;
     use proptest::prelude::*;
 
-    /// Sends the pairs in commands of `size` members. Returns the sum of the replies and the final
+    /// Runs `ZADD` and `ZREM` with `size` members at a time. Returns the summed replies and the
     /// set.
     fn in_commands_of(size: usize, option: &'static str, pairs: &[(i8, u8)]) -> (i64, Frame) {
         let mut exec = Execution::new(Context::new(0, 1 << 20), 0);

@@ -85,7 +85,7 @@ struct RangeOptions {
 }
 
 impl RangeOptions {
-    /// `by` and `reverse` are preset if the command name implies them.
+    /// Parses the options. The caller sets `by` and `reverse` if the command name implies them.
     fn parse(
         input: &[Bytes],
         by: Option<RangeBy>,
@@ -130,7 +130,6 @@ impl RangeOptions {
         Ok(options)
     }
 
-    /// The members of a range, in the requested order.
     fn members<'a>(
         &self,
         set: &'a SortedSet,
@@ -170,7 +169,7 @@ pub(super) fn zrange(
     Ok(members_frame(options.members(&set, from, to)?, options.with_scores))
 }
 
-/// ZRANGESTORE.
+/// Executes `ZRANGESTORE`.
 pub(super) fn store_range(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, into, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let options = RangeOptions::parse(options, None, false, true)?;

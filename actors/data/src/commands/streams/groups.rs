@@ -135,7 +135,7 @@ fn create(
     Ok(Frame::Ok)
 }
 
-/// One non-blocking attempt of `XREADGROUP`. Returns nil if the group has no new entries.
+/// Tries `XREADGROUP` once, without blocking. Returns nil if the group has no new entries.
 pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let reading = StreamRead::parse(args)?;
     let (group, consumer) = reading.group.ok_or(SYNTAX)?;
@@ -178,7 +178,8 @@ fn undelivered(stream: &Stream, group: &Bytes, max: usize) -> Option<usize> {
     Some(next.map_or(0, |next| stream.range(next..).take(max).count()))
 }
 
-/// The probe for blocked clients: the number of new entries, or 1 if `XREADGROUP` would fail.
+/// Tells a blocked client whether to retry: replies with the number of new entries, or with 1 if
+/// `XREADGROUP` would fail.
 pub(super) fn is_ready(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, group] = args else { return Err(arity_error(args).into()) };
     let new = exec.read::<Stream>(key)?.and_then(|stream| undelivered(&stream, group, usize::MAX));
@@ -226,7 +227,7 @@ fn deliver_new(
     let group = stream.group(reader.group)?;
     let from = group.last_id().next()?;
     let ids: Vec<EntryId> = stream.range(from..).take(max).map(|(id, _)| id).collect();
-    // After a gap, the read counter must be derived from the stream again.
+    // After a deleted entry, the group's read count is recomputed instead of incremented.
     let mut read = group.entries_read();
     for id in &ids {
         read = match read {

@@ -72,7 +72,6 @@ pub(super) fn xinfo(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
 }
 
-/// The pending entries of each consumer that has any.
 type PendingByConsumer<'a> = BTreeMap<&'a Bytes, Vec<(EntryId, &'a Delivery)>>;
 
 fn by_consumer(group: &Group) -> PendingByConsumer<'_> {
@@ -93,8 +92,8 @@ fn lag(stream: &Stream, group: &Group) -> Frame {
     read.map_or(Frame::Nil, |read| Frame::count(stream.entries_added().saturating_sub(read)))
 }
 
-/// The fields common to the short and the full reply. The radix tree counts are estimates of what
-/// Redis would report.
+/// Returns the fields of `XINFO STREAM` that appear with and without `FULL`. The radix tree counts
+/// are estimates of what Redis would report.
 fn common_fields(stream: &Stream) -> Vec<(Frame, Frame)> {
     let nodes = stream.len().div_ceil(100);
     let first = stream.first().unwrap_or(EntryId::FIRST);

@@ -119,8 +119,7 @@ enum Threshold {
 }
 
 impl Trim {
-    /// Parses an option such as `MAXLEN ~ 1000 LIMIT 100`. `None` if the next argument is something
-    /// else.
+    /// Parses an option such as `MAXLEN ~ 1000 LIMIT 100`. `None` if `input` starts otherwise.
     fn parse(input: &[Bytes]) -> Result<Option<(Trim, &[Bytes])>, Failure> {
         let [how, rest @ ..] = input else { return Ok(None) };
         let by_length = args::is(how, "MAXLEN");
@@ -363,8 +362,7 @@ fn last_id(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::text(exec.read_or_empty::<Stream>(key)?.last_id().to_string()))
 }
 
-/// Fails if this many pending entries cannot fit into a value. Each is stored with its consumer's
-/// name.
+/// Fails if this many pending entries, each stored with the consumer's name, exceed a value's size.
 fn check_pending(exec: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
     let max = exec.value_bytes_max();
     if consumer.len().saturating_mul(entries) > max {
@@ -381,7 +379,7 @@ fn no_group(key: &[u8], group: &[u8], context: &str) -> Stop {
     format!("NOGROUP No such key '{key}' or consumer group '{group}'{context}").into()
 }
 
-/// Whether `XADD` has no `*`, which would take the id from the clock.
+/// Whether no argument of `XADD` is `*`, which would take the id from the clock.
 fn has_explicit_id(args: &[Bytes]) -> bool {
     !args.iter().any(|arg| arg == "*")
 }

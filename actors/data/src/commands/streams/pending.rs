@@ -226,7 +226,7 @@ pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     let [_, key, name, consumer, idle, start, options @ ..] = args else {
         return Err(arity_error(args).into());
     };
-    /// Entries to scan per requested entry, as in Redis.
+    /// The most pending entries to examine for each entry of `COUNT`, as in Redis.
     const SCANS_PER_ENTRY: usize = 10;
     let now = exec.wall();
     let idle = idle_time(idle, "XAUTOCLAIM")?;

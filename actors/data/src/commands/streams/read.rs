@@ -17,21 +17,21 @@ pub(super) struct StreamRead<'a> {
     /// 0 means no limit.
     count: usize,
     pub(super) no_ack: bool,
-    /// Group and consumer.
+    /// The names of the group and the consumer.
     pub(super) group: Option<(&'a Bytes, &'a Bytes)>,
     /// Each key with its id argument.
     pub(super) streams: Vec<(&'a Bytes, &'a Bytes)>,
 }
 
-/// The index of the first key of `XREAD` or `XREADGROUP`. `None` if the options are invalid. A
-/// group may be named `STREAMS`.
+/// Returns the index of the first key of `XREAD` or `XREADGROUP`, or `None` for invalid options. A
+/// group named `STREAMS` is not mistaken for the keyword.
 #[must_use]
 pub fn keys_at(args: &[Bytes]) -> Option<usize> {
     let at = option_positions(args).last()?;
     args::is(args.get(at)?, "STREAMS").then_some(at + 1)
 }
 
-/// Whether `XREAD` or `XREADGROUP` has the option `BLOCK`. A group or consumer may have that name.
+/// Whether `XREAD` or `XREADGROUP` has the `BLOCK` option. A group or consumer so named is ignored.
 pub(crate) fn has_block_option(args: &[Bytes]) -> bool {
     option_positions(args).filter_map(|at| args.get(at)).any(|option| args::is(option, "BLOCK"))
 }
@@ -105,7 +105,7 @@ impl StreamRead<'_> {
     }
 }
 
-/// One non-blocking attempt of `XREAD`. Returns nil if there are no newer entries.
+/// Tries `XREAD` once, without blocking. Returns nil if there are no newer entries.
 pub(super) fn xread(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let reading = StreamRead::parse(args)?;
     cost::check_repeats(exec, reading.streams.iter().map(|(key, _)| *key))?;

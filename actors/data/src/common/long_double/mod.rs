@@ -13,10 +13,9 @@
 
 use std::cmp::Ordering;
 
-/// The longest input: Redis's `MAX_LONG_DOUBLE_CHARS` minus the terminator. It limits the parser's
-/// work.
+/// The longest input, which limits the parser's work: Redis's `MAX_LONG_DOUBLE_CHARS` minus one.
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
-/// Digits after the point that are printed.
+/// The number of digits printed after the decimal point.
 const FRACTION_DIGITS: u32 = 17;
 const FRACTION_SCALE: u128 = 10u128.pow(FRACTION_DIGITS);
 /// Numbers of at least `2^BITS_MAX` are infinite.
@@ -71,7 +70,7 @@ impl LongDouble {
         matches!(self.size, Magnitude::Finite { .. })
     }
 
-    /// `None` if the sum is infinite or NaN.
+    /// Adds two numbers. `None` if the sum is infinite or NaN.
     pub(crate) fn checked_add(self, other: LongDouble) -> Option<LongDouble> {
         let (Magnitude::Finite { .. }, Magnitude::Finite { .. }) = (self.size, other.size) else {
             return None;
@@ -85,8 +84,8 @@ impl LongDouble {
         else {
             return None;
         };
-        // With 62 guard bits, the bits that the shift drops can only break a tie, and the sticky
-        // lowest bit records them.
+        // With 62 guard bits, the bits lost in the shift can only break a rounding tie. The sticky
+        // bit shows whether any of them was set.
         const GUARD: u32 = 62;
         let distance = u32::try_from(exponent - addend_exponent).unwrap_or(0);
         let addend = shift_right_sticky(u128::from(addend) << GUARD, distance);
@@ -97,7 +96,7 @@ impl LongDouble {
         Some(LongDouble { negative, size })
     }
 
-    /// Orders magnitudes: zero, then by exponent, then by mantissa.
+    /// Returns a sort key for the absolute value: zero first, then by exponent, then by mantissa.
     fn order(self) -> (bool, i64, u64) {
         match self.size {
             Magnitude::Finite { mantissa, exponent } => (mantissa != 0, exponent, mantissa),
@@ -155,7 +154,7 @@ fn exponent(text: &[u8]) -> Option<i64> {
     Some(sign * size)
 }
 
-/// The magnitude nearest to `digits × 10^power`. `None` if it is out of range.
+/// Returns the magnitude nearest to `digits × 10^power`. `None` if it is out of range.
 fn nearest(digits: &[u8], power: i64) -> Option<Magnitude> {
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     let digits = digits.get(zeros..).unwrap_or_default();
@@ -186,12 +185,13 @@ fn nearest(digits: &[u8], power: i64) -> Option<Magnitude> {
     if tiny { None } else { round(quotient, exponent) }
 }
 
-/// 10 to the power of at most [`GROUP_DIGITS`].
+/// Returns `10^places`. `places` must not exceed [`GROUP_DIGITS`].
 fn power_of_ten(places: u64) -> u32 {
     (0..places).fold(1, |power, _| power * 10)
 }
 
-/// `numerator / denominator` as `quotient × 2^exponent` with at least 65 bits and a sticky lowest bit.
+/// Divides, and returns `(quotient, exponent)` for the result `quotient × 2^exponent`. The quotient
+/// has at least 65 bits, and its lowest bit is set if there is a remainder.
 fn divide(mut numerator: Natural, mut denominator: Natural) -> (u128, i64) {
     const STEPS: i64 = 66;
     let (high, low) = (numerator.bits(), denominator.bits());
@@ -231,7 +231,7 @@ fn round(wide: u128, exponent: i64) -> Option<Magnitude> {
     Some(Magnitude::Finite { mantissa: u64::try_from(mantissa).ok()?, exponent })
 }
 
-/// `wide / 2^shift`, to nearest, ties to even.
+/// Returns `wide / 2^shift`, rounded to the nearest integer, with ties to even.
 fn half_even(wide: u128, shift: u32) -> u128 {
     let Some(half) = shift.checked_sub(1).and_then(|shift| 1u128.checked_shl(shift)) else {
         return if shift == 0 { wide } else { 0 };
@@ -246,7 +246,7 @@ fn half_even(wide: u128, shift: u32) -> u128 {
     kept + u128::from(up)
 }
 
-/// `wide / 2^shift`, with the lowest bit set if any bit was lost.
+/// Returns `wide >> shift`, with the lowest bit set if a nonzero bit was shifted out.
 fn shift_right_sticky(wide: u128, shift: u32) -> u128 {
     let kept = wide.checked_shr(shift).unwrap_or(0);
     let whole = kept.checked_shl(shift).unwrap_or(0) == wide;

@@ -14,14 +14,13 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A transaction's steps per byte of the value size limit: about a second in total by default.
+/// The steps that a transaction may take per byte of the value size limit (default: about 1 s).
 const STEPS_PER_VALUE_BYTE: usize = 1_024;
 /// Bytes by which a transaction may extend strings, per byte of the value size limit.
 const GROWTH_PER_VALUE_BYTE: usize = 64;
-/// A smaller value size limit does not lower the budget further.
+/// The smallest value size limit that the budget is computed from.
 const VALUE_BYTES_MIN: usize = 1024 * 1024;
 
-/// The remaining budget of a transaction.
 pub(super) struct TransactionBudget {
     steps: usize,
     growth: usize,
@@ -66,7 +65,7 @@ impl TransactionBudget {
     }
 }
 
-/// The estimated work of a command on its keys.
+/// Estimates the steps that a command spends on its keys.
 fn steps(exec: &mut Execution, name: &str, keys: impl Fn() -> Vec<Bytes>) -> Result<usize, Stop> {
     let mut sizes =
         || keys().iter().map(|key| stored_bytes(exec, key)).collect::<Result<Vec<_>, _>>();

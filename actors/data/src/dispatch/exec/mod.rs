@@ -28,7 +28,7 @@ const REFUSED: &str = "exec|refused";
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(REFUSED, 2, refuse).keys(0, 0, 0).about(GROUP, "6.0.0", "Replies with an error."),
-    // Only older nodes send it.
+    // Only nodes of older versions send this command.
     reader("watch|look", 2, watch).about(GROUP, "2.2.0", "Returns the version of a key for WATCH."),
     writer(EXEC, -2, exec_all).keys(0, 0, 0).flags(&["write", "movablekeys"])
         .about(GROUP, "1.2.0", "Executes the commands of a transaction if no watched key has changed."),
@@ -92,7 +92,7 @@ pub(crate) fn keys(args: &[Bytes]) -> Vec<Bytes> {
     keys
 }
 
-/// The storage keys of a transaction that starts in the database `begin`, following any `SELECT`.
+/// Returns the storage keys of a transaction that starts in database `begin` and may `SELECT`.
 pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     let Some((watched, commands)) = parts(args) else { return BTreeSet::new() };
     let key = |watched: &WatchedKey| watched.database.unwrap_or(begin).key(&watched.key);
@@ -110,7 +110,7 @@ pub(crate) fn stored_keys(args: &[Bytes], begin: Database) -> BTreeSet<Key> {
     keys
 }
 
-/// A placeholder for a queued command, which replies with the error `text`.
+/// Builds a command that replaces a queued one and replies with the error `text`.
 #[must_use]
 pub fn refused(text: String) -> Vec<Bytes> {
     vec![REFUSED.into(), text.into()]

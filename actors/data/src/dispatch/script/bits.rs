@@ -17,7 +17,7 @@ fn low(number: f64) -> u32 {
     }
 }
 
-/// The library returns signed results.
+/// Converts a result to a Lua number. The `bit` library returns signed 32-bit values.
 fn signed(bits: u32) -> f64 {
     f64::from(bits.cast_signed())
 }
@@ -34,7 +34,7 @@ pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
         let function = move |lua: &Lua, (first, rest): (f64, MultiValue)| {
             let mut all = low(first);
             for value in rest {
-                // The value can be a long string.
+                // Charge for each argument, because converting a long string to a number is slow.
                 budget.spend(VALUE_STEPS)?;
                 all = fold(all, low(lua.unpack(value)?));
             }

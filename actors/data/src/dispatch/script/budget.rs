@@ -20,18 +20,18 @@ use std::{
 pub(super) const HOOK_STEPS: u32 = 32;
 /// Steps for passing one value between Lua and Rust.
 pub(super) const VALUE_STEPS: u64 = 16;
-/// Values that a function can return: the size of Lua's C stack.
+/// The most values that a function can return: the size of Lua's C stack.
 pub(super) const RESULTS_MAX: usize = 8_000;
-/// Bytes that one step copies.
+/// The number of bytes whose copying is charged as one step.
 const BYTES_PER_STEP: usize = 16;
 /// Processor time allowed per step: three times the usual cost.
 const STEP_NANOS: u64 = 15;
 /// Steps of library code between two readings of the clock.
 const POLL_STEPS: u64 = 256;
-/// Below this duration wall time stands in for processor time, which takes a system call to read.
+/// For shorter runs, wall time is used instead of processor time, which costs a system call.
 const SHORT: Duration = Duration::from_micros(200);
-/// The stack that a script may use: half of a thread's. A limit on the depth would not do, because
-/// frame sizes depend on the build.
+/// The stack that a script may use: half of a thread's stack. The limit is in bytes and not in
+/// calls, because frame sizes depend on the build.
 const STACK_BYTES: usize = 1024 * 1024;
 
 /// Why a script must end. `pcall` does not catch it.
@@ -45,7 +45,7 @@ pub(super) enum Halt {
     KeyMemory,
     /// The script writes, publishes and returns too many bytes.
     Output,
-    /// A command needs a key or a capability that this execution lacks.
+    /// A command needs a key that is not loaded, or something else that this execution lacks.
     Command,
 }
 
@@ -110,7 +110,7 @@ impl Budget {
         self.halt.set(None);
     }
 
-    /// Ends the script. Returns the error that unwinds it. The first reason counts.
+    /// Marks the script as halted and returns the error that unwinds it. The first reason is kept.
     pub(super) fn halt(&self, reason: Halt) -> Error {
         self.halt.set(self.halt.get().or(Some(reason)));
         Error::runtime("the script has to end")
@@ -120,7 +120,7 @@ impl Budget {
         self.halt.get()
     }
 
-    /// Charges for work. Fails if the script must end.
+    /// Deducts `steps` from the budget. Fails if the script must end.
     pub(super) fn spend(&self, steps: u64) -> mlua::Result<()> {
         let left = self.steps.get().saturating_sub(steps);
         self.steps.set(left);
@@ -131,7 +131,7 @@ impl Budget {
         if self.unpolled.get() < POLL_STEPS { Ok(()) } else { self.poll() }
     }
 
-    /// Charges for copying or scanning bytes.
+    /// Deducts the steps for copying or scanning this many bytes.
     pub(super) fn spend_bytes(&self, bytes: usize) -> mlua::Result<()> {
         self.spend((bytes / BYTES_PER_STEP) as u64)
     }
@@ -153,8 +153,7 @@ impl Budget {
         if bytes > self.memory.get() { Err(self.halt(Halt::Memory)) } else { Ok(()) }
     }
 
-    /// Whether the memory limit may have prevented a stack from doubling, given that the
-    /// interpreter uses `used` bytes.
+    /// Whether the interpreter, at `used` bytes, may have too little memory left to double a stack.
     pub(super) fn is_tight(&self, used: usize) -> bool {
         self.ceiling.get().saturating_sub(used) < self.memory.get() * 5 / 8
     }
@@ -176,7 +175,7 @@ impl Budget {
         self.granted.get() - self.steps.get()
     }
 
-    /// Lowers the total to this many steps, and the time with it.
+    /// Lowers the total step budget to `steps`, and the processor time limit in proportion.
     pub(super) fn shrink_to(&self, steps: u64) {
         let (spent, steps) = (self.spent(), steps.min(self.granted.get()));
         self.granted.set(steps);
@@ -184,7 +183,7 @@ impl Budget {
         self.deadline.set(self.started.get().0);
     }
 
-    /// The cost of the script in steps: those charged, or its processor time if that is more.
+    /// Returns the steps charged so far, or the processor time converted to steps if that is more.
     pub(super) fn cost(&self) -> u64 {
         let (wall, processor) = self.started.get();
         let time = match wall.elapsed() {

@@ -20,11 +20,12 @@ use crate::{
 use bytes::Bytes;
 use mlua::{Error, MultiValue, Value};
 
-/// Steps for a command, without its arguments and its reply.
+/// The base cost of a command in steps. Its arguments and its reply are charged separately.
 const COMMAND_STEPS: u64 = 100;
 /// Bytes counted for each argument of a write, in addition to its text.
 const ARGUMENT_BYTES: usize = 16;
-/// A speculative execution may take this multiple of the steps before the first missing key.
+/// While prefetching, a script may take this many times the steps that it took before its first
+/// missing key.
 const SPECULATION_FACTOR: u64 = 4;
 
 pub(super) struct Commands<'a> {
@@ -81,7 +82,7 @@ impl<'a> Commands<'a> {
             CommandHandler::Function(execute) => execute(self.exec, args),
             CommandHandler::Native(..) => self.exec.execute(args),
         };
-        // A command stops at its first missing key. It needs its other keys too.
+        // A command reports only its first missing key, so request all its keys in one fetch.
         if let Err(Stop::Fetch(_)) = done {
             self.exec.need(spec.keys_of(args).iter().map(|key| key.to_vec()))?;
         }
@@ -95,8 +96,7 @@ impl<'a> Commands<'a> {
         in_time.map(|()| reply)
     }
 
-    /// Handles a command that this execution cannot complete. Succeeds if the script continues
-    /// speculatively.
+    /// Handles a `Stop` from a command. Returns `Ok` if the script can continue speculatively.
     fn stopped(&mut self, stop: Stop) -> mlua::Result<()> {
         match (stop, &mut self.prefetch) {
             (Stop::Fetch(keys), Some(prefetch)) => {
@@ -118,7 +118,7 @@ impl<'a> Commands<'a> {
         Err(self.budget.halt(Halt::Command))
     }
 
-    /// The command's stop reason, if one invalidates the script's result.
+    /// Returns the `Stop` that invalidates the script's result, if a command raised one.
     pub(super) fn finish(self) -> Option<Stop> {
         self.prefetch.map(|prefetch| Stop::Fetch(prefetch.finish(self.exec))).or(self.stop)
     }
@@ -152,7 +152,7 @@ impl<'a> Commands<'a> {
     }
 }
 
-/// As in Redis, a command that is replicated counts as a write.
+/// Whether a script's command counts as a write. As in Redis, all replicated commands do.
 fn writes(spec: &CommandSpec<CommandHandler>) -> bool {
     spec.has("write") || matches!(spec.name, "pfcount" | "publish" | "spublish")
 }

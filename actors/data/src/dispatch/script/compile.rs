@@ -10,9 +10,9 @@
 use super::{budget::Budget, errors};
 use mlua::{Function, Lua, LuaString, Table, Value};
 
-/// Bytes that the parser gets per call.
+/// The bytes of source text that the parser receives at a time.
 const PIECE_BYTES: usize = 256;
-/// Bytes of a chunk's name that are kept. Error messages show fewer.
+/// A chunk's name is truncated to this length. Error messages show even less of it.
 const NAME_BYTES_MAX: usize = 128;
 /// The first byte of bytecode.
 const BYTECODE: u8 = 0x1b;
@@ -36,8 +36,8 @@ impl Compiler {
         if text.first() == Some(&BYTECODE) {
             return lua.create_string("attempt to load chunk with wrong mode").map(Err);
         }
-        // The parser interns the name as a C string. Without zero bytes, that is the same string as
-        // the one on the stack, which the collector keeps.
+        // The parser interns the name up to its first zero byte. Cutting it there makes the
+        // interned string the one on Lua's stack, which the collector cannot free.
         let name: Vec<u8> =
             name.iter().copied().take_while(|byte| *byte != 0).take(NAME_BYTES_MAX).collect();
         let name = lua.create_string(name)?;

@@ -17,8 +17,8 @@ const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 const STACK_FULL: [&str; 3] = ["too many results", "too many arguments", "stack overflow ("];
 /// Steps for raising and catching an error.
 const CATCH_STEPS: u64 = 200;
-/// Bytes of caught errors after which garbage is collected. They are outside the interpreter's
-/// memory, so its collector does not count them.
+/// A garbage collection is forced after this many bytes of caught errors. Lua's collector does not
+/// count them, because they are allocated outside the interpreter.
 const CAUGHT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The error of a command in `redis.call`.
@@ -33,7 +33,7 @@ impl std::fmt::Display for CommandFailed {
 
 impl std::error::Error for CommandFailed {}
 
-/// A library error, prefixed with the script's line as in Lua's own library.
+/// Builds a library error, prefixed with the script's line as in Lua's own library.
 pub(super) fn located(lua: &Lua, text: &str) -> Error {
     match line(lua) {
         Some(line) => Error::runtime(format!("user_script:{line}: {text}")),
@@ -41,7 +41,6 @@ pub(super) fn located(lua: &Lua, text: &str) -> Error {
     }
 }
 
-/// The current line of the script.
 pub(super) fn line(lua: &Lua) -> Option<usize> {
     /// The most stack frames between the script and this function.
     const LEVELS: usize = 16;
@@ -53,7 +52,7 @@ pub(super) fn line(lua: &Lua) -> Option<usize> {
     })
 }
 
-/// The innermost cause of an error, and the bytes of the tracebacks around it.
+/// Returns an error's innermost cause, and the total length of the tracebacks that wrap it.
 fn cause(mut error: &Error) -> (&Error, usize) {
     let mut bytes = 0;
     loop {
@@ -86,7 +85,7 @@ fn is_out_of_memory_text(lua: &Lua, budget: &Budget, text: &[u8]) -> bool {
         || (budget.is_tight(lua.used_memory()) && STACK_FULL.iter().any(is_in_text))
 }
 
-/// The text of an error without its position, if that position is in the prelude.
+/// Strips a leading `prelude:LINE: ` from an error text. `None` if there is no such prefix.
 fn without_prelude(text: &[u8]) -> Option<&[u8]> {
     let rest = text.strip_prefix(b"prelude:")?;
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -128,7 +127,7 @@ pub(super) fn caught(
     lua.create_string(text).map(Value::String)
 }
 
-/// [`caught`] as a function for the prelude.
+/// Wraps [`caught`] in a Lua function for the prelude.
 pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> {
     let (budget, garbage) = (Rc::clone(budget), Cell::new(0));
     lua.create_function(move |lua, reason: Value| {
@@ -144,7 +143,7 @@ pub(super) fn catcher(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Function> 
     })
 }
 
-/// The reply for an error that a script did not catch.
+/// Builds the client's reply for an error that the script did not catch.
 pub(super) fn reply(
     reason: &Value,
     line: Option<usize>,

@@ -37,8 +37,7 @@ const MEMORY_BYTES: usize = 64 * 1024 * 1024;
 /// The memory limit of an inline script. It limits the length of strings, and thereby the time of
 /// one instruction.
 const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
-/// The limits of the compiled script cache: the number of scripts, and the bytes of their source
-/// and code.
+/// The limits of the script cache: the number of scripts, and their source and code in bytes.
 const COMPILED: (usize, usize) = (1_000, 16 * 1024 * 1024);
 
 thread_local! {
@@ -57,7 +56,7 @@ pub(super) fn with<T>(
         interpreter.map_err(|error| format!("ERR cannot start the Lua interpreter: {error}"))?;
     let before = interpreter.lua.used_memory();
     let result = work(&mut interpreter);
-    // Garbage would add to the memory of the next script.
+    // Collect large garbage now, or the next script could use that memory beyond its limit.
     let is_small = interpreter.lua.used_memory() < before + INLINE_MEMORY_BYTES / 4;
     if !offloaded && (is_small || interpreter.collect().is_ok()) {
         INTERPRETER.set(Some(interpreter));
@@ -68,7 +67,7 @@ pub(super) fn with<T>(
 /// State of the running script that library functions use.
 #[derive(Default)]
 struct ScriptState {
-    /// After `redis.setresp(3)`.
+    /// Set by `redis.setresp(3)`.
     resp3: Cell<bool>,
     random: RefCell<Random>,
     /// `None` for a user with all permissions.
@@ -248,8 +247,7 @@ impl Interpreter {
         Ok(Ok(function))
     }
 
-    /// Calls a script. Returns whether it succeeded, its result or error, and the line of the
-    /// error.
+    /// Calls a script. Returns whether it succeeded, its result or error, and the error's line.
     fn execute(
         &self,
         script: &Function,
@@ -288,8 +286,8 @@ impl Interpreter {
             let reason = errors::caught(&self.lua, &self.budget, value, line)?;
             errors::reply(&reason, line, script, &mut builder)?
         };
-        // The script has taken effect, so its error must not look like a listing request, which
-        // would execute it again.
+        // The script has taken effect. If its own error looked like a key listing request, the
+        // caller would execute the script a second time.
         let reply = match reply {
             Frame::Error(text) if text.starts_with(listing::REQUEST_PREFIX) => {
                 Frame::error(format!("ERR {text}"))
@@ -314,7 +312,7 @@ impl Interpreter {
     }
 }
 
-/// The functions with which the prelude enforces the budget.
+/// Adds the functions to `host` that the prelude uses to enforce the budget.
 fn add_guards(
     lua: &Lua,
     host: &Table,
@@ -336,7 +334,7 @@ fn add_guards(
     host.set("compile", lua.create_function(compile)?)
 }
 
-/// The parts of the library `redis` that execute no command.
+/// Adds the members of the `redis` library to `host`, except those that execute commands.
 fn add_redis(
     lua: &Lua,
     host: &Table,
@@ -382,7 +380,7 @@ fn add_random(lua: &Lua, host: &Table, state: &Rc<ScriptState>) -> mlua::Result<
     host.set("random", lua.create_function(random)?)?;
     let own = Rc::clone(state);
     let seed = move |_: &Lua, seed: f64| {
-        // As in C, only the low bits count.
+        // As in C, the seed is truncated to 32 bits.
         own.random.replace(Random::new(seed as i64 as u32));
         Ok(())
     };

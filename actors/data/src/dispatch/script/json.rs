@@ -104,7 +104,7 @@ fn escape(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// `None` if the table is not an array.
+/// Returns the largest index of a table that is an array, and `None` for any other table.
 fn array_length(table: &Table, budget: &Budget) -> mlua::Result<Option<i64>> {
     let (mut largest, mut count, mut is_array) = (0, 0, true);
     table.for_each(|key: Value, _: Value| {

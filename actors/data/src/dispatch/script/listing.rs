@@ -26,18 +26,16 @@ use std::{cell::OnceCell, collections::BTreeSet, rc::Rc};
 
 /// The internal command that executes a script with listings.
 pub(super) const EVAL_LISTED: &str = "eval|listed";
-/// The prefix of the error that requests a listing. A client sees it only if no node can provide
-/// one.
+/// The prefix of the error that requests a key listing. Clients see it only if none can be made.
 pub(super) const REQUEST_PREFIX: &str = "ERR nothing of the script has taken effect: KEYS and SCAN must be named in its text, and it must not be inside MULTI. Listing: ";
-/// The minimum page size of `SCAN`, regardless of `COUNT`, because each execution of the script
-/// lists all keys again.
+/// The minimum page size of `SCAN`, whatever `COUNT` says: each run of a script lists all keys.
 const PAGE_KEYS_MIN: usize = 100;
 /// Steps for unpacking and sorting one byte of a listing.
 const STEPS_PER_BYTE: u64 = 4;
 /// Low bits of the ring position that a cursor omits, as in `SCAN` outside scripts.
 const CURSOR_SHIFT: u32 = 11;
 
-/// These are not in the command table, because only scripts use this implementation.
+/// `KEYS` and `SCAN` for scripts only, and therefore not in the command table.
 #[rustfmt::skip]
 pub(super) static COMMANDS: [CommandSpec<CommandHandler>; 2] = [
     reader("keys", 2, keys).keys(0, 0, 0).flags(&["readonly"]).about("generic", "1.0.0", ""),
@@ -67,8 +65,7 @@ impl ListingRequest {
         format!("{REQUEST_PREFIX}{} {hex}", self.database.number()).into()
     }
 
-    /// Adds a listing to a script's command, which may already have others. `names` have no
-    /// database prefix.
+    /// Prepends a key listing to a script's command. `names` have no database prefix.
     #[must_use]
     pub fn answer(&self, names: &[Bytes], command: &[Bytes]) -> Vec<Bytes> {
         let names = Bytes::from_owner(packed::pack(names));
@@ -93,7 +90,7 @@ pub fn may_list(script: &[u8]) -> bool {
     })
 }
 
-/// `eval|listed DATABASE PATTERN NAMES`, any number of times, and then the script's command.
+/// Executes a script whose command follows one or more `eval|listed DATABASE PATTERN NAMES`.
 pub(super) fn eval_listed(exec: &mut Execution, mut args: &[Bytes]) -> CommandResult {
     while let [name, database, pattern, names, rest @ ..] = args
         && name == EVAL_LISTED

@@ -28,7 +28,7 @@ impl From<mlua::Error> for MatchError {
     }
 }
 
-/// A set of bytes: bits for those below 128 and for the others.
+/// A set of bytes as two bitmaps: one for the bytes below 128, and one for the rest.
 #[derive(Clone, Copy)]
 struct ByteSet(u128, u128);
 
@@ -36,7 +36,7 @@ impl ByteSet {
     const EMPTY: ByteSet = ByteSet(0, 0);
 
     const fn range(low: u8, high: u8) -> ByteSet {
-        /// The bytes below `end`.
+        /// Returns the set of all bytes below `end`.
         const fn below(end: u32) -> ByteSet {
             match end {
                 0..128 => ByteSet((1 << end) - 1, 0),
@@ -67,7 +67,7 @@ impl ByteSet {
         (if byte < 128 { self.0 } else { self.1 }) >> (byte & 127) & 1 == 1
     }
 
-    /// The set for the byte after a `%`, in the C locale.
+    /// Returns the set that `%letter` stands for, in the C locale.
     fn escaped(letter: u8) -> ByteSet {
         const DIGITS: ByteSet = ByteSet::range(b'0', b'9');
         const LOWER: ByteSet = ByteSet::range(b'a', b'z');
@@ -108,7 +108,7 @@ impl ByteSet {
             (more, members) = match members {
                 [] => break,
                 [b'%', letter, tail @ ..] => (ByteSet::escaped(*letter), tail),
-                // Left over from a range that ends in `%`. It escapes the closing bracket.
+                // A lone `%` remains after a range such as `a-%`. As in Lua, it escapes the `]`.
                 [b'%'] => (ByteSet::of(b']'), &[][..]),
                 [low, b'-', high, tail @ ..] => (ByteSet::range(*low, *high), tail),
                 [byte, tail @ ..] => (ByteSet::of(*byte), tail),
@@ -148,7 +148,7 @@ enum CaptureKind {
 
 pub(super) enum Capture<'a> {
     Text(&'a [u8]),
-    /// Counted from 1.
+    /// The result of a position capture `()`, counted from 1.
     Position(usize),
 }
 
@@ -166,14 +166,13 @@ pub(super) struct Matcher<'a> {
     subject: &'a [u8],
     budget: &'a Budget,
     items: Vec<PatternItem>,
-    /// A pattern has no alternatives, so each successful match sets all captures.
+    /// The kind and span of each capture. Patterns have no alternation, so a match sets them all.
     captures: Vec<(CaptureKind, Range<usize>)>,
     choices: Vec<ChoicePoint>,
-    /// Steps that are not charged yet.
+    /// Steps taken since the budget was last charged.
     steps: usize,
 }
 
-/// Truncates a pattern at its first zero byte.
 pub(super) fn until_zero(pattern: &[u8]) -> &[u8] {
     memchr::memchr(0, pattern).and_then(|end| pattern.get(..end)).unwrap_or(pattern)
 }
@@ -257,7 +256,7 @@ impl<'a> Matcher<'a> {
         Ok(PatternItem::Close(index))
     }
 
-    /// The first match that starts at `from`, or later unless it is `anchored`.
+    /// Finds the first match at or after `from`. An `anchored` match must start exactly at `from`.
     pub(super) fn find(
         &mut self,
         from: usize,
@@ -275,7 +274,7 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    /// The end of the match that starts exactly here.
+    /// Matches the pattern at `start`, and returns the end of the match.
     fn match_at(&mut self, start: usize) -> Result<Option<usize>, MatchError> {
         self.choices.clear();
         let (mut item, mut at) = (0, start);
@@ -291,7 +290,7 @@ impl<'a> Matcher<'a> {
         Ok(Some(at))
     }
 
-    /// Matches one item. Returns its end.
+    /// Matches one item at position `at`, and returns the position after it.
     fn advance(&mut self, item: usize, at: usize) -> Result<Option<usize>, MatchError> {
         let rest = self.subject.get(at..).unwrap_or_default();
         let Some(current) = self.items.get(item) else { return Ok(None) };
@@ -345,8 +344,7 @@ impl<'a> Matcher<'a> {
         })
     }
 
-    /// Advances the most recent repetition that has another length to try. Returns the next item
-    /// and position.
+    /// Retries the last repetition that has an untried length. Returns the next item and position.
     fn backtrack(&mut self) -> Option<(usize, usize)> {
         loop {
             let choice = self.choices.last_mut()?;
@@ -370,7 +368,7 @@ impl<'a> Matcher<'a> {
         self.captures.len()
     }
 
-    /// A capture of the last match, counted from 0.
+    /// Returns capture number `index`, counted from 0, of the last match.
     pub(super) fn capture(&self, index: usize) -> Result<Capture<'a>, MatchError> {
         match self.captures.get(index) {
             None => Err(MatchError::Malformed("invalid capture index")),

@@ -11,13 +11,13 @@
 
 use crate::{commands::execution::Execution, value::Key};
 
-/// Loaded keys before speculation starts. Small scripts never lock a key that they do not need.
+/// Speculation starts at this many loaded keys, so small scripts never lock an unneeded key.
 const KEYS_MIN: usize = 24;
 /// The key limit of a transaction.
 const KEYS_MAX: usize = 1_024;
-/// Guesses per fetch. Wrong ones count toward the transaction's key limit.
+/// The most guessed keys per fetch. Wrong guesses count toward the transaction's key limit.
 const GUESSES_MAX: usize = 96;
-/// Unused keys above which guesses are dropped.
+/// Guessed keys are no longer fetched once more than this many loaded keys are unused.
 const UNUSED_MAX: usize = 32;
 /// The longest key that is guessed. Even a wrong guess must be a valid key.
 const KEY_BYTES_MAX: usize = 1_024;
@@ -33,22 +33,21 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Starts speculating at the first missing keys. Returns them as the error if the script should
-    /// end immediately.
+    /// Starts speculating, or returns `missing` as the error if the script should end at once.
     pub(super) fn start(exec: &mut Execution, missing: Vec<Key>) -> Result<Prefetch, Vec<Key>> {
         let loaded = exec.key_count();
         if loaded < KEYS_MIN || exec.database().is_err() {
             return Err(missing);
         }
-        // Guesses at most double the loaded keys, and take at most half of the remaining key limit,
-        // in case all are wrong.
+        // In case all guesses are wrong, fetch no more of them than there are loaded keys, and at
+        // most half of what the key limit still allows.
         let batch =
             loaded.min(GUESSES_MAX).min(KEYS_MAX.saturating_sub(loaded + missing.len()) / 2);
         assume_absent(exec, &missing);
         Ok(Prefetch { missing, guessed: Vec::new(), batch })
     }
 
-    /// Records more missing keys. False if the script should end.
+    /// Adds more missing keys as guesses. Returns false if the script should end.
     pub(super) fn guess(&mut self, exec: &mut Execution, keys: Vec<Key>) -> bool {
         let is_valid = |key: &Key| (1..=KEY_BYTES_MAX).contains(&key.len());
         if exec.key_count() > 2 * KEYS_MAX || !keys.iter().all(is_valid) {
@@ -59,7 +58,7 @@ impl Prefetch {
         true
     }
 
-    /// The keys to fetch.
+    /// Returns the keys to fetch.
     pub(super) fn finish(mut self, exec: &Execution) -> Vec<Key> {
         if exec.unused_key_count() <= UNUSED_MAX {
             self.missing.extend(self.guessed.into_iter().take(self.batch));

@@ -18,12 +18,11 @@ impl Random {
 
     fn next(&mut self) -> f64 {
         self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & 0xffff_ffff_ffff;
-        // 31 bits: exact in a double.
+        // Uses the top 31 bits of the state, which a double holds exactly.
         (self.0 >> 17) as f64 / f64::from(i32::MAX)
     }
 
-    /// As in Lua, returns a fraction in `[0, 1)` without bounds, and otherwise an integer in
-    /// `1..=high` or `low..=high`.
+    /// As in Lua, returns an integer in `1..=high` or `low..=high`, or without bounds a fraction.
     pub(super) fn random(&mut self, bounds: &[f64]) -> mlua::Result<f64> {
         let share = self.next() % 1.0;
         let (low, high) = match bounds {

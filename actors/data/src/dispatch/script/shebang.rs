@@ -2,8 +2,7 @@
 
 use crate::common::args::{self, Failure};
 
-/// The only flag that has an effect here. The others concern `maxmemory`, stale replicas and hash
-/// slots.
+/// The only flag that matters here. The others concern `maxmemory`, stale replicas and hash slots.
 const NO_WRITES: &[u8] = b"no-writes";
 const FLAGS: [&[u8]; 5] =
     [NO_WRITES, b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];

@@ -74,8 +74,7 @@ impl StringCall<'_> {
         integer.ok_or_else(|| self.bad_argument(number, "number", kind))
     }
 
-    /// The index at which a search starts. The argument counts from 1, or from the end if it is
-    /// negative.
+    /// Converts Lua's start position (from 1, or from the end if negative) to an index.
     fn start(&self, value: Value, length: usize) -> mlua::Result<usize> {
         let start = self.integer(3, value, Some(1))?;
         let distance = usize::try_from(start.unsigned_abs()).unwrap_or(usize::MAX);
@@ -99,7 +98,7 @@ impl StringCall<'_> {
         })
     }
 
-    /// Appends the captures of a match. A pattern without captures gives `whole` instead.
+    /// Appends a match's captures to `results`, or the text of `whole` if the pattern has none.
     fn captures(
         &self,
         mut results: MultiValue,
@@ -124,12 +123,12 @@ fn no_match() -> MultiValue {
     MultiValue::from_iter([Value::Nil])
 }
 
-/// The first and the last position of a match, counted from 1.
+/// Returns the first and last position of a match, counted from 1.
 fn positions(span: &Range<usize>) -> MultiValue {
     MultiValue::from_iter([number(span.start + 1), number(span.end)])
 }
 
-/// Whether a pattern begins with `^`, and the rest of it.
+/// Strips a leading `^` from a pattern, and returns whether there was one.
 fn anchor(pattern: &[u8]) -> (bool, &[u8]) {
     pattern.strip_prefix(b"^").map_or((false, pattern), |rest| (true, rest))
 }
@@ -175,7 +174,7 @@ fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arg
     let mut matcher = Matcher::new(&subject, pattern, call.budget)?;
     let Some(span) = matcher.find(start, anchored)? else { return Ok(no_match()) };
     let mut results = positions(&span);
-    // A table is indexed by the first capture, and the others may be unfinished.
+    // A replacement table needs only the first capture, and the others may be unfinished.
     if replacement.is_table() && matcher.capture_count() > 1 {
         results.push_back(call.capture(&matcher, 0)?);
         return Ok(results);
@@ -183,7 +182,7 @@ fn next_match(call: &StringCall<'_>, (subject, pattern, start, replacement): Arg
     call.captures(results, &matcher, Some(span))
 }
 
-/// `gsub` with a string as the replacement.
+/// Implements `gsub` for a replacement that is a string.
 fn gsub(call: &StringCall<'_>, (subject, pattern, template, max): Arguments) -> Outcome {
     let (subject, pattern) = (call.text(1, subject)?, call.text(2, pattern)?);
     let template = call.text(3, template)?;
@@ -219,7 +218,7 @@ fn expand(
         if escape.is_empty() {
             return Ok(());
         }
-        // Lua 5.1 reads the string's terminator after a `%` at the end.
+        // A trailing `%` produces a zero byte, because Lua 5.1 reads the string's terminator.
         match escape.get(1).copied().unwrap_or(0) {
             b'0' => budget.append(out, matcher.text(whole.clone()))?,
             b'1' if matcher.capture_count() == 0 => {

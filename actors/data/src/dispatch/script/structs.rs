@@ -49,8 +49,8 @@ enum Item {
     Float(usize),
     /// A zero-terminated string.
     Text,
-    /// A string of this length. 0 means the whole string when packing, and the preceding number
-    /// when unpacking.
+    /// A string of this length. With 0, `pack` writes the whole string, and `unpack` takes the
+    /// length from the preceding number.
     Bytes(usize),
     Padding,
 }

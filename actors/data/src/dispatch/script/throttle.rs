@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// The budget of a script while the thread is throttled: steps, and bytes of memory.
 pub(super) const THROTTLED: (u64, usize) = (100_000, 512 * 1024);
-/// Wasted time is paid off by this multiple of wall time.
+/// Each second of wasted time adds this many seconds of debt, which drains in wall time.
 const PAYOFF_FACTOR: u32 = 4;
 /// The debt above which the thread is throttled.
 const DEBT_ALLOWED: Duration = Duration::from_millis(250);

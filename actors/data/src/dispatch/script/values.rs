@@ -16,7 +16,7 @@ pub(super) fn format_argument(number: f64) -> String {
     number::double(number)
 }
 
-/// C's `%.{digits}g`.
+/// Formats a number like C's `%.{digits}g`.
 pub(super) fn format_g(number: f64, digits: usize) -> String {
     if !number.is_finite() {
         let text = if number.is_nan() { "nan" } else { "inf" };
@@ -118,7 +118,7 @@ pub(super) fn to_lua(
 /// string or table many times, so a reply can be far larger than the script's memory.
 pub(super) struct ReplyBuilder<'a> {
     budget: &'a Budget,
-    /// Memory of the reply so far.
+    /// The memory that the reply uses so far.
     pub(super) bytes: usize,
 }
 

@@ -72,7 +72,7 @@ fn expand(line: &str, repeats: usize) -> Vec<Bytes> {
     args
 }
 
-/// For each type, the singular key has one large element and the plural key has many small ones.
+/// The test keys. `hash` has one large element, `hashes` has many small ones, and so on.
 const KEYS: [&str; 14] = [
     "text", "hll", "hash", "hashes", "list", "lists", "set", "sets", "zset", "zsets", "stream",
     "streams", "same", "none",
@@ -86,7 +86,7 @@ const SETUP: &str = "set text LARGE|pfadd hll {i}*|hset hash f LARGE LARGE v|hse
 type Stored = Vec<(Key, Datum)>;
 
 fn execution_on(stored: &Stored, is_read: bool) -> Execution {
-    // A router evaluates reads without a limit on values.
+    // A router evaluates reads without a value size limit.
     let value_bytes_max = if is_read { usize::MAX } else { 1024 * 1024 };
     let mut exec = Execution::new(Context::new(1_000_000, value_bytes_max), 7).publishing();
     KEYS.iter().for_each(|key| exec.load(Key::from(*key), None, 0));
@@ -103,7 +103,7 @@ fn stored() -> Stored {
     exec.changes().unwrap()
 }
 
-/// Executes a command and checks the property. Returns its error.
+/// Executes a command and checks its allocations and reply size. Returns its error, if any.
 fn check(stored: &Stored, what: &str, args: &[Bytes]) -> Option<String> {
     let mut exec = execution_on(stored, table::find(&args[0]).unwrap().has("readonly"));
     let before = ALLOCATED.get();

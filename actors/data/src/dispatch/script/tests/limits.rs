@@ -8,7 +8,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Each would take minutes or gigabytes.
+/// Scripts that would each take minutes or gigabytes without a limit.
 const HOSTILE: &[&str] = &[
     "while true do end",
     "while true do pcall(function() while true do end end) end",
@@ -44,7 +44,7 @@ const HOSTILE: &[&str] = &[
 #[test]
 fn hostile_scripts_exceed_the_budget() {
     for script in HOSTILE {
-        // A new thread is not throttled, so the script gets far enough.
+        // Use a new thread for each script, because throttling would stop the script too early.
         let execute = move || {
             assert_eq!(eval_in(&mut execution(), script, &[]), Err(Stop::Standalone), "{script}");
             assert_reply("return 1", &[], ":1");

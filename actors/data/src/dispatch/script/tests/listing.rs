@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use proptest::{prelude::*, test_runner::RngSeed};
 
-/// Executes a script, and answers each request with the names `k` and `1` to `250`.
+/// Executes a script, and answers each listing request with the keys `k` and `1` to `250`.
 fn with_listings(script: &str) -> (Frame, Vec<ListingRequest>) {
     let names: Vec<Bytes> = (1..=250).map(|n| n.to_string().into()).chain(["k".into()]).collect();
     let mut args = ["EVAL", script, "0"].map(|arg| Bytes::from(arg.to_owned())).to_vec();

@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// An inline execution. All inline executions of a test share one interpreter.
+/// Creates an inline execution. All inline executions of a test share one interpreter.
 fn execution() -> Execution {
     let mut exec = Execution::new(Context::new(1_000, 1 << 20), 7);
     for key in ["k", "l"] {

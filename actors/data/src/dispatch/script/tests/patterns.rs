@@ -4,7 +4,8 @@ use super::{assert_reply, eval_with_retry};
 use mlua::Lua;
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 
-/// Applies every function to `s` and `p`, and returns all results as one line.
+/// Lua code that applies every pattern function to subject `s` and pattern `p`, and joins the
+/// results.
 const ALL_FUNCTIONS: &str = r#"
     local out = {}
     local function note(ok, ...)

@@ -8,8 +8,8 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Executes a script as a transaction would. A key that starts with `job:` holds the rest of its
-/// name. Returns the reply, the number of executions and the number of fetched keys.
+/// Executes a script as a transaction would, fetching missing keys. Each key `job:X` has the value
+/// `X`. Returns the reply, the number of executions and the number of fetched keys.
 fn discover(script: &str) -> (String, usize, usize) {
     let mut wanted = BTreeSet::<Key>::new();
     for executions in 1.. {
