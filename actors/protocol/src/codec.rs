@@ -71,7 +71,6 @@ fn put_long(number: u64, out: &mut impl Sink) {
     out.append_first((word | more).to_le_bytes(), last as usize + 1);
 }
 
-/// Decodes a varint of at most `BITS` bits.
 #[inline]
 fn take_varint<const BITS: u32>(input: &mut &[u8]) -> Option<u64> {
     let (mut rest, mut number) = (*input, 0);

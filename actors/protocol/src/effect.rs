@@ -16,9 +16,9 @@ use std::time::Duration;
 pub enum Write {
     Put(Key, Record),
     Remove(Key),
-    /// No round above this one has been promised or used.
+    /// Sets the ceiling: no round above it has been promised or used.
     Ceiling(u64),
-    /// The largest round of a collected tombstone or, with chains, the largest version.
+    /// Sets the absent floor: the largest round (with chains, version) of a collected tombstone.
     AbsentFloor(u64),
     /// Chains: the record that this replica accepted in the range's configuration register.
     Config(RangeId, Record),
@@ -57,12 +57,12 @@ pub enum Effect {
 pub enum Note {
     Round {
         kind: RoundKind,
-        /// For a prepare, only the ballot is set. For a query, this is the cached stamp.
+        /// The proposed stamp. A prepare sets only the ballot, and a query gives its cached stamp.
         stamp: Stamp,
         /// The first operation that the round serves, with its attempt number.
         lead: Option<(OpId, u32)>,
     },
-    /// The round also serves this operation.
+    /// The round of the preceding `Round` note also serves this operation.
     Serves { op: OpId, attempt: u32 },
     /// The round reached its quorum, and promised, chose or read `stamp`.
     Quorum { kind: RoundKind, stamp: Stamp },

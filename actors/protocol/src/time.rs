@@ -10,7 +10,7 @@ use std::{fmt, ops::Add, time::Duration};
 pub struct Time(pub u64);
 
 impl Time {
-    /// The time elapsed since `earlier`, or zero if that is later.
+    /// The time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
@@ -34,9 +34,9 @@ pub use simpledynamo_data::value::WallMillis;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// For timeouts.
+    /// The monotonic clock, for timeouts.
     pub mono: Time,
-    /// For expiry.
+    /// The wall clock, for the expiry of keys.
     pub wall: WallMillis,
     /// The steady clock: the wall clock at the start of the process, advanced monotonically since.
     /// It limits the lifetime of requests and of a transaction's reads.

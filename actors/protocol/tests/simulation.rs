@@ -37,7 +37,6 @@ use sim::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Number of fixed seeds.
 const SEEDS: u64 = 3_000;
 
 /// Number of seeds derived from the commit hash.
@@ -137,8 +136,8 @@ fn the_same_seed_gives_the_same_run() {
     assert_ne!(log(1), log(2));
 }
 
-/// Returns the safety violation that removing `broken` causes. `last` is the seed that last caught
-/// it. Violations of the `ignored` invariants do not count.
+/// Removes the rule `broken`, and returns the resulting safety violation. `last` is the seed that
+/// last exposed it. Violations of the `ignored` invariants do not count.
 fn caught(
     broken: Rule,
     strategy: Strategy,
@@ -191,7 +190,7 @@ controls! {
     control_chain_unknown_reported_as_not_applied: Chain HonestUnknown 0,
 }
 
-/// Without the invariant on installs, the control is still caught: chosen or observed data is lost.
+/// Even with the `installs` invariant ignored, the control is caught, because data is lost.
 #[test]
 fn installing_any_newer_record_loses_chosen_or_observed_data() {
     let violation = caught(Rule::InstallChosen, Strategy::Quorum, 20, &["installs"]);
@@ -206,7 +205,7 @@ fn control_results_dropped_without_making_their_requests_stale() {
     assert_eq!(violation.rule, "linearizability", "{violation:?}");
 }
 
-/// With the internal invariants ignored, the clients' results still reveal these controls.
+/// Even with the internal invariants ignored, the clients' results reveal the removed rules.
 #[test]
 fn clients_observe_broken_chain_rules() {
     for (broken, last) in [(Rule::HeadKeeps, 6), (Rule::DurableSeat, 205)] {

@@ -57,7 +57,7 @@ impl ConfigRegister {
             round_timeout: core.settings.request_timeout,
             value_bytes_max: usize::MAX,
             entities: EntityTypes::NONE,
-            // All surviving members notice a failure at about the same time.
+            // Proposals collide, because all surviving members notice a failure at the same time.
             contended: true,
         };
         let rpc = RpcId { n: u64::from(id.0) << 32, ..core.next_rpc() };
@@ -103,7 +103,6 @@ impl RangeChain {
         self.register.accepted().is_some_and(|config| config.epoch > self.state.config.epoch)
     }
 
-    /// Starts an operation on the register, unless one is in progress.
     pub(super) fn start_register_op(
         &mut self,
         core: &mut Core,
@@ -223,7 +222,7 @@ impl RangeChain {
                     core.acceptor.begin(&key, above, self.register.row.as_ref(), &mut effects);
                     self.apply_effects(core, effects, io);
                 }
-                // Flow records cover client requests only.
+                // Flow records cover only client requests, so the register's notes are dropped.
                 Effect::List { .. } | Effect::Note(_) => {}
             }
         }
@@ -246,7 +245,7 @@ impl RangeChain {
             }
             (RegisterOp::Change(_), outcome) => {
                 self.change_failed(core, io);
-                // Another change won, or the outcome is unknown.
+                // Another change won, or the outcome is unknown. Read which chain was chosen.
                 if matches!(outcome, Outcome::Done { .. } | Outcome::Unknown) {
                     self.start_register_op(core, RegisterOp::Read, io);
                 }

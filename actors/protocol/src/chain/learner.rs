@@ -58,8 +58,8 @@ impl Chain {
         self.vote_if_learned();
     }
 
-    /// Discards all responses of `node`, which has lost its store. Call this **before sending it a
-    /// `Welcome`**, and deliver none of its earlier messages afterwards.
+    /// Discards all responses of `node`, which has lost its store. Call this **before sending
+    /// `node` a `Welcome`**, and deliver none of its earlier messages afterwards.
     pub fn forget(&mut self, node: NodeId) {
         for range in self.ranges.values_mut() {
             range.register.forget(node);

@@ -108,7 +108,7 @@ struct Core {
     me: NodeId,
     settings: Settings,
     acceptor: Acceptor,
-    /// The largest version of a collected tombstone. A key without a row starts above it.
+    /// The largest version of a collected tombstone. A new row's version starts above it.
     absent_floor: u64,
     incarnation: u64,
     last_rpc: u64,
@@ -138,19 +138,17 @@ struct RangeChain {
     parked: VecDeque<write::Parked>,
     /// Writes that were forwarded, and that the tail has not acknowledged.
     unacked: BTreeMap<Key, write::Unacked>,
-    /// When to check `unacked` for timeouts.
     unacked_check: Option<Time>,
     acks: Vec<(Key, Option<Stamp>)>,
     acks_due: Option<Time>,
     reads: read::Reads,
     survey: reconfigure::SurveyState,
-    /// The earliest time for the next survey.
     survey_after: Time,
     /// Whether the last survey found a failed member, and the chain has not changed since.
     broken: bool,
     /// Set after a restart, until another node has answered a survey.
     awaiting_peer: bool,
-    /// When to announce the chain again to the replicas outside it.
+    /// When the head next announces the chain to the replicas that are not members.
     announce_at: Time,
     copy: state_transfer::Transfer,
     learning: Option<learner::Learning>,
@@ -247,7 +245,6 @@ impl Chain {
         self.core.absent_floor
     }
 
-    /// Returns `None` if this node is not a replica of the range.
     #[must_use]
     pub fn member_state(&self, range: RangeId) -> Option<&MemberState> {
         self.ranges.get(&range).map(|range| &range.state)
@@ -261,7 +258,6 @@ impl Chain {
         votes && self.ranges.values().all(|range| range.state.is_in_sync(self.core.me))
     }
 
-    /// The ballot promised in a range's configuration register.
     #[must_use]
     pub fn promised(&self, range: RangeId) -> crate::record::ballot::Ballot {
         let range = self.ranges.get(&range);
@@ -279,7 +275,7 @@ impl Chain {
         self.core.acceptor.vote();
         let first = StoredChains::first(&self.core.settings.ring, self.core.me);
         for (id, state) in first.member_states {
-            // An earlier incarnation may already have stored this epoch or a later one.
+            // An earlier incarnation may have stored this epoch or a later one. Keep that state.
             let new = |range: &&mut RangeChain| range.state.config.epoch < state.config.epoch;
             if let Some(range) = self.ranges.get_mut(&id).filter(new) {
                 range.state = state.clone();
@@ -288,11 +284,12 @@ impl Chain {
         }
     }
 
-    /// Call once after a restart, before anything else. Announces the chains, which makes each
-    /// successor copy the writes that this node may not have forwarded.
+    /// Announces the chains, which makes each successor copy the writes that this node may not have
+    /// forwarded. Call this once after a restart, before anything else.
     ///
-    /// As head, the node applies no write until another replica has responded. If its store is an
-    /// older copy, it finds out by then. Otherwise it could reuse versions for different states.
+    /// As head, the node applies no write until another replica has responded. That response
+    /// reveals if the local store is an older copy, which could reuse versions for different
+    /// states.
     pub fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if self.voter_state() != VoterState::Voter {
             return;
@@ -311,8 +308,8 @@ impl Chain {
         self.ranges.get(&range).is_some_and(|it| it.register.is_busy() || it.survey.is_open())
     }
 
-    /// Handles a message. Pass requests for digests and listings only if they come from a scan:
-    /// like reads, their results reach clients, and so need a confirmed epoch.
+    /// Handles a message. Pass `AskDigests` and `AskList` only if they come from a scan: their
+    /// results then reach clients, and so need a confirmed epoch like reads.
     pub fn message(
         &mut self,
         now: Now,
@@ -321,7 +318,7 @@ impl Chain {
         rows: Rows<'_>,
         out: &mut Effects,
     ) {
-        // A request must still be refused, because its router waits for an answer.
+        // An unconfirmed node ignores messages, but refuses requests, because their routers wait.
         if self.voter_state() == VoterState::Unconfirmed && !matches!(message, Message::Request(_))
         {
             return;

@@ -30,7 +30,7 @@ use crate::{
 };
 use std::collections::VecDeque;
 
-/// How long the answer to a write waits for a confirmation, in request timeouts.
+/// How long a single-member chain holds a write's answer for a confirmation, in request timeouts.
 const ANSWER_TIMEOUTS: u32 = 20;
 
 /// How long a scan's request waits for a confirmation, in request timeouts. The scan then retries.
@@ -39,7 +39,7 @@ const LISTING_TIMEOUTS: u32 = 5;
 /// Limit on waiting scan requests per range. Further ones are dropped, and the scan retries.
 const LISTINGS_MAX: usize = 256;
 
-/// The tail asks the next replica after the request timeout divided by this.
+/// The request timeout divided by this is how long the tail waits before it asks another replica.
 const RETRY_DIVISOR: u32 = 2;
 
 /// Reads that wait for a confirmation of the epoch.
@@ -47,11 +47,10 @@ const RETRY_DIVISOR: u32 = 2;
 pub(super) struct Reads {
     waiting: VecDeque<Unconfirmed>,
     confirmation: Option<Confirmation>,
-    /// Selects the replica to ask: an index into the other replicas, modulo their number.
+    /// The replica to ask for a confirmation: an index into the others, modulo their number.
     candidate: usize,
     /// Confirmation requests that timed out since the last response.
     failed: usize,
-    /// The earliest time for the next confirmation request.
     not_before: Time,
     /// Recent scan requests that this node ignored because it is not the tail.
     left_to_tail: VecDeque<(NodeId, RpcId)>,
@@ -93,7 +92,6 @@ impl Reads {
         self.waiting.push_back(Unconfirmed::Answer { answer, deadline });
     }
 
-    /// Queues a scan's request, unless the same request is already waiting.
     fn push_listing(&mut self, from: NodeId, request: Message, deadline: Time) {
         let same = |it: &Unconfirmed| {
             matches!(it, Unconfirmed::Listing { from: sender, request: queued, .. }
@@ -109,7 +107,7 @@ impl Reads {
         self.waiting.push_back(Unconfirmed::Listing { from, request, deadline });
     }
 
-    /// Records a scan request that the tail must answer. Returns whether it was seen before.
+    /// Remembers a scan request that is meant for the tail. Returns whether it was seen before.
     fn is_repeated(&mut self, from: NodeId, rpc: RpcId) -> bool {
         if self.left_to_tail.contains(&(from, rpc)) {
             return true;
@@ -126,7 +124,7 @@ impl Reads {
         self.failed + 1 >= replicas.max(2)
     }
 
-    /// Takes all waiting reads. Drops answers to writes and scan requests, whose senders retry.
+    /// Empties the queue and returns its reads. Write answers and scans are dropped; senders retry.
     pub(super) fn take(&mut self) -> Vec<Parked> {
         let confirmation =
             self.confirmation.take().into_iter().flat_map(|confirmation| confirmation.covers);
@@ -192,8 +190,8 @@ impl RangeChain {
         self.send_confirm(core, io);
     }
 
-    /// Whether requests are parked and no replica confirms. A head in a chain of one then accepts
-    /// no writes, and must keep asking to notice when a replica is back.
+    /// Whether requests are parked and no replica confirms the epoch. The only member of a chain
+    /// then accepts no writes, and must keep asking in order to notice when a replica is back.
     fn is_isolated(&self) -> bool {
         !self.parked.is_empty() && self.reads.is_failing(self.replicas.len())
     }
@@ -321,7 +319,7 @@ impl RangeChain {
             self.reads.candidate += 1;
             self.reads.failed += 1;
             if self.is_sealed() || confirmation.covers.is_empty() && !self.is_isolated() {
-                // A response to this request would be useless now.
+                // A confirmation would be useless: the epoch is sealed, or no read is waiting.
                 self.requeue(confirmation.covers);
             } else {
                 self.reads.confirmation = Some(confirmation);

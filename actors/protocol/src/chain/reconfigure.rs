@@ -23,11 +23,10 @@ use crate::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long a survey waits for responses, in request timeouts. During a failover a client waits for
-/// the router's timeout, this one, and the rounds of the register.
+/// How long a survey waits for responses, in request timeouts. A failover delays a client by the
+/// router's timeout, plus this wait, plus the rounds of the configuration register.
 const SURVEY_TIMEOUTS: u32 = 2;
 
-/// Minimum pause between surveys.
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the head announces the chain to replicas that are not in it. A replica that was only
@@ -53,7 +52,6 @@ impl SurveyState {
 }
 
 impl RangeChain {
-    /// This node's response to a survey.
     fn fitness(&self, core: &Core) -> Fitness {
         let head = self.state.config.head() == Some(core.me);
         match () {
@@ -173,7 +171,8 @@ impl RangeChain {
         }
     }
 
-    /// Withdraws an accepted loss if the chain works without this node, and so has better data.
+    /// Withdraws an operator's permission to restart the chain from this node, if the chain works
+    /// without this node, and so has better data.
     fn revoke_accepted_loss(&mut self, core: &Core, io: &mut ChainIo<'_>) {
         if self.state.is_loss_accepted() && self.state.config.since(core.me).is_none() {
             self.state.in_sync_since = 0;
@@ -275,9 +274,9 @@ impl RangeChain {
     }
 }
 
-/// The next chain: the members that responded, starting at the first that is in sync. If none is in
-/// sync, the chain restarts from a node whose loss was accepted. The one nearest the old head is
-/// preferred, because it had the most data.
+/// Builds the next chain from the members that responded, starting at the first that is in sync. If
+/// none is, the chain restarts from a node whose data loss an operator has accepted. The node
+/// nearest the old head is preferred, because it had the most data.
 fn survivors(config: &Config, present: &BTreeMap<NodeId, Fitness>) -> Config {
     let in_sync = |node| present.get(&node) == Some(&Fitness::InSync);
     let first = config.members.iter().position(|member| in_sync(member.node));

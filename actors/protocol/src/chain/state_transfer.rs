@@ -45,8 +45,8 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// How often a member that is in sync compares its rows with its predecessor's.
 const PASS_EVERY: Duration = Duration::from_secs(30);
 
-/// A replica joins after a pass that changed at most this many rows. Reads then wait while it
-/// copies the remaining changes.
+/// A replica joins the chain once a copy pass has changed at most this many rows. Reads then wait
+/// while the replica copies the remaining changes.
 const CONVERGED_ROWS: u64 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -98,7 +98,7 @@ impl Transfer {
     }
 
     /// Whether another pass would gain little. Under steady writes the number of changed rows may
-    /// never fall to [`CONVERGED_ROWS`], so a pass that fails to halve it also counts.
+    /// never fall to [`CONVERGED_ROWS`], so the copy also converges if that number fails to halve.
     fn has_converged(&self) -> bool {
         self.changed <= CONVERGED_ROWS
             || self.previously_changed.is_some_and(|before| self.changed > before / 2)
@@ -170,7 +170,7 @@ impl RangeChain {
         io.send(source, Attach { range: self.id, config: self.state.config.clone(), rpc });
     }
 
-    /// Grants a replica's request to copy, if this node is in sync and is its proper source.
+    /// Lets `from` start a state transfer, if this node is in sync and is the right source for it.
     pub(super) fn on_attach(
         &mut self,
         core: &mut Core,
@@ -215,7 +215,6 @@ impl RangeChain {
         self.copy.rpc
     }
 
-    /// Handles digests, a listing or records that the current pass requested.
     pub(super) fn copy_message(
         &mut self,
         core: &mut Core,
@@ -386,7 +385,6 @@ impl RangeChain {
         }
     }
 
-    /// Ends a pass that has covered the whole range.
     fn finish_pass(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         let now = io.now.mono;
         match self.copy.kind {
@@ -398,7 +396,7 @@ impl RangeChain {
                     self.release(core, io);
                 }
             }
-            // The rows are not clean yet. Retry later, when the disk may have free space.
+            // The copy is incomplete. Retry later, when the disk may have free space.
             TransferKind::Mirror if self.copy.skipped_values => {
                 self.copy.schedule(now + DISK_FULL_RETRY_EVERY)
             }

@@ -31,8 +31,8 @@ const PARKED_MAX: usize = 4_096;
 /// Limit on keys with unacknowledged writes. At the limit the head refuses writes to other keys.
 const UNACKED_MAX: usize = 16_384;
 
-/// Answers kept per unacknowledged key, which this member sends if it becomes the tail. Routers get
-/// any further answers by retrying.
+/// Limit on answers kept per unacknowledged key. This member sends them if it becomes the tail.
+/// Routers get any further answers by retrying.
 const ANSWERS_MAX: usize = 16;
 
 /// How long acknowledgments are batched. They are not urgent, because no client waits for them.
@@ -57,7 +57,7 @@ pub(super) struct Unacked {
 }
 
 impl Parked {
-    /// The request with its remaining time, for forwarding to another member.
+    /// Returns a copy of the request for another member, with the remaining time as its timeout.
     pub(super) fn forwarded(&self, now: Time) -> Request {
         let left = self.deadline.since(now).as_millis();
         let timeout_ms = u32::try_from(left).unwrap_or(u32::MAX);
@@ -121,8 +121,8 @@ impl RangeChain {
         None
     }
 
-    /// A head that suspects a broken chain applies no new write. A request that waits can still be
-    /// answered with "not applied", while one that was applied cannot.
+    /// Whether the head may apply a new write: not while it suspects a broken chain. A parked
+    /// request can still be answered with "not applied", while an applied one cannot.
     fn may_apply(&self) -> bool {
         let isolated = self.is_alone() && self.reads.is_failing(self.replicas.len());
         !(self.survey.is_open() || self.broken || self.awaiting_peer || isolated)
@@ -274,7 +274,6 @@ impl RangeChain {
         newer
     }
 
-    /// Handles the successor's report that writes are committed.
     pub(super) fn on_acked(
         &mut self,
         core: &mut Core,
@@ -326,7 +325,6 @@ impl RangeChain {
         self.schedule_unacked_check(core);
     }
 
-    /// Resends all unacknowledged writes after a reconnect to the successor.
     pub(super) fn resend_writes(&self, core: &Core, node: NodeId, io: &mut ChainIo<'_>) {
         if self.state.config.after(core.me) == Some(node) {
             self.send_again(core, io.now.mono, io);

@@ -61,7 +61,6 @@ pub fn timeline(operations: &[Operation]) -> String {
     text
 }
 
-/// The operation's return time, or `None` if it stays open.
 fn ended(operation: &Operation) -> Option<u64> {
     match operation.outcome {
         Outcome::Reply(_) | Outcome::NotApplied => operation.returned,

@@ -25,7 +25,7 @@ const LIMIT: usize = 1_000_000;
 struct ClockedOp {
     command: Command,
     reply: Option<Reply>,
-    /// The earliest and latest possible wall-clock time, in milliseconds.
+    /// The earliest and latest wall-clock time at which the operation may have run, in ms.
     from: u64,
     to: u64,
 }

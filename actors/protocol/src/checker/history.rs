@@ -22,7 +22,7 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// A client has one operation in flight at a time, apart from those it has abandoned.
+    /// The client's id. A client has one operation in flight, apart from those it has abandoned.
     pub client: u32,
     pub key: Key,
     pub command: Command,
@@ -76,7 +76,7 @@ pub struct History {
 }
 
 impl History {
-    /// The number of operations with each outcome: (reply, not applied, unknown).
+    /// Counts the operations by outcome: (reply, not applied, unknown).
     #[must_use]
     pub fn outcomes(&self) -> (usize, usize, usize) {
         let count = |wanted: fn(&Outcome) -> bool| {

@@ -64,7 +64,6 @@ impl Report {
     }
 }
 
-/// Checks a history with the default limits.
 #[must_use]
 pub fn check(history: &History) -> Report {
     let register = Register { value_bytes_max: VALUE_BYTES_MAX, entities: history.entities };
@@ -118,7 +117,7 @@ fn timed(operation: &Operation) -> Option<Timed<ObservedOp>> {
         Outcome::Unknown => (ObservedOp { command, reply: None }, End::Optional),
         Outcome::Reply(reply) => (
             ObservedOp { command, reply: Some(reply.clone()) },
-            // A reply without a return time is still required, at any time after the call.
+            // Even without a return time, an operation with a reply must appear in the order.
             End::By(operation.returned.unwrap_or(u64::MAX)),
         ),
     };

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const CHECKS_MAX: usize = 10_000_000;
 
 pub(super) struct Needs {
-    /// For each operation, the state that it needs.
+    /// For each operation, the index of the only state in which it is legal, if there is one.
     needed_by_op: Vec<Option<usize>>,
     /// For each operation, the needed states that it may produce.
     produced_by_op: Vec<Vec<usize>>,
@@ -61,7 +61,7 @@ pub(super) fn collect<M: Model>(
         needs.put_back(op);
     }
     if !affordable {
-        // A fictitious producer that is never taken keeps every state reachable.
+        // Disable rule 5: an extra producer that is never taken keeps every state reachable.
         needs.producers.iter_mut().for_each(|producers| *producers += 1);
     }
     (needs, indices)
@@ -87,7 +87,7 @@ impl Needs {
     }
 
     /// Whether a needed state became unreachable when `op` changed the state from `left` to `now`.
-    /// Only `left` and the other states that `op` could have produced are affected.
+    /// Only `left`, and the states that `op` could have produced instead, need to be checked.
     pub(super) fn lost(&self, left: Option<usize>, op: usize, now: Option<usize>) -> bool {
         let mut states = self.produced_by_op[op].iter().copied().chain(left);
         states.any(|state| {

@@ -22,7 +22,7 @@ use crate::command::{Command, Reply};
 /// Limit on calls of [`could_observe`]. At the limit, the result so far is returned.
 const COMPARISONS_MAX: usize = 10_000_000;
 
-/// Removes the closures that the violation in `items` does not depend on.
+/// Removes groups of operations, with their observers, while `items` stay non-linearizable.
 pub(super) fn prune(budget: &SearchBudget, items: Vec<Item>) -> Vec<Item> {
     let register = budget.register;
     let items = by_groups(items, |items, group| {

@@ -10,7 +10,7 @@ use simpledynamo_data::{entity::EntityTypes, value::CollectionType};
 #[derive(Clone, Copy, Debug)]
 pub struct Register {
     pub value_bytes_max: usize,
-    /// The handlers of these entity types serve as their specification.
+    /// The known entity types. The model runs their real handlers as its specification.
     pub entities: EntityTypes,
 }
 
@@ -124,13 +124,12 @@ impl Model for Register {
     }
 }
 
-/// An integer as `INCR` stores it.
 fn text(number: i64) -> Value {
     number.to_string().as_str().into()
 }
 
 impl Register {
-    /// `op` without its reply. Returns `None` for a pure operation, which then constrains nothing.
+    /// Returns `op` without its reply, or `None` if `op` is pure and so would constrain nothing.
     pub(super) fn forget_reply(&self, op: &ObservedOp) -> Option<ObservedOp> {
         (!self.is_pure(op)).then(|| ObservedOp { command: op.command.clone(), reply: None })
     }

@@ -45,16 +45,16 @@ pub trait Model {
 
     fn initial(&self) -> Self::State;
 
-    /// The state after `op`, or `None` if its reply is impossible in `state`.
+    /// Returns the state after `op`, or `None` if the reply of `op` is impossible in `state`.
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 
-    /// Whether `op` leaves every state in which it is legal unchanged. `false` is always safe.
+    /// Whether `op` never changes the state. Returning `false` is always safe.
     fn is_pure(&self, op: &Self::Op) -> bool;
 
     /// The only state in which `op` is legal, if there is just one. `None` is always safe.
     fn needs(&self, op: &Self::Op) -> Option<Self::State>;
 
-    /// Whether `op` is legal in every state, and always produces the same one. `false` is safe.
+    /// Whether `op` is legal in every state, with the same resulting state. `false` is always safe.
     fn is_blind(&self, op: &Self::Op) -> bool;
 
     /// The states that `op` may produce when it changes the state.
@@ -98,7 +98,6 @@ pub enum SearchResult {
     GaveUp,
 }
 
-/// Searches for a linearization of `ops`, in at most `limit` steps.
 pub fn search<M: Model>(model: &M, ops: &[Timed<M::Op>], limit: usize) -> SearchResult {
     let mut search = Search::new(model, ops);
     let start = search.intern(model.initial());
@@ -129,15 +128,15 @@ enum SearchStep {
 
 /// A configuration on the current path.
 struct SearchNode {
-    /// `None` at the root.
+    /// The step that led to this configuration. `None` at the root.
     step: Option<SearchStep>,
-    /// Pure operations taken on entry.
+    /// The pure operations that were taken together with `step`.
     pure: Vec<usize>,
     /// An index into `Search::states`.
     state: usize,
     /// Required operations still to try. The one that returns first is at the back.
     required: Vec<usize>,
-    /// The next kind of optional operation to try.
+    /// The index in `Search::kinds` of the optional operations to try next.
     kind: usize,
     /// The number of consecutive optional steps that led here.
     optional_streak: usize,
@@ -158,7 +157,7 @@ struct Search<'a, M: Model> {
     /// The index in `needs` of each needed state.
     need_indices: BTreeMap<M::State, usize>,
     kinds: Vec<OptionalKind>,
-    /// Kinds whose effect depends on the state.
+    /// Indices of the `kinds` whose effect depends on the state.
     state_dependent: Vec<usize>,
     states: Vec<M::State>,
     ids: BTreeMap<M::State, usize>,
@@ -211,7 +210,7 @@ impl<'a, M: Model> Search<'a, M> {
         self.states.len() - 1
     }
 
-    /// The next legal step from `node`, and the state after it.
+    /// Finds the next untried legal step from `node`. Returns it with the resulting state's index.
     fn next_step(&mut self, node: usize) -> Option<(SearchStep, usize)> {
         let state = self.path[node].state;
         while let Some(op) = self.path[node].required.pop() {
@@ -284,7 +283,7 @@ impl<'a, M: Model> Search<'a, M> {
         self.used.binary_search_by_key(&kind, |used| used.0).map_or(0, |at| self.used[at].1)
     }
 
-    /// Takes a step and all pure operations that become legal, unless rule 4 or 5 prunes it.
+    /// Takes `step` and all pure operations that become legal. Backtracks if rule 4 or 5 applies.
     fn enter(&mut self, step: Option<SearchStep>, state: usize) {
         let op = match step {
             Some(SearchStep::Required(op)) => {
@@ -338,7 +337,7 @@ impl<'a, M: Model> Search<'a, M> {
         })
     }
 
-    /// Records the current configuration. Returns false if rule 4 prunes it.
+    /// Marks the current configuration as visited. Returns false if rule 4 prunes it.
     fn visit(&mut self, state: usize) -> bool {
         let visited = self.visited.entry((self.taken, state)).or_default();
         if visited.iter().any(|other| is_subset(other, &self.used)) {
@@ -424,7 +423,6 @@ struct Entries {
     count: usize,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// The return time of each operation.
     ends: Vec<u64>,
 }
 
@@ -462,7 +460,7 @@ impl Entries {
         self.next[2 * self.count] == 2 * self.count
     }
 
-    /// The candidates: operations whose call precedes the first return.
+    /// Iterates over the operations that may come next: those called before the first return.
     fn iter(&self) -> impl Iterator<Item = usize> + '_ {
         let first = self.next[2 * self.count];
         std::iter::successors(Some(first), |entry| Some(self.next[*entry]))
@@ -473,7 +471,7 @@ impl Entries {
         self.iter().collect()
     }
 
-    /// The time of the first return.
+    /// The earliest return time among the remaining required operations.
     fn horizon(&self) -> u64 {
         let ends = self.iter().map(|op| self.ends[op]);
         ends.min().unwrap_or(u64::MAX)
@@ -485,7 +483,7 @@ impl Entries {
         }
     }
 
-    /// Undoes [`Self::lift`]. Calls must be in reverse order of the lifts.
+    /// Puts `op` back into the list. Operations must return in reverse order of [`Self::lift`].
     fn unlift(&mut self, op: usize) {
         for entry in [self.count + op, op] {
             let (before, after) = (self.previous[entry], self.next[entry]);

@@ -26,7 +26,7 @@ use std::{cell::Cell, fmt};
 /// Limit on the steps of one search: a fraction of a second.
 const STEPS_MAX: usize = 20_000;
 
-/// Limit on the number of such searches: about ten seconds in total.
+/// Limit on the number of searches while shrinking: about ten seconds in total.
 const SEARCHES_MAX: usize = 1_000;
 
 /// Limit on the steps of a search of a prefix. Only about a dozen prefixes are searched.
@@ -86,7 +86,6 @@ pub(super) fn shrink(register: Register, operations: &[&Operation]) -> Violation
     }
 }
 
-/// Runs searches within an overall budget.
 pub(super) struct SearchBudget {
     pub(super) register: Register,
     searches: Cell<usize>,
@@ -110,8 +109,8 @@ impl SearchBudget {
     }
 }
 
-/// The end time and the items of the shortest non-linearizable prefix. Every longer prefix is
-/// non-linearizable too, which allows a binary search.
+/// Finds the shortest non-linearizable prefix, and returns its end time and items. Every longer
+/// prefix is non-linearizable too, which allows a binary search.
 fn shortest_prefix(budget: &SearchBudget, items: &[Item]) -> (u64, Vec<Item>) {
     let mut ends: Vec<u64> = items
         .iter()
@@ -129,12 +128,12 @@ fn shortest_prefix(budget: &SearchBudget, items: &[Item]) -> (u64, Vec<Item>) {
     (end, prefix(budget.register, items, end))
 }
 
-/// The operations called by `end`. Those that had not returned by then become optional.
+/// Returns the operations called up to time `end`. Those still in flight then become optional.
 fn prefix(register: Register, items: &[Item], end: u64) -> Vec<Item> {
     let begun = items.iter().filter(|(_, op)| op.call <= end);
     begun
         .filter_map(|item| match item.1.end {
-            // If the operation has already taken effect, its later reply still applies.
+            // Keep the reply: if the operation took effect before `end`, it had this reply.
             End::By(by) if by > end => {
                 let (index, op) = item;
                 let open = Timed { op: op.op.clone(), call: op.call, end: End::Optional };
@@ -145,13 +144,14 @@ fn prefix(register: Register, items: &[Item], end: u64) -> Vec<Item> {
         .collect()
 }
 
-/// The operation as if its outcome were unknown, or `None` if it is pure.
+/// Converts an operation to one with an unknown outcome. Returns `None` if it is pure.
 fn optional(register: Register, (index, op): &Item) -> Option<Item> {
     let forgotten = register.forget_reply(&op.op)?;
     Some((*index, Timed { op: forgotten, call: op.call, end: End::Optional }))
 }
 
-/// Step 3 of the module comment. Returns the required and the optional operations.
+/// Drops or makes optional the operations that the violation does not need (step 3). Returns the
+/// required and the optional operations.
 fn relax(
     budget: &SearchBudget,
     mut required: Vec<Item>,
@@ -185,7 +185,7 @@ fn relax(
     }
 }
 
-/// Step 4 of the module comment.
+/// Keeps only the optional operations without which a required one would look unneeded (step 4).
 fn keep_explanatory(
     budget: &SearchBudget,
     required: &[Item],

@@ -26,26 +26,26 @@ names! {
     }
 }
 
-/// Caller ids, which route the response to an [RPC](super::RpcId) back to the right actor.
+/// Caller ids. An [RPC id](super::RpcId) contains one, to route the response to the calling actor.
 pub mod callers {
     use super::Actor;
 
-    /// The failure detector.
+    /// The caller id of the failure detector.
     pub const DETECTOR: u64 = 1;
-    /// Anti-entropy.
+    /// The caller id of anti-entropy.
     pub const CATCH_UP: u64 = 2;
-    /// The tombstone sweep.
+    /// The caller id of the tombstone sweep.
     pub const SWEEP: u64 = 3;
-    /// Key scans.
+    /// The caller id of key scans.
     pub const SCAN: u64 = 4;
-    /// Chain replication.
+    /// The caller id of chain replication.
     pub const CHAIN: u64 = 5;
-    /// Quorum reads. All routers of a node share this id: the key identifies the router, and the
-    /// RPC's number identifies the operation.
+    /// The caller id of quorum reads. All routers of a node share it: the key identifies the
+    /// router, and the RPC's number identifies the operation.
     pub const ROUTER: u64 = 6;
-    /// The exchange of peer status.
+    /// The caller id of requests for a peer's status.
     pub const PEER_STATUS: u64 = 7;
-    /// The first coordinator. Further coordinators take the following ids.
+    /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
     /// The actor that uses a caller id.

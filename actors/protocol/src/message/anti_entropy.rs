@@ -82,7 +82,7 @@ pub struct Row {
 pub struct Fetch {
     /// The RPC id.
     pub rpc: RpcId,
-    /// The response has as many records as fit in a frame. The caller asks again for the rest.
+    /// The keys to fetch. If not all records fit in one frame, the caller asks again for the rest.
     pub keys: Vec<Key>,
 }
 

@@ -70,7 +70,7 @@ pub struct Forward {
     pub config: Config,
     /// The key.
     pub key: Key,
-    /// The state that the answers depend on. `None` if the key has no row.
+    /// The record to store, on which the answers are based. `None` if the key has no row.
     pub record: Option<Record>,
     /// Answers for the tail to send to their routers, once it has stored the record durably.
     pub answers: Vec<Answer>,
@@ -136,13 +136,13 @@ pub struct Present {
 /// The state of a replica's data, which decides whether it stays in the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fitness {
-    /// It holds every committed write, so the chain can continue with it alone.
+    /// The replica holds every committed write, so the chain can continue with it alone.
     InSync,
-    /// It is copying from its predecessor, so it may stay only behind a member that is in sync.
+    /// The replica is copying from its predecessor, and may stay only behind an in-sync member.
     Copying,
-    /// It has lost data, so it must leave the chain and rejoin.
+    /// The replica has lost data, so it must leave the chain and rejoin.
     Lost,
-    /// It has lost data, but an operator lets the chain restart from it if no member is in sync.
+    /// The replica has lost data, but an operator lets it restart a chain with no in-sync member.
     LossAccepted,
 }
 

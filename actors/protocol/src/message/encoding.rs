@@ -151,7 +151,6 @@ fn put_by_serde(value: &impl Serialize, out: &mut impl Sink) {
     assert!(written.is_ok(), "a sink cannot fail, and every sequence has a known length");
 }
 
-/// Adapts a [`Sink`] to postcard.
 struct SinkFlavor<'a, S>(&'a mut S);
 
 impl<S: Sink> Flavor for SinkFlavor<'_, S> {

@@ -29,14 +29,14 @@ pub struct Greet {
     pub store: u64,
 }
 
-/// The response to [`Greet`]: the peer's durable knowledge of the starting node.
+/// The response to [`Greet`]: what the peer has stored about the starting node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Welcome {
     /// The store id from the greeting.
     pub store: u64,
     /// The first store id that the peer saw for this node. Equals `store` if the node is new.
     pub known_store: u64,
-    /// The node's largest incarnation that the peer has seen.
+    /// The largest incarnation of the starting node that the peer has seen.
     pub incarnation: u64,
     /// The peer's ceiling.
     pub ceiling: u64,

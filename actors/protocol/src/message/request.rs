@@ -16,8 +16,8 @@ pub struct Request {
     pub attempt: u32,
     /// The router has finished all its operations on this key with a smaller sequence number.
     pub done_below: u64,
-    /// Record the result even if the command changes nothing, because another coordinator may still
-    /// apply it. Set on every retry of a command that can write.
+    /// Whether to store the result for deduplication even if the command changes nothing. Set on
+    /// every retry of a command that can write, because another coordinator may still apply it.
     pub record: bool,
     /// The key.
     pub key: Key,
@@ -62,7 +62,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// A short description.
+    /// A short description of the outcome.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -92,7 +92,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// A short description.
+    /// A short description of the reason.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

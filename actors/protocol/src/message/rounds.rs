@@ -63,7 +63,7 @@ pub struct Query {
     pub key: Key,
     /// The RPC id.
     pub rpc: RpcId,
-    /// The stamp of a record that the caller already has, and that the response can omit.
+    /// The stamp of the caller's cached record. If it matches, the response omits the record.
     pub cached: Option<Stamp>,
 }
 
@@ -83,7 +83,7 @@ pub struct State {
 pub enum StoredRecord {
     /// The key has no row.
     Nothing,
-    /// The record that the caller already has.
+    /// The replica's record has the stamp that the caller has cached, so the record is omitted.
     Same(Stamp),
     /// A record that the caller does not have.
     Record(Record),
@@ -106,7 +106,7 @@ impl StoredRecord {
 pub struct NoVote {
     /// The key.
     pub key: Key,
-    /// The round.
+    /// The request on which the replica abstains.
     pub round: Round,
     /// Why the replica abstains.
     pub reason: Reason,

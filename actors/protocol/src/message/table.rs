@@ -43,7 +43,7 @@ const ANY_ORDER: bool = true;
 /// after its operation has finished.
 const IN_ORDER: bool = false;
 
-/// A message struct. Lets generic code name a message type without having a message.
+/// The trait of message structs. Generic code can use it to get the tag of a message type.
 pub trait MessageKind: Into<Message> {
     /// The message's stable tag.
     const TAG: u16;
@@ -210,7 +210,7 @@ messages! {
 }
 
 impl Message {
-    /// The [caller id](callers) of a request for stored data, or of its response.
+    /// The [caller id](callers), if the message is a request for stored data or a response to one.
     #[must_use]
     #[inline]
     pub fn caller(&self) -> Option<u64> {

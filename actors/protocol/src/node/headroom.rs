@@ -20,8 +20,8 @@ use crate::{
     record::{Datum, Record},
 };
 
-/// The largest reserve. It covers the largest compaction, of one 64 MiB file with about a dozen
-/// files of the next level, while the input files of another one still exist.
+/// Upper limit on the reserve. It covers the largest compaction (one 64 MiB file and about a dozen
+/// files of the next level), while the input files of another compaction still exist.
 pub const RESERVE_MAX: u64 = 2 << 30;
 
 /// A store up to this size can be fully compacted in a few seconds.
@@ -31,7 +31,7 @@ const SMALL_MAX: u64 = 1 << 30;
 /// flush during a compaction.
 pub const RESERVE_MIN: u64 = 64 << 20;
 
-/// On a small disk, the smallest reserve is the disk's size divided by this.
+/// On a small disk, the minimum reserve shrinks to the disk's size divided by this.
 pub const SMALL_DISK_DIVISOR: u64 = 8;
 
 /// Allowance for the index of a flushed memtable, and for writes during the flush.
@@ -48,13 +48,13 @@ pub struct DiskUsage {
     pub free: u64,
     /// The store's files, excluding logs and journals.
     pub files: u64,
-    /// Rows in the memtable, which are logged but not yet flushed.
+    /// The size of the rows in the memtable, which are logged but not yet flushed.
     pub memory: u64,
 }
 
 impl DiskUsage {
-    /// Bytes kept free for the store's own use: enough to flush the memtable, and then to rewrite
-    /// it with all files in a compaction.
+    /// The bytes to keep free for the store itself: enough to flush the memtable, and then to
+    /// compact the flushed rows together with all files.
     #[must_use]
     pub fn reserve(&self) -> u64 {
         (self.files + 2 * self.memory + self.min_reserve()).min(RESERVE_MAX)
@@ -67,8 +67,8 @@ impl DiskUsage {
 
 impl DiskUsage {
     /// Whether a full compaction is worthwhile after `deleted` bytes of values were deleted. If
-    /// space is low, it must free 1/16 of the files. Otherwise it must free 1/4, and the store must
-    /// be small.
+    /// space is low, `deleted` must reach 1/16 of the files' size. Otherwise it must reach 1/4, and
+    /// the store must be small.
     #[must_use]
     pub fn is_compaction_worthwhile(&self, headroom: Headroom, deleted: u64) -> bool {
         if headroom.is_short() {
@@ -83,14 +83,13 @@ impl DiskUsage {
         self.files <= SMALL_MAX
     }
 
-    /// Whether a full compaction fits. It writes all remaining data before it frees any space, and
-    /// must leave the smallest reserve free.
+    /// Whether the disk has space for a full compaction, which writes all remaining data before it
+    /// frees any space, and must leave the minimum reserve free.
     #[must_use]
     pub fn fits_compaction(&self, deleted: u64) -> bool {
         self.memory + self.files.saturating_sub(deleted) + self.min_reserve() <= self.free
     }
 
-    /// Whether a flush of the memtable fits.
     #[must_use]
     pub fn fits_flush(&self) -> bool {
         self.memory + SLACK_BYTES <= self.free
@@ -135,7 +134,7 @@ impl Headroom {
         self >= Headroom::Low
     }
 
-    /// The state that is reported to peers.
+    /// The disk state to report to peers.
     #[must_use]
     pub fn disk_state(self) -> Disk {
         match self {

@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 /// The range of the random offset added to a new incarnation, in microseconds. No node restarts
 /// faster than this.
 const JITTER: u64 = 1 << 10;
-/// The range of the random offset after the clock was set back. It keeps two starts from copies of
-/// one directory from getting the same incarnation.
+/// The range of the random offset added to an incarnation after the clock was set back. The offset
+/// keeps two starts from copies of one directory from getting the same incarnation.
 const JITTER_SET_BACK: u64 = 1 << 30;
 /// A clock that is fewer microseconds than this behind the last incarnation indicates a fast
 /// restart, not a clock that was set back.
@@ -34,7 +34,7 @@ const INCARNATIONS_MAX: usize = 1_440;
 /// store at each start.
 const FORMER_MAX: usize = 64;
 
-/// The incarnation after `last`. `now` is the wall clock in microseconds, and `salt` is random.
+/// Returns the incarnation after `last`. `now` is the wall clock in microseconds; `salt` is random.
 #[must_use]
 pub fn next_incarnation(last: u64, now: u64, salt: u64) -> u64 {
     if now > last {
@@ -81,7 +81,7 @@ impl Incarnations {
         if past.replaced {
             return true;
         }
-        // Data from before the first recorded incarnation has since been lost or copied again.
+        // Ignore incarnations before the first recorded one: their data was since lost or recopied.
         if past.incarnation < *first || past.incarnation == *current {
             return false;
         }
@@ -116,7 +116,6 @@ impl PeerIncarnations {
         }
     }
 
-    /// Records that the peer was seen with this store and incarnation.
     pub fn observe(&mut self, store: u64, incarnation: u64) {
         if store == self.latest_store {
             self.latest_incarnation = self.latest_incarnation.max(incarnation);
@@ -131,8 +130,8 @@ impl PeerIncarnations {
         self.incarnation = self.incarnation.max(incarnation);
     }
 
-    /// A later incarnation that supersedes the given one, if any was seen. The given one then runs
-    /// on an older copy of the peer's directory.
+    /// Returns the peer's later incarnation that supersedes `incarnation` on `store`, if any. The
+    /// superseded one runs on an older copy of the peer's directory.
     #[must_use]
     pub fn later_than(&self, store: u64, incarnation: u64) -> Option<u64> {
         if self.former.contains(&store) {
@@ -142,8 +141,8 @@ impl PeerIncarnations {
             .then_some(self.latest_incarnation)
     }
 
-    /// What to tell the peer when it connects with `store`. `commits` is the last commit that its
-    /// latest incarnation reported.
+    /// Returns what this node remembers of `store`, to send to the peer when it connects. `commits`
+    /// is the last commit that the peer's latest incarnation reported.
     #[must_use]
     pub fn recollection(&self, store: u64, commits: u64) -> PeerRecollection {
         if self.former.contains(&store) {

@@ -37,7 +37,7 @@ impl Suspicion {
         Suspicion { peers: peers.into_iter().map(|id| (id, PeerLiveness::default())).collect() }
     }
 
-    /// Records the timeout of a request that was sent to `node` at `sent`.
+    /// Suspects `node` after a timeout, unless it has responded since the request was `sent`.
     pub fn timed_out(&mut self, now: Time, node: NodeId, sent: Time) -> Option<LivenessChange> {
         let peer = self.peers.get_mut(&node)?;
         if peer.suspected.is_some() || peer.heard.is_some_and(|heard| heard >= sent) {
@@ -60,7 +60,7 @@ impl Suspicion {
         self.peers.get(&node).is_some_and(|peer| peer.suspected.is_some())
     }
 
-    /// The nodes to probe now. Each is returned at most once per [`PROBE_EVERY`].
+    /// Returns the suspected nodes to probe now, each at most once per [`PROBE_EVERY`].
     pub fn due(&mut self, now: Time) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (id, peer) in &mut self.peers {

@@ -12,7 +12,7 @@ use std::fmt;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// A node never uses a round twice, even across restarts.
+    /// The round number. A node never uses a round twice, even across restarts.
     pub round: u64,
     /// The node that prepared the ballot. Only that node may write under it.
     pub node: NodeId,

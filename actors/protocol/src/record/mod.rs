@@ -12,7 +12,7 @@ pub use simpledynamo_data::value::{CollectionType, Datum, Key, Value};
 /// One state of a key's register.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
-    /// Identifies the state, and orders it among the key's states.
+    /// The ballot and version, which identify this state and order it among the key's states.
     pub stamp: Stamp,
     /// The key's contents: a value or a tombstone.
     pub datum: Datum,
@@ -21,7 +21,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The size of the value and the deduplication table.
+    /// The size of the value and the deduplication table, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.datum.value().map_or(0, |value| value.len()) + self.dedup.bytes()

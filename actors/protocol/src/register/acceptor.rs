@@ -28,9 +28,9 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoterState {
-    /// Stores nothing until the peers confirm whether this store is new or has lost data.
+    /// The node stores nothing until its peers confirm whether it is new or has lost data.
     Unconfirmed,
-    /// Stores records, but does not vote.
+    /// The node stores records, but does not vote.
     Learner,
     Voter,
 }
@@ -107,7 +107,6 @@ impl Acceptor {
         self.promise(self.me, key, Ballot { round, node: self.me }, stored, out);
     }
 
-    /// Phase 1: promises the ballot, or refuses it.
     pub fn prepare(
         &mut self,
         from: NodeId,
@@ -128,7 +127,6 @@ impl Acceptor {
         }
     }
 
-    /// Phase 2: stores the record and votes for it, or refuses it.
     pub fn accept(
         &mut self,
         from: NodeId,
@@ -161,7 +159,6 @@ impl Acceptor {
         out.push(Effect::Send { to: from, message: Accepted { key, stamp }.into() });
     }
 
-    /// Responds with the durable record.
     pub fn query(&self, from: NodeId, request: &Query, stored: Option<&Record>, out: &mut Effects) {
         if self.voter_state != VoterState::Voter {
             return self.no_vote(from, &request.key, Round::Query(request.rpc), out);
@@ -170,7 +167,7 @@ impl Acceptor {
         out.push(Effect::Send { to: from, message });
     }
 
-    /// A voter's response to a query. It need not wait for pending writes, which are not durable.
+    /// Builds a voter's response to a query. It reports durable state, so it waits for no sync.
     #[must_use]
     pub fn answer_to(request: &Query, stored: Option<&Record>) -> State {
         let stored = match stored {
@@ -216,7 +213,7 @@ impl Acceptor {
         out.push(Effect::Persist(Write::Remove(request.key.clone())));
     }
 
-    /// The key's effective promise.
+    /// The key's effective promise: the ballot below which this replica refuses the key.
     #[must_use]
     pub fn promised(&self, key: &Key, stored: Option<&Record>) -> Ballot {
         let remembered = self.promises.get(key).unwrap_or(Ballot::ZERO);

@@ -44,11 +44,11 @@ use std::{
 /// Rows per listing: about 64 KiB per message.
 pub const LIST_ROWS: u32 = 512;
 
-/// The number of keys from which a range's digests are compared repeatedly. In a smaller range, a
-/// bucket's listing is shorter than the digests.
+/// From this many keys on, a range's digests are compared repeatedly. In a smaller range, listing a
+/// bucket is cheaper than fetching the digests again.
 const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
 
-/// The differing buckets are listed after this many consecutive comparisons have eliminated none.
+/// Differing buckets are listed once this many comparisons in a row have not reduced their number.
 const FRUITLESS_COMPARISONS: u32 = 3;
 
 /// Limit on digest comparisons per check of a range.
@@ -63,7 +63,7 @@ pub const RPC_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Pause before an incomplete pass is retried.
 pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
 
-/// The longer pause while the disk is nearly full, because each pass would skip the same values.
+/// Pause between passes while the disk is nearly full, when each pass skips the same values.
 pub const DISK_FULL_RETRY_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ pub struct CatchUp {
     participants: Vec<NodeId>,
     /// Buckets that differed in every comparison of the current check.
     differing: Vec<usize>,
-    /// Comparisons since a bucket was last eliminated.
+    /// Consecutive comparisons that have not shrunk `differing`.
     fruitless: u32,
     comparisons: u32,
     intervals: VecDeque<(u64, u64)>,
@@ -109,10 +109,9 @@ pub struct CatchUp {
     wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
     to_repair: VecDeque<Key>,
     repairing: BTreeSet<Key>,
-    /// Keys that the previous check found missing, each with the newest stamp of the first check.
-    /// The target stays fixed, so that continuing writes cannot prolong the pass.
+    /// Keys that the previous check found missing, each with the stamp to reach. The first check
+    /// fixes that stamp, so that continuing writes cannot prolong the pass.
     missing: BTreeMap<Key, Stamp>,
-    /// The keys that are still missing in the current check.
     still_missing: BTreeMap<Key, Stamp>,
     checks: u32,
     complete: bool,
@@ -311,7 +310,7 @@ impl CatchUp {
         let may_shrink = !self.differing.is_empty()
             && self.fruitless < FRUITLESS_COMPARISONS
             && self.comparisons < COMPARISONS_MAX;
-        // A bucket that is equal at the replicas that responded may still differ at the other.
+        // Compare again only if all responded: equal buckets may still differ at a silent replica.
         let all_answered = answers.len() == self.ring.replicas();
         if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
             return self.ask_digests(now, *range, out);
@@ -462,7 +461,7 @@ impl CatchUp {
         self.advance(now, out);
     }
 
-    /// Ends one check of the range. The range is checked again while keys are missing.
+    /// Ends one comparison of the range. The range is compared again while keys are missing.
     fn end_check(&mut self, now: Time, out: &mut Vec<Step>) {
         self.stage = CatchUpStage::Idle;
         self.missing = std::mem::take(&mut self.still_missing);

@@ -19,7 +19,7 @@ pub struct KeyCount {
 /// Indexed by database number.
 pub type KeyCounts = [KeyCount; DATABASES];
 
-/// Counts the rows of one database that have a value, including expired ones not yet deleted.
+/// A counter of one database's rows that have a value, including expired ones not yet deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveRows {
     all: u64,
@@ -30,7 +30,7 @@ pub(super) struct LiveRows {
 }
 
 impl LiveRows {
-    /// Accounts for a changed row. `old` and `new` are each (1 if it has a value, expiry time).
+    /// Updates the counts for a changed row. `old` and `new` are (1 if it has a value, expiry).
     pub(super) fn change(
         &mut self,
         old: (u64, Option<WallMillis>),
@@ -61,7 +61,7 @@ impl LiveRows {
     }
 }
 
-/// Encodes a range's counts as described in the module comment.
+/// Encodes a range's counts as the total of live keys and the list described in the module comment.
 #[must_use]
 pub fn encode_counts(counts: &KeyCounts) -> (u64, Vec<u64>) {
     let KeyCount { live, expiring } = sum(counts);
@@ -78,7 +78,7 @@ pub fn decode_counts(live: u64, numbers: &[u64]) -> KeyCounts {
     let mut counts = KeyCounts::default();
     let (expiring, numbered) = match numbers {
         [expiring, numbered @ ..] if numbers.len() <= NUMBERS_MAX => (*expiring, numbered),
-        // A 0.1.0 node sends digests instead, and does not count expiring keys.
+        // A 0.1.0 node sends digests instead of this list, and does not count expiring keys.
         _ => (0, &[][..]),
     };
     for [number, live, expiring] in numbered.as_chunks::<3>().0 {

@@ -68,7 +68,7 @@ impl Digests {
         Digests { ring, ranges }
     }
 
-    /// Accounts for a changed row.
+    /// Updates the digests and counts when the key's record changes from `old` to `new`.
     pub fn change(&mut self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
         let (range, prefix) = (self.ring.range_of_key(key), key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
@@ -86,7 +86,7 @@ impl Digests {
         }
     }
 
-    /// Accounts for a row that was found at startup.
+    /// Adds a row that was found at startup to the digests and counts.
     pub fn add_row(&mut self, row: &Row) {
         let (range, prefix) = (self.ring.range_of_key(&row.key), row.key.prefix());
         let bucket = bucket_of(&self.ring, range, prefix);
@@ -146,14 +146,14 @@ pub fn bucket_of(ring: &Ring, range: RangeId, prefix: u64) -> usize {
     usize::try_from(offset * BUCKETS as u128 / width).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
 
-/// A bucket's prefixes as sorted inclusive intervals: one, or two if the bucket wraps around.
+/// Returns a bucket's prefixes as sorted inclusive intervals: one, or two if it wraps around.
 #[must_use]
 pub fn interval(ring: &Ring, range: RangeId, bucket: usize) -> Vec<(u64, u64)> {
     bucket_span(ring, range, (bucket, bucket))
 }
 
-/// Like [`interval`], for sorted `buckets`. To save listings, buckets within a window of `reach`
-/// share an interval, which also covers the buckets between them.
+/// Like [`interval`], for several sorted `buckets`. To save listings, buckets that are less than
+/// `reach` apart share an interval, which also covers the buckets between them.
 #[must_use]
 pub fn intervals(
     ring: &Ring,
@@ -171,7 +171,6 @@ pub fn intervals(
     spans.into_iter().flat_map(|ends| bucket_span(ring, range, ends)).collect()
 }
 
-/// The intervals that cover the buckets `first..=last`.
 fn bucket_span(ring: &Ring, range: RangeId, (first, last): (usize, usize)) -> Vec<(u64, u64)> {
     let (start, width) = span(ring, range);
     let edge = |bucket: usize| (bucket as u128 * width).div_ceil(BUCKETS as u128);

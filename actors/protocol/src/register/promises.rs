@@ -10,12 +10,12 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Rounds by which the ceiling is raised at a time: one disk sync per million prepares.
+/// The ceiling is raised by this many rounds at a time: one disk sync per million prepares.
 pub const CEILING_STEP: u64 = 1 << 20;
 /// Limit on remembered promises, which take about 100 bytes each plus the key. At the limit the
 /// floor rises to the largest promised round, which covers them all, and the map is cleared.
 pub const PROMISES_MAX: usize = 1 << 16;
-/// Limit on the total size of their keys, with the same effect.
+/// Limit on the total size of the promised keys. Reaching it also clears the map.
 const PROMISED_KEYS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -59,7 +59,7 @@ impl PromiseTable {
         self.last_used
     }
 
-    /// Records a promise. Returns false if clearing a full map raised the floor above `ballot`.
+    /// Stores a promise. Returns false if clearing a full map raised the floor above `ballot`.
     pub(super) fn insert(&mut self, key: &Key, ballot: Ballot, out: &mut Effects) -> bool {
         self.raise_ceiling(ballot.round, out);
         let full = self.by_key.len() >= PROMISES_MAX || self.key_bytes >= PROMISED_KEYS_BYTES_MAX;

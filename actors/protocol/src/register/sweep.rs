@@ -39,7 +39,7 @@ pub const PAGE_EVERY: Duration = Duration::from_millis(250);
 
 pub const ROUND_EVERY: Duration = Duration::from_secs(10);
 
-/// Limit on watched tombstones, which take about 10 MB. Further ones wait.
+/// Limit on tombstones that are timed for collection at once (about 10 MB). Further ones wait.
 const WATCHED_MAX: usize = 1 << 18;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub struct Sweep {
     range: RangeId,
     grace: Duration,
     watch: Duration,
-    /// Old tombstones by key prefix, each with the time since which all replicas hold it.
+    /// Old tombstones by key prefix, each with the time when it was first seen at all replicas.
     watched: BTreeMap<u64, (Stamp, Time)>,
     rpc: RpcId,
     /// Intervals that remain in this round. The current one is last.
@@ -102,8 +102,8 @@ impl Sweep {
             ring,
             range,
             grace,
-            // An operation sends its last request within one lifetime, and that request arrives
-            // within another.
+            // Two lifetimes: one until an operation sends its last request, and one more until that
+            // request arrives.
             watch: lifetime * 2,
             watched: BTreeMap::new(),
             rpc,
@@ -129,7 +129,7 @@ impl Sweep {
                 self.intervals.clear();
                 return self.idle_for(now, ROUND_EVERY);
             }
-            // Later pages need no other replica for expiry and transaction recovery.
+            // A replica is silent. Continue, because expiry and recovery need only the local rows.
             SweepStage::ListingAll { next, .. } => return self.page_done(now, next),
         }
         if self.intervals.is_empty() {
@@ -175,8 +175,8 @@ impl Sweep {
         }
     }
 
-    /// Selects the page's old tombstones that must be checked at all replicas, because their watch
-    /// can start or has ended. Stops watching tombstones that no longer exist.
+    /// Selects the page's old tombstones that must be checked at all replicas, because their
+    /// waiting period (`watch`) can start or has ended. Forgets tombstones that no longer exist.
     fn due(&mut self, now: Now, (from, to): (u64, u64), rows: &[Row]) -> BTreeMap<Key, Stamp> {
         let grace = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
         let is_old = |at: u64| at > now.wall || at.saturating_add(grace) < now.wall;
@@ -232,8 +232,8 @@ impl Sweep {
             if watched.is_none_or(|(_, since)| now.mono.since(*since) < self.watch) {
                 continue;
             }
-            // The local row goes last, in a later round. Until then it makes the sweep retry at
-            // replicas that missed the message.
+            // The local tombstone is collected last, in a later round. While it exists, the sweep
+            // resends `Collect` to replicas that missed it.
             let holds = |listed: &Listed| listed.rows.iter().any(|row| row.key == key);
             let others = answers.iter().filter(|(from, _)| **from != self.me);
             let mut left: Vec<_> =

@@ -12,7 +12,7 @@ pub struct Unserved {
     pub without: Vec<NodeId>,
 }
 
-/// The ranges of `node` in which fewer than `quorum` replicas vote.
+/// Returns the ranges of `node` in which fewer than `quorum` replicas vote.
 #[must_use]
 pub fn unserved(
     ring: &Ring,

@@ -76,21 +76,19 @@ impl Config {
         self.members.iter().find(|member| member.node == node).map(|member| member.since)
     }
 
-    /// The predecessor of `node`.
     #[must_use]
     pub fn before(&self, node: NodeId) -> Option<NodeId> {
         let at = self.members.iter().position(|member| member.node == node)?;
         self.members.get(at.checked_sub(1)?).map(|member| member.node)
     }
 
-    /// The successor of `node`.
     #[must_use]
     pub fn after(&self, node: NodeId) -> Option<NodeId> {
         let at = self.members.iter().position(|member| member.node == node)?;
         self.members.get(at + 1).map(|member| member.node)
     }
 
-    /// The text that the register stores.
+    /// Encodes the configuration as the text that the register stores.
     #[must_use]
     pub fn to_value(&self) -> Value {
         let mut text = self.epoch.to_string();
@@ -100,7 +98,6 @@ impl Config {
         Value::from(text.as_str())
     }
 
-    /// The inverse of [`Config::to_value`].
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Config> {
         let mut words = std::str::from_utf8(value).ok()?.split(' ');
@@ -125,9 +122,9 @@ impl fmt::Display for Config {
 pub struct MemberState {
     /// The newest configuration known. The replica serves no older one.
     pub config: Config,
-    /// The node's [join epoch](Member::since) at the time when it had copied every committed write.
-    /// It is in sync only while that membership lasts. 0 if it is not in sync, or
-    /// [`LOSS_ACCEPTED`].
+    /// The [join epoch](Member::since) of the membership in which the node copied every committed
+    /// write. The node is in sync only while that membership lasts. Special values: 0 for not in
+    /// sync, and [`LOSS_ACCEPTED`].
     pub in_sync_since: u64,
     /// Whether every row is committed or was received in the current membership. A former member
     /// may still hold uncommitted writes that the chain has dropped.
@@ -147,7 +144,7 @@ impl MemberState {
         MemberState { config: Config::default(), in_sync_since: 0, clean: false }
     }
 
-    /// The state after an operator has accepted the replica's loss.
+    /// The state of a replica that lost data, once an operator lets the chain restart from it.
     #[must_use]
     pub fn loss_accepted() -> MemberState {
         MemberState { in_sync_since: LOSS_ACCEPTED, ..MemberState::lost() }
@@ -181,8 +178,8 @@ impl MemberState {
         }
     }
 
-    /// Adopts a configuration while the loss is accepted. If this node restarts the chain alone,
-    /// its data becomes authoritative. A chain that continues without it has better data.
+    /// Adopts a configuration while in the state `LOSS_ACCEPTED`. If this node restarts the chain
+    /// alone, its data becomes authoritative. If the chain continues without it, that state ends.
     fn moved_after_loss(&self, config: Config, me: NodeId) -> MemberState {
         let since = config.since(me);
         let alone = config.members.len() == 1 && since == Some(config.epoch);

@@ -76,7 +76,7 @@ impl fmt::Display for RangeId {
 pub struct Ring {
     /// Sorted by position, and never empty.
     nodes: Arc<[(Position, NodeId)]>,
-    /// The ids in ring order, repeated twice, so that every preference list is a slice.
+    /// The ids in ring order, listed twice, so that every preference list is a slice.
     twice: Arc<[NodeId]>,
     replicas: usize,
 }
@@ -191,7 +191,7 @@ impl Ring {
         ends.chain([last]).map(segment).collect()
     }
 
-    /// The prefixes of the owner's predecessor and of the owner. The first range wraps around.
+    /// Returns a range's bounds: the prefixes of its owner's predecessor and owner. Range 0 wraps.
     pub(crate) fn edges(&self, range: RangeId) -> (u64, u64) {
         let at = usize::from(range.0);
         let before = at.checked_sub(1).unwrap_or(self.nodes.len().saturating_sub(1));
@@ -240,7 +240,7 @@ mod tests {
         }
     }
 
-    /// These keys include the node ids, which hash exactly onto the range boundaries.
+    /// The test's keys include the node ids, which hash exactly onto the range boundaries.
     #[test]
     fn a_cached_prefix_gives_the_same_range_as_hashing() {
         for ring in [default_ring(), Ring::new([NodeId(5554)], 3)] {

@@ -5,7 +5,7 @@
 
 use super::NodeId;
 
-/// Any `size` of a range's replicas.
+/// A quorum rule: any `size` of a range's `replicas` form a quorum.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorum<'a> {
     replicas: &'a [NodeId],
@@ -38,7 +38,7 @@ impl<'a> Quorum<'a> {
         self.is_met_by(self.replicas.iter().copied().filter(|node| !excluded(*node)))
     }
 
-    /// The shortest prefix of `candidates` that is a quorum, or all of them if none is.
+    /// Takes just enough `candidates` from the front to form a quorum, or all if there are too few.
     pub(crate) fn pick<I: Iterator<Item = NodeId>>(self, candidates: I) -> std::iter::Take<I> {
         candidates.take(self.size)
     }

@@ -35,7 +35,7 @@ impl Hedge {
         Hedge { floor, ceiling, latency: None, tokens: BURST_MAX * REQUESTS_PER_HEDGE }
     }
 
-    /// Records the latency of a first attempt.
+    /// Updates the estimate with the latency of an operation's first attempt.
     pub fn sample(&mut self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX >> 8);
         self.latency = Some(match self.latency {
@@ -48,7 +48,6 @@ impl Hedge {
         });
     }
 
-    /// Adds the token for one request.
     pub fn earn(&mut self) {
         self.tokens = (self.tokens + 1).min(BURST_MAX * REQUESTS_PER_HEDGE);
     }

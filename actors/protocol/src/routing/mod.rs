@@ -44,10 +44,10 @@ pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A coordinator's deadline is at least this much earlier than its router's.
 pub const ANSWER_MARGIN: Duration = Duration::from_millis(25);
 
-/// Limit on how far stalls of this node extend an operation's deadline.
+/// Limit on how far stalls of this node, such as a suspension, extend an operation's deadline.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The largest `deadline` setting. Nodes may have different ones.
+/// The largest allowed `deadline` setting. The setting may differ between nodes.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
 /// How long after the start of an operation a coordinator may still accept its request.
@@ -59,10 +59,10 @@ pub fn request_lifetime(deadline: Duration, grace: Duration) -> Duration {
     (deadline + STALL_MAX).min(grace / 2)
 }
 
-/// Limit on resends of one attempt after reconnects. Either direction may break, repeatedly.
+/// Limit on resends of one attempt after reconnects. A link may break repeatedly, either way.
 const RESENDS_MAX: usize = 8;
 
-/// The router waits up to the deadline divided by this for a node that answers other requests.
+/// If a node answers other requests, the router waits for it up to the deadline divided by this.
 const SLOW_DIVISOR: u32 = 4;
 
 #[derive(Clone, Debug)]
@@ -82,7 +82,6 @@ pub struct Config {
     pub chains: bool,
 }
 
-/// A request that a node has not answered.
 #[derive(Clone, Copy, Debug)]
 struct Unanswered {
     since: Time,
@@ -101,24 +100,24 @@ pub struct Routing {
     step: u64,
     pending: Window<Pending>,
     /// The operations in flight, as ([`Key::prefix`], sequence number). Keys with equal prefixes
-    /// count as one, which keeps their results longer and sends their reads to coordinators.
+    /// count as one, which only keeps their results longer and sends their reads to coordinators.
     by_key: BTreeSet<(u64, u64)>,
     timers: BTreeSet<(Time, u64)>,
     /// When each node last answered any request.
     heard: BTreeMap<NodeId, Time>,
     /// The newest known chains. They are only hints, which the members correct.
     chains: BTreeMap<RangeId, Chain>,
-    /// Each node's first request since its last answer. This detects a silent node even if a hedge
-    /// finishes the operation before its timeout.
+    /// For each node, the first request sent to it since its last answer. This detects a silent
+    /// node even if a hedge finishes the operation before its timeout.
     unanswered: BTreeMap<NodeId, Unanswered>,
     hedge: Hedge,
-    /// Quorum reads are faster, so they have their own latency estimate and budget.
+    /// A separate latency estimate and hedge budget for quorum reads, which are faster.
     read_hedge: Hedge,
     hedges: u64,
 }
 
 impl Routing {
-    /// The node must never have used `incarnation` before.
+    /// Creates a router. The node must never have used `incarnation` before.
     #[must_use]
     pub fn new(me: NodeId, incarnation: u64, ring: Ring, config: Config) -> Routing {
         // Hedging cannot help a chain: another member could only wait for the responsible one.
@@ -144,8 +143,8 @@ impl Routing {
         }
     }
 
-    /// Makes this one of a node's `routers` routers. It uses the sequence numbers that are
-    /// congruent to `remainder`.
+    /// Makes this router one of several on its node. It then uses only the sequence numbers that
+    /// equal `remainder` modulo `routers`.
     #[must_use]
     pub fn sharded(self, routers: u64, remainder: u64) -> Routing {
         let step = routers.max(1);
@@ -187,7 +186,7 @@ impl Routing {
         self.pending.len()
     }
 
-    /// This router's watermark.
+    /// This router's watermark: the sequence number below which all its operations have ended.
     #[must_use]
     pub fn finished(&self) -> Finished {
         let below = self.pending.iter().next().map_or(self.seq + self.step, |(oldest, _)| oldest);
@@ -230,7 +229,7 @@ impl Routing {
             expires,
         };
         self.pending.push(seq, pending);
-        // Both paths set the operation's first timer.
+        // Either call also sets the operation's first timer.
         if !self.start_quorum_read(now, seq, &suspected, out) {
             self.try_next_replica(now, seq, None, suspected, out);
         }
@@ -260,7 +259,7 @@ impl Routing {
             self.hedge.sample(now.since(attempt.sent));
         }
         if relayed {
-            // The addressee has forwarded the request, so it is alive.
+            // The head has forwarded the request, so it is alive too.
             let addressee = attempt.to;
             self.heard.insert(addressee, now);
             self.unanswered.remove(&addressee);
@@ -332,14 +331,14 @@ impl Routing {
         }
     }
 
-    /// Records a response from `node`. A request from it is no sign of health, because the node may
-    /// be able to send but not to receive.
+    /// Marks `node` as responsive. Call this only for responses: a request from `node` proves
+    /// nothing, because the node may be able to send but not to receive.
     pub fn heard(&mut self, now: Time, node: NodeId) {
         self.heard.insert(node, now);
         self.unanswered.remove(&node);
     }
 
-    /// Records that another router of this node got a response from `node` at `at`.
+    /// Marks `node` as responsive, because another router of this node got its response at `at`.
     pub fn heard_elsewhere(&mut self, at: Time, node: NodeId) {
         let heard = self.heard.entry(node).or_default();
         *heard = at.max(*heard);
@@ -354,8 +353,8 @@ impl Routing {
         self.heard.get(&node).copied()
     }
 
-    /// Whether the attempt's coordinator is slow rather than dead. A retry would preempt its
-    /// ballot, and so worsen an overload.
+    /// Whether the attempt's coordinator is slow rather than dead. A retry would preempt that
+    /// coordinator's ballot, and so worsen an overload.
     fn is_slow(&self, now: Time, open: &Attempt) -> bool {
         // A retry at another member of a chain preempts nothing.
         !self.config.chains && self.is_responsive(now, open.to, open.sent)
@@ -403,7 +402,7 @@ impl Routing {
         }
     }
 
-    /// Reports each node that has left a request unanswered for the request timeout, once.
+    /// Emits one `TimedOut` step for each node that has been silent for the request timeout.
     fn report_timeouts(&mut self, now: Time, out: &mut Vec<Step>) {
         let timeout = self.config.request_timeout;
         let (router, incarnation) = (self.me, self.incarnation);
@@ -459,9 +458,9 @@ impl Routing {
         self.config.chains && self.chain(self.ring.range_of_key(key)).tail() == Some(node)
     }
 
-    /// Discounts a stall of this node, such as a suspension or CPU starvation. Responses may be
-    /// waiting unread, so the stall counts against neither peers nor operations. A deadline moves
-    /// by at most [`STALL_MAX`] in total.
+    /// Postpones all timeouts by `span`, for which this node was suspended or starved of CPU.
+    /// Responses may be waiting unread, so the stall counts against neither peers nor operations. A
+    /// deadline moves by at most [`STALL_MAX`] in total.
     pub fn discount_stall(&mut self, span: Duration) {
         let unanswered = self.unanswered.values_mut().map(|unanswered| &mut unanswered.since);
         for time in self.heard.values_mut().chain(unanswered) {
@@ -503,7 +502,7 @@ impl Routing {
         OpId { router: self.me, incarnation: self.incarnation, seq }
     }
 
-    /// Sends the next attempt to the trusted replica that was tried least.
+    /// Sends the next attempt to the unsuspected replica that was tried least often.
     ///
     /// A suspected replica is tried only if all are suspected. It may be paused, and apply the
     /// write much later, so the outcome could no longer be "not applied". A false suspicion ends

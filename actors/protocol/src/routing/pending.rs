@@ -15,7 +15,7 @@ pub(super) struct Attempt {
     pub(super) to: NodeId,
     pub(super) sent: Time,
     pub(super) status: AttemptStatus,
-    /// Repeats the previous attempt at the same node, after a reconnect.
+    /// Whether this attempt repeats the previous one at the same node, after a reconnect.
     pub(super) resend: bool,
 }
 
@@ -67,7 +67,7 @@ impl Pending {
         self.attempts.iter().filter(|attempt| !attempt.resend).count()
     }
 
-    /// An unrecorded reply, once no other attempt can apply the operation.
+    /// Returns a reply that is in no deduplication table, once no attempt can apply the write.
     pub(super) fn final_unrecorded_reply(&self) -> Option<Reply> {
         let is_final = |status: &AttemptStatus| {
             matches!(status, AttemptStatus::NotProposed(_) | AttemptStatus::Unrecorded(_))

@@ -39,7 +39,7 @@ enum ReadResponse {
 pub(super) struct QuorumRead {
     sent: Time,
     responses: Vec<(NodeId, ReadResponse)>,
-    /// The local replica's record. Replicas with the same stamp omit theirs.
+    /// The local replica's record. Replicas with the same stamp respond without their record.
     own: Option<Record>,
 }
 
@@ -48,13 +48,12 @@ impl QuorumRead {
         self.sent = self.sent + span;
     }
 
-    /// The first replica that is neither queried nor suspected.
     fn untried(&self, replicas: &[NodeId], suspected: &impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let queried = |node: NodeId| self.responses.iter().any(|(queried, _)| *queried == node);
         replicas.iter().copied().find(|node| !suspected(*node) && !queried(*node))
     }
 
-    /// Records a response. Returns whether it was expected.
+    /// Stores the response of `node`. Returns false if no query to `node` was open.
     fn record_response(&mut self, node: NodeId, reported: ReadResponse) -> bool {
         let open = |queried: &&mut (NodeId, ReadResponse)| **queried == (node, ReadResponse::Open);
         self.responses.iter_mut().find(open).map(|(_, response)| *response = reported).is_some()
@@ -162,7 +161,6 @@ impl Routing {
         }
     }
 
-    /// Resends the queries that `node` has not answered.
     pub(super) fn resend_queries(&mut self, now: Time, node: NodeId, out: &mut Vec<Step>) {
         let waits = |pending: &Pending| {
             let reading = pending.reading.as_ref().filter(|_| pending.is_reading());
@@ -179,7 +177,7 @@ impl Routing {
         RpcId { incarnation: self.incarnation, caller: callers::ROUTER, n: seq }
     }
 
-    /// Handles a replica's response, as selected by [`answers_router`].
+    /// Handles a replica's response to a quorum read, that is, one that passes [`answers_router`].
     pub fn on_read_response(
         &mut self,
         now: Now,
@@ -338,9 +336,10 @@ impl Routing {
         }
     }
 
-    /// Handles a late read. Before the request timeout it hedges, if the budget allows. Afterwards
-    /// it queries another replica or falls back to a coordinator, unless the queried replicas are
-    /// slow rather than dead: a retry would worsen an overload. The first result wins.
+    /// Handles a quorum read whose timer has fired. Before the request timeout, the router hedges
+    /// if the budget allows. Afterwards it queries another replica or falls back to a coordinator,
+    /// unless the replicas are merely slow, as a retry would worsen an overload. The first result
+    /// wins.
     pub(super) fn wake_quorum_read(
         &mut self,
         now: Time,
@@ -376,7 +375,7 @@ impl Routing {
         }
     }
 
-    /// Whether all replicas that have not responded are answering other requests.
+    /// Whether every replica that still owes this read a response is answering other requests.
     fn are_responsive(&self, now: Time, seq: u64) -> bool {
         let reading = self.pending.get(seq).and_then(|pending| pending.reading.as_ref());
         reading.is_some_and(|reading| {
@@ -386,13 +385,13 @@ impl Routing {
         })
     }
 
-    /// Discards the responses of `node`, which has lost its store. Call this **before sending it a
-    /// `Welcome`**, see [`Proposer::forget`](crate::register::proposer::Proposer::forget).
+    /// Discards the responses of `node`, which has lost its store. Call this **before sending
+    /// `node` a `Welcome`**, see [`Proposer::forget`](crate::register::proposer::Proposer::forget).
     pub fn forget(&mut self, now: Time, node: NodeId) {
         self.void_queries(now, node);
     }
 
-    /// Voids the queries to `node` and its responses, and schedules the affected reads.
+    /// Discards the open queries to `node` and its responses, and makes the affected reads due now.
     pub(super) fn void_queries(&mut self, now: Time, node: NodeId) {
         let mut due = Vec::new();
         for (seq, pending) in self.pending.iter_mut() {

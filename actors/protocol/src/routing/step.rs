@@ -27,7 +27,7 @@ pub enum Step {
         /// The stamp that a quorum read found, or the default stamp if there is no record.
         agreed: Option<Stamp>,
     },
-    /// `node` did not answer in time a request that was sent at `sent`.
+    /// Report that `node` has not answered in time. The request was sent at `sent`.
     TimedOut { op: OpId, node: NodeId, role: PeerRole, sent: Time },
 }
 

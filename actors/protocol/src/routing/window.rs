@@ -62,7 +62,6 @@ impl<T> Window<T> {
         Some(value)
     }
 
-    /// Iterates from the oldest entry to the newest.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         let numbers = (0..).map(|index| self.first + self.step * index);
         numbers.zip(&self.slots).filter_map(|(number, slot)| Some((number, slot.as_deref()?)))

@@ -44,8 +44,8 @@ pub const KEYS_MAX: usize = 1_024;
 /// The error for a transaction that exceeds [`KEYS_MAX`]. The transaction has no effect.
 pub const TOO_MANY_KEYS: Failure = Failure::Borrowed("ERR a transaction has 1024 keys at most");
 const _: () = assert!(KEYS_MAX == 1_024, "the error text states the limit");
-/// The minimum time for which commit markers and refusals stay at their keys after an attempt's
-/// votes were requested, unless its own router removes them. That router needs them for the
+/// How long commit markers and refusals must stay at their keys after an attempt's votes were
+/// requested, unless the attempt's own router removes them. That router may need them for the
 /// duration of two operations.
 pub const MARKER_RETENTION: Duration = DEADLINE_MAX.saturating_add(STALL_MAX).saturating_mul(3);
 /// The maximum age of an attempt's reads. Over a longer time, a key could be deleted, lose its
@@ -69,7 +69,7 @@ pub enum KeyAnswer {
 
 /// A transaction's access to keys, clocks and computation. Implemented by nodes and by tests.
 pub trait Registers {
-    /// Executes each command on its key, concurrently and at most once. Answers in the same order.
+    /// Executes each command on its key, concurrently and at most once. The answers are in order.
     fn execute_all(&self, commands: Vec<(Key, Command)>) -> impl Future<Output = Vec<KeyAnswer>>;
 
     /// Runs the computation of an attempt. A long script must not block other work.
@@ -83,12 +83,12 @@ pub trait Registers {
 
     fn now(&self) -> Now;
 
-    /// Schedules [`forget`] for a time when none of the attempt's messages can still arrive, and
-    /// its router has finished it.
+    /// Schedules [`forget`] for a time when the attempt's router has finished, and none of the
+    /// attempt's messages can still arrive.
     fn forget_later(&self, txn: TxnId, keys: Vec<Key>);
 
-    /// Schedules [`forget`] for an attempt that its router has finished, with every message
-    /// answered. Calls should be batched, because each removal costs a write per key.
+    /// Schedules [`forget`] for an attempt whose router has finished and has every answer. The
+    /// implementation should batch these calls, because each removal costs a write per key.
     fn forget_soon(&self, txn: TxnId, keys: &[Key]);
 }
 
@@ -101,7 +101,7 @@ pub struct TxnWork {
     pub args: Vec<Bytes>,
     /// The database that the command's keys refer to.
     pub database: Database,
-    /// Limits, and the time after the attempt's last read.
+    /// The size limits, and the wall-clock time after the attempt's last read.
     pub context: Context,
     /// The RNG seed, which is the same for all attempts.
     pub seed: u64,
@@ -227,7 +227,7 @@ async fn attempt(
     reserved: Option<TxnId>,
     began: WallMillis,
 ) -> Result<Result<TxnResult, Vec<Conflict>>, Failure> {
-    // The reservation has just rewritten these keys, so no tombstone is about to be collected.
+    // Reserving has just rewritten these keys, so their tombstones cannot be collected soon.
     let pinned = if reserved.is_some() { wanted.clone() } else { BTreeSet::new() };
     let mut seen = KeyReads::new();
     let mut context = work.context;
@@ -237,9 +237,9 @@ async fn attempt(
         }
         let missing = wanted.iter().filter(|key| !seen.contains_key(*key)).cloned().collect();
         let read = read_keys(registers, missing).await?;
-        // A script must not see an earlier time than the writes that it reads. An absent key shows
-        // no write, so the time stays: a script that derives a key from the time must get the same
-        // key again.
+        // Advance the time, so that a script never sees a time before the writes that it reads. Do
+        // not advance it for absent keys: a script that derives a key's name from the time must get
+        // the same name when it is run again.
         if seen.is_empty() || read.values().any(|(datum, _)| datum.is_some()) {
             context.wall = registers.now().wall;
         }
@@ -284,7 +284,6 @@ async fn attempt(
     }))
 }
 
-/// The time since `then` by the steady clock, which includes pauses of the process and the host.
 fn since(registers: &impl Registers, then: WallMillis) -> Duration {
     Duration::from_millis(registers.now().steady.saturating_sub(then))
 }
@@ -363,7 +362,7 @@ pub async fn read_keys(registers: &impl Registers, keys: Vec<Key>) -> Result<Key
                 KeyAnswer::Txn(_) | KeyAnswer::Reply(_) => {
                     return Err("ERR a key's coordinator does not support transactions".into());
                 }
-                // Nothing has been written yet.
+                // Even an unknown outcome means no effect here: nothing has been written yet.
                 KeyAnswer::NotApplied(text) | KeyAnswer::Unknown(text) => return Err(text),
             }
         }
@@ -403,8 +402,8 @@ impl From<&KeyAnswer> for Vote {
     }
 }
 
-/// Collects the votes, and returns the keys if all voted yes. After a no it aborts the attempt, and
-/// returns the conflicting attempts.
+/// Collects the votes, and returns the keys if all voted yes. If a key votes no, aborts the attempt
+/// and returns the conflicting attempts.
 async fn vote(
     registers: &impl Registers,
     txn: TxnId,
@@ -438,8 +437,8 @@ async fn vote(
     for (vote, settled) in unknown.zip(&settled) {
         *vote = match settled {
             KeyAnswer::Txn(TxnReply::Yes { .. }) => Vote::Yes,
-            // A later no proves nothing: recovery may have committed the attempt and removed its
-            // commit marker.
+            // A no that arrives late proves nothing: recovery may have committed the attempt and
+            // removed its commit marker.
             KeyAnswer::Txn(TxnReply::No) if is_recent => Vote::No,
             _ => Vote::Unknown,
         };
@@ -458,7 +457,7 @@ async fn vote(
         });
         let conflicts = conflicts.collect();
         step_all(registers, &keys, |_| TxnStep::Finish { txn, committed: false }).await;
-        // A key that answered its vote request holds no refusal, or one that recovery will remove.
+        // Clean up only the `open` keys. The others hold no refusal, or recovery will remove it.
         registers.forget_later(txn, open);
         return Ok(Err(conflicts));
     }
@@ -483,7 +482,7 @@ pub async fn finish(registers: &impl Registers, committed: &CommittedTxn) {
         let answers = registers.execute_all(put.chain(drop).map(step).collect()).await;
         unfinished = without_answer(unfinished, &answers);
         if unfinished.is_empty() {
-            // The commit markers were needed until now, for recovery from an unfinished key.
+            // Every key has applied its intent, so recovery no longer needs the commit markers.
             return registers.forget_soon(*txn, keys);
         }
         if !registers.back_off(tries).await {
@@ -519,14 +518,14 @@ mod tests {
     const TOMBSTONE: Datum = Datum::Tombstone { at: 5 };
     const PAUSE_MILLIS: u64 = READ_AGE_MAX.as_secs() * 1_000;
 
-    /// Keys `a` and `b` at version 2. They vote yes only after they have been reserved.
+    /// Fake keys `a` and `b` at version 2. They vote yes only after they have been reserved.
     #[derive(Default)]
     struct FakeKeys {
-        /// Both hold [`TOMBSTONE`] for this many rounds of requests, and then a string.
+        /// Both keys hold [`TOMBSTONE`] for this many rounds of requests, and then a string.
         deleted_rounds: u32,
         /// No key has a row.
         absent: bool,
-        /// Milliseconds that a round of requests, and a reservation of one key, take.
+        /// The durations, in milliseconds, of a round of requests and of reserving one key.
         round_millis: u64,
         reserve_millis: u64,
         rounds: Cell<u32>,

@@ -26,7 +26,7 @@ pub struct Conflict {
     pub primary: Key,
 }
 
-/// Counts a request's conflicts with each attempt. Only an attempt that persists needs recovery.
+/// The number of a request's conflicts with each attempt. Repeated conflicts trigger recovery.
 #[derive(Debug, Default)]
 pub struct ConflictTracker(BTreeMap<TxnId, u32>);
 
@@ -55,7 +55,7 @@ impl ConflictTracker {
         }
         let has_time = registers.back_off(tries).await;
         if !has_time {
-            // Recover the rest now: on a slow system, requests may never get enough tries.
+            // Recover the other attempts now: on a slow system, no request may reach the threshold.
             for (txn, primary, blocked) in others {
                 resolve(registers, txn, &primary, &blocked).await;
             }
@@ -64,15 +64,15 @@ impl ConflictTracker {
     }
 }
 
-/// Recovers an attempt that appears in `locked`, a state of `key`, and schedules the removal of its
-/// commit markers and refusals. That state may be out of date, or may never have been chosen.
+/// Recovers the attempt `txn`, which appears in the state `locked` of `key`, and schedules the
+/// removal of its markers and refusals. `locked` may be out of date, or may never have been chosen.
 pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, txn: TxnId) {
     let blocked = std::slice::from_ref(key);
     if let Some(intent) = locked.intents.iter().find(|intent| intent.txn == txn) {
         return resolve(registers, txn, &intent.primary, blocked).await;
     }
-    // Only the register can confirm a refusal. If this one was never chosen, the key may hold a
-    // commit marker that other keys still need.
+    // Confirm the refusal through the key's register. If `locked` was never chosen, the key may
+    // instead hold a commit marker that other keys still need.
     if step_all(registers, blocked, |_| TxnStep::Settle(txn)).await
         == [KeyAnswer::Txn(TxnReply::No)]
     {
@@ -85,7 +85,7 @@ async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked:
     let known_keys: Vec<Key> =
         BTreeSet::from_iter(blocked.iter().chain([primary])).into_iter().cloned().collect();
     if txn.is_reservation() {
-        // A reservation has no outcome. Its primary key lists the other keys when it is released.
+        // A reservation is simply released. The primary key's reply lists the other keys.
         for answer in release(registers, txn, &known_keys).await {
             if let KeyAnswer::Txn(TxnReply::Yes { keys, .. }) = answer {
                 release(registers, txn, &keys).await;

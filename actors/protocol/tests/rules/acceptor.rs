@@ -363,8 +363,7 @@ fn a_nearly_full_disk_neither_stores_nor_votes_for_a_new_value() {
     assert!(matches!(last_message(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
     replica.acceptor.set_headroom(Headroom::Low);
     assert!(matches!(last_message(&replica.accept(live(2, "newer"))), Some(Message::NoVote(_))));
-    // It acknowledges the record that it already has, and still serves reads, promises and
-    // deletions.
+    // The replica still acknowledges its stored record, and serves reads, promises and deletions.
     assert!(matches!(last_message(&replica.accept(live(1, "new"))), Some(Message::Accepted(_))));
     assert!(matches!(last_message(&replica.query(None)), Some(Message::State(_))));
     let next = Ballot { round: 2, node: B };

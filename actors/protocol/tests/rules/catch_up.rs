@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 /// A replica that is not in sync after this many timeouts never will be.
 const WAKES_MAX: u32 = 60;
 
-/// The catch-up state machine of replica A, with a record of its actions.
+/// The catch-up state machine of replica A, with a log of its actions.
 struct Fixture {
     stores: Stores,
     catch_up: CatchUp,
@@ -187,7 +187,7 @@ fn a_learner_needs_both_others() {
 
 #[test]
 fn a_learner_cannot_catch_up_from_another_learner() {
-    // This holds whether or not their digests differ.
+    // Test both cases: the digests differ, and they are equal.
     for holders in [&[B, C][..], &[A, B, C]] {
         let mut stores = stores();
         hold(&mut stores, holders, &key(), &live(1, 1));

@@ -20,8 +20,8 @@ const ME: NodeId = NodeId(5554);
 const AHEAD: NodeId = NodeId(5558);
 const MISSING: [usize; 3] = [0, 77, 255];
 
-/// The buckets that a pass lists, for each range in which [`AHEAD`] answered as a voter. That node
-/// is not a voter in its first `unvoted` answers.
+/// Runs a pass, and returns the buckets that it listed in each range where [`AHEAD`] answered as a
+/// voter. The first `unvoted` answers of that node are those of a learner.
 fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>> {
     let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
     let mut catch_up = CatchUp::new(ME, ring.clone(), learner, Default::default());

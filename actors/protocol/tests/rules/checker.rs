@@ -42,7 +42,7 @@ fn overlapping_operations_may_come_in_either_order() {
         let read = replied(3, (11, 12), Command::Get, bulk(last));
         accepted(writes.iter().cloned().chain([read]));
     }
-    // Operations that touch at one instant overlap.
+    // An operation that is called at the instant when another returns overlaps with it.
     accepted([
         replied(1, (0, 5), set("a"), Reply::Ok),
         replied(2, (5, 6), Command::Get, Reply::Nil),

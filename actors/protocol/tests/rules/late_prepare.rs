@@ -107,7 +107,7 @@ impl Scenario {
         next
     }
 
-    /// The reply to an `APPEND k +` whose round begins at the given tick.
+    /// Runs an `APPEND k +` whose round begins at the tick `begins`, and returns its reply.
     fn append_at(mut self, begins: u32) -> Reply {
         (0..=begins).for_each(|tick| self.sweep(at(tick)));
         let request = Request {
@@ -142,7 +142,7 @@ impl Scenario {
     }
 }
 
-/// The ticks, within three rounds of the sweep, at which an `APPEND` finds the deleted value.
+/// Returns the start ticks, over three sweep rounds, at which an `APPEND` finds the deleted value.
 fn revivals(waits_from_first_copy: bool) -> Vec<u32> {
     (0..310)
         .filter(|tick| Scenario::new(waits_from_first_copy).append_at(*tick) != Reply::Int(1))

@@ -74,7 +74,7 @@ impl Fixture {
         Fixture { proposer, sent: Vec::new(), begins: 0, answers: Vec::new() }
     }
 
-    /// A write that waits for promises of ballot 1, and has the local one.
+    /// Returns a proposer whose write is in phase 1 of ballot 1, with only the local promise.
     fn preparing() -> Fixture {
         let mut fx = Fixture::new(CachedState::default());
         fx.request(0, request(2_000));
@@ -83,7 +83,7 @@ impl Fixture {
         fx
     }
 
-    /// A write that was proposed under ballot 1.
+    /// Returns a proposer that has sent the accepts for a write under ballot 1.
     fn accepting() -> Fixture {
         let owned = CachedState { owned: Some(ballot(1)), record: None, chosen: true };
         let mut fx = Fixture::new(owned);
@@ -142,7 +142,7 @@ impl Fixture {
         self.message(ms, from, Refused { key: key(), ballot: ballot(1), promised });
     }
 
-    /// Refuses the accept of this round. Returns whether a new ballot begins immediately.
+    /// Makes B and C refuse the accept of `round`. Returns whether a new ballot begins immediately.
     fn preempt(&mut self, round: u64) -> bool {
         let (begun, refused) = (self.begins, ballot(round));
         for from in [B, C] {

@@ -12,7 +12,7 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// Not a replica of `x`.
+/// The router's node, which is not a replica of the key `x`.
 const ME: NodeId = NodeId(5560);
 
 /// The router's wall clock, in milliseconds.

@@ -131,7 +131,6 @@ impl Fixture {
         self.take_queries().into_iter().map(|(to, _)| to).collect()
     }
 
-    /// The coordinators that received a request.
     fn coordinators(&mut self) -> Vec<NodeId> {
         let queries = self.steps.iter().filter_map(|step| match step {
             Step::Request { to, .. } => Some(*to),
@@ -524,7 +523,7 @@ fn if_two_differ_a_silent_third_gets_a_short_wait() {
     }
 }
 
-/// The reverse order: one replica is silent, and its substitute returns a different version.
+/// One of the first two replicas is silent, and the third returns a different version.
 #[test]
 fn if_two_differ_a_silent_first_gets_a_short_wait() {
     let mut fx = Fixture::measured(non_replica());

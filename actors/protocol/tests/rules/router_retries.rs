@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
 };
 use std::time::Duration;
 
-/// Not a replica of `x`.
+/// The router's node, which is not a replica of the key `x`.
 const ROUTER: NodeId = NodeId(5560);
 const WALL: u64 = 1_700_000_000_000;
 
@@ -59,7 +59,6 @@ impl Fixture {
         Fixture { routing, replicas, steps }
     }
 
-    /// Takes the requests sent since the last call.
     fn take_requests(&mut self) -> Vec<(NodeId, Request)> {
         let request = |step| match step {
             Step::Request { to, request, .. } => Some((to, request)),

@@ -28,12 +28,11 @@ fn key() -> Key {
     Key::from("k")
 }
 
-/// Runs four rounds at the node that sweeps the key. Returns the keys that it read as expired.
+/// Runs four sweep rounds over the key's range. Returns the keys that were found expired.
 fn sweep(stores: &mut Stores, filter: impl Fn(u64, NodeId, &Message) -> bool) -> Vec<Key> {
     sweep_for(4, Duration::ZERO, stores, filter)
 }
 
-/// Like [`sweep`], with a given number of rounds and request lifetime.
 fn sweep_for(
     rounds: u32,
     lifetime: Duration,

@@ -73,7 +73,7 @@ impl Scenario {
         applied.reply
     }
 
-    /// Collects the record of `n`. Two writes then bring it back to version 2, with the value 100.
+    /// Removes the record of `n`, and then writes `n` twice: version 2 again, with the value 100.
     fn collect_and_rewrite(&self) {
         self.rows.borrow_mut().remove(&Key::from("n"));
         for _ in 0..2 {

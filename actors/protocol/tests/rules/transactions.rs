@@ -60,9 +60,9 @@ enum Broken {
     EarlyCleanup,
     /// No key can be reserved.
     NoReservations,
-    /// A router does not notice that it was paused for longer than attempts are remembered.
+    /// A router does not notice that it was paused for longer than `MARKER_RETENTION`.
     PauseUnnoticed,
-    /// Only requests recover attempts.
+    /// There is no sweep, so an attempt is recovered only when a request conflicts with it.
     NoSweep,
 }
 
@@ -100,7 +100,7 @@ struct World {
     delayed_cleanups: Cell<u64>,
 }
 
-/// Becomes ready after this many polls.
+/// A future that becomes ready after this many polls.
 struct Delay(u64);
 
 impl Future for Delay {
@@ -195,7 +195,7 @@ const AHEAD: u64 = 1 << 40;
 
 struct Node {
     world: Rc<World>,
-    /// The results of its last reads, for the control `SingleRead`.
+    /// The results of the node's last reads, for the control `SingleRead`.
     reads: RefCell<BTreeMap<Key, Reply>>,
     txn: Cell<Option<TxnId>>,
     /// Zero or [`AHEAD`].
@@ -400,7 +400,7 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
     }
 }
 
-/// Recovers the attempts at each key `rounds` times, each time from an outdated state.
+/// Sweeps all keys `rounds` times, and recovers the attempts found in a stale copy of each key.
 async fn sweep(world: Rc<World>, rounds: u64) {
     let node = Node::new(&world);
     for number in (0..rounds * KEYS).filter(|_| world.broken != Broken::NoSweep) {
@@ -414,7 +414,7 @@ async fn sweep(world: Rc<World>, rounds: u64) {
     }
 }
 
-/// Without clients, the sweep must remove every intent, commit marker and refusal.
+/// Runs a final sweep, and checks that it removes every intent, commit marker and refusal.
 fn sweep_all(world: &Rc<World>, poller: &mut Poller<'_>) -> Result<(), String> {
     let mut sweep = Box::pin(sweep(Rc::clone(world), 1));
     while sweep.as_mut().poll(poller).is_pending() {}
@@ -434,7 +434,6 @@ fn run_schedule(seed: u64, broken: Broken) -> Result<(), String> {
     run_world(World::new(seed, broken))
 }
 
-/// Runs one schedule with paused routers and a sweep.
 fn run_with_pauses(seed: u64, broken: Broken) -> Result<(), String> {
     let world = World::new(seed, broken);
     world.has_pauses.set(true);
@@ -627,8 +626,8 @@ impl World {
     }
 }
 
-/// Counts the competing writes that commit before one transaction over three keys finishes. That
-/// transaction reads or writes. The competitors keep writing one key, or two in a transaction.
+/// Returns how many competing writes commit before a transaction that reads or writes three keys
+/// finishes. The competitors keep writing one key, or two in a transaction.
 fn competing_writes(seed: u64, broken: Broken) -> u64 {
     const WRITERS: u64 = 6;
     const WRITES_MAX: u64 = 10_000;

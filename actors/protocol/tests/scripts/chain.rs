@@ -146,7 +146,7 @@ fn membership(id: NodeId, member: &MemberState) -> String {
 }
 
 impl Node<Member> {
-    /// Answers the requests of a state transfer, which the store handles instead of the chain.
+    /// Answers the requests of a state transfer. In production the store does this, not the chain.
     fn answer_from_store(&self, message: &Message) -> Option<Message> {
         let member = self.state.chain.member_state(chain_range());
         let votes = member.is_some_and(|member| member.is_in_sync(self.id));

@@ -43,7 +43,7 @@ pub type Failure = Box<dyn Error>;
 pub trait Strategy: Sized {
     fn new(id: NodeId) -> Self;
 
-    /// The key that a `request` or `show` refers to.
+    /// Returns the key that a `request` or `show` command refers to.
     fn key(args: &mut ArgumentConsumer<'_>) -> Result<Key, Failure>;
 
     /// Whether the output includes the delivery of this message.
@@ -78,9 +78,9 @@ pub trait Strategy: Sized {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Start {
     Voter,
-    /// With a store that it had not finished copying.
+    /// As a learner, with a store that it had not finished copying.
     Learner,
-    /// With an empty store.
+    /// As a learner, with an empty store.
     Wiped,
 }
 
@@ -93,7 +93,6 @@ pub struct Node<S> {
     pub state: S,
 }
 
-/// Selects the messages that a command applies to.
 #[derive(Default)]
 pub struct Filter {
     from: Option<NodeId>,

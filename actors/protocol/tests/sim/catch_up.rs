@@ -107,8 +107,6 @@ impl Node {
         self.replicate(effects, Origin::Installed, cx);
     }
 
-    // --- learners -------------------------------------------------------------------------------
-
     pub(super) fn start_learning(&mut self, cx: &mut StepContext<'_>) {
         let (id, ring) = (self.id, &self.setup.ring);
         let mine = |key: &&Key| ring.replicas_of(key).contains(&id);

@@ -23,7 +23,7 @@ pub struct InFlight {
 }
 
 impl Tamper {
-    /// Alters the chain's effects.
+    /// Alters the chain's effects to break the selected rule.
     pub fn chain_effects<T>(
         &mut self,
         mut effects: Effects,
@@ -83,7 +83,7 @@ fn forget_results(effect: &mut Effect) {
 }
 
 impl Node {
-    /// Alters an incoming message. Returns the messages to handle instead, in order.
+    /// Alters an incoming message to break the selected rule. Returns the messages to handle.
     pub(super) fn chain_incoming(
         &mut self,
         from: NodeId,
@@ -117,7 +117,7 @@ impl Node {
         }
     }
 
-    /// Answers the tail's `Confirm` locally. Returns whether the message was consumed.
+    /// Control `TailConfirms`: answers the tail's own `Confirm`. Returns whether it did so.
     pub(super) fn confirm_locally(
         &mut self,
         to: NodeId,
@@ -136,7 +136,7 @@ impl Node {
         true
     }
 
-    /// Stores, forwards and answers a write from an older epoch. Returns any other write unhandled.
+    /// Control `OldEpochRefused`: executes a write from an older epoch. Returns any other write.
     fn accept_old_epoch(&mut self, forward: Forward, cx: &mut StepContext<'_>) -> Option<Forward> {
         let member = self.chain.as_ref()?.member_state(forward.range)?.clone();
         if forward.config.epoch >= member.config.epoch || member.config.since(self.id).is_none() {
@@ -165,7 +165,7 @@ impl Node {
         None
     }
 
-    /// Removes a suspected node from all local chains immediately.
+    /// Control `RegisterDecides`: removes a suspected node from all local chains immediately.
     pub(super) fn suspect(&mut self, node: NodeId, cx: &mut StepContext<'_>) {
         if !self.tamper.breaks(Rule::RegisterDecides) {
             return;

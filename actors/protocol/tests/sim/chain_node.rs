@@ -156,7 +156,7 @@ impl Node {
         self.release(from, Records { rpc: request.rpc, records }.into(), cx);
     }
 
-    /// Reports the facts that follow from a write becoming durable.
+    /// Reports a write that has become durable to the invariants.
     pub(super) fn chain_synced(&mut self, write: Write, cx: &mut StepContext<'_>) {
         let (at, ring) = (self.id, &self.setup.ring);
         let is_tail = |range: &RangeId| {

@@ -78,8 +78,8 @@ impl Chaos {
         }
     }
 
-    /// Nodes often lose their stores and catch up quickly, while slow links and disks keep messages
-    /// from their earlier incarnations in flight.
+    /// Changes the rates so that nodes often lose their stores and catch up quickly, while slow
+    /// links and disks keep messages from their earlier incarnations in flight.
     pub fn with_frequent_wipes(self) -> Chaos {
         Chaos {
             nodes: 3,

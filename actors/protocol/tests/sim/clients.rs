@@ -31,7 +31,7 @@ struct Client {
     at: Option<(NodeId, OpId, usize)>,
     done: u32,
     seen: BTreeMap<Key, Value>,
-    /// The client's share of the final check.
+    /// The operations that this client runs in the final check, after the faults have ended.
     script: VecDeque<(NodeId, Key, Command)>,
 }
 
@@ -93,7 +93,7 @@ impl Clients {
         }
     }
 
-    /// The client's next operation and the node to send it to.
+    /// Picks the client's next operation, and the node to send it to.
     fn next(
         &mut self,
         client: u32,
@@ -158,7 +158,7 @@ impl Clients {
         });
     }
 
-    /// Records the outcome of an operation, and returns its client.
+    /// Adds an operation's outcome to the history, and returns the client that issued it.
     pub fn finish(&mut self, now: u64, node: NodeId, op: OpId, verdict: Verdict) -> Option<u32> {
         let client = self
             .clients

@@ -59,7 +59,7 @@ pub struct Tamper {
     pub broken: Option<Rule>,
     /// The first answer to each query.
     answers: BTreeMap<RpcId, (NodeId, State)>,
-    /// Each coordinator's state before its last proposal under an owned ballot.
+    /// For each key, the coordinator's state before its last proposal under an owned ballot.
     before: BTreeMap<Key, (Ballot, CachedState)>,
     /// Unanswered requests.
     open: BTreeMap<Key, Vec<Request>>,
@@ -75,7 +75,7 @@ impl Tamper {
         self.broken == Some(broken)
     }
 
-    /// Alters an incoming message. Returns the messages to handle instead, in order.
+    /// Alters an incoming message to break the selected rule. Returns the messages to handle.
     pub fn incoming(&mut self, from: NodeId, message: Message) -> Vec<(NodeId, Message)> {
         let message = match (self.broken, message) {
             (Some(Rule::RecordFailure), Message::Request(request)) => {
@@ -115,7 +115,6 @@ impl Tamper {
         }
     }
 
-    /// Alters the verdict that a client receives.
     pub fn verdict(&self, verdict: Verdict) -> Verdict {
         match verdict {
             Verdict::Unknown if self.breaks(Rule::HonestUnknown) => {
@@ -125,7 +124,7 @@ impl Tamper {
         }
     }
 
-    /// Alters a coordinator's outgoing messages.
+    /// Alters a coordinator's outgoing messages to break the selected rule.
     pub fn outgoing(&mut self, key: &Key, cached: &CachedState, effects: &mut [Effect]) {
         for effect in effects {
             let Effect::Send { message, .. } = effect else { continue };
@@ -157,8 +156,8 @@ impl Tamper {
         }
     }
 
-    /// After a timeout, returns the coordinator's state from before the proposal, and the requests
-    /// to submit again.
+    /// Control `FreshBallot`: after a timeout, returns the coordinator's state from before the
+    /// proposal, and the requests to submit again.
     pub fn state_to_reuse(
         &mut self,
         key: &Key,

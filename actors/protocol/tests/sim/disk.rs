@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, VecDeque};
 /// How a record reached the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// From an accept.
     Accepted,
     /// From anti-entropy.
     Installed,
@@ -52,7 +51,7 @@ enum Entry<T> {
     Release(T),
 }
 
-/// `T` is the type of the items that wait behind writes.
+/// A simulated disk. `T` is the type of the messages that wait for the sync of earlier writes.
 #[derive(Clone, Debug)]
 pub struct Disk<T> {
     synced: Contents,

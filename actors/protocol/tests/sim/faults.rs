@@ -140,8 +140,6 @@ impl World {
     }
 }
 
-// --- chains -------------------------------------------------------------------------------------
-
 impl World {
     /// Whether every current or proposed chain of this node has another member that is in sync.
     fn is_redundant(&self, id: NodeId) -> bool {
@@ -182,8 +180,8 @@ impl World {
             && current.all(|config| replicas.iter().any(|node| holds(&config, node)))
     }
 
-    /// The `order` invariant: for each key, an in-sync member's durable record is at least as new
-    /// as its successor's.
+    /// Checks the `order` invariant: for each key, an in-sync member's durable record is at least
+    /// as new as its successor's.
     pub(super) fn check_order(&self) -> Result<(), Violation> {
         if self.strategy == Strategy::Quorum {
             return Ok(());

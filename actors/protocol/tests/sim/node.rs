@@ -67,11 +67,11 @@ pub struct StepContext<'a> {
     pub out: &'a mut Vec<Output>,
 }
 
-/// Only the disk and the counters survive a crash.
+/// A simulated node. Only its disk and its counters survive a crash.
 pub struct Node {
     pub id: NodeId,
     pub up: bool,
-    /// Survives crashes and wipes.
+    /// The number of the node's starts, which survives crashes and wipes.
     pub incarnation: u64,
     pub disk: Disk<(NodeId, Message)>,
     pub tamper: Tamper,
@@ -86,8 +86,7 @@ pub struct Node {
     proposers: BTreeMap<Key, Proposer>,
     cached: BTreeMap<Key, CachedState>,
     watermarks: Watermarks,
-    /// The last `RpcId::caller` assigned. It starts at the router's id, so no coordinator gets
-    /// that.
+    /// The last `RpcId::caller` assigned. It starts at the router's id, which is thus never reused.
     callers: u64,
     pub(super) anti_entropy: super::catch_up::AntiEntropy,
 }
@@ -197,7 +196,7 @@ impl Node {
         op
     }
 
-    /// Handles a message that the sender's incarnation `sent_in` sent.
+    /// Handles a message. `sent_in` is the sender's incarnation at the time of sending.
     pub fn deliver(
         &mut self,
         from: NodeId,
@@ -299,7 +298,7 @@ impl Node {
         self.anti_entropy.forget(peer);
     }
 
-    /// A voter answers from its durable state, without waiting for unsynced writes.
+    /// Answers a query. A voter reports its durable state, without waiting for unsynced writes.
     fn query(&mut self, from: NodeId, request: &Query, cx: &mut StepContext<'_>) {
         if self.voter_state() != VoterState::Voter || self.tamper.breaks(Rule::AnswerAfterSync) {
             let mut effects = Effects::new();
@@ -453,8 +452,7 @@ impl Node {
                 Step::Finish { op, verdict, .. } => {
                     let verdict = self.tamper.verdict(verdict);
                     cx.out.push(Output::Finish { op, verdict });
-                    // Report the watermark immediately, while earlier attempts may still be in
-                    // flight.
+                    // Report the watermark at once, while earlier attempts may be in flight.
                     if self.chain.is_none() && cx.rng.chance(250) {
                         let report =
                             |to| Output::Send { to, message: self.routing.finished().into() };
@@ -469,8 +467,6 @@ impl Node {
             }
         }
     }
-
-    // --- coordinators ---------------------------------------------------------------------------
 
     pub(super) fn next_rpc(&mut self) -> RpcId {
         self.callers += 1;

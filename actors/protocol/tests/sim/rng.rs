@@ -19,7 +19,6 @@ impl Rng {
         self.any() % n.max(1)
     }
 
-    /// A number in `low..high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low))
     }

@@ -36,7 +36,7 @@ const TICK: u64 = 40_000;
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
-    /// A message arrives. A local message names its `incarnation`, and arrives only in that one.
+    /// A message arrives. A node's message to itself sets `incarnation`, and is lost on a restart.
     Deliver {
         incarnation: Option<u64>,
         /// The sender's incarnation.
@@ -93,7 +93,7 @@ pub struct World {
     /// Invariants whose violations are ignored.
     pub ignored: &'static [&'static str],
     pub steps: u64,
-    /// If set, collects every event.
+    /// If set, a line is appended for every event.
     pub log: Option<Vec<String>>,
 }
 
@@ -112,7 +112,7 @@ impl World {
         let mut rng = Rng::new(seed);
         let mut chaos = Chaos::draw(&mut rng);
         if broken == Some(Rule::LostVotesDropped) {
-            // Other fault mixes rarely catch this control.
+            // Other mixes of faults rarely expose the removal of this rule.
             chaos = chaos.with_frequent_wipes();
         }
         let ids = [5554, 5556, 5558, 5560, 5562].into_iter().take(chaos.nodes).map(NodeId);

@@ -87,8 +87,8 @@ impl DecodedTable {
         found.map_or(DedupStatus::New, |(_, reply)| DedupStatus::Applied(reply.clone()))
     }
 
-    /// Records the result of `op`, after dropping the results that its router has finished. Records
-    /// nothing if `op` is stale or already recorded.
+    /// Stores the result of `op`, after dropping its router's results below `done_below`. Stores
+    /// nothing if `op` is stale or already in the table.
     pub(crate) fn record(&mut self, op: OpId, done_below: u64, reply: &Reply) {
         self.forget(op, done_below);
         if self.lookup(op) != DedupStatus::New {
@@ -117,8 +117,8 @@ impl DecodedTable {
         }
     }
 
-    /// Whether `op`'s router is within its share of results, not counting those it has finished.
-    /// The results of other routers do not count, because they may never be cleared.
+    /// Whether `op`'s router may add a result, once its results below `done_below` are dropped. The
+    /// results of other routers do not count, because they may never be cleared.
     pub(crate) fn has_capacity(&self, op: OpId, done_below: u64) -> bool {
         let Some(entry) = self.routers.iter().find(|entry| entry.router == op.router) else {
             return true;
@@ -130,7 +130,6 @@ impl DecodedTable {
         entry.results.iter().filter(|(seq, _)| *seq >= done_below).count() < share
     }
 
-    /// The number of results of all routers.
     pub(crate) fn len(&self) -> usize {
         self.routers.iter().map(|entry| entry.results.len()).sum()
     }
@@ -146,7 +145,7 @@ impl DecodedTable {
         bytes
     }
 
-    /// Advances the entry of `op`'s router to `op`'s incarnation and to `done_below`.
+    /// Drops the results of `op`'s router that are below `done_below` or from an older incarnation.
     fn forget(&mut self, op: OpId, done_below: u64) {
         let fresh = RouterEntry {
             router: op.router,

@@ -83,13 +83,13 @@ impl Default for DedupTable {
 }
 
 impl DedupTable {
-    /// Looks up `op`.
+    /// Returns whether `op` is new, applied or stale.
     #[must_use]
     pub fn lookup(&self, op: OpId) -> DedupStatus {
         self.decode().lookup(op)
     }
 
-    /// Records that `op` was applied with `reply`, and drops its router's finished results.
+    /// Stores `reply` as the result of `op`, and drops its router's results below `done_below`.
     pub fn record(&mut self, op: OpId, done_below: u64, reply: &Reply) {
         let mut decoded = self.decode();
         decoded.record(op, done_below, reply);
@@ -108,7 +108,7 @@ impl DedupTable {
         self.len() == 0
     }
 
-    /// The encoded size.
+    /// The size of the encoded table, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.len()
@@ -274,7 +274,7 @@ mod tests {
             watermarks.raise(NodeId(4), Finished { incarnation: 1, routers, below: 6 });
         }
         decoded.forget_finished(&watermarks);
-        // Finished; in flight; from the node's other router; later incarnation; invalid reports.
+        // In order: finished, in flight, other router's number, later incarnation, invalid report.
         let expected = [DedupStatus::Stale, applied(6), applied(5), applied(4), applied(4)];
         assert_eq!(ops.map(|op| decoded.lookup(op)), expected);
         assert_eq!(decoded.len(), 4);

@@ -44,7 +44,7 @@ impl NodeWatermarks {
 }
 
 impl Watermarks {
-    /// Records a report from a router of `node`. Reports stay true, so their order does not matter.
+    /// Raises the watermark of a router of `node`. Reports may arrive in any order.
     pub fn raise(&mut self, node: NodeId, Finished { incarnation, routers, below }: Finished) {
         if routers > ROUTERS_MAX {
             return;

@@ -13,7 +13,7 @@ use crate::{
     time::Now,
 };
 
-/// Limit on requests per round. More would only delay the first of them.
+/// Limit on requests per round. A larger batch would only delay its first requests.
 pub(super) const BATCH_MAX: usize = 128;
 
 /// No further request joins a round once its commands exceed this size.
@@ -44,7 +44,6 @@ impl AppliedRequest {
 pub(crate) struct StateBuilder {
     datum: Option<Datum>,
     dedup: DecodedTable,
-    /// The version of the base record.
     version: u64,
     writes: u64,
     context: Context,
@@ -61,7 +60,7 @@ impl StateBuilder {
         }
     }
 
-    /// Applies one request. `proposed` means that it was part of an accept that may be chosen.
+    /// Applies one request. `proposed` is set if an earlier accept, possibly chosen, contained it.
     pub(crate) fn serve(&mut self, request: &Request, proposed: bool) -> Outcome {
         match self.dedup.lookup(request.op) {
             DedupStatus::Applied(Some(reply)) => return Outcome::Done { reply, recorded: true },
@@ -103,7 +102,7 @@ impl StateBuilder {
         self.writes > 0
     }
 
-    /// The new record under `ballot`. Its version advances by the number of writes.
+    /// Builds the new record under `ballot`. The version advances by the number of writes.
     pub(crate) fn into_record(self, ballot: Ballot, base: Option<&Record>) -> Record {
         let version = base.map_or(0, |record| record.stamp.version) + self.writes;
         Record {
@@ -163,7 +162,7 @@ mod tests {
         }
     }
 
-    /// One operation of router 1 hangs, and later ones have filled the router's share.
+    /// Returns a state in which router 1 is at its result limit, because its operation 1 hangs.
     fn full() -> StateBuilder {
         let mut builder = StateBuilder::new(None, Context::new(1, 100));
         for seq in 2..RESULTS_MAX as u64 + 2 {

@@ -48,7 +48,7 @@ pub(crate) use batch::StateBuilder;
 use rounds::Phase;
 use tally::VoteTally;
 
-/// Limit on waiting requests per key. Further ones are refused, because such a key is stuck.
+/// Limit on waiting requests per key. A key with this many is stuck, so further ones are refused.
 pub const QUEUE_MAX: usize = 4_096;
 
 /// How long a round waits for the last replica after the others have disagreed or refused. A live
@@ -68,9 +68,9 @@ pub struct Config {
     pub me: NodeId,
     /// The key's preference list.
     pub replicas: Vec<NodeId>,
-    /// Promises needed to own a ballot. Every read quorum must overlap every write quorum.
+    /// The number of promises needed to own a ballot. Read and write quorums must overlap.
     pub read_quorum: usize,
-    /// Accepts needed to choose a state. Must be more than half of the replicas.
+    /// The number of votes needed to choose a state. Must be more than half of the replicas.
     pub write_quorum: usize,
     pub round_timeout: Duration,
     /// The largest value that a command may produce.
@@ -165,7 +165,6 @@ impl Proposer {
         self.advance(now, out);
     }
 
-    /// Handles a replica's response or a router's request.
     pub fn message(&mut self, now: Now, from: NodeId, message: Message, out: &mut Effects) {
         match message {
             Message::Promise(promise) => self.on_promise(now, from, promise, out),
@@ -178,8 +177,8 @@ impl Proposer {
         }
     }
 
-    /// Whether [`Proposer::message`] may use the time. A vote needs none unless another round
-    /// follows, so the caller can avoid reading the clock.
+    /// Whether [`Proposer::message`] may use the time; if not, the caller need not read the clock.
+    /// An `Accepted` needs the time only if another round follows.
     #[must_use]
     pub fn needs_time(&self, message: &Message) -> bool {
         !(matches!(message, Message::Accepted(_)) && self.queue.is_empty())
@@ -197,7 +196,7 @@ impl Proposer {
     }
 
     /// Discards the votes of `node`, which has lost its store, from the current round. Call this
-    /// **before sending it a `Welcome`**, and deliver none of its earlier responses afterwards.
+    /// **before sending `node` a `Welcome`**, and deliver none of its earlier responses afterwards.
     ///
     /// The node relearns from the other two replicas what was chosen with its forgotten votes. If
     /// such a vote still counted after they have responded, it could choose a state that neither of
@@ -306,7 +305,7 @@ impl Proposer {
         VoteTally::new(self.config.replicas.len())
     }
 
-    /// A random pause, whose limit doubles with each recent failed round. Xorshift is good enough,
+    /// Draws a random pause, whose limit doubles with each recent failed round. Xorshift suffices,
     /// because the pauses of competing coordinators only need to differ.
     fn backoff(&mut self) -> Duration {
         self.seed ^= self.seed << 13;
@@ -318,7 +317,6 @@ impl Proposer {
         Duration::from_micros(1 + self.seed % micros)
     }
 
-    /// Emits the notes for the start of a round.
     fn note_round<'a>(
         kind: RoundKind,
         stamp: Stamp,

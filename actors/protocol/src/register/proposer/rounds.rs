@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
-    /// No round is in progress.
     Idle,
     /// Waiting for the local replica to allocate a ballot.
     Beginning,
@@ -136,8 +135,9 @@ impl Proposer {
         }
         match self.cache.record.clone() {
             Some(state) if !self.cache.chosen => {
-                // Use a new stamp if this ballot has already sent this one. Delayed votes for the
-                // old stamp would not prove that this node still owns the key.
+                // If the state already has this ballot, raise its version. Otherwise delayed votes
+                // for the old stamp would count, and they do not prove that this node still owns
+                // the key.
                 let again = state.stamp.ballot == ballot;
                 let version = state.stamp.version + u64::from(again);
                 let record = Record { stamp: Stamp { ballot, version }, ..state };
@@ -228,8 +228,8 @@ impl Proposer {
         );
     }
 
-    /// Queries the remaining replicas. If a quorum has already responded and disagrees, they get
-    /// only [`LAST_REPLICA_WAIT`], because they may be dead without being suspected yet.
+    /// Queries the remaining replicas. If a quorum has already responded and disagrees, the wait is
+    /// only [`LAST_REPLICA_WAIT`], because the rest may be dead but not yet suspected.
     fn query_remaining(&mut self, now: Now, out: &mut Effects) {
         let Phase::Querying { rpc, cached, unqueried, answers, .. } = &mut self.phase else {
             return;
@@ -372,7 +372,7 @@ impl Proposer {
                 *refused = true;
                 self.on_ballot_refused(now, out);
             }
-            // Only the new ballot exceeds every round seen. Other refusals are for older ballots.
+            // A round above `previous_max` identifies the new ballot. Other refusals are outdated.
             Phase::Beginning if from == self.config.me && body.ballot.round > previous_max => {
                 self.give_up(now, out);
             }
@@ -430,8 +430,8 @@ impl Proposer {
 
     /// Drops the ballot, requeues the requests, and backs off.
     ///
-    /// After a refused accept without other recent failures, it retries immediately instead.
-    /// Another coordinator has taken over the key, usually for just one hedged request.
+    /// If an accept was refused and no other round failed recently, the retry is immediate: another
+    /// coordinator has taken over the key, usually for just one hedged request.
     fn give_up(&mut self, now: Now, out: &mut Effects) {
         if let Some((kind, ballot)) = self.phase.round() {
             out.push(Effect::Note(Note::Abandoned { kind, ballot }));
@@ -490,8 +490,8 @@ impl Proposer {
         }
     }
 
-    /// Discards the responses of `from`, which has lost its store. That includes its promises,
-    /// although its floor would honor them.
+    /// Discards the responses of `from`, which has lost its store. Its promises are discarded too,
+    /// although its new floor would honor them.
     pub(super) fn forget_votes(&mut self, from: NodeId) {
         match &mut self.phase {
             Phase::Preparing { promises, tally, .. } => {

@@ -15,7 +15,7 @@ impl VoteTally {
         VoteTally { replicas, answers: SmallVec::new() }
     }
 
-    /// A vote overrides a refusal, which may have been for the prepare of the same ballot.
+    /// Counts a vote. It overrides a refusal, which may have been for the same ballot's prepare.
     pub(super) fn vote(&mut self, from: NodeId) {
         self.answer(from, true);
     }

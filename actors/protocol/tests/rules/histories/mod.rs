@@ -41,7 +41,6 @@ pub fn lost(client: u32, call: u64, command: Command) -> Operation {
 
 pub const CONTEXT: Context = Context::new(0, 1024 * 1024);
 
-/// Returns the contents after a command, and its reply.
 pub fn step(state: Option<&Datum>, command: &Command) -> (Option<Datum>, Reply) {
     let applied = apply(command, state, CONTEXT);
     (applied.next.or_else(|| state.cloned()), applied.reply)
@@ -79,8 +78,8 @@ pub struct Workload {
     pub distinct: bool,
 }
 
-/// Records a history of atomic registers. At each tick, one operation is called, takes effect or
-/// returns.
+/// Generates a linearizable history by running the workload on atomic registers. At each tick, one
+/// operation is called, takes effect or returns.
 pub fn record(workload: &Workload) -> History {
     let mut rng = Generator(workload.seed);
     let mut registers: BTreeMap<u64, Datum> = BTreeMap::new();

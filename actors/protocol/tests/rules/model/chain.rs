@@ -51,7 +51,7 @@ struct Cluster {
     chains: Vec<CopyOnWrite<Chain>>,
     rows: Vec<CopyOnWrite<Option<Record>>>,
     clocks: Vec<u64>,
-    /// Keyed by hash, so that the order does not depend on the path to this state.
+    /// The messages in flight, keyed by hash, so that their order is independent of the schedule.
     network: BTreeMap<u64, CopyOnWrite<Envelope>>,
 
     timers: u8,
@@ -59,7 +59,7 @@ struct Cluster {
     records: CopyOnWrite<BTreeMap<Stamp, Record>>,
     epochs: CopyOnWrite<BTreeMap<u64, Config>>,
     violation: Option<&'static str>,
-    /// Whether the immediate replies arrive in this step.
+    /// Whether the replies to this step's messages arrive, rather than being lost.
     replies_arrive: bool,
 }
 
@@ -269,7 +269,6 @@ impl Scenario {
         }
     }
 
-    /// Checks that no member is ahead of its predecessor in the same epoch.
     fn check_order(&self, state: &mut Cluster) {
         for (at, node) in NODES.into_iter().enumerate() {
             let config = &state.chains[at].member_state(chain_range()).expect("a replica").config;
@@ -284,7 +283,7 @@ impl Scenario {
         }
     }
 
-    /// The head becomes unresponsive. The increment is retried at the second member, which takes
+    /// The head becomes unresponsive. The increment is retried at the next member, which takes
     /// over.
     fn head_is_lost() -> Scenario {
         Scenario { workload: Workload::retried_increment(), broken: None }

@@ -24,12 +24,12 @@ pub struct Attempt {
     pub op: usize,
     /// Index of the receiving node.
     pub node: usize,
-    /// Counts from 1 for each operation.
+    /// The attempt number, which starts at 1 for each operation.
     number: u32,
 }
 
 impl Workload {
-    /// Takes each operation with the indexes of the nodes that its attempts go to.
+    /// Builds a workload. Each command comes with the indexes of the nodes that it is sent to.
     pub fn new(operations: &[(Command, &[usize])]) -> Workload {
         let mut attempts = Vec::new();
         for (op, (_, nodes)) in operations.iter().enumerate() {
@@ -48,8 +48,8 @@ impl Workload {
         Workload::new(&[(Command::IncrBy(1), &[0, 1])])
     }
 
-    /// A `SET NX` that is sent to node 0 and retried at node 1, and a concurrent `SET` at node
-    /// `rival` that decides its condition.
+    /// A `SET NX` that is sent to node 0 and retried at node 1, and a concurrent plain `SET` at
+    /// node `rival`, which can make the `NX` fail.
     pub fn retried_condition(rival: usize) -> Workload {
         let set = |value, condition| Command::Set {
             value: Value::from(value),
@@ -100,14 +100,13 @@ impl Clients {
         self.sent & (1 << attempt) != 0
     }
 
-    /// Indexes of the attempts that can be sent next.
     pub fn sendable(&self, workload: &Workload) -> impl Iterator<Item = usize> {
         (0..workload.attempts.len()).filter(|&at| {
             !self.is_sent(at) && (workload.attempts[at].number == 1 || self.is_sent(at - 1))
         })
     }
 
-    /// Records that an attempt is sent, and returns its request.
+    /// Marks an attempt as sent, and returns its request.
     pub fn send(&mut self, workload: &Workload, attempt: usize, key: Key) -> Request {
         let Attempt { op, number, .. } = workload.attempts[attempt];
         self.sent |= 1 << attempt;
@@ -144,7 +143,7 @@ impl Clients {
         (!self.can_linearize(workload, None, 0)).then_some("the history is not linearizable")
     }
 
-    /// Whether some order of the operations outside the bit set `done` can follow `datum`.
+    /// Whether the operations not in the bit set `done` can be linearized, starting from `datum`.
     fn can_linearize(&self, workload: &Workload, datum: Option<&Datum>, done: u8) -> bool {
         let mut left = (0..workload.operations.len()).filter(|op| done & (1 << op) == 0);
         if !left.clone().any(|op| self.has_reply(op)) {

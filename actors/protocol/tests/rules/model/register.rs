@@ -51,7 +51,7 @@ struct Scenario {
     workload: Workload,
     /// The highest round explored.
     rounds: u64,
-    /// Timers that may fire at each coordinator.
+    /// How many timers may fire at each coordinator.
     timers: u8,
     broken: Option<Rule>,
 }
@@ -61,7 +61,7 @@ struct Cluster {
     acceptors: Vec<CopyOnWrite<Acceptor>>,
     rows: Vec<CopyOnWrite<Option<Record>>>,
     proposers: Vec<CopyOnWrite<Proposer>>,
-    /// Keyed by hash, so that the order does not depend on the path to this state.
+    /// The messages in flight, keyed by hash, so that their order is independent of the schedule.
     network: BTreeMap<u64, CopyOnWrite<Envelope>>,
 
     clients: Clients,
@@ -70,7 +70,7 @@ struct Cluster {
     /// Each proposed state, with the bit set of the replicas that stored it.
     votes: CopyOnWrite<BTreeMap<Stamp, (CopyOnWrite<Record>, u8)>>,
     violation: Option<&'static str>,
-    /// Whether replies arrive in this step.
+    /// Whether the replies to this step's messages arrive, rather than being lost.
     replies_arrive: bool,
     /// A ballot exceeded the round limit, so this state is pruned.
     pruned: bool,
@@ -329,7 +329,7 @@ impl Scenario {
         )
     }
 
-    /// The duel with a read, and without timeouts.
+    /// Two increments at two coordinators and a read, without timeouts.
     fn read() -> Scenario {
         let (one, ten) = (Command::IncrBy(1), Command::IncrBy(10));
         Scenario::new(Workload::new(&[(one, &[0]), (ten, &[1]), (Command::Get, &[0])]), 2, 0)

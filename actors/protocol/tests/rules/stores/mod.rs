@@ -39,7 +39,7 @@ pub struct Store {
     rows: BTreeMap<(u64, Key), Record>,
     pub acceptor: Acceptor,
     digests: Digests,
-    /// Maximum rows and records per answer.
+    /// Limits on the rows per listing, and on the records per answer to a fetch.
     pub rows_max: usize,
     pub records_max: usize,
 }

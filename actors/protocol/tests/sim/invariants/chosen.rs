@@ -14,7 +14,6 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A majority of three replicas.
 const MAJORITY: usize = 2;
 
 #[derive(Debug, Default)]
@@ -25,7 +24,7 @@ pub struct Chosen {
 }
 
 impl Chosen {
-    /// Returns the state that this fact made chosen, if any.
+    /// Checks a fact. Returns the state that became chosen through it, if any.
     pub fn check(&mut self, fact: &Fact) -> Result<Option<(Key, Record)>, Violation> {
         match fact {
             Fact::Submitted { key, op, .. } => {

@@ -30,7 +30,7 @@ pub enum Fact {
     Installed { at: NodeId, key: Key, record: Record },
     /// A replica sent a promise or an acknowledgment for this ballot.
     Promised { by: NodeId, to: NodeId, key: Key, ballot: Ballot },
-    /// The promise in force after a step of a voter or learner.
+    /// A voter or learner has this effective promise after a step.
     PromiseInForce { at: NodeId, key: Key, promise: Ballot },
     /// Chain: a member's record became durable.
     Stored { key: Key, record: Record },
@@ -85,7 +85,6 @@ impl Invariants {
         self.installs.check(fact, &self.chosen)
     }
 
-    /// Number of states chosen so far, over all keys.
     pub fn chosen_states(&self) -> usize {
         self.chosen.len()
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Promises {
     promised: BTreeMap<(NodeId, Key), Ballot>,
-    /// The subset sent to other nodes. Promises to the local coordinator are lost with the store.
+    /// The promises sent to other nodes. Only these must survive the loss of the store.
     promised_to_peers: BTreeMap<(NodeId, Key), Ballot>,
 }
 
