@@ -45,7 +45,7 @@ pub const FRAME_BYTES_MAX: usize = 1 << 30;
 pub const ANNOUNCEMENT: u16 = 0x7fff;
 pub const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + LENGTH_BYTES;
 
-/// The tag bit that marks a frame with a trace.
+/// The tag bit that marks a frame as carrying a trace.
 pub const TRACED: u16 = 0x8000;
 
 /// An encoding or decoding error. A decoding error closes the connection, because the start of the
@@ -152,7 +152,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// `limit` includes the header, and does not apply to announced frames.
+    /// `limit` is the largest unannounced frame, in bytes, header included.
     #[must_use]
     pub fn new(limit: usize) -> Decoder {
         Decoder { limit }
@@ -173,7 +173,7 @@ impl Decoder {
 struct Frame<'a> {
     tag: u16,
     body: &'a [u8],
-    /// Includes the announcement.
+    /// Bytes that the frame occupies, including its announcement.
     size: usize,
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn front_bytes(bytes: &[u8]) -> Result<Option<usize>, CodecError> {
     Ok(front(bytes, FRAME_BYTES_MAX)?.map(|frame| frame.size))
 }
 
-/// Parses the first frame, following an announcement.
+/// Parses the first frame. If that is an announcement, returns the frame that it announces.
 fn front(bytes: &[u8], limit: usize) -> Result<Option<Frame<'_>>, CodecError> {
     let Some(first) = frame(bytes, limit)? else { return Ok(None) };
     let (ANNOUNCEMENT, Some((announced, []))) = (first.tag, split_u32(first.body)) else {
@@ -224,7 +224,7 @@ fn read(tag: u16, traced: bool, mut rest: &[u8]) -> Option<Decoded> {
     })
 }
 
-/// The trace sequence numbers in a buffer of complete frames, in order.
+/// Returns the sequence number of each trace in a buffer of complete frames, in order.
 pub(super) fn traced(frames: &[u8]) -> Vec<u64> {
     let (mut numbers, mut rest) = (Vec::new(), frames);
     while let Some((length, after)) = split_u32(rest) {
@@ -250,8 +250,8 @@ fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 fn checksum(length: u32, tag: u16, body: &[u8]) -> u32 {
-    /// Cloned because a new hasher detects CPU features. Each `update` call costs as much as
-    /// hashing a few hundred bytes.
+    /// Cloned for each frame, because creating a hasher runs CPU feature detection. Each `update`
+    /// call costs as much as hashing a few hundred bytes.
     static FRESH: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
     let [a, b, c, d] = length.to_le_bytes();
     let [e, f] = tag.to_le_bytes();
@@ -265,7 +265,6 @@ fn checksum(length: u32, tag: u16, body: &[u8]) -> u32 {
 struct BoundedSink<'a> {
     out: &'a mut BytesMut,
     end: usize,
-    /// False once a write did not fit.
     fits: bool,
 }
 

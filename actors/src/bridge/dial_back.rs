@@ -29,8 +29,8 @@ use std::{
 };
 use tokio::{task::spawn_local, time::timeout};
 
-/// How long a dialer is kept waiting: half its handshake timeout, so that the log can name the slow
-/// step.
+/// How long a dialer waits for the dial-back: half its handshake timeout, so that the log can name
+/// the slow step.
 const WAIT: Duration = Duration::from_millis(500);
 
 /// The incarnations that have answered at the peers' addresses.
@@ -44,9 +44,9 @@ pub(super) struct DialBack {
 pub(super) struct Dialer {
     pub(super) peer: PeerIdentity,
     pub(super) from: SocketAddr,
-    /// Its store id is the one that this node has recorded.
+    /// Whether the dialer's store id is the one that this node has recorded for it.
     pub(super) is_known: bool,
-    /// It has proved the secret on its connection.
+    /// Whether the dialer has proved on its own connection that it knows the secret.
     pub(super) has_proved: bool,
 }
 
@@ -55,7 +55,7 @@ impl DialBack {
         DialBack { credentials, addresses, answered: RefCell::default() }
     }
 
-    /// Records that this incarnation has answered at the peer's address.
+    /// Remembers that the incarnation `peer` has answered at its address.
     pub(super) fn note(&self, peer: PeerIdentity) {
         self.answered.borrow_mut().insert(peer.id, peer);
     }

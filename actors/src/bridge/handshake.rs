@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// short enough that queued messages do not go stale.
 pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The connection number of a dial-back, which only identifies the listener.
+/// The connection number that marks a dial-back, which only asks for the listener's identity.
 pub const IDENTIFY_ONLY: u64 = 0;
 
 /// Why a handshake failed. `Display` gives the log text, with advice if there is any.
@@ -28,7 +28,6 @@ pub const IDENTIFY_ONLY: u64 = 0;
 pub enum HandshakeError {
     Io(io::Error),
     TooSlow,
-    /// The first bytes are not those of the peer protocol.
     ForeignProtocol([u8; 4]),
     TooLong(usize),
     Unreadable,
@@ -89,7 +88,6 @@ impl fmt::Display for HandshakeError {
     }
 }
 
-/// Limits a part of the handshake to [`HANDSHAKE_TIME_MAX`].
 pub async fn with_timeout<T>(
     part: impl Future<Output = Result<T, HandshakeError>>,
 ) -> Result<T, HandshakeError> {
@@ -127,7 +125,7 @@ pub async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(greet(stream, credentials, to, IDENTIFY_ONLY).await?.peer)
 }
 
-/// An authenticated listener.
+/// What the dialer knows once it has authenticated the listener.
 struct Greeted {
     peer: PeerIdentity,
     past: PeerRecollection,
@@ -136,7 +134,7 @@ struct Greeted {
     own: Proof,
 }
 
-/// The dialer's side, up to its proof.
+/// Runs the dialer's side of the handshake, and stops before sending the dialer's proof.
 async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,

@@ -38,7 +38,7 @@ pub const VERSION_MIN: u16 = 1;
 pub const VERSION_MAX: u16 = VERSION_PAST;
 /// The first version in which a frame may carry a [trace](crate::flow::Trace).
 pub const VERSION_TRACES: u16 = 2;
-/// The first version in which the listener sends the dialer's recorded past.
+/// The first version in which the listener reports the dialer's earlier incarnations.
 pub const VERSION_PAST: u16 = 3;
 /// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
 /// hello takes about 100 bytes.
@@ -61,8 +61,8 @@ pub struct Hello {
     pub incarnation: u64,
     /// The id of the dialer's store.
     pub store: u64,
-    /// Counts this incarnation's connections to the listener. A larger number supersedes a smaller
-    /// one.
+    /// The number of this connection among the incarnation's connections to the listener. A larger
+    /// number supersedes a smaller one.
     pub connection: u64,
     pub challenge: Challenge,
 }
@@ -113,7 +113,7 @@ pub enum Refusal {
     /// The dialer is not in the listener's configuration.
     UnknownNode,
     BadProof,
-    /// This newer incarnation or connection of the node is already known.
+    /// The refusing side already knows a newer incarnation or connection, which the fields name.
     Stale {
         incarnation: u64,
         connection: u64,
@@ -160,7 +160,7 @@ pub struct Credentials {
     pub me: PeerIdentity,
     /// Hash of the node ids, the replication strategy and the quorums.
     pub cluster_id: u64,
-    /// A peer may prove any of these. If there are none, the key is empty.
+    /// A peer must prove that it knows one of these. Without any, the HMAC key is empty.
     pub secrets: RefCell<Vec<Vec<u8>>>,
 }
 
@@ -215,7 +215,7 @@ impl ProofKey {
 struct Transcript {
     hello: Hello,
     offer: Offer,
-    /// The default before [`VERSION_PAST`].
+    /// `PeerRecollection::default()` in versions before [`VERSION_PAST`].
     past: PeerRecollection,
 }
 
@@ -376,7 +376,7 @@ mod tests {
         }
     }
 
-    /// The recorded past of nodes 1 and 2. Other nodes are unknown.
+    /// Returns a recollection for nodes 1 and 2, and `None` for any other dialer.
     fn remembers(hello: &Hello) -> Option<PeerRecollection> {
         let past = PeerRecollection { incarnation: 300, commits: 7, replaced: true };
         [1, 2].contains(&hello.from.0).then_some(past)
@@ -464,8 +464,7 @@ mod tests {
         assert_eq!(later.check(&proof), Err(Refusal::BadProof), "a changed hello");
     }
 
-    /// The expected values come from Python's `hmac` over both packets. The first pair is the first
-    /// release's.
+    /// The expected values come from Python's `hmac`. The first pair is from the first release.
     #[test]
     fn proofs_match_the_test_vectors() {
         let hex = |proof: &Proof| proof.iter().map(|b| format!("{b:02x}")).collect::<String>();

@@ -61,7 +61,6 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The first backoff before redialing.
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(20);
 /// The longest backoff before redialing. Requests wait for a returning peer meanwhile, so this is
 /// no longer than a request timeout.
@@ -73,8 +72,8 @@ const STABLE_AFTER: Duration = Duration::from_millis(500);
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Connections that are logged before the rate limit applies: enough for a few restarts.
 pub(super) const CONNECTION_LOG_BURST: u32 = 4;
-/// Scheduler rounds before a write: a message can wake a reader, a router and a coordinator in
-/// turn.
+/// How often the link yields before a write: a message can wake a reader, a router and a
+/// coordinator in turn.
 const TURNS: usize = 3;
 /// The capacity in bytes that an empty buffer may keep.
 const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
@@ -143,7 +142,7 @@ struct Queue {
     frames: u64,
     /// Messages queued so far, per [`MessageClass`].
     sent: [u64; MessageClass::ALL.len()],
-    /// The unwritten bytes of the current write. `writing_frames` counts all its frames.
+    /// Bytes of the current write that are still unwritten. `writing_frames` counts all its frames.
     writing_bytes: usize,
     writing_frames: u64,
     state: State,
@@ -153,7 +152,6 @@ struct Queue {
     /// An incarnation of the peer and its first measured clock offset, in milliseconds. Steady
     /// clocks are never set, so the offset should stay constant.
     first_ahead: Option<(u64, i64)>,
-    /// Some queued frames carry traces.
     traced: bool,
 }
 
@@ -166,9 +164,10 @@ pub(super) const NO_DEADLINE: WallMillis = u64::MAX;
 enum PeerClock {
     #[default]
     Unknown,
-    /// The peer checks deadlines against its wall clock, and adds half the tombstone grace period.
+    /// An older peer, which checks deadlines against its wall clock. Deadlines sent to it are
+    /// extended by half the tombstone grace period.
     OldVersion,
-    /// At least this many milliseconds ahead of this node's steady clock.
+    /// The peer's clock is at least this many milliseconds ahead of this node's steady clock.
     Ahead(i64),
 }
 
@@ -245,7 +244,8 @@ impl Link {
         sent
     }
 
-    /// Returns the result, the frame size, and whether the queue was empty before.
+    /// Encodes `message` into the queue. Returns the result, the frame size, and whether the queue
+    /// was empty before.
     fn queue(
         &self,
         message: &Message,
@@ -310,7 +310,7 @@ impl Link {
         self.0.others.notify_one();
     }
 
-    /// Records that this incarnation's steady clock is at least `by` milliseconds ahead. `exact`
+    /// Notes that the steady clock of the peer's `incarnation` is at least `by` ms ahead. `exact`
     /// means that the round trip was short. Returns whether the local clock must have been
     /// suspended since the first measurement.
     pub(super) fn update_peer_clock(&self, incarnation: u64, by: i64, exact: bool) -> bool {
@@ -337,7 +337,6 @@ impl Link {
         }
     }
 
-    /// Bytes that are queued or being written.
     pub(super) fn waiting(&self) -> usize {
         let queue = self.0.queue.lock();
         queue.waiting.len() + queue.writing_bytes
@@ -472,7 +471,7 @@ impl Link {
     async fn write<S: AsyncWrite + Unpin>(&self, stream: &mut S, batch: &[u8]) -> io::Result<()> {
         let mut left = batch;
         while !left.is_empty() {
-            // The kernel nearly always accepts the bytes immediately, which saves the timer.
+            // Try without a timeout first: the kernel nearly always accepts the bytes immediately.
             let taken = match poll_immediate(stream.write(left)).await {
                 Some(taken) => Ok(taken),
                 None => timeout(STALL_TIME_MAX, stream.write(left)).await,
@@ -502,7 +501,7 @@ impl Link {
         if version < VERSION_PAST {
             queue.clock = PeerClock::OldVersion;
         }
-        // The peer was downgraded and could not read the queued traces.
+        // A downgraded peer cannot read queued frames with traces, so the queue is dropped.
         let unreadable = (queue.omit_traces && queue.traced).then(|| queue.take_frames());
         drop(queue);
         if let Some(dropped) = unreadable {
@@ -529,8 +528,8 @@ impl Link {
         self.record_dropped(&dropped, "no connection", recorder);
     }
 
-    /// The queue must be unlocked: senders hold the recorder's lock while they wait for the
-    /// queue's.
+    /// Reports dropped frames. Call it with the queue unlocked, because senders lock the recorder
+    /// first and the queue second.
     fn record_dropped(&self, dropped: &DroppedFrames, why: &'static str, recorder: &Recorder) {
         if dropped.traced {
             recorder.record_dropped(&codec::traced(&dropped.waiting), why);
@@ -546,7 +545,8 @@ struct DroppedFrames {
 }
 
 impl Queue {
-    /// Forgets the peer's clock, because a new incarnation may answer.
+    /// Starts a connection attempt. The peer's clock is reset, because a new incarnation may
+    /// answer.
     fn dial(&mut self) {
         self.state = State::Dialing;
         self.clock = PeerClock::Unknown;
@@ -589,7 +589,7 @@ fn refuse_stale_peer<S>(
     }
 }
 
-/// Exponential backoff with jitter between 50 and 100 %, so that nodes do not redial in step. The
+/// Returns the exponential backoff, scaled to 50 to 100 % so that nodes do not redial in step. The
 /// jitter depends only on the arguments, which keeps simulations deterministic.
 fn pause(failures: u32, seed: u64) -> Duration {
     let doubled = 1u32.checked_shl(failures.saturating_sub(1).min(16)).unwrap_or(u32::MAX);

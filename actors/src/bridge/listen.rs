@@ -162,7 +162,6 @@ impl PeerListener {
         open.tasks.insert(number, task.abort_handle());
     }
 
-    /// Closes the oldest unauthenticated connection if there are too many.
     fn evict_unauthenticated(&self) {
         let mut open = self.0.open.borrow_mut();
         if open.unauthenticated.len() < UNAUTHENTICATED_MAX {
@@ -216,7 +215,6 @@ impl PeerListener {
         let (peer, connection) =
             handshake::accept_hello(stream, &shared.credentials, remembers).await?;
         if let Err(error) = verified {
-            // Best effort: the dialer is refused whether or not it learns why.
             let _ = handshake::refuse::<_, ()>(stream, Refusal::UnknownNode).await;
             return Err(error);
         }
@@ -282,7 +280,8 @@ impl PeerListener {
                 biased;
                 () = &mut superseded => return Err(io::Error::other("superseded by a newer one")),
                 read = stream.read_buf(&mut received) => match read {
-                    // TLS reports a missing close_notify, which frames do not need.
+                    // TLS reports a missing close_notify as an error, but frames delimit
+                    // themselves.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                     read => read?,
                 },
@@ -342,7 +341,7 @@ struct Admitted {
     peer: PeerIdentity,
     /// Notified when a newer connection of the peer replaces this one.
     close: Rc<Notify>,
-    /// The peer's version sends request deadlines in wall-clock time.
+    /// Whether the peer is of an older version, which sends request deadlines in wall-clock time.
     by_wall: bool,
 }
 
@@ -397,7 +396,6 @@ struct ActiveConnection {
 #[derive(Debug)]
 struct Registered {
     close: Rc<Notify>,
-    /// Whether this connection replaced an open one.
     superseded: bool,
 }
 

@@ -75,15 +75,16 @@ pub trait Inbound: 'static {
     /// delivered.
     fn admitted(&self, peer: PeerIdentity);
 
-    /// What this node has recorded about the peer's earlier incarnations with this store.
+    /// Returns what this node has recorded about the peer's earlier incarnations with this store.
     fn past(&self, peer: NodeId, store: u64) -> PeerRecollection;
 
     /// Whether `peer` remembers a newer state of this node than this node has. If so, the
     /// connection is refused.
     fn has_forgotten(&self, peer: PeerIdentity, past: PeerRecollection) -> bool;
 
-    /// A durably recorded incarnation of the peer that is newer than this one. The peer has then
-    /// restarted from an outdated data directory and lost acknowledged writes, so it is refused.
+    /// Returns the peer's durably recorded incarnation if it is newer than `peer.incarnation`. The
+    /// peer has then restarted from an outdated directory and lost acknowledged writes, so it is
+    /// refused.
     fn newer_incarnation(&self, peer: PeerIdentity) -> Option<u64>;
 }
 
@@ -95,9 +96,8 @@ pub struct Counters {
     pub bytes_out: u64,
     pub writes: u64,
     pub frames_in: u64,
-    /// Excludes handshakes.
+    /// Bytes received, excluding handshakes.
     pub bytes_in: u64,
-    /// Messages dropped because the peer's send buffer was full.
     pub dropped_full: u64,
     pub dropped_unconnected: u64,
     pub dropped_large: u64,
@@ -125,7 +125,6 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Messages dropped before they were written.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped_full + self.dropped_unconnected + self.dropped_large
@@ -164,7 +163,6 @@ impl Bridge {
         Bridge { links: Links(Arc::new(peers.map(link).collect())), counters }
     }
 
-    /// A sender for the calling thread.
     #[must_use]
     pub fn sender(&self, recorder: &Recorder) -> BridgeSender {
         self.links.clone().sender(recorder.clone())
@@ -235,7 +233,6 @@ fn keys(secrets: &[Secret]) -> Vec<Vec<u8>> {
 struct Redialing {
     inbound: Rc<dyn Inbound>,
     links: Links,
-    /// True for inbound connections, false for outbound ones.
     dialed_us: bool,
 }
 
@@ -277,7 +274,7 @@ impl Inbound for Redialing {
 pub struct Links(Arc<BTreeMap<NodeId, Link>>);
 
 impl Links {
-    /// A sender for the thread that owns `recorder`.
+    /// Creates a sender for the thread that owns `recorder`.
     #[must_use]
     pub fn sender(self, recorder: Recorder) -> BridgeSender {
         BridgeSender { links: self, recorder }
@@ -347,7 +344,7 @@ impl BridgeHandle {
         &self.0.sender.links.0
     }
 
-    /// Records a reading of a peer's steady clock, which is used to convert request deadlines.
+    /// Stores `shown`, a reading of the peer's steady clock, for converting request deadlines.
     /// `exact` means that the reading is fresh.
     ///
     /// Returns whether the local clock must have been suspended, as in a paused virtual machine.
@@ -387,7 +384,6 @@ impl BridgeHandle {
         self.links_by_peer().values().map(Link::stats).collect()
     }
 
-    /// Frames per write, over all links.
     #[must_use]
     pub fn frames_per_write(&self) -> HistogramSnapshot {
         let mut all = HistogramSnapshot::default();

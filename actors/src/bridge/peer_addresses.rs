@@ -30,7 +30,6 @@ use tokio::{
 
 /// How long a connection attempt waits for DNS. It is part of the handshake timeout.
 const LOOK_UP_TIME: Duration = Duration::from_millis(400);
-/// The minimum time between two lookups of a name.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct PeerAddresses(RefCell<BTreeMap<NodeId, PeerLocation>>);
@@ -106,7 +105,7 @@ impl PeerAddresses {
         self.0.borrow().get(&peer).map(|location| location.address)
     }
 
-    /// The peer's addresses, for the log.
+    /// Formats the peer's addresses for the log.
     pub(super) fn name(&self, peer: NodeId) -> String {
         let addresses = self.0.borrow();
         let Some(PeerLocation { address, moved, .. }) = addresses.get(&peer) else {
@@ -117,7 +116,7 @@ impl PeerAddresses {
         format!("{address}{moved}")
     }
 
-    /// The address for the next connection attempt, and the host name to verify there.
+    /// Returns the address for the next connection attempt, and the host name to verify there.
     pub(super) async fn next<N: Net>(
         self: &Rc<Self>,
         net: &N,
@@ -183,7 +182,7 @@ impl PeerAddresses {
         (!is_known).then(|| (SocketAddr::new(ip, port), host))
     }
 
-    /// Records that the peer has answered on this host.
+    /// Remembers that the peer has answered at `ip`.
     pub(super) fn moved(&self, peer: NodeId, ip: IpAddr) {
         if let Some(location) = self.0.borrow_mut().get_mut(&peer) {
             (location.moved, location.failures) = (Some(ip), 0);

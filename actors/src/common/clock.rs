@@ -12,7 +12,7 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct Clock {
     origin: Instant,
-    /// [`boot_time_millis`] at the origin. If `None`, the monotonic clock is used instead.
+    /// [`boot_time_millis`] at `origin`. If `None`, the steady clock uses monotonic time instead.
     booted: Option<u64>,
     /// The wall time at the origin.
     start: WallMillis,
@@ -50,8 +50,8 @@ impl Clock {
         (self.wall)()
     }
 
-    /// The wall time at the node's start, advanced by `CLOCK_BOOTTIME`, which is monotonic and
-    /// counts suspended time.
+    /// Returns the wall time at the node's start plus the time elapsed on `CLOCK_BOOTTIME`, which
+    /// is monotonic and includes suspended time.
     #[must_use]
     pub fn steady(&self) -> WallMillis {
         self.steady_at(|| self.mono())
@@ -77,8 +77,7 @@ impl Clock {
 /// Microseconds per millisecond.
 const MICROS: u64 = 1_000;
 
-/// `CLOCK_BOOTTIME`, if the system has it. Unlike Linux's monotonic clock, it includes suspended
-/// time.
+/// Reads `CLOCK_BOOTTIME`, if available. Unlike Linux's monotonic clock, it includes suspensions.
 fn boot_time_millis() -> Option<u64> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {

@@ -11,7 +11,7 @@ const LINE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct LogLimiter {
-    /// The burst allowance, as time by which lines may run ahead of the sustained rate.
+    /// How far logging may run ahead of the sustained rate. This allows a burst.
     ahead: Duration,
     passed: Mutex<LimiterState>,
 }
@@ -24,7 +24,7 @@ struct LimiterState {
 }
 
 impl LogLimiter {
-    /// A limiter that allows a burst of this many lines.
+    /// Creates a limiter that allows a burst of `lines` lines.
     #[must_use]
     pub fn of(lines: u32) -> LogLimiter {
         LogLimiter { ahead: LINE_EVERY * lines.saturating_sub(1), ..LogLimiter::default() }
@@ -51,7 +51,7 @@ impl LogLimiter {
         }
     }
 
-    /// Returns the number of suppressed lines if this line may be logged.
+    /// Returns `None` to suppress this line, or else the number of lines suppressed before it.
     fn pass(&self, now: Instant) -> Option<u64> {
         let mut passed = self.passed.lock();
         let due = passed.due.unwrap_or(now);

@@ -48,7 +48,7 @@ pub const COMMANDS: [&str; 31] = [
     "ttl",
     "type",
     "rewrite",
-    // The others are counted by their group.
+    // All other commands are counted under their command group.
     "generic",
     "string",
     "bitmap",
@@ -109,7 +109,7 @@ impl Histogram {
         }
     }
 
-    /// Records a duration in microseconds.
+    /// Adds a duration, in microseconds.
     pub fn record_time(&self, time: Duration) {
         self.record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX).min(LARGEST));
     }
@@ -129,7 +129,6 @@ fn bucket_of(number: u64) -> usize {
         let power = u64::from(number.ilog2());
         (power - 2) * STEPS + ((number >> (power - 3)) & (STEPS - 1))
     };
-    // Less than `BUCKETS`, because the number is clamped to `LARGEST`.
     usize::try_from(bucket).unwrap_or(BUCKETS - 1)
 }
 
@@ -161,7 +160,7 @@ impl HistogramSnapshot {
         self.buckets.iter().take(bucket_of(limit)).sum()
     }
 
-    /// The values recorded since an earlier snapshot of the same histogram.
+    /// Returns the values recorded since an earlier snapshot of the same histogram.
     #[must_use]
     pub fn since(&self, earlier: &HistogramSnapshot) -> HistogramSnapshot {
         let before = earlier.buckets.iter().chain(std::iter::repeat(&0));
@@ -183,7 +182,7 @@ impl HistogramSnapshot {
     #[must_use]
     pub fn quantile(&self, q: f64) -> Option<u64> {
         let count = self.count();
-        // Counts are far below 2^53.
+        // The casts are exact, because counts are far below 2^53.
         let rank = ((count as f64 * q).ceil() as u64).clamp(1, count.max(1));
         let mut seen = 0;
         let at = self.buckets.iter().position(|bucket| {
@@ -200,7 +199,6 @@ pub struct Metrics {
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],
     latency: [Histogram; COMMANDS.len()],
     rounds: [Counter; ROUNDS.len()],
-    /// Times that a peer became suspected.
     pub suspicions: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
@@ -212,7 +210,7 @@ pub struct Metrics {
     pub clients_closed: Counter,
     /// Client connections refused at the connection limit.
     pub clients_rejected: Counter,
-    /// Includes keyless and invalid commands.
+    /// Commands received from clients, including keyless and invalid ones.
     pub client_commands: Counter,
     pub client_bytes_in: Counter,
     pub client_bytes_out: Counter,
@@ -239,7 +237,6 @@ impl Metrics {
         }
     }
 
-    /// Counts an operation that was rejected on arrival.
     pub fn rejected(&self, command: CommandKind) {
         self.count(command, 2);
     }
@@ -261,8 +258,7 @@ impl Metrics {
         COMMANDS.into_iter().zip(self.latency.iter().map(Histogram::read))
     }
 
-    /// Counts a router's own quorum read. It is called for each replica, and counts only the
-    /// `first`.
+    /// Counts a router's quorum read once, although it is called for each queried replica.
     pub fn read_round(&self, first: bool) {
         if let (true, [read, ..]) = (first, &self.rounds) {
             read.increment();
@@ -340,7 +336,6 @@ impl RoundClassifier {
                 StoredRecord::Same(stamp) => Some(stamp.version),
                 StoredRecord::Record(record) => Some(record.stamp.version),
             },
-            // No other message carries a state.
             _ => None,
         };
         self.version = self.version.max(version.unwrap_or(0));

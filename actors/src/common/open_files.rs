@@ -3,13 +3,12 @@
 //! The store, the peers and HTTP come first: a node that cannot open a log file must exit, whereas
 //! a refused client can try another node. Clients get the remainder.
 
-/// Peer connections in the handshake at one time. All peers of a large cluster may dial together,
-/// some of them twice.
+/// The most peer connections in the handshake at one time. All peers of a large cluster may dial
+/// together, some of them twice.
 pub const UNAUTHENTICATED_MAX: usize = 64;
 /// The most HTTP connections.
 const HTTP: usize = 64;
-/// Journals, compaction files, peer connections, flow records, the log, and the runtime's own
-/// descriptors.
+/// Descriptors for journals, compactions, peer connections, flow records, the log and the runtime.
 const OTHERS: usize = 64;
 /// Descriptors for everything but clients and table files.
 const RESERVE: usize = HTTP + UNAUTHENTICATED_MAX + OTHERS;
@@ -17,7 +16,7 @@ const RESERVE: usize = HTTP + UNAUTHENTICATED_MAX + OTHERS;
 const TABLES_MAX: usize = 900;
 /// Open table files if the limit is very low or unknown.
 const TABLES_MIN: usize = 16;
-/// A node does not start if it can serve fewer clients.
+/// A node refuses to start if its limit allows fewer client connections than this.
 const CLIENTS_MIN: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +27,7 @@ pub struct FileBudget {
 }
 
 impl FileBudget {
-    /// Divides a limit of `files`. If that is too low, returns the minimum as the error.
+    /// Divides `files` descriptors. If they are too few, the error is the minimum number.
     pub fn of(files: usize) -> Result<FileBudget, usize> {
         let rest = files.saturating_sub(RESERVE);
         let tables = (rest / 4).min(TABLES_MAX);

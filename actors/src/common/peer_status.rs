@@ -32,7 +32,7 @@ pub struct PeerStatus {
     /// When the report arrived.
     pub heard: Instant,
     /// The last measured offset of the peer's wall clock. `None` until a round trip was short
-    /// enough.
+    /// enough to measure it.
     pub clock: Option<ClockOffset>,
     /// Mismatches with this node's clock and limits.
     pub differences: PeerMismatch,
@@ -42,7 +42,7 @@ pub struct PeerStatus {
 #[derive(Clone, Debug, Default)]
 pub struct PeerStatuses {
     table: Arc<RwLock<BTreeMap<NodeId, PeerStatus>>>,
-    /// Whether any peer's last report was of a full disk.
+    /// Whether any peer's last report said that its disk is full.
     any_full: Arc<AtomicBool>,
     /// The newest value format that every node can read.
     data_format: Arc<AtomicU32>,
@@ -91,7 +91,6 @@ impl PeerStatuses {
         table.iter().filter_map(|(peer, status)| Some((*peer, status.clock?))).collect()
     }
 
-    /// Descriptions of the mismatches between this node and its peers.
     #[must_use]
     pub fn differences(&self) -> Vec<String> {
         let table = self.table.read();

@@ -1,5 +1,4 @@
-//! Node thread marker: lets the panic hook recognize threads whose panic would leave a node half
-//! alive.
+//! Node thread marker: lets the panic hook recognize threads that a node cannot run without.
 
 use std::cell::Cell;
 

@@ -21,12 +21,12 @@ const ENTRY_BYTES: usize = 256;
 #[derive(Clone)]
 struct Weight;
 
-/// Stores its size, because the cache asks for the weight often.
+/// A cache entry. Its size is precomputed, because the cache asks for the weight often.
 #[derive(Clone)]
 struct Entry {
     cached: CachedState,
     bytes: u64,
-    /// [`Key::prefix`].
+    /// The key's ring position: [`Key::prefix`].
     prefix: u64,
 }
 
@@ -47,7 +47,7 @@ impl Weighter<Key, Entry> for Weight {
 pub(crate) struct ProposerCache(Cache<Key, Entry, Weight>);
 
 impl ProposerCache {
-    /// A cache with the capacity for one of `count` shards.
+    /// Creates the cache of one of `count` shards, which divide the total capacity.
     #[must_use]
     pub(crate) fn one_of(count: usize) -> ProposerCache {
         let bytes = CACHE_BYTES / count.max(1) as u64;

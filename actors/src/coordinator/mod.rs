@@ -47,7 +47,7 @@ pub struct CoordinatorDeps {
 
 pub struct Coordinator {
     key: Key,
-    /// Shared, so that it stays in the CPU cache and costs no memory per key.
+    /// Behind an `Rc`, so that the dependencies stay in the CPU cache and cost no memory per key.
     deps: Rc<CoordinatorDeps>,
     shared: Rc<CoordinatorShared>,
     status: Rc<CoordinatorStatus>,
@@ -120,7 +120,7 @@ impl Coordinator {
         self.apply_effects(cause);
     }
 
-    /// The current round, as the flow cause of timeouts and resends.
+    /// Returns the current round's flow record, as the cause of timeouts and resends.
     fn round_cause(&self) -> Cause {
         let (id, at) = (self.requests.round, self.deps.recorder.now());
         Cause { id, at, keep: false }
@@ -149,14 +149,14 @@ impl Coordinator {
                     }
                 }
                 Effect::Begin { key, above } => replica.begin(key, above, cause),
-                // Only chains defer listings.
+                // Only chain replication emits this effect.
                 Effect::List { .. } => {}
                 Effect::Note(note) => {
                     let id = recorder.record(|record| {
                         trace::describe(record, note, from, &self.key, cause);
                     });
-                    // A decision is the cause of the effects after it. A request that joins a round
-                    // is not.
+                    // A decision becomes the flow cause of later effects. `Serves` is not a
+                    // decision.
                     match note {
                         Note::Serves { .. } => {}
                         Note::Round { .. } => (cause.id, self.requests.round) = (id, id),
@@ -166,7 +166,7 @@ impl Coordinator {
                         | Note::BackOff { .. } => cause.id = id,
                     }
                 }
-                // Only an acceptor persists.
+                // Only acceptors emit this effect.
                 Effect::Persist(_) => {}
             }
         }

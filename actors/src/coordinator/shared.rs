@@ -10,8 +10,8 @@ use simpledynamo_protocol::{
 };
 use std::cell::{Cell, RefCell};
 
-/// The round timeout, in request timeouts. Any two of three replicas end a round, so only overload
-/// or a double failure reaches it, and an earlier retry would add to the overload.
+/// The round timeout, as a multiple of the request timeout. Any two of three replicas end a round,
+/// so only overload or a double failure reaches it, and an earlier retry would add to the overload.
 const ROUND_TIMEOUT_FACTOR: u32 = 5;
 
 pub(crate) struct CoordinatorShared {
@@ -23,7 +23,6 @@ pub(crate) struct CoordinatorShared {
     routers: u64,
     pub(crate) cache: RefCell<ProposerCache>,
     pub(crate) watermarks: RefCell<Watermarks>,
-    /// True while no peer is suspected.
     pub(crate) all_trusted: Cell<bool>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,
@@ -58,8 +57,8 @@ impl CoordinatorShared {
         }
     }
 
-    /// The arguments for a new proposer of `key`. A cached ballot is removed from the cache, so
-    /// that no two proposers own it.
+    /// Returns the arguments for a new proposer of `key`. A cached ballot is removed from the
+    /// cache, so that no two proposers own it.
     pub(super) fn proposer_parts(&self, key: &Key) -> (Config, CachedState, RpcId) {
         let config = Config { replicas: self.ring.replicas_of_key(key).to_vec(), ..self.config };
         let rpc = self.next_rpc.get();
@@ -76,14 +75,13 @@ impl CoordinatorShared {
 /// A coordinator's state, which its router reads without sending a message.
 #[derive(Default)]
 pub(crate) struct CoordinatorStatus {
-    /// Requests and answers in the coordinator's mailbox.
+    /// The number of requests and answers in the coordinator's mailbox.
     pub(crate) unread: Cell<usize>,
     /// `None` if no request is waiting and no round is running.
     pub(crate) wake_at: Cell<Option<Time>>,
 }
 
 impl CoordinatorStatus {
-    /// Whether the coordinator has no work until its next request.
     pub(crate) fn is_idle(&self) -> bool {
         self.unread.get() == 0 && self.wake_at.get().is_none()
     }

@@ -12,11 +12,11 @@ use smallvec::SmallVec;
 /// The coordinator's unanswered requests. Empty if flow records are off.
 #[derive(Default)]
 pub(super) struct RequestTracker {
-    /// Nearly always at most one, which needs no allocation.
+    /// There is nearly always at most one request, which is stored inline.
     pending: SmallVec<[(OpId, u32, Cause); 1]>,
-    /// How many of them have the `keep` flag.
+    /// The number of pending requests with the `keep` flag.
     kept: usize,
-    /// The record of the latest round.
+    /// The flow record of the latest round.
     pub(super) round: RecordRef,
 }
 
@@ -35,8 +35,8 @@ impl RequestTracker {
         cause.keep || self.kept > 0
     }
 
-    /// The origin of an outgoing message. For an answer, `handling` is the time since its request
-    /// arrived.
+    /// Returns the origin of an outgoing message. For an answer, `handling` is the time since its
+    /// request arrived.
     pub(super) fn origin(&mut self, cause: Cause, message: &Message) -> Origin {
         let Message::Answer(answer) = message else { return cause.into() };
         let answered =

@@ -6,15 +6,14 @@
 use simpledynamo_protocol::time::Time;
 use std::time::Duration;
 
-/// A state that lasts this long is logged, and so is its end.
+/// A suspicion or trust that lasts this long is always logged, and so is its end.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Faster changes are logged once in this time.
+/// Changes of a flapping peer are logged at most once in this time.
 const LINE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct LivenessLog {
     suspected: bool,
-    /// When the current state began.
     since: Time,
     /// Whether the last suspicion was logged.
     is_logged: bool,
@@ -23,7 +22,7 @@ pub(super) struct LivenessLog {
 }
 
 impl LivenessLog {
-    /// Records a suspicion. If it should be logged now, returns the number of suppressed lines.
+    /// Marks the peer as suspected. To have that logged, returns the number of suppressed lines.
     pub(super) fn suspected(&mut self, now: Time) -> Option<u64> {
         let rare = self.last.is_none_or(|last| now.since(last) >= LINE_EVERY);
         let is_notable = rare || now.since(self.since) >= STABLE_AFTER;
@@ -36,7 +35,7 @@ impl LivenessLog {
         None
     }
 
-    /// Records that the peer is trusted again. Returns whether to log that.
+    /// Marks the peer as trusted again. Returns whether to log the change.
     pub(super) fn trusted(&mut self, now: Time) -> bool {
         (self.suspected, self.since) = (false, now);
         self.is_logged

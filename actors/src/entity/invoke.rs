@@ -21,12 +21,12 @@ impl<E, M> Tied<E, M> {
     pub const NEW: Tied<E, M> = Tied(PhantomData);
 }
 
-/// For messages that may change the state.
+/// Selected for messages that may change the state.
 pub trait ViaHandle {
     fn message_type(&self) -> MessageType;
 }
 
-/// For read-only messages. Method resolution tries [`ViaHandle`] first.
+/// Selected for read-only messages, because method resolution tries [`ViaHandle`] first.
 pub trait ViaLook {
     fn message_type(&self) -> MessageType;
 }

@@ -70,7 +70,7 @@ pub trait Entity: Default + Serialize + DeserializeOwned + 'static {
     /// The version of the state's encoding.
     const VERSION: u64;
 
-    /// The description with which the type is registered at a node.
+    /// Returns the description that registers this type at a node.
     fn entity_type() -> EntityType;
 
     /// Migrates a state of an older version. Returns `None` if it cannot.

@@ -31,16 +31,16 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How much longer each replica waits than the one before it.
+/// How much longer each replica of an entity waits than its predecessor in the preference list.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The longest sleep, because the wall clock may be set.
+/// The longest sleep between checks, because the wall clock may jump.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// Milliseconds after which an unclaimed job is logged.
 const JOB_WARN_AFTER: WallMillis = 5_000;
-/// Entities that are processed at the same time.
+/// The most entities that are processed at the same time.
 const CONCURRENCY_MAX: usize = 64;
 
 pub(crate) struct Outbox {
@@ -105,7 +105,6 @@ impl Outbox {
             if let Some(at) = outbox.due.next(wall) {
                 next = next.min(now + Duration::from_millis(at - wall));
             }
-            // `Err`: the sleep ended without a change.
             let _ = timeout(next.saturating_duration_since(now), outbox.due.changed()).await;
         }
     }
@@ -116,8 +115,7 @@ impl Outbox {
         u32::try_from(rank).ok()
     }
 
-    /// Delivers all of an entity's outgoing messages, or fires its timers. Returns whether that
-    /// succeeded.
+    /// Delivers all of an entity's outgoing messages, or fires its timers. Returns true on success.
     async fn process(&self, key: &Key, at: WallMillis, log_limiter: &LogLimiter) -> bool {
         if let Some((name, id)) = jobs::names(key) {
             self.offer(key, (name, id), at, log_limiter);

@@ -50,12 +50,12 @@ impl BiasedLock {
         release();
     }
 
-    /// Locks for a recording thread, which then calls [`BiasedLock::keep`].
+    /// Takes the lock for a recording thread, which must then call [`BiasedLock::keep`].
     #[inline(always)]
     pub(super) fn take(&self) -> BufferGuard {
         match GUARD.take() {
             Some(guard) if Arc::ptr_eq(BufferGuard::mutex(&guard), &self.buffer) => guard,
-            // No lock is kept, or that of another node in this process.
+            // This thread keeps no lock, or the lock of another node in this process.
             other => self.take_for(other),
         }
     }
@@ -75,7 +75,7 @@ impl BiasedLock {
         }
     }
 
-    /// Locks for a reader.
+    /// Takes the lock for a reader.
     pub(super) fn lock(&self) -> MutexGuard<'_, RecordBuffer> {
         release();
         self.buffer.try_lock().unwrap_or_else(|| {

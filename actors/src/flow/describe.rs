@@ -6,8 +6,7 @@ use simpledynamo_protocol::{message::Message, ring::NodeId};
 impl Draft<'_> {
     pub(super) fn describe(&mut self, from: NodeId, to: NodeId, message: &Message) {
         (self.packed.from, self.packed.to) = (from, to);
-        // Each frequent message calls `named` in its own arm, where the compiler can fold it to
-        // constants.
+        // `named` is repeated in each arm, so that the compiler can fold it to constants.
         match message {
             Message::Request(m) => {
                 self.named(message);

@@ -26,10 +26,9 @@ use std::{
 
 /// The subdirectory of the node's data directory.
 pub const DIRECTORY: &str = "flow";
-/// The batching delay with sampling, where a wake-up costs more than writing a request's records.
+/// The batching delay in sampled mode, where a wake-up costs more than writing a request's records.
 pub const GATHER: Duration = Duration::from_millis(50);
-/// The batching delay when everything is recorded. It is shorter, because a killed node loses the
-/// batch.
+/// The batching delay when everything is recorded: shorter, because a killed node loses the batch.
 pub const GATHER_ALL: Duration = Duration::from_millis(10);
 /// The size limit is divided among this many files.
 const PARTS: u64 = 8;
@@ -80,7 +79,7 @@ pub(super) fn spawn(
     })
 }
 
-/// The record that reports `missed` dropped records after `last`.
+/// Builds the record that reports `missed` dropped records after `last`.
 fn lost(last: Option<&Record>, missed: u64) -> Record {
     let last = last.copied().unwrap_or(Record::BLANK);
     Record {
@@ -138,7 +137,7 @@ impl Files {
     }
 }
 
-/// The record files in a directory, oldest first. A missing directory has none.
+/// Lists the record files in a directory, oldest first. A missing directory has none.
 pub fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,

@@ -10,7 +10,7 @@ use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 
 /// Enough for several incarnations of each node of a large cluster.
 const INCARNATIONS_MAX: usize = 1 << 10;
-/// The strings are the names of messages, commands and reasons.
+/// The most interned strings, which are the names of messages, commands and reasons.
 const TEXTS_MAX: usize = 1 << 8;
 /// Slots in the direct-mapped lookup caches, which nearly always hit.
 const HINTS: usize = 64;

@@ -22,7 +22,6 @@ use simpledynamo_protocol::record::{ballot::Ballot, dedup::OpId};
 
 pub const VERSION: u32 = 1;
 
-/// Appends `record` to `out` as one line.
 pub(super) fn write(record: &Record, node: u32, incarnation: u64, out: &mut Vec<u8>) {
     let mut line = JsonLine { out };
     line.out.extend_from_slice(b"{\"v\":1");
@@ -70,7 +69,7 @@ impl JsonLine<'_> {
         }
     }
 
-    /// Does not escape: `word` is always one of the program's own strings.
+    /// Writes a string field without escaping, because `word` is always a literal of the program.
     fn word(&mut self, name: &str, word: &str) {
         if !word.is_empty() {
             self.out.extend_from_slice(name.as_bytes());
@@ -127,7 +126,7 @@ impl JsonLine<'_> {
         }
     }
 
-    /// The key's `Display`, escaped once more for JSON.
+    /// Writes the key as its `Display` would, escaped once more for JSON.
     fn key(&mut self, record: &Record) {
         self.out.extend_from_slice(b",\"key\":\"");
         let start = record.key.start();

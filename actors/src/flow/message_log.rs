@@ -15,9 +15,9 @@ use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use smallvec::{SmallVec, smallvec};
 use std::{collections::VecDeque, fmt};
 
-/// The log target of the lines: `RUST_LOG=flow=debug` turns them on.
+/// The log target of the message log, which `RUST_LOG=flow=debug` turns on.
 pub const LOG_TARGET: &str = "flow";
-/// Records whose request ids are cached: about one second's worth under full load.
+/// The most records whose request ids are cached: about one second's worth under full load.
 const REMEMBERED_MAX: usize = 65_536;
 
 type Requests = SmallVec<[OpId; 1]>;
@@ -61,7 +61,8 @@ impl MessageLog {
         is_logged_here.then_some(MessageLine { record, requests })
     }
 
-    /// The requests that a record belongs to. They are remembered for the records that it causes.
+    /// Returns the requests that `record` belongs to, and caches them for the records that it
+    /// causes.
     fn requests_of(&mut self, record: &Record) -> Requests {
         let requests = if record.request.seq == 0 {
             let inherited = self.requests.get(&record.cause).or(self.requests.get(&record.message));
@@ -112,7 +113,7 @@ struct MessageLine<'a> {
 }
 
 impl MessageLine<'_> {
-    /// Messages without a request or key, such as status polls, are constant noise.
+    /// Returns `Trace` for messages without a request or key, such as the frequent status polls.
     fn level(&self) -> Level {
         if self.requests.is_empty() && !self.record.key.is_some() {
             Level::Trace

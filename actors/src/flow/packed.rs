@@ -104,7 +104,7 @@ impl Packed {
     }
 }
 
-/// The bits of a request and a key in a 128-bit Bloom filter: one for each that is present.
+/// Returns a 128-bit Bloom filter with one bit for the request and one for the key, if present.
 pub(super) fn bloom_bits(request: u64, key: &ShortKey) -> u128 {
     let bit = |number: u64| 1 << (number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 57);
     let request = if request == 0 { 0 } else { bit(request) };
@@ -173,7 +173,7 @@ impl Draft<'_> {
         self.packed.version = version;
     }
 
-    /// The frame size, or a count if the event is not a message.
+    /// Sets the frame size, or a count if the event is not a message.
     pub fn bytes(&mut self, bytes: u64) {
         self.packed.bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
     }

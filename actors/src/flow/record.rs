@@ -16,7 +16,7 @@ use simpledynamo_protocol::{
 };
 use std::{fmt, str::FromStr};
 
-/// The stored prefix of a key. Most keys are shorter.
+/// How many leading bytes of a key a record stores. Most keys are shorter.
 pub const KEY_BYTES: usize = 40;
 
 /// The id of a record. A message has the id of its send record. `Display`: `5554.17.203`.
@@ -92,7 +92,7 @@ names! {
         Trust = "trust",
         /// A coordinator started a round. `type` is its kind.
         Round = "round",
-        /// The round also serves this request.
+        /// Another request joined a round.
         Join = "join",
         /// The round reached its quorum.
         Quorum = "quorum",
@@ -100,7 +100,7 @@ names! {
         WriteBack = "write-back",
         /// The round and its ballot were abandoned.
         GiveUp = "give-up",
-        /// A backoff after a lost ballot. `queue` is its length.
+        /// A coordinator backs off after losing its ballot. `queue` is the duration.
         BackOff = "back-off",
         /// An anti-entropy pass finished. `bytes` counts the records copied.
         Level = "level",
@@ -117,7 +117,7 @@ names! {
 /// An actor at a node: the sender or receiver in a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// 0 for none.
+    /// 0 if the record has no such endpoint.
     pub node: NodeId,
     pub actor: Actor,
 }
@@ -144,7 +144,7 @@ impl ShortKey {
         short
     }
 
-    /// `self` must be [`ShortKey::NONE`].
+    /// Stores `key` in place. `self` must be [`ShortKey::NONE`] before.
     pub(super) fn set(&mut self, key: &[u8]) {
         self.length = u32::try_from(key.len()).unwrap_or(u32::MAX);
         // Copy in words: most keys are short, and a `memcpy` call would cost more than the copy.
@@ -278,7 +278,6 @@ pub struct Record {
     pub kind: &'static str,
     pub key: ShortKey,
     pub ballot: Ballot,
-    /// The key's version.
     pub version: u64,
     /// The frame size, or a count if the event is not a message.
     pub bytes: u32,

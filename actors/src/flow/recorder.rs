@@ -90,7 +90,7 @@ pub struct Recorder(Rc<Inner>);
 
 struct Inner {
     common: Common,
-    /// Runs on a worker thread, not on the thread that reads from peers.
+    /// Whether this recorder is on a worker thread instead of the main thread.
     is_worker: bool,
     requests: Cell<u64>,
     /// The cached timestamp: see [`Recorder::turn`].
@@ -178,7 +178,7 @@ impl Recorder {
         Ok((recorder, writer.transpose()?))
     }
 
-    /// Also turns off the bias of the buffer's lock.
+    /// Returns a handle for another thread, and turns off the bias of the buffer's lock.
     #[must_use]
     pub fn for_other_thread(&self) -> RecorderHandle {
         if let Some(shared) = &self.0.common.shared {
@@ -210,14 +210,14 @@ impl Recorder {
         }
     }
 
-    /// [`Recorder::turn`] for an actor message, which starts a new turn only on a worker thread.
+    /// Calls [`Recorder::turn`] on a worker thread only, where an actor message starts a new turn.
     pub fn turn_if_worker(&self) {
         if self.0.is_worker {
             self.turn();
         }
     }
 
-    /// [`Recorder::turn`] with a time that the caller has already read.
+    /// Like [`Recorder::turn`], with a time that the caller has already read.
     pub fn turn_at(&self, now: Time) {
         self.0.time.set(now.0);
     }
@@ -228,7 +228,6 @@ impl Recorder {
         self.0.time.get()
     }
 
-    /// Creates a record, which `fill` fills in.
     pub fn record(&self, fill: impl FnOnce(&mut Draft<'_>)) -> RecordRef {
         let Some(shared) = &self.0.common.shared else { return RecordRef::NONE };
         RecordRef::own(self.record_at(shared, |record, _| fill(record)))
@@ -282,7 +281,6 @@ impl Recorder {
         transmit: impl FnOnce(Option<Trace>) -> Result<usize, &'static str>,
     ) -> Cause {
         let Some(shared) = &self.0.common.shared else {
-            // The result is needed only for the record.
             let _ = transmit(None);
             return Cause::NONE;
         };
@@ -321,8 +319,7 @@ impl Recorder {
         Cause { at: self.now(), ..origin.cause }
     }
 
-    /// Records that queued messages were dropped. `send_seqs` are the sequence numbers of their
-    /// send records.
+    /// Adds a `drop` record for each queued message. `send_seqs` identifies their send records.
     pub fn record_dropped(&self, send_seqs: &[u64], why: &'static str) {
         let Some(shared) = &self.0.common.shared else { return };
         for seq in send_seqs {
@@ -385,8 +382,8 @@ impl Recorder {
         Cause { id: name, keep, at: self.now() }
     }
 
-    /// Whether the receipt is left to [`Recorder::receipt`]. That applies to the messages of reads
-    /// and uncontended writes.
+    /// Whether recording the receipt is left to [`Recorder::receipt`], as it is for the messages of
+    /// reads and uncontended writes.
     fn defers_receipt(&self, message: &Message, keep: bool) -> bool {
         let frequent = matches!(
             message,
@@ -399,7 +396,7 @@ impl Recorder {
         frequent && !self.records_all(keep)
     }
 
-    /// Whether no record is omitted for a request with this `keep` flag.
+    /// Whether a request with this `keep` flag gets all its records, including the optional ones.
     #[must_use]
     pub fn records_all(&self, keep: bool) -> bool {
         keep || self.0.common.all
@@ -457,9 +454,9 @@ impl Recorder {
         micros >= self.0.common.slow
     }
 
-    /// Writes the buffered records of a request and its key since `since`. Returns false if the
-    /// rate limit applies or everything is written anyway. Otherwise the caller notifies the key's
-    /// replicas.
+    /// Writes the buffered records of `request` and `key` from the time `since` on. Returns true if
+    /// the caller must notify the key's replicas, and false if the rate limit applies or everything
+    /// is written anyway.
     pub fn keep(&self, request: OpId, key: &Key, since: u64) -> bool {
         let Some(shared) = self.0.common.shared.as_ref().filter(|_| !self.0.common.all) else {
             return false;

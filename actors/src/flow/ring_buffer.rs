@@ -13,11 +13,11 @@ use super::{
 use simpledynamo_protocol::{record::dedup::OpId, ring::NodeId};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// 16 KiB: small enough to stay in cache, and large enough that `memcpy` writes the ring without
-/// reading it first. With 32 records, each costs a quarter more under load.
+/// Records in the staging area: 16 KiB, small enough to stay in cache, and large enough that
+/// `memcpy` writes the ring without reading it first. With 32, a record costs 25 % more under load.
 const STAGED_MAX: usize = 128;
 
-/// Slots that share one Bloom filter.
+/// The number of ring slots that share one Bloom filter.
 const BLOCK: usize = 16;
 
 /// Slow or failed requests per second whose records are written. Under overload all requests are
@@ -61,7 +61,6 @@ pub(super) struct RecordBuffer {
     counts: Counts,
     second: u64,
     left: u32,
-    /// `None` if there is no writer.
     write_queue: Option<Arc<WriteQueue>>,
 }
 
@@ -120,7 +119,7 @@ impl RecordBuffer {
         }
     }
 
-    /// Whether a record after `seq` has this cause. Only staged records are checked.
+    /// Whether a staged record after `seq` has this `cause`.
     pub(super) fn names_since(&self, seq: u64, cause: RecordRef) -> bool {
         let after = usize::try_from(self.seq - seq).unwrap_or(usize::MAX);
         self.staged.iter().rev().take(after).any(|record| record.cause == cause)
@@ -218,7 +217,7 @@ impl RecordBuffer {
     pub(super) fn find(&mut self, seq: u64) -> Option<Packed> {
         self.flush_staged();
         let back = usize::try_from(self.seq.checked_sub(seq)?).ok()?;
-        // Constant time, because a dead peer's queue can drop thousands of frames.
+        // Compute the index instead of searching: a dead peer's queue can drop thousands of frames.
         let length = self.ring.len();
         let newest = (self.next + length).checked_sub(1)?;
         let at = (back < length).then(|| (newest - back) % length)?;
@@ -229,14 +228,14 @@ impl RecordBuffer {
         self.latest
     }
 
-    /// Sequence numbers with their ring indexes. The staged records must have been flushed.
+    /// Yields (sequence number, ring index) pairs. The staged records must have been flushed.
     fn newest_first(&self) -> impl Iterator<Item = (u64, usize)> + use<> {
         let (next, length) = (self.next, self.ring.len());
         let indexes = (0..next).rev().chain((next..length).rev());
         (0..=self.seq).rev().zip(indexes)
     }
 
-    /// The newest `most` records that match `wanted`, oldest first.
+    /// Returns the newest `limit` records that match `wanted`, oldest first.
     pub(super) fn select(&mut self, limit: usize, wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
         self.flush_staged();
         let newest = self.newest_first().filter_map(|(seq, at)| Some((seq, self.ring.get(at)?)));
@@ -258,7 +257,7 @@ impl RecordBuffer {
         self.select(filter.limit, |record| filter.takes(record, &requests, incarnation))
     }
 
-    /// All records as JSON lines, followed by the `crash` record.
+    /// Formats all records as JSON lines, followed by the `crash` record.
     pub(super) fn dump(&mut self, node: NodeId, incarnation: u64, crash: &mut Record) -> Vec<u8> {
         let mut out = Vec::new();
         for record in self.select(usize::MAX, |_| true) {
@@ -286,7 +285,7 @@ pub struct Filter {
     pub incarnation: u64,
     /// Skips records up to this sequence number.
     pub after: u64,
-    /// Returns at most this many records, the newest.
+    /// The most records to return. The newest are preferred.
     pub limit: usize,
 }
 

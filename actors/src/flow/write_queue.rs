@@ -60,9 +60,9 @@ impl WriteQueue {
         }
     }
 
-    /// Waits for a record, and then `gather` longer. Returns the batch and the number of records
-    /// dropped after it, or `None` once the queue is closed and empty. `emptied` becomes the new
-    /// queue.
+    /// Waits for a record, then collects more for the time `gather`. Returns the batch and the
+    /// number of records dropped after it, or `None` once the queue is closed and empty. `emptied`
+    /// becomes the new queue.
     pub(super) fn take(
         &self,
         gather: Duration,
@@ -70,7 +70,6 @@ impl WriteQueue {
     ) -> Option<(Vec<Record>, u64)> {
         let idle = |queue: &mut Queue| queue.waiting.is_empty() && !queue.closing;
         let queue = self.wake.wait_while(self.lock(), idle).unwrap_or_else(PoisonError::into_inner);
-        // Closing ends the wait early.
         let gathered = self.wake.wait_timeout_while(queue, gather, |queue| !queue.closing);
         let (mut queue, _) = gathered.unwrap_or_else(PoisonError::into_inner);
         if queue.waiting.is_empty() {

@@ -22,7 +22,7 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
-/// A peer that has not reported for this long, which is several polls, does not count.
+/// A peer that has not reported for this long (several polls) does not count toward a quorum.
 const SILENCE: Duration = Duration::from_secs(5);
 /// If no poll was sent for this long, this process was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_secs(STATUS_INTERVAL.as_secs() * 2);
@@ -64,12 +64,13 @@ impl Membership {
         })
     }
 
-    /// Whether this node is in sync, and has the quorums and fresh status to know that.
+    /// Whether this node is in sync. That requires a quorum in every range, and no current stall.
     pub(super) fn is_in_sync(&self, unserved: &[Unserved]) -> bool {
         self.progress.in_sync && unserved.is_empty() && !self.is_stalled()
     }
 
-    /// Call this before a peer's new status replaces its last one.
+    /// Starts anti-entropy if a running peer was silent for long. Call it before storing the
+    /// status.
     pub(super) fn detect_partition(&mut self, from: NodeId, condition: &Condition) {
         let last = self.exchange.peers().of(from);
         let same_incarnation = |it: &PeerStatus| it.status.incarnation == condition.incarnation;

@@ -51,7 +51,7 @@ use std::{
 
 /// How often a greeting is resent to peers that have not answered.
 const GREET_EVERY: Duration = Duration::from_millis(100);
-/// A waiting start is logged once per this many greetings.
+/// The number of greetings between two log lines about peers that have not answered.
 const MENTION_EVERY: u32 = 50;
 
 pub struct MembershipDeps {
@@ -74,7 +74,7 @@ pub struct Membership {
     welcomes: BTreeMap<NodeId, Welcome>,
     met: BTreeMap<NodeId, PeerIdentity>,
     greetings: u32,
-    /// All peers have answered.
+    /// Whether all peers have answered this node's greeting.
     admitted: bool,
     progress: Progress,
     exchange: StatusExchange,
@@ -121,7 +121,7 @@ impl Membership {
         }
     }
 
-    /// Also polls the peers once the node votes.
+    /// Tells the routers the new phase. If this node now votes, also polls the peers.
     fn set_router_phase(&mut self, phase: Phase) {
         for router in self.deps.routers.iter() {
             router.do_send(EnterPhase(phase));
@@ -221,16 +221,16 @@ impl Membership {
     ) {
         let durable = self.deps.replica.send(change).into_actor(self);
         ctx.spawn(durable.map(move |done, membership, _| {
-            // Otherwise the node is stopping. `then` records what the next incarnation may rely on,
-            // so it must not run if the change never reached the disk.
+            // Any other result means that the node is stopping. `then` records what the next
+            // incarnation may rely on, so it must not run unless the change is durable.
             if matches!(done, Ok(true)) {
                 then(membership);
             }
         }));
     }
 
-    /// Answers the greeting of a peer with a new store: reports the store id that is recorded for
-    /// it.
+    /// Answers the greeting of a peer that has a new store, with the store id recorded for that
+    /// peer.
     fn welcome(&mut self, from: NodeId, greet: &Greet) {
         // The peer was recorded when its connection was admitted.
         let Some(known) = self.identity().peer(from) else { return };
@@ -347,7 +347,8 @@ impl Handler<Progress> for Membership {
     fn handle(&mut self, progress: Progress, ctx: &mut Context<Self>) {
         self.progress = progress;
         if progress.caught_up && self.phase == Phase::Learning {
-            // Queued behind all installs. With chains the replica already votes.
+            // The change is queued behind all copied records. With chains the replica already
+            // votes.
             self.once_durable(RoleChange::Vote, ctx, |membership| {
                 if membership.phase != Phase::Learning {
                     return;

@@ -50,7 +50,8 @@ impl StatusExchange {
         &self.peers
     }
 
-    /// A new poll. Its number is the steady clock's time, so the answer gives the round-trip time.
+    /// Creates a poll numbered with the steady clock's time, so the answer gives the round-trip
+    /// time.
     fn poll(&mut self) -> AskCondition {
         self.rpc.n = self.clock.steady();
         AskCondition { rpc: self.rpc }

@@ -31,8 +31,6 @@ pub struct FromNode {
     pub cause: Cause,
 }
 
-// --- coordinators and their router ---
-
 /// Router → coordinator: the requested wake-up time has come.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
@@ -47,8 +45,6 @@ pub struct Retire;
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "RequestStats")]
 pub struct AskRequestStats;
-
-// --- node phases and peers ---
 
 /// Membership → router: the node's phase has changed.
 #[derive(Message, Clone, Copy, Debug)]
@@ -98,8 +94,6 @@ pub struct Resend(pub NodeId);
 #[rtype(result = "()")]
 pub struct Forget(pub NodeId);
 
-// --- failure detector ---
-
 /// Router → detector: a request was not answered in time.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
@@ -128,15 +122,13 @@ pub struct Probed {
     pub cause: Cause,
 }
 
-/// Detector → router, membership.
+/// Detector → router, membership: a node has become suspected or trusted.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct LivenessChanged {
     pub node: NodeId,
     pub liveness: Liveness,
 }
-
-// --- anti-entropy ---
 
 /// Membership → anti-entropy: start a pass.
 #[derive(Message, Clone, Copy, Debug)]
@@ -159,7 +151,7 @@ pub struct Install {
     pub record: Record,
 }
 
-/// Anti-entropy, or with chains the replica → membership: catch-up progress.
+/// Anti-entropy → membership: catch-up progress. With chains, the replica sends it.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Progress {

@@ -40,11 +40,11 @@ use tokio::sync::{broadcast, oneshot};
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
 pub struct Execute {
-    /// 1 to `Limits::key_bytes` bytes. The front end must check that.
+    /// The key, of 1 to `Limits::key_bytes` bytes. The front end must check the length.
     pub key: Key,
     /// The command to apply to the key.
     pub command: Command,
-    /// Always write its flow records to disk.
+    /// Whether the operation's flow records are always written to disk.
     pub keep: bool,
     /// Receives the result. It is dropped if the node is stopping.
     pub reply: oneshot::Sender<Completed>,
@@ -82,8 +82,8 @@ pub struct Page {
 }
 
 /// Front end → scan: exports the live keys and values between two ring positions, for a backup. The
-/// result is not a snapshot. Send it to a replica of these keys: any other node reports them all as
-/// doubtful.
+/// result is not a snapshot. Send it to a replica of these keys: any other node lists them all in
+/// `needs_quorum_read`.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Result<ExportPage, Reason>")]
 pub struct ExportKeys {
@@ -155,13 +155,13 @@ pub struct Table {
 pub struct Member {
     /// The node's id.
     pub id: NodeId,
-    /// The address at which this node reaches it.
+    /// The address at which the answering node reaches this member.
     pub peer: Address,
     /// Ring position, 40 hex digits.
     pub position: String,
-    /// The fraction of the ring that it coordinates, from 0 to 1.
+    /// The fraction of the ring that this member coordinates, from 0 to 1.
     pub share: f64,
-    /// This node's view of its liveness.
+    /// The answering node's view of this member's liveness.
     pub liveness: Liveness,
 }
 
@@ -185,11 +185,11 @@ pub struct AskStatus;
 /// A node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whether it is starting, learning or serving.
+    /// Whether the node is starting, learning or serving.
     pub phase: Phase,
-    /// Derived from its start time, and larger at each start.
+    /// The node's incarnation: derived from its start time, and larger at each start.
     pub incarnation: u64,
-    /// Its store's id.
+    /// The id of the node's store.
     pub store: u64,
     /// Rows stored, tombstones included.
     pub rows: u64,
@@ -209,9 +209,9 @@ pub struct Status {
     pub dropped: u64,
     /// Durable commits.
     pub commits: u64,
-    /// Operations in those commits.
+    /// Operations in the durable commits.
     pub committed: u64,
-    /// Its ranges that have no quorum, judged by the peers' recent status reports.
+    /// The node's ranges that have no quorum, judged by the peers' recent status reports.
     pub unserved: Vec<Unserved>,
 }
 

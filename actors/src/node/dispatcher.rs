@@ -22,7 +22,7 @@ pub(super) struct Dispatcher {
     pub(super) routers: Shards<MessageBatcher>,
     /// The main thread's replica handle.
     pub(super) replica: ReplicaHandle,
-    /// If so, each worker answers the queries for its own keys.
+    /// Whether the node has workers, which then answer the queries for their own keys.
     pub(super) has_workers: bool,
     pub(super) identity: Arc<Mutex<Identity>>,
     /// The store's last commit number when this incarnation started.

@@ -115,7 +115,7 @@ pub struct Stopper {
     identity: Arc<Mutex<Identity>>,
     recorder: Recorder,
     flow_writer: Option<JoinHandle<()>>,
-    /// The outbox and the watch notifier, which end when this is dropped.
+    /// The outbox and the watch notifier. Dropping the set ends both.
     tasks: JoinSet<()>,
 }
 
@@ -198,7 +198,7 @@ pub async fn start<N: Net>(
     wire(net, parts, ShardMode::Threads, |writer, replica| writer.spawn(replica).map(Some)).await
 }
 
-/// The identity that the data directory must match.
+/// Returns the identity that the data directory must match.
 pub(crate) fn expected(
     settings: &Settings,
     boot: String,
@@ -216,7 +216,6 @@ pub(crate) fn expected(
     }
 }
 
-/// An opened node whose actors have not started.
 pub(crate) struct OpenedNode {
     pub(crate) settings: Settings,
     pub(crate) identity: Identity,
@@ -350,7 +349,7 @@ pub(crate) async fn wire<N: Net>(
     ))
 }
 
-/// The writer's state machine for the configured replication strategy.
+/// Creates the writer's state machine for the configured replication strategy.
 fn protocol(
     settings: &Settings,
     incarnation: u64,
@@ -398,7 +397,7 @@ impl Node {
         RpcId { incarnation: self.incarnation, caller, n: 0 }
     }
 
-    /// The single router of a node without workers.
+    /// Creates the single router of a node without workers.
     fn router(&self) -> Router {
         let Addresses { shards, detector, .. } = self.addresses.clone();
         let (router, replica) = (shards.of(&[]).batcher.clone(), self.replica_handle.clone());
@@ -506,7 +505,7 @@ impl Node {
         let Settings { ring, mut read_quorum, mut write_quorum, deadline, .. } =
             self.settings.clone();
         if self.has_chains() {
-            // Only the tail answers a listing.
+            // With chains, only the tail answers a listing.
             (read_quorum, write_quorum) = (1, 1);
         }
         let config = scan::Config { ring, read_quorum, write_quorum, deadline };
@@ -554,7 +553,7 @@ impl Contexts {
 struct Shard {
     router: Addr<Router>,
     batcher: MessageBatcher,
-    /// Answers queries.
+    /// The shard's replica actor, which answers queries for the shard's keys.
     replica: Addr<Replica>,
 }
 
@@ -586,12 +585,10 @@ impl Addresses {
         }
     }
 
-    /// The routers, for protocol messages.
     fn routers(&self) -> Shards<MessageBatcher> {
         self.shards.map(|shard| shard.batcher.clone())
     }
 
-    /// The routers, for client operations.
     fn executors(&self) -> Shards<Recipient<Execute>> {
         self.shards.map(|shard| shard.router.clone().recipient())
     }

@@ -23,7 +23,6 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, io};
 
-/// The round under which all keys are written.
 const ROUND: u64 = 1;
 /// Records per commit.
 const BATCH: usize = 4_096;

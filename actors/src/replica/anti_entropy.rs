@@ -42,10 +42,9 @@ const PASS_EVERY: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(50);
 /// A longer gap between ticks means that the process was stalled and may have missed messages.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// How often a long pass reports its progress.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
-/// A transaction whose intent or marker stays in a key for this long is recovered. A live one needs
-/// milliseconds.
+/// A transaction is recovered once its intent or commit marker has stayed in a key this long. A
+/// live transaction needs milliseconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Message, Debug)]
@@ -168,7 +167,8 @@ impl AntiEntropy {
         self.start_pass();
     }
 
-    /// Suspends copying while the disk is nearly full, and starts a pass whenever that changes.
+    /// Suspends copying while the disk is nearly full. Starts a pass when it fills or has space
+    /// again.
     fn check_disk(&mut self) {
         let short = self.deps.space.measure().headroom.is_short();
         if std::mem::replace(&mut self.short, short) != short {

@@ -27,7 +27,7 @@ pub(super) const TICK: Duration = Duration::from_millis(10);
 /// A longer gap between ticks counts as a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// Ticks after a stall during which nothing times out.
+/// Ticks after a stall during which timeouts are suspended, so that the backlog is read first.
 const UNREAD: u32 = 3;
 
 pub struct Chains {
@@ -52,7 +52,7 @@ impl Chains {
         }
     }
 
-    /// Must run before the first message, which may be a write.
+    /// Starts the chain once. This must happen before the first message, which may be a write.
     fn start(&mut self, now: Now, rows: Rows<'_>, out: &mut Effects) {
         if !std::mem::replace(&mut self.started, true) {
             self.act(now, rows, out, Chain::start);
@@ -155,13 +155,13 @@ impl ReplicaProtocol for Chains {
         self.chain.ceiling()
     }
 
-    /// Every member stores a tombstone before it can be collected, so a missing one was removed.
+    /// Every member stores a tombstone before it is collected, so any missing one was collected.
     fn absent_floor(&self) -> u64 {
         u64::MAX
     }
 
-    /// The node must be a voter, because a learner's member states may claim more than it holds.
-    /// For a scan it must also be the tail.
+    /// A listing counts only from a voter, because a learner's member states may claim more than it
+    /// holds. For a scan, the node must also be the tail.
     fn votes(&self, range: RangeId, rpc: RpcId) -> bool {
         if self.chain.voter_state() != VoterState::Voter {
             return false;
@@ -179,7 +179,7 @@ impl ReplicaProtocol for Chains {
     }
 }
 
-/// Whether a client waits for the answer. As for a read, the tail then confirms its epoch first.
+/// Whether this is a client's scan, for which the tail confirms its epoch first, as for a read.
 fn waits_for_the_epoch(message: &Message) -> bool {
     match message {
         Message::AskDigests(AskDigests { rpc, .. }) | Message::AskList(AskList { rpc, .. }) => {
@@ -189,12 +189,12 @@ fn waits_for_the_epoch(message: &Message) -> bool {
     }
 }
 
-/// Whether a message that a chain addresses to its own node is for the writer. A request is,
-/// because this node must decide it.
+/// Whether a message from a chain to its own node goes back to the writer. Requests do, because
+/// this node must decide them.
 pub(super) fn is_for_writer(message: &Message) -> bool {
     match message {
         Message::Request(_) => true,
-        // It comes from the writer, and is meant for the routers.
+        // The writer sends announcements to the routers.
         Message::Announce(_) => false,
         message => message.receiver() == Actor::Replica,
     }

@@ -99,7 +99,7 @@ impl ReplicaHandle {
         self.stored(key)?
     }
 
-    /// `None` if the store has failed, which stops the node.
+    /// Reads the key's record. Returns `None` if the store has failed, which stops the node.
     fn stored(&self, key: &Key) -> Option<Cached> {
         self.0.store.read(key).map_err(|error| self.0.fatal.store(&error)).ok()
     }
@@ -165,7 +165,7 @@ impl ReplicaHandle {
     }
 }
 
-/// The `NoVote` answer to rejected work, and its recipient.
+/// Builds the `NoVote` answer to rejected work, and returns it with its recipient.
 fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId, Message)> {
     let (to, key, round) = match work {
         Work::Begin { key, .. } => (me, key, Round::Begin),

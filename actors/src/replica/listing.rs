@@ -20,7 +20,7 @@ const ROWS_MAX: u32 = 4_096;
 /// Bytes of keys per answer.
 const KEYS_BYTES_MAX: usize = 512 * 1024;
 
-/// The digests of a range, or its key counts for a scan. `None` if the range is unknown.
+/// Returns the digests of a range, or its key counts for a scan. `None` if the range is unknown.
 pub(super) fn digests(
     digests: &Digests,
     request: &AskDigests,
@@ -38,7 +38,7 @@ pub(super) fn digests(
     Some(message::Digests { rpc, range, buckets, votes, live }.into())
 }
 
-/// The rows of a range whose positions are in an interval.
+/// Lists one page of a range's rows between two ring positions.
 pub(super) fn list<S: Store>(
     store: &CachedStore<S>,
     ring: &Ring,
@@ -58,7 +58,7 @@ pub(super) fn list<S: Store>(
     Ok(Listed { rpc: request.rpc, rows, next, votes, absent_floor }.into())
 }
 
-/// The records of the requested keys, as many as fit in one answer.
+/// Reads the records of the requested keys, as many as fit in one answer.
 pub(super) fn fetch<S: Store>(
     store: &CachedStore<S>,
     request: &Fetch,

@@ -100,8 +100,8 @@ impl Replica {
     }
 
     /// Queues work that must not be lost, in order. If the queue is full, the work waits in
-    /// `overflow`. That stays small, because anti-entropy lists through the same queue before it
-    /// fetches more.
+    /// `overflow`, which stays small: anti-entropy fetches more only after a listing has passed the
+    /// same queue.
     fn enqueue_reliably(&mut self, work: Work) {
         self.overflow.push_back(work);
         self.drain_overflow();
@@ -116,7 +116,6 @@ impl Replica {
     }
 }
 
-/// The microseconds between two timestamps, saturated for a flow record.
 fn waited(from: u64, to: u64) -> u32 {
     u32::try_from(to.saturating_sub(from)).unwrap_or(u32::MAX)
 }

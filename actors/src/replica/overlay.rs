@@ -10,12 +10,12 @@ use simpledynamo_protocol::{
 };
 use std::{collections::hash_map::Entry, sync::Arc};
 
-/// Limit on the records that one batch reads and writes. A small request may touch a large record.
+/// Limit on the bytes of records that one batch touches. A small request may touch a large record.
 const OVERLAY_BYTES: usize = 32 << 20;
 
 #[derive(Default)]
 pub(super) struct Overlay {
-    /// In order. Their keys have their [ring position](Key::prefix) cached.
+    /// The batch's writes, in order. Their keys have their [ring position](Key::prefix) cached.
     writes: Vec<Write>,
     /// Each key that the batch has read or written.
     rows: FastMap<Key, TouchedRow>,
@@ -23,7 +23,7 @@ pub(super) struct Overlay {
 }
 
 struct TouchedRow {
-    /// [`Key::prefix`].
+    /// The key's ring position: [`Key::prefix`].
     prefix: u64,
     /// The record before the batch.
     old: Option<Record>,
@@ -32,7 +32,7 @@ struct TouchedRow {
 }
 
 impl TouchedRow {
-    /// The key's row, which is read from the store on first use.
+    /// Returns the key's row, and reads it from the store on first use.
     fn of<'a>(
         key: &Key,
         rows: &'a mut FastMap<Key, TouchedRow>,
@@ -66,7 +66,6 @@ impl Overlay {
         &self.writes
     }
 
-    /// Whether the batch should take no more work.
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= OVERLAY_BYTES
     }
@@ -111,12 +110,12 @@ pub struct BatchRows<'a> {
 }
 
 impl BatchRows<'_> {
-    /// If the store fails, this returns `None` and sets `failed`. The writer then exits without
-    /// sending any answer.
+    /// Reads a record. If the store fails, returns `None` and sets `failed`, and the writer then
+    /// exits without sending any answer.
     pub(super) fn read(&mut self, key: &Key) -> Option<&Record> {
         if self.overlay.is_full() {
-            // One step may read any number of rows, because a tail answers all confirmed reads
-            // together.
+            // Evict the rows that were only read. One step may read any number of rows, because a
+            // tail answers all confirmed reads together.
             self.overlay.rows.retain(|_, row| row.written.is_some());
         }
         let Overlay { writes, rows, bytes } = self.overlay;

@@ -63,10 +63,10 @@ pub trait ReplicaProtocol: Send {
 
     fn voter_state(&self) -> VoterState;
 
-    /// No higher round was promised or used.
+    /// Returns an upper bound on the rounds that this node has promised or used.
     fn ceiling(&self) -> u64;
 
-    /// Tombstones up to this round may have been removed.
+    /// Returns the round up to which tombstones may have been collected.
     fn absent_floor(&self) -> u64;
 
     /// Whether this node's answer to a listing of the range counts toward a quorum.

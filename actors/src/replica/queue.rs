@@ -93,7 +93,7 @@ pub struct Shared {
     pub live: AtomicU64,
     /// Commits since the start.
     pub commits: AtomicU64,
-    /// Operations in those commits.
+    /// Operations in all commits since the start.
     pub committed: AtomicU64,
     /// The store's size on disk. Updated after a commit, at most once a second.
     pub disk_bytes: AtomicU64,
@@ -105,7 +105,7 @@ pub struct Shared {
 }
 
 pub(super) struct Queued {
-    /// The enqueue time. It is read only with chains, because an acceptor needs no clock.
+    /// The enqueue time. It is set only with chains, because an acceptor needs no clock.
     pub(super) now: Now,
     /// Cached [`Work::bytes`].
     pub(super) bytes: usize,
@@ -123,7 +123,6 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Only chains need the clock.
     pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, QueueReceiver) {
         let shared = Arc::new(Shared::default());
         let (wake, woken) = channel(1);
@@ -137,12 +136,12 @@ impl Queue {
         (queue, shared, receiver)
     }
 
-    /// Whether this node votes. If so, all data that it needed for that is durable.
+    /// Whether this node votes. It becomes true only once the data needed for voting is durable.
     pub(super) fn votes(&self) -> bool {
         self.shared.votes.load(Ordering::SeqCst)
     }
 
-    /// Returns the work if the queue is full or closed.
+    /// Queues `work`, or returns it if the queue is full or closed.
     pub fn push(&self, work: Work) -> Result<(), Box<RejectedWork>> {
         self.push_within(work, QUEUE_OPERATIONS - RESERVED)
     }
@@ -179,7 +178,7 @@ impl Queue {
 /// The writer's end of the queue. It takes all queued work under one lock.
 pub(super) struct QueueReceiver {
     waiting: Arc<Mutex<VecDeque<Queued>>>,
-    /// Older than everything in `waiting`.
+    /// Work already moved out of `waiting`, and older than everything still there.
     taken: VecDeque<Queued>,
     woken: Receiver<()>,
     shared: Arc<Shared>,
@@ -205,7 +204,7 @@ impl QueueReceiver {
         true
     }
 
-    /// The oldest work. It counts toward the limits until [`QueueReceiver::release`].
+    /// Takes the oldest work. It counts toward the limits until [`QueueReceiver::release`].
     #[inline]
     pub(super) fn pop(&mut self) -> Option<Queued> {
         self.has_work();

@@ -19,7 +19,7 @@ use std::{
 const PART_BITS: u32 = 6;
 /// Smaller stores are read by one thread.
 const LARGE_BYTES: u64 = 256 << 20;
-/// More threads would contend for the digests' lock.
+/// The most reader threads. More would contend for the digests' lock.
 const THREADS_MAX: usize = 8;
 /// Rows that are added to the digests under one lock.
 const GATHERED_ROWS: usize = 256;

@@ -8,7 +8,6 @@ use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
 
-/// Cheap to clone, and usable from any thread.
 #[derive(Clone, Debug, Default)]
 pub struct TimerIndex(Arc<TimerTable>);
 
@@ -20,7 +19,6 @@ struct TimerTable {
 }
 
 impl TimerIndex {
-    /// Moves an entity's due time from `old` to `new`.
     pub(crate) fn change(&self, key: &Key, old: Option<WallMillis>, new: Option<WallMillis>) {
         if old.is_none() && new.is_none() {
             return;

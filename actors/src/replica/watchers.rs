@@ -56,7 +56,7 @@ pub(crate) struct WatchNotifier {
 }
 
 impl WatchedKeys {
-    /// Called by the writer for each key of a commit.
+    /// Schedules a notification if `key` is watched. The writer calls it for each key of a commit.
     pub(crate) fn written(&self, key: &Key, old: Option<&Record>, new: Option<&Record>) {
         if !self.0.any.load(Relaxed) {
             return;

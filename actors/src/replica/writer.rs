@@ -45,8 +45,7 @@ pub(super) const BATCH_OPERATIONS: usize = 1_024;
 pub(super) const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 const DISK_USAGE_EVERY: Duration = Duration::from_secs(1);
-/// Chain changes that are logged before the rate limit applies: more than one start or failure
-/// causes.
+/// Chain changes logged before the rate limit applies: enough for a node's start or failure.
 const CHANGE_LOG_BURST: u32 = 32;
 
 pub struct WriterDeps {
@@ -91,8 +90,7 @@ struct Batch {
     /// Listings that are answered after the commit.
     reads: Vec<(NodeId, Message, Origin)>,
     operations: u64,
-    /// The origin of the last work that had a cause. Messages that chains send for the whole batch
-    /// use it.
+    /// The origin of the last work that had a cause, used for a chain's per-batch messages.
     latest: Origin,
     /// Notified after the commit.
     settled: Vec<oneshot::Sender<()>>,
@@ -145,8 +143,8 @@ impl Writer {
         std::thread::Builder::new().name("writer".to_owned()).spawn(move || {
             claim_thread();
             while futures::executor::block_on(self.receiver.wait()) {
-                // Runnable threads may add to the batch. This saves a quarter of the syncs on busy
-                // cores, and costs nothing on idle ones.
+                // Yield, so that runnable threads can add to the batch. This saves a quarter of the
+                // syncs on busy cores, and costs nothing on idle ones.
                 std::thread::yield_now();
                 let result = self.gather().and_then(|()| self.settle(&replica));
                 if let Err(error) = result {
@@ -218,7 +216,6 @@ impl Writer {
         self.publish_votes();
         replica.do_send(Committed { out, in_sync: self.protocol.is_in_sync() });
         for done in std::mem::take(&mut self.batch.settled) {
-            // Best effort: the receiver may be gone.
             let _ = done.send(());
         }
         Ok(())
@@ -300,7 +297,6 @@ impl Writer {
         let has_subscribers = self.expired.receiver_count() > 0;
         for (key, old, new) in self.batch.overlay.changes() {
             if has_subscribers && ends_expired(old, new) {
-                // Best effort: the last subscriber may be gone.
                 let _ = self.expired.send(key.clone());
             }
             self.digests.change(key, old, new);
@@ -367,7 +363,6 @@ fn bytes_of(record: Option<&Record>) -> u64 {
     value.map_or(0, |value| value.len() as u64)
 }
 
-/// When the record's entity next has a timer, outgoing message or job due.
 fn due_at(record: Option<&Record>) -> Option<WallMillis> {
     record.and_then(|record| record.datum.due_at())
 }

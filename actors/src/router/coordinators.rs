@@ -9,7 +9,7 @@ use simpledynamo_protocol::message::{Answer, Message, Outcome, Reason};
 
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
-    /// copied the others, and its replica knows which.
+    /// copied the others, and its replica knows which ranges it can serve.
     pub(super) fn may_coordinate(&self) -> bool {
         match self.phase {
             Phase::Starting => false,
@@ -30,7 +30,7 @@ impl Router {
             (true, false, _) => Reason::Learning,
             (true, true, Replication::Quorum) => return self.pool.request(self.now.mono, delivery),
             (true, true, Replication::Chain) => {
-                // The writer thread handles it later.
+                // Record the receipt now, because the writer thread handles the request later.
                 self.deps.recorder.record_receipt(delivery.from, &delivery.message, delivery.cause);
                 return self.deps.replica.take(delivery.from, delivery.message, delivery.cause);
             }

@@ -101,7 +101,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// The limits on requests and coordinators are divided among the shards.
+    /// Creates a shard's router, with its share of the limits on requests and coordinators.
     #[must_use]
     pub fn new(
         mut settings: Settings,
@@ -160,12 +160,12 @@ impl Router {
         decision: impl FnOnce(&mut Routing, Now, &dyn Fn(NodeId) -> bool, &mut Vec<Step>) -> R,
     ) -> R {
         let (me, able, suspected) = (self.me, self.may_coordinate(), &self.suspected);
-        // A node that cannot coordinate tries itself last.
+        // If this node cannot coordinate, it counts as suspected and is therefore tried last.
         let needs_quorum_read = |node: NodeId| suspected.contains(&node) || node == me && !able;
         decision(&mut self.routing, self.now, &needs_quorum_read, &mut self.steps)
     }
 
-    /// The verdict on an operation that is rejected on arrival, or `None` if it is accepted.
+    /// Returns the verdict if the operation is rejected on arrival, or `None` if it is accepted.
     fn rejected(&self, key: &Key, command: &Command) -> Option<Verdict> {
         if self.routing.in_flight() >= self.settings.limits.requests {
             return Some(Verdict::NotApplied(Reason::Overloaded));
@@ -227,7 +227,7 @@ impl Router {
         self.steps = steps;
     }
 
-    /// Sends a request to a coordinator. `why` is the reason, if `cause` does not imply it.
+    /// Sends a request to a coordinator. `why` explains the choice of `to`, unless `cause` does.
     fn send_request(
         &mut self,
         to: NodeId,
@@ -236,7 +236,7 @@ impl Router {
         cause: Cause,
     ) {
         if request.attempt > 1 {
-            // Count only attempts at another coordinator. With a `why`, it is the same coordinator.
+            // Count only retries at another coordinator. `why` is set for a resend to the same one.
             self.stats.retries += u64::from(why.is_none());
             log::debug!("{} key={} is retried at {to}", request.op, request.key);
         }
@@ -266,7 +266,6 @@ impl Router {
             Verdict::Unknown => self.stats.unknown += 1,
         }
         if let (Some(client), Some(took)) = (client, took) {
-            // Best effort: the client may be gone.
             let _ = client.reply.send(Completed { op, verdict, took });
         }
     }
@@ -303,7 +302,6 @@ impl Router {
         }
     }
 
-    /// Records that `from` has answered.
     fn note_alive(&mut self, from: NodeId) {
         if from == self.me {
             return;

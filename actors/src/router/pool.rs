@@ -16,17 +16,16 @@ use std::{rc::Rc, time::Duration};
 
 /// A coordinator that is unused for this long is stopped, because it keeps its value in memory.
 const IDLE_FOR: Duration = Duration::from_secs(2);
-/// Entries that are examined to find an idle coordinator.
+/// The most entries that one search for an idle coordinator examines.
 const REUSE_CANDIDATES: usize = 16;
-/// Ticks over which one retirement pass is spread. Stopping thousands of actors together would
-/// delay every request by 6 to 20 ms.
+/// Ticks over which one search for coordinators to stop is spread. Stopping thousands of actors
+/// together would delay every request by 6 to 20 ms.
 const PASS_TICKS: usize = 256;
 
 struct PoolEntry {
     key: Key,
     coordinator: Addr<Coordinator>,
     status: Rc<CoordinatorStatus>,
-    /// When its last request arrived.
     last_request: Time,
     /// The clock algorithm's reference bit: the key was requested again since the last check.
     is_wanted: bool,
@@ -49,7 +48,7 @@ pub(super) struct CoordinatorPool {
     index: FastMap<Key, usize>,
     /// The cursor of the search for an entry to reuse.
     reusing: usize,
-    /// The cursor of the retirement pass.
+    /// The cursor of the search for coordinators to stop.
     retiring: usize,
 }
 
@@ -111,7 +110,6 @@ impl CoordinatorPool {
         }
     }
 
-    /// Assigns a coordinator to the key, and returns its index.
     fn assign(&mut self, key: &Key) -> usize {
         let at = self.reuse(key).unwrap_or_else(|| {
             let (deps, shared, status) = (self.deps.clone(), self.shared.clone(), Rc::default());

@@ -11,7 +11,7 @@ use simpledynamo_protocol::{
 
 impl Router {
     pub(super) fn query(&mut self, to: NodeId, op: OpId, query: Query, cause: Cause) {
-        // A query that follows a timeout has no cause of its own, so it uses the command.
+        // A query after a timeout has no flow cause, so the client's command serves as its cause.
         let begun = self.clients.get(&op.seq).map_or(Cause::NONE, |client| client.cause);
         let cause = if cause.id.is_some() { Cause { keep: begun.keep, ..cause } } else { begun };
         let message = query.into();

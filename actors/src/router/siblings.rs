@@ -17,7 +17,7 @@ pub struct RouterPart {
 }
 
 impl RouterPart {
-    /// The only router, on the main thread.
+    /// Describes the single router of a node without workers.
     #[must_use]
     pub fn all(full_disks: FullDisks) -> RouterPart {
         RouterPart { shard_index: ShardIndex::ALL, heartbeat: None, full_disks }
@@ -38,7 +38,7 @@ impl Router {
         true
     }
 
-    /// Records for the other shards that a peer has answered.
+    /// Tells the other shards that `node` has answered.
     pub(super) fn share_heard(&self, now: Time, node: NodeId) {
         if let Some(heartbeat) = &self.heartbeat {
             heartbeat.note(now, node);

@@ -47,7 +47,7 @@ impl Router {
         Cause { id, keep, at }
     }
 
-    /// Records that a coordinator or a queried replica has timed out.
+    /// Adds the flow record for a timeout of a coordinator or a queried replica.
     pub(super) fn note_timeout(&self, op: OpId, node: NodeId, role: PeerRole, sent: Time) -> Cause {
         let waited = self.deps.clock.mono().since(sent);
         // `NONE` if another coordinator has completed the request meanwhile.

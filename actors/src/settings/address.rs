@@ -106,13 +106,13 @@ impl Address {
             return Some(address.into());
         }
         let (host, port) = text.rsplit_once(':')?;
-        // An IPv6 address without brackets would lose its last part.
+        // Reject IPv6 without brackets, whose last group would be mistaken for the port.
         let host = Host::read(host).filter(|host| !matches!(host, Host::Ip(IpAddr::V6(_))))?;
         Some(Address { host, port: port.parse().ok()? })
     }
 
-    /// The address to bind. A named host binds all its IPv4 addresses, so it need not resolve its
-    /// own name.
+    /// Returns the address to bind. For a DNS name that is `0.0.0.0`, so a node need not resolve
+    /// its own name.
     #[must_use]
     pub fn listen_address(self) -> SocketAddr {
         let ip = match self.host {

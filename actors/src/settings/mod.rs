@@ -41,13 +41,13 @@ pub struct Limits {
     pub value_bytes: usize,
     /// Largest key, bytes; at most [`KEY_BYTES_MAX`].
     pub key_bytes: usize,
-    /// Largest unannounced frame that is accepted from a peer, bytes.
+    /// Largest frame that a peer may send without announcing its length first, bytes.
     pub frame_bytes: usize,
     /// Send buffer per peer, bytes. Further messages are dropped.
     pub peer_bytes: usize,
-    /// Client requests in flight at one node before `-BUSY`.
+    /// Client requests in flight at one node. Further requests get `-BUSY`.
     pub requests: usize,
-    /// Client connections at one node.
+    /// The most client connections at one node.
     pub clients: usize,
     /// Unread reply bytes at which the node stops reading from a client. A single larger reply is
     /// an error.
@@ -111,7 +111,7 @@ pub enum FlowMode {
 pub struct Flow {
     /// Which requests are written to files.
     pub mode: FlowMode,
-    /// The duration from which a request counts as slow.
+    /// A request that takes at least this long counts as slow.
     pub slow: Duration,
     /// One request in this many is sampled. 0 disables sampling.
     pub one_in: u64,
@@ -165,7 +165,7 @@ pub struct Settings {
     /// The minimum delay before a request is hedged to a second coordinator. A value of
     /// `request_timeout` or more disables hedging.
     pub hedge_after: Duration,
-    /// The time after which the client gets an error.
+    /// How long an operation may take before the client gets an error.
     pub deadline: Duration,
     /// The age at which a tombstone that all replicas hold may be removed.
     pub tombstone_grace: Duration,

@@ -21,7 +21,8 @@ impl TransactionsInner {
         }
         let shared = self.clone();
         tokio::task::spawn_local(async move {
-            // Twice the retention, because a node that recovers the transaction may be late.
+            // Wait twice the retention time, because a node that recovers the transaction may be
+            // late.
             tokio::time::sleep(2 * MARKER_RETENTION).await;
             shared.clone().forget(markers.clone()).await;
             let mut scheduled = shared.to_forget.borrow_mut();

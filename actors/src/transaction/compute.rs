@@ -12,10 +12,10 @@ use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Long scripts that run at the same time. Each can take a core and about 250 MiB.
+/// The most long scripts that run at the same time. Each can take a core and about 250 MiB.
 pub(super) const LONG_SCRIPTS_MAX: usize = 2;
-/// The total time for all executions of one transaction. A script is restarted when it uses an
-/// undeclared key.
+/// The time limit for all executions of one transaction together. A script is executed again when
+/// it uses an undeclared key.
 pub(super) const COMPUTE_MAX: Duration = Duration::from_secs(15);
 
 impl TxnDriver {
@@ -30,8 +30,8 @@ impl TxnDriver {
         if !done.exceeded_steps() {
             return done;
         }
-        // A slow entity handler has its own thread and time limit, so the blocking thread only
-        // waits.
+        // Entity handlers need no permit: each has its own thread and time limit, so the blocking
+        // thread only waits.
         let spec = work.args.first().and_then(|name| table::find(name));
         let is_entity = spec.is_some_and(|spec| spec.group == "entity");
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };

@@ -17,7 +17,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// The longest backoff between two attempts, in milliseconds.
 const PAUSE_MAX: u64 = 32;
 
-/// One transaction's implementation of [`Registers`], with its deadline.
+/// Implements [`Registers`] for one transaction, and holds its deadline.
 pub(super) struct TxnDriver {
     pub(super) shared: Rc<TransactionsInner>,
     keep: bool,

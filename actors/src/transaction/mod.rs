@@ -87,7 +87,6 @@ struct TransactionsInner {
 /// A command that must take effect atomically.
 #[derive(Clone, Debug)]
 pub struct AtomicCommand {
-    /// The command name, then its arguments.
     pub args: Vec<Bytes>,
     pub database: Database,
     /// The stored keys that the command is known to need. It may discover more.
@@ -98,8 +97,8 @@ pub struct AtomicCommand {
 }
 
 impl TransactionsInner {
-    /// A unique id: the node and creation time, then a strictly increasing, time-based counter with
-    /// the initiator in its low two bits.
+    /// Returns a unique id: the node and creation time, then a strictly increasing, time-based
+    /// counter with the initiator in its low two bits.
     fn next_id(&self) -> TxnId {
         // 43 bits of milliseconds, which leaves 2¹⁸ ids per initiator and millisecond.
         let time = (self.clock.now().wall & ((1 << 43) - 1)) << 20;
@@ -207,8 +206,8 @@ impl Transactions {
         transaction::read_keys(&self.0.driver(keep, TIMEOUT), keys).await
     }
 
-    /// Recovers the transaction `txn`, found in the state `locked` of `key`, unless only its
-    /// scheduled cleanup is left.
+    /// Recovers the transaction `txn`, which was found in `locked`, the contents of `key`. Does
+    /// nothing if only its scheduled cleanup is left.
     pub(crate) async fn recover(&self, key: &Key, locked: &LockedKey, txn: TxnId) {
         let is_open = locked.intents.iter().any(|intent| intent.txn == txn && !intent.finished);
         if is_open || !self.0.to_forget.borrow().contains(&(key.clone(), txn)) {

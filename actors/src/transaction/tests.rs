@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use tokio::sync::oneshot;
 
 const SHORT_SCRIPT: &str = "return 1";
-/// Exceeds the budget of the node's thread.
+/// A script that exceeds the budget for running on the node's thread.
 const LONG_SCRIPT: &str = "for i = 1, 2500000 do end return 1";
 
 /// Stands in for the router, which scripts without keys do not use.

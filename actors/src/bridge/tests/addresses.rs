@@ -12,7 +12,6 @@ use std::net::SocketAddr;
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 
-/// The settings of node `me`, with another address for `peer`.
 fn with_peer_at(me: u16, peer: NodeId, at: impl Into<Address>) -> Settings {
     let mut settings = settings(me);
     let at = at.into();
@@ -56,7 +55,7 @@ fn a_name_is_resolved_again_when_its_host_has_changed() {
     });
 }
 
-/// Starts node 2 on another host than node 1 is configured with. Returns whether node 1 accepts it.
+/// Starts node 2 at an address that node 1 does not know. Returns whether node 1 accepts it.
 async fn accepts_moved_peer(one: Settings, two: PeerIdentity, known: PeerRecollection) -> bool {
     let net = MemoryNet::default();
     let secrets = one.secrets.clone();
@@ -64,7 +63,6 @@ async fn accepts_moved_peer(one: Settings, two: PeerIdentity, known: PeerRecolle
     at_one.remembers(known);
     let moved = Settings { listen: SocketAddr::from(([10, 0, 0, 9], 2)), secrets, ..settings(2) };
     let (two_there, at_two) = start_as(&net.from([10, 0, 0, 9]), &moved, two).await;
-    // Wait until node 1 has accepted or refused node 2.
     until(|| one.counters().accepts + one.counters().refused > 0).await;
     let is_in = one.counters().accepts > 0;
     if is_in {

@@ -159,7 +159,7 @@ fn unknown_tags_are_skipped_and_reported() {
     assert_eq!(error, None);
 }
 
-/// Such a frame may come from a newer version, so the connection stays usable.
+/// A body of unexpected length may come from a newer version, so the connection stays usable.
 #[test]
 fn body_that_is_too_short_or_too_long_is_skipped() {
     for message in examples() {

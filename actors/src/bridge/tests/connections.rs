@@ -189,7 +189,7 @@ fn stale_incarnation_is_refused_in_both_directions() {
     });
 }
 
-/// A second cluster is configured with this node's address.
+/// This happens when a second cluster is configured with this node's address.
 #[test]
 fn an_impostor_with_a_peers_id_changes_nothing() {
     run(async {

@@ -187,7 +187,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (49, "Attached", "0c0000003100bc85139504020207ac02"),
 ];
 
-/// Traces, and their frames with the empty message [`Missed`].
+/// Returns example traces, each with its hex frame around the empty message [`Missed`].
 fn traces() -> [(Trace, &'static str); 3] {
     let other = RecordId { node: NodeId(5556), incarnation: 2, seq: 300 };
     [
@@ -217,7 +217,6 @@ fn traces_have_golden_bytes() {
 }
 
 proptest::proptest! {
-    /// The codec for traces is handwritten.
     #[test]
     fn trace_encoding_matches_postcard(
         (seq, keep, which, node, incarnation, cause) in proptest::prelude::any::<(u64, bool, u8, u32, u64, u64)>(),

@@ -37,7 +37,6 @@ use tokio::{
     task::{AbortHandle, LocalSet, spawn_local},
 };
 
-/// Ends a test that hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The buffer of each direction of an in-memory connection.
 const WIRE_BYTES: usize = 16 * 1024;
@@ -221,7 +220,7 @@ pub(super) fn identity(me: u16, incarnation: u64) -> PeerIdentity {
     PeerIdentity { id: NodeId(me.into()), store: 100 + u64::from(me), incarnation }
 }
 
-/// Records delivered messages, and optionally answers probes.
+/// A receiver that stores delivered messages, and optionally answers probes.
 #[derive(Clone, Default)]
 pub(super) struct Inbox(Rc<InboxState>);
 
@@ -237,7 +236,7 @@ struct InboxState {
 }
 
 impl Inbox {
-    /// The numbers of the probes and probe answers from a node, in order.
+    /// Returns the numbers of the probes and probe answers received from node `id`, in order.
     pub(super) fn from(&self, id: u32) -> Vec<u64> {
         let received = self.0.received.borrow();
         let numbers = received.iter().filter(|(from, _)| from.0 == id).filter_map(
@@ -254,7 +253,7 @@ impl Inbox {
         self.0.received.borrow().clone()
     }
 
-    /// Makes peers below this incarnation stale.
+    /// Makes this node refuse peers whose incarnation is below `incarnation`.
     pub(super) fn set_newer_incarnation(&self, incarnation: u64) {
         self.0.later.set(Some(incarnation));
     }
@@ -348,7 +347,6 @@ pub(super) fn probe(n: u64) -> Message {
     Probe { rpc: RpcId { incarnation: 1, caller: 1, n } }.into()
 }
 
-/// Starts a node's bridge as incarnation 1.
 pub(super) async fn start<N: Net>(net: &N, settings: &Settings) -> (BridgeHandle, Inbox) {
     let me = u16::try_from(settings.me.0).unwrap();
     start_as(net, settings, identity(me, 1)).await

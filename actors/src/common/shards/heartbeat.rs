@@ -43,7 +43,7 @@ impl Heartbeat {
         }
     }
 
-    /// Omits peers that were never heard from.
+    /// Returns when each peer was last heard from, omitting peers that never were.
     pub(crate) fn heard(&self) -> impl Iterator<Item = (NodeId, Time)> {
         let heard = self.heard.iter().map(|(peer, at)| (*peer, Time(at.load(Ordering::Relaxed))));
         heard.filter(|(_, at)| at.0 > 0)

@@ -65,7 +65,6 @@ impl<T> fmt::Debug for Shards<T> {
 }
 
 impl<T> Shards<T> {
-    /// Returns `None` if `each` is empty.
     pub(crate) fn all(each: impl IntoIterator<Item = T>) -> Option<Shards<T>> {
         let mut each = each.into_iter();
         Some(Shards { first: each.next()?, others: each.collect() })
@@ -100,7 +99,7 @@ impl<T> Shards<T> {
         index.checked_sub(1).and_then(|other| self.others.get(other)).unwrap_or(&self.first)
     }
 
-    /// The shard that this message is for. `None` if it is for all shards, or for none.
+    /// Returns the message's shard, or `None` if the message belongs to no single shard.
     #[must_use]
     pub fn of_message(&self, message: &Message) -> Option<&T> {
         if self.others.is_empty() {
@@ -125,12 +124,11 @@ pub(crate) struct YieldCounter {
 }
 
 impl YieldCounter {
-    /// `is_threaded`: whether other threads send to the actor. If not, it never yields.
+    /// `is_threaded`: whether other threads send to the actor. If not, the actor never yields.
     pub(crate) fn of(is_threaded: bool) -> YieldCounter {
         YieldCounter { is_threaded, taken: 0 }
     }
 
-    /// Counts a message, and returns whether to yield after it.
     fn should_yield(&mut self) -> bool {
         if !self.is_threaded {
             return false;
@@ -139,7 +137,7 @@ impl YieldCounter {
         self.taken == 0
     }
 
-    /// Call this for each message that may come from another thread.
+    /// Yields periodically. Call it for each message that may come from another thread.
     pub(crate) fn count<A: Actor<Context = Context<A>>>(&mut self, ctx: &mut Context<A>) {
         if self.should_yield() {
             ctx.wait(wrap_future(tokio::task::yield_now()));

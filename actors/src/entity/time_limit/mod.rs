@@ -30,14 +30,14 @@ use watchdog::WatchedHandler;
 const INLINE_MAX: Duration = Duration::from_millis(50);
 /// How long a handler may keep its caller waiting.
 const HANDLER_MAX: Duration = Duration::from_secs(1);
-/// How long a message type counts as slow, and goes straight to the background.
+/// How long a message type stays marked as slow. Its handlers then run only in the background.
 const SLOW_FOR: Duration = Duration::from_secs(10);
-/// Abandoned handlers of one message type that may still be running. Further messages of that type
-/// are refused.
+/// The most abandoned handlers of one message type that may still be running. Further messages of
+/// that type are refused.
 const GIVEN_UP_MAX: u64 = 4;
 
-/// The value of a message type's `pace` if it was fast. 0 means never handled here. Any other value
-/// is the time until which it counts as slow.
+/// The `pace` of a message type whose handler was fast. 0: the handler has never run here. Larger
+/// values: the handler counts as slow until that many ms after `BEGIN`.
 const QUICK: u64 = 1;
 
 static BEGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -135,7 +135,7 @@ enum HandlerProgress {
 
 fn run_on_thread(handling: &Handling<'_>, handler: Handler, most: Duration) -> ThreadOutcome {
     let (sender, receiver) = mpsc::channel();
-    // The first side to set this decides whether the handler has finished or is abandoned.
+    // Set by the handler's thread when it finishes, and by the caller on timeout. The first wins.
     let over = Arc::new(AtomicBool::new(false));
     let work = HandlerWork {
         name: handling.name.to_owned(),

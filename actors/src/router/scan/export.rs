@@ -6,8 +6,7 @@
 //! identifies one value, and a newer state would appear in a listing. A router's quorum read uses
 //! the same rule ([`routing`](simpledynamo_protocol::routing)).
 //!
-//! All other keys that may exist are reported as doubtful: a write is in flight, or a replica is
-//! behind.
+//! All other keys that may exist need a quorum read: a write is in flight, or a replica is behind.
 
 use super::{MergedListing, Scan};
 use crate::messages::{ExportKeys, ExportPage, LocalPage};
@@ -21,7 +20,7 @@ use std::collections::BTreeMap;
 
 /// Records per page. Reading them blocks the node's thread for about a millisecond.
 const RECORDS: u32 = 512;
-/// Rows per listing. Other replicas may have rows that the local one lacks.
+/// Rows per listing: more than a page, because other replicas may have rows that this one lacks.
 const LISTED: u32 = 2 * RECORDS;
 
 impl Handler<ExportKeys> for Scan {

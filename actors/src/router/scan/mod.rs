@@ -43,7 +43,7 @@ const RESEND_EVERY: Duration = Duration::from_millis(500);
 /// The delay before the first resend, which signals to a chain that its tail may be dead.
 const FIRST_RESEND_AFTER: Duration = Duration::from_millis(200);
 
-/// Doubtful keys that are read concurrently.
+/// The most concurrent quorum reads of keys on which the listings disagree.
 const DOUBTFUL_CONCURRENCY: usize = 64;
 
 pub struct ScanDeps {
@@ -67,7 +67,7 @@ pub struct Config {
 struct PendingQuery {
     needed: usize,
     ends: Time,
-    /// When to resend.
+    /// When to resend the query.
     again: Time,
     range: RangeId,
     message: message::Message,
@@ -112,8 +112,8 @@ impl Scan {
         answers
     }
 
-    /// The interval from `from` to the end of its range, and that range. `None` past the last
-    /// position.
+    /// Returns the positions from `from` to the end of its range, and that range. `None` past the
+    /// last position.
     fn segment(&self, from: u64) -> Option<(u64, u64, RangeId)> {
         let mut segments = self.config.ring.segments().into_iter();
         let (begins, to, range) = segments.find(|(_, to, _)| *to >= from)?;
@@ -191,7 +191,6 @@ impl Handler<FromNode> for Scan {
             return;
         }
         if let Some(query) = self.queries.remove(&rpc) {
-            // The caller may be gone.
             let _ = query.back.send(query.answers.into_values().collect());
         }
     }
@@ -283,7 +282,7 @@ struct MergedListing {
     live: Vec<(Key, Stamp)>,
     /// Keys on which the listings disagree, or that have an intent.
     needs_quorum_read: Vec<Key>,
-    /// Where the shortest listing ends.
+    /// The ring position at which the shortest listing ends.
     next: Option<u64>,
 }
 
@@ -315,7 +314,7 @@ impl MergedListing {
     }
 }
 
-/// `None` if a transaction has locked the key.
+/// Whether the row holds a live value. `None` if a transaction has locked the key.
 fn is_live(row: &Row, wall: WallMillis) -> Option<bool> {
     let known = row.deleted_at.is_some() || row.expires_at.is_none_or(|at| at > LOCKED_PRESENT);
     known.then(|| row.deleted_at.is_none() && row.expires_at.is_none_or(|at| at > wall))
