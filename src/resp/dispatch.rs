@@ -12,8 +12,8 @@ use simpledynamo_data::{
 };
 use std::rc::Rc;
 
-/// Returns the action for a command, and its spec if the handler was called. The spec is `None` if
-/// the command was refused or queued for `EXEC`.
+/// Returns the action for a command, and the command's spec unless it was refused or queued for
+/// `EXEC`.
 pub(super) fn dispatch(
     shared: &Rc<Shared>,
     session: &mut Session,

@@ -17,13 +17,12 @@ use std::{
 
 /// The limit on the file size. It allows tens of thousands of users.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The limit on a line. Rules may be written in a longer form than their canonical one.
+/// The limit on a line. It allows for rules that are longer than their canonical form.
 const LINE_BYTES_MAX: usize = 4 * RULES_BYTES_MAX;
 
 /// The inode, size and modification time of a file, for detecting changes.
 pub(super) type FileState = (u64, u64, i64, i64);
 
-/// Returns `None` if the file does not exist.
 pub(super) fn state(file: &Path) -> Option<FileState> {
     let metadata = fs::metadata(file).ok()?;
     Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))

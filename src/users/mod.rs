@@ -49,7 +49,7 @@ struct UserTable {
 }
 
 impl Users {
-    /// Creates only the built-in users. Without passwords, `default` needs none.
+    /// Creates only the built-in users. If `passwords` is empty, `default` needs no password.
     #[must_use]
     pub fn new(passwords: Vec<Secret>) -> Users {
         Users::with_file(passwords, None)
@@ -175,8 +175,8 @@ impl Users {
         Ok(())
     }
 
-    /// Deletes a user other than `default`, and returns whether it existed. Its open connections
-    /// see it as disabled.
+    /// Deletes a user other than `default`, and returns whether it existed. The user's open
+    /// connections treat it as disabled.
     pub(crate) fn delete(&self, name: &[u8]) -> bool {
         let removed = if name == DEFAULT { None } else { self.by_name().remove(name) };
         removed.inspect(|user| user.replace(UserRules::default())).is_some()
@@ -185,7 +185,8 @@ impl Users {
     /// Reloads the users file. On an error, nothing changes.
     pub(crate) fn read_file(&self) -> Result<(), String> {
         let Some(file) = &self.0.file else { return Ok(()) };
-        // Record the state before reading, so that a concurrent change triggers another reload.
+        // Take the file's state before reading, so that a concurrent change triggers another
+        // reload.
         *self.loaded_state() = file::state(file);
         let mut read = file::read(file)?;
         read.remove(&CLUSTER_USER);

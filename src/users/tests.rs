@@ -66,7 +66,7 @@ fn the_first_password_counts_for_a_limited_default_user_too() {
     users.set_passwords(vec!["first".into()]);
     assert!(!users.default_is_open() && users.log_in(b"default", b"first").is_some());
     assert!(users.log_in(b"default", b"").is_none() && !users.default_user().is_unrestricted());
-    // A file that was saved before the password was set must not disable it.
+    // The `nopass` of a file that was saved earlier must not disable the password.
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("users.acl");
     fs::write(&file, "user default on nopass ~* &* +@all -flushall\n").unwrap();

@@ -39,7 +39,6 @@ impl PasswordHash {
 
     pub(crate) fn hex(&self) -> String {
         self.0.iter().fold(String::with_capacity(64), |mut hex, byte| {
-            // Writing to a string cannot fail.
             let _ = write!(hex, "{byte:02x}");
             hex
         })
@@ -64,7 +63,6 @@ pub(crate) enum UserRuleError {
     Permissions(RuleError),
     NoSuchPassword,
     InvalidHash,
-    /// The user's rules would exceed [`RULES_BYTES_MAX`].
     TooLarge,
 }
 
@@ -89,7 +87,7 @@ impl UserRuleError {
     }
 }
 
-/// The result of applying a user's ACL rules.
+/// A user's status, passwords and permissions, as its ACL rules define them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserRules {
     pub(crate) is_on: bool,

@@ -44,8 +44,8 @@ pub fn accept_loss(path: &Path, chains: &[RangeId]) -> Result<Option<String>, St
     }
     // Every file system supports `fdatasync`.
     let store = EngineStore::open_log(&rows, true, SyncMethod::Fdatasync)?.with_lock(dir);
-    // A lost store may already have raised its ceiling this way. The incarnation follows the clock
-    // in microseconds, and so grows faster than rounds do.
+    // A lost store may already have raised its ceiling by `LOST_ROUNDS`. The incarnation is a time
+    // in microseconds, which grows faster than rounds do, so it serves as a lower bound.
     let ceiling = store.meta()?.ceiling.saturating_add(LOST_ROUNDS).max(file.incarnation);
     let states =
         chains.iter().map(|range| Write::MemberState(*range, MemberState::loss_accepted()));

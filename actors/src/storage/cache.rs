@@ -46,7 +46,7 @@ pub struct RecordCache {
 #[derive(Clone)]
 struct Entry {
     cached: Cached,
-    /// Computed once, because the cache requests the weight often.
+    /// The entry's weight, computed once because the cache requests it often.
     bytes: u64,
     /// [`Key::prefix`], saved so that further writes need not hash the key again.
     prefix: u64,
@@ -81,7 +81,7 @@ impl RecordCache {
         RecordCache::seeded(bytes, RandomState::new().hash_one(0))
     }
 
-    /// Creates a cache with deterministic eviction.
+    /// Creates a cache whose eviction order is determined by `seed`.
     #[must_use]
     pub fn seeded(bytes: usize, seed: u64) -> RecordCache {
         let shard_bytes = bytes.div_ceil(SHARDS) as u64;

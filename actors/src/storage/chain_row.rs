@@ -25,7 +25,7 @@ pub(super) fn row_key(name: &[u8], range: RangeId) -> Vec<u8> {
     [name, &range.0.to_be_bytes()].concat()
 }
 
-/// The half-open interval of all row keys with the prefix `name`.
+/// Returns the half-open interval of all row keys with the prefix `name`.
 pub(super) fn row_range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (row_key(name, RangeId(0)), [name, &[0xff; 3]].concat())
 }

@@ -92,7 +92,6 @@ pub(super) fn replace(file: &Path, text: &[u8]) -> Result<(), StoreError> {
     rename(&temporary, file)
 }
 
-/// Durably renames a file or directory.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), StoreError> {
     fs::rename(from, to).map_err(|e| StoreError::io(to, "write", e))?;
     sync_parent(to)

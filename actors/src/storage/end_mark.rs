@@ -30,7 +30,6 @@ const FILE: &str = "store.end";
 const LINE_BYTES: usize = 49;
 const NUMBER: Range<usize> = 12..32;
 const CHECK: Range<usize> = 40..48;
-/// The minimum time between two syncs.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +59,7 @@ pub(super) struct EndMark {
 
 struct MarkFile {
     file: File,
-    /// The mark was written since the last sync began.
+    /// Whether the mark was written since the last sync began.
     dirty: AtomicBool,
     closed: AtomicBool,
 }

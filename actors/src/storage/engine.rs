@@ -42,14 +42,13 @@ const MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 const CACHE_BYTES: u64 = 32 * 1024 * 1024;
 /// Total journal size that forces a flush. Limits the recovery time.
 const JOURNAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
-/// Poll interval while waiting for the engine to become idle.
 const IDLE_POLL_EVERY: Duration = Duration::from_millis(20);
 /// Consecutive idle polls required, because a compaction starts shortly after a flush.
 const IDLE_POLLS: u32 = 10;
-/// Polls before giving up. An engine that stays busy compacts, and so frees space, anyway.
+/// Polls before the wait times out. An engine that stays busy is already freeing space.
 const IDLE_POLLS_MAX: u32 = 1_500;
-/// A start immediately repeats failed background work, so a permanent failure shows within this
-/// time.
+/// A start immediately repeats failed background work, so a permanent failure recurs within this
+/// time after the start.
 const PROBATION: Duration = Duration::from_secs(60);
 /// Row key of the layout version. The row also shows that the store was created completely.
 const LAYOUT: &[u8] = b"\x00layout";
@@ -62,7 +61,7 @@ pub(super) struct Engine {
     database: Database,
     path: PathBuf,
     checkpoint: AtomicU64,
-    /// Serializes batches, so that the commit numbers in the journals form a chain.
+    /// Serializes batches, so that each one in the journals names its predecessor's number.
     write_lock: Mutex<()>,
     /// The last result of [`Engine::measure_size`].
     size_on_disk: AtomicU64,
@@ -118,7 +117,7 @@ impl Engine {
         }
         manifest::check(path)?;
         let mut engine = Engine::open_database(path)?;
-        // With 0 the whole log is replayed, which is harmless.
+        // If the checkpoint is unreadable, 0 replays the whole log, which is harmless.
         let checkpoint = engine.get(LAST_COMMIT).and_then(|row| engine.number_of(row));
         *engine.checkpoint.get_mut() = checkpoint.unwrap_or(0);
         gaps += u64::from(engine.check_table_files(scan.first()).is_err());
@@ -130,7 +129,8 @@ impl Engine {
     /// from that number to the 0. Without this proof the number stays 0, and the store counts as
     /// damaged.
     ///
-    /// A log that continues from commit 0 needs no repair: that release has opened the store since.
+    /// A log that continues from commit 0 needs no repair: the older release has reopened the
+    /// store.
     fn repair_zeroed_number(&self, scan: &journal::JournalScan) -> Result<(), StoreError> {
         let Some(number) = scan.zeroed().filter(|_| self.checkpoint() == 0) else { return Ok(()) };
         log::info!(
@@ -188,7 +188,7 @@ impl Engine {
         engine_error(&self.path, doing, error)
     }
 
-    /// The error for any operation after a failure.
+    /// Returns the error that every operation gets after a failure.
     pub(super) fn failed(&self) -> StoreError {
         StoreError::Failed { path: self.path.clone() }
     }
@@ -215,7 +215,7 @@ impl Engine {
         Ok(numbers.map_or(0, |(number, _)| number))
     }
 
-    /// The engine durably has all commits up to this number.
+    /// Returns the last commit that the engine holds durably.
     pub(super) fn checkpoint(&self) -> u64 {
         self.checkpoint.load(Ordering::SeqCst)
     }
@@ -254,8 +254,8 @@ impl Engine {
         self.database.persist(PersistMode::SyncData).map_err(|e| self.error("write", e))
     }
 
-    /// Fails if a background flush or compaction has failed. fjall reports that only to a write, so
-    /// this makes an empty one. Blocks like [`Engine::measure_size`].
+    /// Fails if a background flush or compaction has failed. fjall reports such failures only to
+    /// writes, so this makes an empty write. Blocks like [`Engine::measure_size`].
     pub(super) fn check(&self) -> Result<(), StoreError> {
         self.database.persist(PersistMode::Buffer).map_err(|e| self.error("write", e))
     }
@@ -264,7 +264,6 @@ impl Engine {
         self.database.snapshot()
     }
 
-    /// Iterates over a snapshot's rows in `first..end`.
     pub(super) fn range(
         &self,
         snapshot: &Snapshot,
@@ -274,15 +273,16 @@ impl Engine {
         rows.map(|row| row.into_inner().map_err(|e| self.error("read", e)))
     }
 
-    /// Checks that the table files reach the first commit in the journals. Otherwise a journal with
-    /// unflushed commits is missing.
+    /// Checks that the table files hold all commits before the first one in the journals. Otherwise
+    /// a journal with unflushed commits is missing.
     fn check_table_files(&self, first: Option<journal::FirstBatch>) -> Result<(), StoreError> {
         let Some(first) = first else { return Ok(()) };
         let tree = &self.rows.tree;
         let flushed = tree.get_highest_persisted_seqno().map_or(0, |newest| newest + 1);
         let row = tree.get(LAST_COMMIT, flushed.max(first.sequence));
         let row = row.map_err(|e| self.error("read", e.into()))?;
-        // A stored 0 proves nothing (see `repair_zeroed_number`), but flushes are in order.
+        // An older release may have stored the number 0 (see `repair_zeroed_number`). Flushes are
+        // in order, so table files that overlap the journals also prove that nothing is missing.
         let overlaps = row.is_some() && flushed > first.sequence;
         let number = self.number_of(row)?;
         if number >= first.before || number == 0 && overlaps {
@@ -329,7 +329,7 @@ impl Engine {
         false
     }
 
-    /// Size of all live rows, which is what a major compaction would leave.
+    /// Returns the size of all live rows, which is what a major compaction would leave.
     fn row_bytes(&self) -> Result<u64, StoreError> {
         let mut bytes = 0;
         for entry in self.database.snapshot().iter(&self.rows) {
@@ -368,7 +368,7 @@ impl Engine {
 
 #[cfg(test)]
 impl Engine {
-    /// The error for a background failure in an engine that has run for [`PROBATION`].
+    /// Returns the error of a background failure, as if the engine had run for [`PROBATION`].
     pub(super) fn background_error_after_probation(&mut self) -> StoreError {
         self.opened -= PROBATION;
         self.error("write", fjall::Error::Poisoned)
@@ -385,14 +385,14 @@ impl Engine {
     }
 }
 
-/// Whether a full disk may have caused a background failure; fjall does not report the cause. The
-/// disk may have been full only briefly, so an engine that has run for a while always gets a
-/// restart.
+/// Whether to restart after a background failure, because a full disk may have caused it; fjall
+/// does not report the cause. The disk may have been full only briefly, so an engine older than
+/// `PROBATION` always restarts.
 pub(super) fn should_restart(age: Duration, disk: &DiskUsage) -> bool {
     age >= PROBATION || Headroom::Ample.after(disk).is_short()
 }
 
-/// The engine's journals, oldest first.
+/// Lists the engine's journals, oldest first.
 fn journals(path: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let journals =
         journal_rewrite::journals(path).map_err(|e| engine_error(path, "open", e.into()))?;
@@ -403,7 +403,7 @@ fn journals(path: &Path) -> Result<Vec<PathBuf>, StoreError> {
     Ok(journals)
 }
 
-/// Checks for commits that fjall would silently drop.
+/// Fails if the journals contain commits that fjall would silently drop.
 fn check_journals(path: &Path, logged: bool) -> Result<journal::JournalScan, StoreError> {
     let journals = journals(path)?;
     let mut scan = journal::JournalScan::default();
@@ -418,7 +418,6 @@ fn check_journals(path: &Path, logged: bool) -> Result<journal::JournalScan, Sto
     Ok(scan)
 }
 
-/// Classifies a fjall error as corruption, an I/O error, or another engine error.
 fn engine_error(path: &Path, doing: &'static str, error: fjall::Error) -> StoreError {
     let reason = format!("{error:?}");
     match error {

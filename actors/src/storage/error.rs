@@ -20,7 +20,7 @@ pub enum StoreError {
     },
     /// The directory belongs to another node, cluster or strategy.
     Foreign {
-        /// The identity file.
+        /// The path of the identity file.
         path: PathBuf,
         /// The name of the setting that differs.
         what: &'static str,
@@ -31,7 +31,7 @@ pub enum StoreError {
     },
     /// The directory has records but no identity file.
     Unclaimed { path: PathBuf },
-    /// Written by a newer release.
+    /// The data was written by a newer release.
     TooNew { path: PathBuf, format: u32 },
     /// Stored data is damaged or missing.
     Corrupt { path: PathBuf, what: String },
@@ -45,7 +45,7 @@ pub enum StoreError {
     NoSpace {
         /// The journal or commit log that must be rewritten.
         path: PathBuf,
-        /// The space that this needs.
+        /// The free space that the rewrite needs.
         bytes: u64,
     },
     /// An engine error that is neither corruption nor an I/O error.
@@ -68,7 +68,7 @@ impl StoreError {
         StoreError::Corrupt { path: path.into(), what: what.into() }
     }
 
-    /// Clones the error if its kind decides how the node stops.
+    /// Clones the errors that affect how the node stops. Returns `None` for the others.
     pub(super) fn duplicate(&self) -> Option<StoreError> {
         Some(match self {
             StoreError::Io { path, doing, source } => {
@@ -80,7 +80,7 @@ impl StoreError {
         })
     }
 
-    /// The message without the remedy, for damage that the node handles automatically.
+    /// Returns the message without the remedy, for damage that the node handles automatically.
     #[must_use]
     pub fn finding(&self) -> String {
         match self {
@@ -89,7 +89,7 @@ impl StoreError {
         }
     }
 
-    /// Free bytes needed before a retry, or `None` if a full disk is not the cause.
+    /// Returns the free bytes that a retry needs, or `None` if a full disk is not the cause.
     #[must_use]
     pub fn space_needed(&self) -> Option<u64> {
         match self {

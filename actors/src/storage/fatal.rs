@@ -29,7 +29,7 @@ impl Fatal {
     }
 
     /// Stops the node after a store error. Corruption is recorded, so that the next start sets the
-    /// store aside and becomes a learner. After a full disk the node restarts.
+    /// store aside and the node becomes a learner. After a full disk the node restarts.
     pub fn store(&self, error: &StoreError) {
         if error.space_needed().is_some() {
             log::error!("{error}; this node stops, and restarts when the disk has space");
@@ -44,8 +44,8 @@ impl Fatal {
         self.stop(&error.to_string());
     }
 
-    /// Restarts the node as a learner, because `peer` has shown that its data directory is an older
-    /// copy.
+    /// Restarts the node as a learner, because `peer` has shown that this node's data directory is
+    /// an older copy.
     pub fn report_older_copy(&self, peer: NodeId, past: PeerRecollection) {
         let why = format!(
             "this data directory is an older copy: node {peer} remembers a later life of \

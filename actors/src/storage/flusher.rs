@@ -41,7 +41,7 @@ pub(super) struct FlushState {
     pub(super) memtables: RwLock<Memtables>,
     work: Mutex<FlushWork>,
     changed: Condvar,
-    /// After a failure the engine may lack rows until the next start replays the log.
+    /// Whether the flusher has failed. The engine may then lack rows until the next start.
     failed: AtomicBool,
 }
 
@@ -50,12 +50,11 @@ struct FlushWork {
     /// A sealed memtable, and the segment that keeps it durable until its flush.
     closed_segment: Option<(Arc<Memtable>, ClosedSegment)>,
     flushing: bool,
-    /// A segment to create.
     requested: Option<SegmentPath>,
-    /// A segment has been requested and is not ready yet.
+    /// Whether a segment has been requested and is not ready yet.
     creating: bool,
     spare: Option<SpareSegment>,
-    /// A commit is stalled until the log can rotate.
+    /// Whether a commit is stalled until the log can rotate.
     stalled: bool,
     failure: Option<StoreError>,
     listener: Option<FailureListener>,
@@ -168,8 +167,8 @@ impl FlushState {
         self.work.lock().listener = Some(listener);
     }
 
-    /// Throttles preallocation. Returns false if it should end early, because the store is closing
-    /// or a commit is waiting for the segment.
+    /// Throttles preallocation. Returns false if preallocation should end early, because the store
+    /// is closing or a commit is waiting for the segment.
     fn pause(&self) -> bool {
         let mut work = self.work.lock();
         let is_urgent = |work: &FlushWork| work.closed || work.stalled;
@@ -222,7 +221,7 @@ impl FlushState {
             {
                 break spare;
             }
-            // Stall only at twice the limit.
+            // A commit stalls only once the segment or the memtable has twice its size limit.
             if log.written() < 2 * SEGMENT_BYTES && bytes < 2 * MEMTABLE_BYTES {
                 return Ok(false);
             }

@@ -53,7 +53,7 @@ pub struct Identity {
     durability: Durability,
     new: bool,
     was_clean: bool,
-    /// This incarnation has found that the directory is an older copy.
+    /// Whether this incarnation has found that the directory is an older copy.
     rolled_back: bool,
 }
 
@@ -81,7 +81,7 @@ impl Identity {
         } else if file.incarnations.is_empty() && !new {
             file.incarnations.begin(before);
         }
-        // Commits that an earlier incarnation left unsynced stay so until `synced` is called.
+        // An earlier incarnation's unsynced commits count as unsynced until `synced` is called.
         file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
         let was_clean = std::mem::replace(&mut file.clean, false);
         file.boot.clone_from(&expected.boot);
@@ -122,25 +122,25 @@ impl Identity {
         NodeId(self.file.node)
     }
 
-    /// The current incarnation, which exceeds all earlier ones.
+    /// Returns the current incarnation, which exceeds all earlier ones.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
         self.file.incarnation
     }
 
-    /// Whether the peers have admitted this store. Only then does its empty state count as a vote.
+    /// Whether the peers have admitted this store. Only then may the node vote with an empty store.
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.file.member
     }
 
-    /// The reason why the node must catch up before it votes, if it must.
+    /// Returns the reason why the node is a learner, or `None` if it is not one.
     #[must_use]
     pub fn learner(&self) -> Option<&str> {
         self.file.learner.as_deref()
     }
 
-    /// The description of damage in a store that has not been set aside yet.
+    /// Describes the store's damage, if it is damaged and has not been set aside yet.
     #[must_use]
     pub fn damaged(&self) -> Option<&str> {
         self.file.damaged.as_deref()
@@ -161,8 +161,8 @@ impl Identity {
     #[must_use]
     pub fn has_forgotten(&self, past: PeerRecollection, commits: u64) -> bool {
         let file = &self.file;
-        // A learner that has not begun will copy everything anyway. It only needs a store id and an
-        // incarnation that its peers accept.
+        // A learner that has not begun to catch up will copy everything anyway. It only needs a
+        // store id and an incarnation that its peers accept.
         let copies_all = file.learner.is_some() && !file.begun;
         self.rolled_back
             || past.replaced
@@ -170,7 +170,7 @@ impl Identity {
             || !copies_all && file.incarnations.is_rolled_back(past, commits)
     }
 
-    /// Records that the peers have admitted this store.
+    /// Marks the store as admitted by the peers.
     pub fn admit(&mut self) -> Result<(), StoreError> {
         self.change(|file| file.member = true)
     }
@@ -190,7 +190,7 @@ impl Identity {
         self.file.learner.is_some() && self.file.begun
     }
 
-    /// Records that the store no longer holds state that the loss may have made stale.
+    /// Persists that the learner has dropped all state that its data loss may have made stale.
     pub fn begin_learning(&mut self) -> Result<(), StoreError> {
         self.change(|file| file.begun = true)
     }
@@ -216,23 +216,23 @@ impl Identity {
         })
     }
 
-    /// The newest data format version that all nodes are known to support.
+    /// Returns the newest data format version that all nodes are known to support.
     #[must_use]
     pub fn data_format(&self) -> u32 {
         self.file.contents
     }
 
-    /// Records that all nodes support this data format version.
+    /// Persists that all nodes support this data format version.
     pub fn allow_data_format(&mut self, version: u32) -> Result<(), StoreError> {
         self.change(|file| file.contents = file.contents.max(version))
     }
 
-    /// Records that the store has an end mark from now on.
+    /// Persists that the store has an end mark from now on.
     pub fn enable_end_mark(&mut self) -> Result<(), StoreError> {
         self.change(|file| file.marked = true)
     }
 
-    /// Records that catch-up is complete and durable. This also admits the node.
+    /// Makes the learner an admitted member, once its catch-up is complete and durable.
     pub fn end_learning(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
             file.learner = None;
@@ -240,12 +240,12 @@ impl Identity {
         })
     }
 
-    /// Records damage. The next start sets the store aside and becomes a learner.
+    /// Marks the store as damaged. The next start sets it aside, and the node becomes a learner.
     pub fn mark_damaged(&mut self, what: &str) -> Result<(), StoreError> {
         self.change(|file| file.damaged = Some(what.to_owned()))
     }
 
-    /// Records that the damaged store was set aside, and makes the node a learner.
+    /// Clears the damage mark after the store was set aside, and makes the node a learner.
     pub(super) fn damage_set_aside(&mut self, why: String) -> Result<(), StoreError> {
         self.change(|file| {
             file.damaged = None;
@@ -253,13 +253,13 @@ impl Identity {
         })
     }
 
-    /// Records that the commits of all earlier incarnations are synced.
+    /// Persists that the commits of all earlier incarnations are synced.
     pub fn synced(&mut self) -> Result<(), StoreError> {
         let unsynced = self.durability == Durability::Os;
         self.change(|file| file.unsynced = unsynced)
     }
 
-    /// Records a clean shutdown. Call this only after the last commit and
+    /// Marks the shutdown as clean. Call this only after the last commit and
     /// [`settle`](super::Store::settle).
     pub fn stop_clean(&mut self) -> Result<(), StoreError> {
         self.change(|file| {
@@ -268,7 +268,7 @@ impl Identity {
         })
     }
 
-    /// Records a peer's store id and incarnation. Writes nothing if they are known.
+    /// Persists a peer's store id and incarnation, unless they are already known.
     pub fn meet(&mut self, peer: NodeId, store: u64, incarnation: u64) -> Result<(), StoreError> {
         let mut incarnations =
             self.peer(peer).unwrap_or_else(|| PeerIncarnations::new(store, incarnation));
@@ -280,7 +280,7 @@ impl Identity {
         })
     }
 
-    /// Records that this directory is an older copy. The next start is a learner with a new store
+    /// Marks this directory as an older copy. The node next starts as a learner with a new store
     /// id, because peers no longer accept the current one.
     pub fn report_older_copy(
         &mut self,
@@ -339,7 +339,7 @@ fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
 pub(super) fn record_loss(file: &mut IdentityFile, why: &str) {
     file.learner = Some(why.to_owned());
     file.begun = false;
-    // What peers remember of earlier incarnations is no longer comparable.
+    // After a loss, earlier incarnations cannot be compared with what peers remember of them.
     file.incarnations = Incarnations::default();
 }
 
@@ -357,11 +357,11 @@ fn check_owner(
     };
     differs("node", file.node.to_string(), expected.node.to_string())?;
     differs("strategy", file.strategy.clone(), expected.strategy.clone())?;
-    // Checked last: the digest covers the strategy, whose message is clearer.
+    // Checked last: a different strategy also changes the digest, but has a clearer error.
     differs("cluster", file.cluster.to_string(), Hex(expected.cluster).to_string())
 }
 
-/// The host's boot id. It is empty if unavailable, and every start then counts as a reboot.
+/// Returns the host's boot id, or "" if unavailable. Every start then counts as a reboot.
 #[must_use]
 pub fn boot_id() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();

@@ -19,13 +19,14 @@ use std::{
 const FILE: &str = "identity.toml";
 /// The first line. It is part of the format and must match exactly.
 const HEADING: &str = "# Written by this node at every start. Changed by hand it is refused.\n";
-/// Starts the second line, which holds the CRC-32 of everything below it.
+/// The prefix of the second line, which holds the CRC-32 of everything below that line.
 const CHECK: &str = "# check ";
-/// The format while a node runs. It locks out older releases, which would ignore the commit log.
+/// The format version while a node runs. It locks out older releases, which would ignore the commit
+/// log.
 pub(super) const FORMAT: u32 = 3;
-/// The format after a clean shutdown, when the engine has every commit.
+/// The format version after a clean shutdown, when the engine has every commit.
 pub(super) const FORMAT_CLEAN: u32 = 1;
-/// Read limit, far above what the largest cluster needs.
+/// The limit on the bytes read from the file, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The content of the file. Its serialized field names must not change.
@@ -72,7 +73,7 @@ pub(super) struct Peer {
     pub(super) node: u32,
     pub(super) store: Hex,
     pub(super) incarnation: u64,
-    /// The peer's latest store id. Absent in files that recorded only its first one.
+    /// The peer's latest store id. Absent in older files, which have only its first store id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     latest: Option<Hex>,
     #[serde(default, rename = "life")]
@@ -158,7 +159,6 @@ impl MemoryIdentity {
         MemoryIdentity { store, text: Arc::default() }
     }
 
-    /// Returns an independent copy.
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> MemoryIdentity {
         let text = self.text.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -178,7 +178,6 @@ impl MemoryIdentity {
         })
     }
 
-    /// Whether the node is a member and not a learner.
     #[cfg(feature = "harness")]
     pub(crate) fn votes(&self) -> bool {
         let content = IdentityLocation::Memory(self.clone()).load().ok().flatten();
@@ -210,7 +209,6 @@ impl IdentityLocation {
         }
     }
 
-    /// Returns `None` if there is no file.
     pub(super) fn load(&self) -> Result<Option<IdentityFile>, StoreError> {
         let path = self.path();
         let text = match self {
@@ -273,7 +271,6 @@ fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError> {
     toml::from_str(body).map_err(unreadable)
 }
 
-/// A random nonzero id.
 fn random_id() -> Result<u64, StoreError> {
     let source = Path::new("/dev/urandom");
     let mut bytes = [0; 8];

@@ -63,8 +63,8 @@ pub(super) struct JournalScan {
 }
 
 impl JournalScan {
-    /// Checks the next journal, and describes any commits that are missing in or before it. With
-    /// `may_break`, damage truncates the journal instead, because the commit log has the rest.
+    /// Checks the next journal, and returns a message if commits are missing in or before it. With
+    /// `may_break`, a damaged journal is truncated instead, because the commit log has the rest.
     pub(super) fn read(&mut self, journal: &Path, may_break: bool) -> io::Result<Option<String>> {
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, File::open(journal)?);
         let (mut good, mut newest) = (0, None);
@@ -103,7 +103,7 @@ impl JournalScan {
         self.first
     }
 
-    /// The number of the last commit, if the batches after it have the number 0.
+    /// Returns the last nonzero commit number, if the newest batch has the number 0.
     pub(super) fn zeroed(&self) -> Option<u64> {
         self.last_nonzero.filter(|_| self.last == Some(0))
     }
@@ -171,7 +171,6 @@ fn add(reader: &mut BufReader<File>, mut rest: u64, sum: &mut Xxh3) -> io::Resul
     Ok(true)
 }
 
-/// Reads `N` bytes. Returns `None` if the file ends first.
 fn take<const N: usize>(reader: &mut impl Read) -> io::Result<Option<[u8; N]>> {
     let mut bytes = [0; N];
     match reader.read_exact(&mut bytes) {
@@ -188,7 +187,7 @@ enum JournalTail {
     Nothing,
     /// Data without the end of a batch: a torn write.
     Torn,
-    /// The end of a batch.
+    /// Data that contains the end of a batch, so the damage is not a torn write.
     Commits,
 }
 

@@ -39,7 +39,7 @@ fn check_keyspace(keyspace: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// A missing file is corruption. Other I/O errors do not imply that data was lost.
+/// Maps a missing file to corruption. Other I/O errors do not imply that data was lost.
 fn read_error(path: &Path, error: io::Error) -> StoreError {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {

@@ -15,7 +15,7 @@ use std::{hash::BuildHasher, iter, sync::Arc};
 /// A row's value, or `None` if the row is removed.
 pub(super) type RowState = Option<UserValue>;
 
-/// Approximate overhead per row.
+/// Approximate memory overhead per row.
 const ROW_BYTES: usize = 96;
 /// Spare capacity per row, so that a slightly longer value can overwrite it in place.
 const SPARE_BYTES: usize = 16;
@@ -179,7 +179,7 @@ impl Memtables {
     }
 }
 
-/// Merges sorted memtable rows with the engine's rows, which they shadow.
+/// Merges sorted memtable rows with the engine's rows. For equal keys the memtable row wins.
 pub(super) fn merge<E>(
     newer: Vec<MemtableRow>,
     engine: impl Iterator<Item = Result<(UserKey, UserValue), E>>,

@@ -130,13 +130,13 @@ pub trait Store: Send + Sync + 'static {
     /// Reads the metadata. Fields that were never committed are 0.
     fn meta(&self) -> Result<Meta, StoreError>;
 
-    /// The number of the last commit, or 0. Each non-empty commit stores a number above all earlier
-    /// ones, even across restarts. A lower number than before therefore reveals lost commits or an
-    /// older copy.
+    /// Returns the number of the last commit, or 0. Each non-empty commit stores a number above all
+    /// earlier ones, even across restarts. A lower number than before therefore reveals lost
+    /// commits or an older copy.
     fn last_commit(&self) -> u64;
 
-    /// Makes the next commit's number exceed `number`, for a store that replaces one with that many
-    /// commits. This is durable only with that commit.
+    /// Makes the next commit's number exceed `number`, so that the numbers of lost commits are not
+    /// reused. The skip becomes durable only with that commit.
     fn skip_commit_numbers(&self, number: u64);
 
     fn chains(&self) -> Result<chain::StoredChains, StoreError>;
@@ -147,12 +147,12 @@ pub trait Store: Send + Sync + 'static {
         self.commit(&[], Durability::Sync)
     }
 
-    /// Approximate size on disk, or 0 if unknown. May be a second old.
+    /// Returns the approximate size on disk, or 0 if unknown. The value may be a second old.
     fn disk_bytes(&self) -> u64 {
         0
     }
 
-    /// Disk usage statistics, or zeros if unknown. Never waits for a commit.
+    /// Returns disk usage statistics, or zeros if unknown. Never waits for a commit.
     fn disk_stats(&self) -> DiskUsage {
         DiskUsage::default()
     }

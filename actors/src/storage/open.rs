@@ -17,7 +17,7 @@ use crate::settings::{Durability, SyncMethod};
 use simpledynamo_protocol::effect::Write;
 use std::path::Path;
 
-/// The engine's directory in the data directory.
+/// The name of the engine's directory within the data directory.
 pub(super) const STORE: &str = "store";
 
 pub struct NodeStore {
@@ -79,8 +79,7 @@ fn open_rows(
     let lenient = identity.learner().is_some() && !identity.has_begun_learning();
     match EngineStore::open_log(rows, lenient, method) {
         Err(damage) if damage.is_corrupt() => {
-            // Record the damage first, so that a crash while setting the store aside cannot hide
-            // it.
+            // Persist the damage first, so that a crash while the store is renamed cannot hide it.
             let what = damage.finding();
             identity.mark_damaged(&what)?;
             set_aside(identity, rows, &what)?;

@@ -20,7 +20,7 @@ use std::path::Path;
 
 /// Records are committed in batches of about this many bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// Approximate overhead per write.
+/// Approximate memory overhead per write.
 const WRITE_BYTES: usize = 128;
 
 /// The locked directory of a stopped node, ready for a restore.
@@ -34,7 +34,7 @@ pub struct Restore {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
-    /// Records that were copied, tombstones included.
+    /// The number of copied records, tombstones included.
     pub copied: u64,
     /// Records that were not copied, because the current store's record wins.
     pub superseded: u64,
@@ -63,7 +63,7 @@ impl Restore {
         let lenient = file.learner.is_some() && !file.begun;
         // Every file system supports `fdatasync`.
         let store = EngineStore::open_log(&rows, lenient, SyncMethod::Fdatasync)?;
-        // With chains a learner serves each range as soon as it has copied it.
+        // With chain replication, a learner serves each range as soon as it has copied that range.
         let joined =
             !lenient && store.chains()?.member_states.values().any(|state| state.in_sync_since > 0);
         let votes = joined || file.member && file.learner.is_none();
@@ -76,7 +76,7 @@ impl Restore {
         self.votes
     }
 
-    /// Whether the node is a learner because it set the store `name` aside, and so has not voted
+    /// Whether the node became a learner by setting the store `name` aside, and has not voted
     /// since.
     #[must_use]
     pub fn is_learner_since(&self, name: &str) -> bool {
@@ -90,7 +90,8 @@ impl Restore {
     pub fn merge(mut self, name: &str) -> Result<Restored, StoreError> {
         let (path, store, votes) = (self.dir.path().to_owned(), &self.store, self.votes);
         let mark = MarkState::read(&path)?;
-        // The merge's commits would hide a truncated log from the next start.
+        // Check the end mark now: the merge's commits would hide a truncated log from the next
+        // start.
         let intact = matches!(mark, MarkState::At(number) if number <= store.last_commit());
         if !votes || !intact {
             // The next start treats the store as it does after any other loss.

@@ -28,7 +28,7 @@ use simpledynamo_protocol::{
 
 /// The engine stores key lengths in 16 bits.
 const ENGINE_KEY_BYTES_MAX: usize = 65_535;
-/// The table byte and the position prefix.
+/// The length of the table byte and the position prefix.
 const HEADER_BYTES: usize = 9;
 /// Approximate overhead of an encoded record, to reserve memory only once.
 const OVERHEAD_BYTES: usize = 64;
@@ -36,7 +36,7 @@ const DIGEST_BYTES: usize = 32;
 /// The longest client key that is stored unabridged. It is one byte less than would fit, so that
 /// the maximum length identifies long keys.
 const WHOLE_KEY_BYTES_MAX: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - 1;
-/// The part of a long key that is in the row key.
+/// How many leading bytes of a long client key are stored in the row key.
 const LONG_KEY_HEAD_BYTES: usize = ENGINE_KEY_BYTES_MAX - HEADER_BYTES - DIGEST_BYTES;
 
 /// The table of records. Metadata is in table 0.
@@ -53,7 +53,7 @@ pub(super) const LAST_COMMIT: &[u8] = b"\x00last_commit";
 
 /// Format byte; a checksum and the record follow.
 const FORMAT_RECORD: u8 = 1;
-/// Format byte; a checksum, the length of the key's rest (u8), that rest and the record follow.
+/// Format byte; a checksum, the length of the key's suffix (u8), the suffix and the record follow.
 const FORMAT_LONG_KEY: u8 = 2;
 /// Format byte; a checksum and a big-endian u64 follow.
 const FORMAT_NUMBER: u8 = 3;
@@ -205,7 +205,7 @@ struct RecordPrefix<'a> {
     datum: BorrowedDatum<'a>,
 }
 
-/// Must mirror the order of `Datum`, because postcard identifies variants and fields by position.
+/// A borrowed `Datum`. Variants and fields must keep its order: postcard matches them by position.
 #[derive(Deserialize)]
 enum BorrowedDatum<'a> {
     Live { _value: &'a [u8], expires_at: Option<WallMillis> },
@@ -281,7 +281,7 @@ pub fn fuzz(row_key: &[u8], value: &[u8]) {
     }
 }
 
-/// The key and the value of a valid row.
+/// Returns the key and the value of a valid row, as a seed for fuzzing.
 #[doc(hidden)]
 #[must_use]
 pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {

@@ -9,8 +9,8 @@ use std::{
 /// The name of a set-aside store, without the incarnation.
 const PREFIX: &str = "store.damaged-";
 
-/// The names of the set-aside stores in a node's directory, oldest first. Empty if the directory
-/// cannot be read.
+/// Lists the names of the set-aside stores in a node's directory, oldest first. The list is empty
+/// if the directory cannot be read.
 #[must_use]
 pub fn damaged_stores(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -35,8 +35,9 @@ pub(super) fn move_aside(rows: &Path, incarnation: u64) -> Result<PathBuf, Store
     if exists(rows)? {
         directory::rename(rows, &aside)?;
     } else if let Some(newest) = rows.parent().and_then(|dir| damaged_stores(dir).pop()) {
-        // An earlier start probably crashed after the first rename. That store could also be a much
-        // older one, so its name is not returned, and restoring it needs `--force`.
+        // An earlier start probably crashed between renaming the store and its log. But `newest`
+        // could also be a much older store, so its name is not returned, and restoring it needs
+        // `--force`.
         let its_log = log_of_damaged(&rows.with_file_name(newest));
         if !exists(&its_log)? {
             log_aside = its_log;

@@ -38,7 +38,7 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The minimum time between two major compactions.
 const COMPACT_EVERY: Duration = Duration::from_secs(600);
 
-/// The minimum time between two major compactions while the disk is nearly full.
+/// Replaces `COMPACT_EVERY` while the disk is nearly full.
 const COMPACT_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 
 /// How often a small store on a nearly full disk tries to compact, even without known deletions.
@@ -97,13 +97,13 @@ impl DiskSpace {
         now
     }
 
-    /// Counts deleted bytes toward the next compaction.
+    /// Adds to the deleted bytes, which decide whether a compaction is worthwhile.
     pub fn note_deleted(&self, bytes: u64) {
         self.deleted.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Starts a compaction if it may free enough space. Deletions before the last start and the
-    /// engine's obsolete files are not counted, so a small store also tries when the disk becomes
+    /// Starts a compaction if it may free enough space. `deleted` omits deletions before the node's
+    /// start and the engine's obsolete files, so a small store also compacts when the disk becomes
     /// nearly full.
     fn compact(&self, DiskStatus { usage, headroom }: DiskStatus, becomes_short: bool) {
         let (short, deleted) = (headroom.is_short(), self.deleted.load(Ordering::Relaxed));

@@ -27,7 +27,7 @@ use std::{
 pub enum CommitFault {
     /// The batch never reached the disk.
     Lost,
-    /// The batch appears after the restart.
+    /// The batch reached the disk, and becomes visible after the restart.
     Kept,
 }
 
@@ -54,12 +54,12 @@ struct Disk {
     /// The next commit's number must exceed this one. A crash resets it.
     above: u64,
     chains: chain::StoredChains,
-    /// Undo records of the most recent commits, synced or not, with one entry per commit.
+    /// The undo information of each recent commit, synced or not.
     tail: VecDeque<Vec<Undo>>,
-    /// Undo records of all unsynced commits.
+    /// The undo information of all unsynced commits.
     unsynced: Vec<Undo>,
     fault: Option<CommitFault>,
-    /// A failed batch that appears after the crash.
+    /// A batch whose commit failed, but which becomes visible after the crash.
     hidden: Vec<Write>,
     failed: bool,
 }
@@ -75,7 +75,6 @@ impl VolatileStore {
         VolatileStore::default()
     }
 
-    /// Returns an independent copy.
     #[cfg(feature = "harness")]
     pub(crate) fn copy(&self) -> VolatileStore {
         VolatileStore { disk: Arc::new(Mutex::new(self.disk().clone())) }

@@ -14,9 +14,8 @@ use tokio::time::{MissedTickBehavior, interval};
 
 const GROUP: &str = "server";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of entries that `ACL LOG` returns by default.
 const DEFAULT_COUNT: usize = 10;
-/// The default and maximum password size of `ACL GENPASS`.
+/// The default and the maximum password size of `ACL GENPASS`.
 const PASSWORD_BITS: (i64, i64) = (256, 4096);
 
 pub(super) const COMMANDS: &[Spec] =

@@ -55,7 +55,7 @@ fn command_help(_: &mut Call<'_>) -> Result<Action, Failure> {
 
 /// Returns the specs of the named commands, or all specs if no name is given.
 fn selected_specs(call: &Call<'_>) -> Result<impl Iterator<Item = Option<&'static Spec>>, Failure> {
-    /// Limits the reply, which is far longer than the names. The table has fewer entries.
+    /// Limits the size of the reply. The command table has fewer entries than this.
     const NAMES_MAX: usize = 1_024;
     let specs: Vec<_> = match call.args.get(2..).unwrap_or_default() {
         [] => call.shared.table.commands().iter().copied().map(Some).collect(),
@@ -92,8 +92,8 @@ fn names(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
 }
 
-/// The `COMMAND INFO` entry: name, arity, flags, first key, last key, step, ACL categories, tips,
-/// key specifications, subcommands.
+/// Builds the `COMMAND INFO` entry: name, arity, flags, first key, last key, step, ACL categories,
+/// tips, key specifications, subcommands.
 fn info(spec: &Spec) -> Frame {
     let (first, last, step) = spec.keys;
     let status = |text: &&'static str| Frame::Status((*text).into());

@@ -104,7 +104,7 @@ const INERT_SETTINGS: &[(&str, &str)] = &[
     ("zset-max-ziplist-value", "64"),
 ];
 
-/// The settings that cannot change at run time.
+/// Returns the settings that cannot change at run time, with their values.
 fn fixed(shared: &Shared) -> Vec<(&'static str, String)> {
     let limits = &shared.settings.limits;
     vec![

@@ -77,7 +77,7 @@ fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failu
     Ok(())
 }
 
-/// Applies all options or none.
+/// Handles `HELLO`, applying all its options or none.
 fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (mut protocol, mut login, mut name) = (call.session.protocol, None, None);
     if let [_, version, options @ ..] = call.args {

@@ -13,7 +13,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::message::status::FORMAT_COLLECTIONS;
 
-/// The handler of every data command. `spec` is its entry in the data package's table.
+/// Handles every data command. `spec` is the command's entry in the data package's table.
 pub(crate) fn call(
     call: &mut Call<'_>,
     spec: &CommandSpec<CommandHandler>,

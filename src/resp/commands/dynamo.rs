@@ -171,7 +171,6 @@ fn task(work: impl Future<Output = Result<Frame, Failure>> + 'static) -> Action 
     Action::Task(Box::pin(async move { work.await.unwrap_or_else(Frame::Error) }))
 }
 
-/// A map reply with a size limit.
 struct MapReply {
     pairs: Vec<(Frame, Frame)>,
     bytes: usize,

@@ -75,7 +75,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// Identifies this incarnation of the node, in 40 hexadecimal digits as in Redis.
+/// Returns an id of this incarnation of the node, in 40 hexadecimal digits as in Redis.
 fn run_id(status: &Status) -> String {
     format!("{:016x}{:024x}", status.store, status.incarnation)
 }

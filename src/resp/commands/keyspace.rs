@@ -11,7 +11,6 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 
-/// The page size for listing all keys.
 const PAGE_ROWS: u32 = 1_000;
 /// The cap on the `COUNT` of `SCAN`, which is only a hint.
 const SCAN_ROWS_MAX: u32 = 10_000;
@@ -275,7 +274,7 @@ fn flush(call: &mut Call<'_>, only: Option<Database>) -> Result<Action, Failure>
     })))
 }
 
-/// Deletes keys page by page. An error concerns the last page only.
+/// Deletes keys page by page. After an error, the keys of earlier pages stay deleted.
 async fn delete_all(
     executor: &Executor,
     only: Option<Database>,
@@ -292,8 +291,8 @@ async fn delete_all(
     Ok(())
 }
 
-/// Refused: a swap would have to move every key of both databases, and clients of other nodes would
-/// see it half done.
+/// Refuses `SWAPDB`: a swap would have to move every key of both databases, and clients of other
+/// nodes would see it half done.
 fn swap(_: &mut Call<'_>) -> Result<Action, Failure> {
     Err("ERR SWAPDB is not supported: have clients SELECT the other database instead".into())
 }

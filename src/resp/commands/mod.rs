@@ -36,8 +36,7 @@ use simpledynamo_data::{common::args, dispatch::table, frame::Frame};
 use spec::CommandTable;
 use std::sync::LazyLock;
 
-/// The Redis version whose commands and replies this server implements. Clients enable features by
-/// it.
+/// The Redis version that this server implements. Clients use it to decide which features exist.
 const REDIS_VERSION: &str = "7.2.0";
 
 /// The data commands. Names that contain `|` are internal.

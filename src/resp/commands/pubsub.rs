@@ -112,7 +112,7 @@ fn unsubscribe(call: &mut Call<'_>, kind: Subscription) -> Result<Action, Failur
     Ok(Action::Reply(Frame::Several(replies)))
 }
 
-/// The count in a subscription reply. As in Redis, channels and patterns count together.
+/// Returns the count for a subscription reply. As in Redis, channels and patterns count together.
 fn subscription_count(inbox: &Inbox, kind: Subscription) -> Frame {
     let (channels, patterns, shards) = inbox.subscription_counts();
     Frame::length(if kind == Subscription::Shard { shards } else { channels + patterns })
@@ -190,7 +190,7 @@ pub(crate) fn subscribed_error(name: &str) -> Failure {
     .into()
 }
 
-/// The reply to `PING` on a subscribed RESP2 connection.
+/// Returns the reply to `PING` on a subscribed RESP2 connection.
 pub(super) fn pong(args: &[Bytes]) -> Frame {
     let message =
         args.get(1).map_or_else(|| Frame::text(""), |message| Frame::text(args::text(message)));

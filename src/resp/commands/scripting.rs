@@ -13,7 +13,7 @@ use simpledynamo_data::{
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
-/// The limit on the patterns that one script may list keys for. It equals the limit on its keys.
+/// The limit on the key listings of one script, one per pattern. It equals the limit on its keys.
 const LISTINGS_MAX: usize = 1_024;
 /// The memory limit for the key listings of one script.
 const LISTED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -61,7 +61,7 @@ pub(super) fn with_text(call: &Call<'_>) -> Result<Option<Vec<Bytes>>, Failure> 
     resolve(call).map(|(args, _)| Some(args))
 }
 
-/// Returns the `EVAL` for an `EVALSHA`, and whether the script may list keys.
+/// Rewrites an `EVALSHA` as an `EVAL`. Also returns whether the script may call `KEYS` or `SCAN`.
 fn resolve(call: &Call<'_>) -> Result<(Vec<Bytes>, bool), Failure> {
     let eval = if call.spec.name == "evalsha" { "EVAL" } else { "EVAL_RO" };
     let cached = call.args.get(1).and_then(|name| call.shared.scripts.get(name));

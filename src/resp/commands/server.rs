@@ -29,9 +29,8 @@ fn time(_: &mut Call<'_>) -> Result<Action, Failure> {
     Ok(Action::Reply(Frame::Array(vec![part(now / 1_000), part(now % 1_000 * 1_000)])))
 }
 
-/// Never waits for replicas: every acknowledged write is already durable on a write quorum. One
-/// node of the quorum counts as Redis's master. The reply never promises more, whatever the
-/// timeout.
+/// Replies with the write quorum minus one node, which counts as Redis's master. Never waits,
+/// whatever the timeout: every acknowledged write is already durable on a write quorum.
 fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, replicas, millis] = call.args else { return Err(call.wrong_arguments()) };
     args::need_integer(replicas)?;

@@ -90,7 +90,8 @@ impl Executor {
         Ok(weighed)
     }
 
-    /// Yields the value of each pattern for each element, in order, with limited concurrency.
+    /// Yields the value of each `BY` or `GET` pattern for each element, in order, with limited
+    /// concurrency.
     fn look_up<'a>(
         &self,
         patterns: impl Iterator<Item = &'a [u8]> + Clone + 'a,

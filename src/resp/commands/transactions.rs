@@ -132,7 +132,7 @@ fn exec(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
-/// Returns the database if the command is a valid `SELECT`.
+/// Returns the selected database if the command is a valid `SELECT`.
 fn selects(command: &[Bytes]) -> Option<Database> {
     match command {
         [name, raw] if args::is(name, "SELECT") => Database::parse(raw).ok(),
@@ -159,7 +159,7 @@ async fn execute(
     if commands.is_empty() && watched.is_empty() {
         return Frame::Array(Vec::new());
     }
-    // After this long a tombstone may have been collected, which restarts the key's versions.
+    // Abort after a long watch: a tombstone may have been collected, which resets a key's version.
     let age = executor.shared.clock.now().steady.saturating_sub(set.since.get());
     if !watched.is_empty() && Duration::from_millis(age) > executor.shared.node.tombstone_grace / 2
     {
@@ -194,7 +194,7 @@ fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 impl WatchSet {
-    /// Reads and adds the keys that are not watched yet.
+    /// Adds the keys that are not watched yet, with their current versions.
     async fn add(&self, executor: &Executor, mut names: Vec<Bytes>) -> Result<(), Failure> {
         let database = Some(executor.database);
         names.sort_unstable();

@@ -1,11 +1,11 @@
 //! Client connections: the event loop of one connection, from accept to close.
 //!
-//! Each iteration, or turn, starts the buffered commands as far as their replies have space, and
-//! sends all finished replies together. It then waits for a reply or for socket readiness. A
+//! Each iteration, or turn, starts the buffered commands while there is space for their replies,
+//! and sends all finished replies together. It then waits for a reply or for socket readiness. A
 //! connection is not read while its pipeline or its output is full, so TCP applies backpressure.
 //!
-//! No command starts behind a blocking command. The socket is still read meanwhile to detect a
-//! close, because a closed connection must not be given an element.
+//! Commands after a blocking command wait until it ends. The socket is still read meanwhile to
+//! detect a close, because a closed connection must not pop an element.
 //!
 //! Every wait is cancel-safe, so a stopping node can interrupt any of them.
 
@@ -39,8 +39,8 @@ use tokio::{net::TcpStream, task::JoinSet, time::Instant};
 const STOP_GRACE: Duration = Duration::from_secs(3);
 /// How many maximum-size values one command may carry. This limits the memory of a large `MSET`.
 const VALUES_PER_COMMAND: usize = 16;
-/// The limit on the partially received commands of all connections, in maximum-size commands. Above
-/// it, a client that extends a large command is disconnected.
+/// The partially received commands of all connections may total this many maximum-size commands.
+/// Above that, a client that sends more of a large command is disconnected.
 const UNFINISHED_COMMANDS: usize = 16;
 /// How many commands a connection starts before it yields to other connections.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -65,13 +65,12 @@ struct Client {
     postponed: Option<(Request, Blocked)>,
     /// Whether the last command of the pipeline is a blocking command.
     blocking: bool,
-    /// Whether the pipeline must be empty before the next command: its last command blocks, or may
-    /// have a reply of the largest size.
+    /// Whether the next command must wait for an empty pipeline, because the last command blocks or
+    /// may have a very large reply.
     draining: bool,
-    /// Whether reading ahead has found the end of the input.
+    /// Whether the end of the input was read while a blocking command was running.
     input_closed: bool,
     needs_input: bool,
-    /// Whether the connection accepts no more commands.
     closing: bool,
     closed_by_server: bool,
     /// Commands started since the connection last yielded.
@@ -220,7 +219,7 @@ impl Client {
         let postponed = self.postponed.is_some();
         tokio::select! {
             biased;
-            // First, so that a close is seen before a blocked command makes an attempt.
+            // Polled first, so that a close is seen before a blocked command tries to pop.
             ready = socket.readable(), if reads_ahead => {
                 ready?;
                 self.read()?;
@@ -254,7 +253,7 @@ impl Client {
             return false;
         }
         if !self.blocking {
-            // A pause must hold a bulk writer back, not fill the buffer for unfinished commands.
+            // During `CLIENT PAUSE`, buffer little input, so that TCP stalls a bulk writer.
             return self.input.len() < READ_BYTES;
         }
         let has_capacity =
@@ -285,7 +284,8 @@ impl Client {
     fn read(&mut self) -> io::Result<()> {
         let mut buffer = self.shared.read_buffer.borrow_mut();
         match self.socket.read(&mut buffer) {
-            // The commands behind a blocking command still run if it does not have to block.
+            // The input has ended, but a blocking command may complete without blocking, and the
+            // commands after it must then run.
             Ok(0) if self.blocking => self.input_closed = true,
             Ok(0) => self.closing = true,
             Ok(count) => {
@@ -379,8 +379,8 @@ impl Client {
         self.pipeline.push(action, self.session.protocol, silent, record);
     }
 
-    /// Returns the record for the command's statistics, or records them now if it has already
-    /// finished.
+    /// Returns the `CallRecord` of a running command. A command that has already finished is added
+    /// to the statistics now, and yields `None`.
     fn call_record(
         &mut self,
         spec: &'static Spec,
@@ -405,8 +405,8 @@ impl Client {
         Some(record)
     }
 
-    /// Closes this connection if it holds a large partial command and the node's total is over its
-    /// limit.
+    /// Closes this connection if it holds a large partial command, and the partial commands of all
+    /// connections exceed their limit.
     fn limit_unfinished(&mut self) {
         if self.is_over_shared_limit() {
             self.close("BUSY not applied: too many large commands in progress, try again".into());

@@ -28,11 +28,10 @@ const IDLE_BYTES: usize = 4 * 1024;
 
 pub(super) struct Output {
     budget: Rc<OutputBudget>,
-    /// Sealed chunks, oldest first.
     chunks: VecDeque<Bytes>,
     /// The chunk that the next reply is appended to.
     open: Vec<u8>,
-    /// The bytes of the oldest chunk that have been sent.
+    /// How many bytes of the oldest chunk have been sent.
     sent: usize,
     unsent: usize,
     /// An estimate of the size of recent replies, in bytes.
@@ -72,7 +71,7 @@ impl Output {
         committed < MIN_BYTES || (committed < self.budget.connection_max && self.budget.is_free())
     }
 
-    /// Whether the shared budget is used up and this output is over its guaranteed minimum.
+    /// Whether the shared budget is used up and this output already holds its `MIN_BYTES`.
     pub(super) fn waits_for_budget(&self, expected: usize) -> bool {
         self.committed(expected) >= MIN_BYTES && !self.budget.is_free()
     }
@@ -98,19 +97,18 @@ impl Output {
         }
     }
 
-    /// The bytes that other connections must free for this connection's latest replies.
+    /// Returns and resets the bytes that evictions must free for this connection's large replies.
     pub(super) fn take_overdraft(&mut self) -> usize {
         std::mem::take(&mut self.overdraft)
     }
 
-    /// Whether a published message may be appended. Other messages wait in the inbox, where their
-    /// subscribers share them.
+    /// Whether a published message may be appended now. Until then messages stay in the inbox,
+    /// where all subscribers share one copy.
     pub(super) fn takes_messages(&self) -> bool {
         self.unsent < CHUNK_BYTES && self.has_capacity(0)
     }
 
-    /// Appends a packed message of bulk strings, or a line for a monitor. A large one is not
-    /// copied.
+    /// Appends an encoded pub/sub message or `MONITOR` line. A large one is shared, not copied.
     pub(super) fn push_message(&mut self, packed: Value, protocol: Protocol) {
         let Some((kind, rest)) = packed.split_first() else { return };
         self.unsent += packed.len();
@@ -131,7 +129,6 @@ impl Output {
         self.chunks.push_back(std::mem::take(&mut self.open).into_boxed_slice().into());
     }
 
-    /// Writes as much as the socket accepts.
     pub(super) fn flush(&mut self, socket: &mut Socket, metrics: &Metrics) -> io::Result<()> {
         while self.unsent > 0 {
             let chunk = self.chunks.front().map_or(&self.open[..], |chunk| chunk);

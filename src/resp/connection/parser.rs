@@ -20,7 +20,7 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 const ARGUMENTS_MAX: i64 = 1024 * 1024;
 /// The bytes charged per argument in addition to its length, so that empty arguments are not free.
 const ARGUMENT_OVERHEAD: usize = 64;
-/// The longest bulk string that is skipped. A longer one is a protocol error, as in Redis.
+/// The longest oversized argument that is skipped. A longer one is a protocol error, as in Redis.
 const BULK_BYTES_MAX: i64 = 512 * 1024 * 1024;
 /// The limit on arguments before authentication, as in Redis.
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
@@ -76,7 +76,7 @@ enum ParserState {
         left: i64,
         length: usize,
     },
-    /// In an oversized argument, of which `bytes` remain to be skipped.
+    /// Inside an oversized argument; `bytes` more bytes must be skipped.
     Skip {
         left: i64,
         bytes: usize,

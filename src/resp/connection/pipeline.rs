@@ -39,7 +39,6 @@ pub(crate) const WINDOW: usize = 128;
 /// maximum-size values does not hold [`WINDOW`] of them.
 const VALUE_BYTES: usize = 8 * 1024 * 1024;
 
-/// One command in flight.
 struct Slot {
     state: SlotState,
     protocol: Protocol,
@@ -71,7 +70,6 @@ enum SlotState {
     Wait(LocalBoxFuture<'static, Frame>, Instant),
 }
 
-/// The bookkeeping of a single-key command.
 #[derive(Clone)]
 struct KeyOperation {
     key: Key,
@@ -84,7 +82,7 @@ struct KeyOperation {
 /// The commands in flight on one key: reads, or one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyAccess {
-    /// The running reads share one operation. The queued reads wait for it.
+    /// The `running` reads share one operation, and the `queued` reads wait for its end.
     Reads {
         running: usize,
         queued: usize,
@@ -92,7 +90,6 @@ enum KeyAccess {
     Write,
 }
 
-/// A command that has not started yet.
 struct DeferredCommand {
     action: Action,
     protocol: Protocol,
@@ -104,7 +101,7 @@ pub(super) struct Pipeline {
     executor: Executor,
     slots: VecDeque<Slot>,
     keys: BTreeMap<Key, KeyAccess>,
-    /// The value bytes in flight.
+    /// The total size of the values in flight, in bytes.
     bytes: usize,
     /// The number of unfinished reads that were queued behind another read.
     queued: usize,
@@ -207,7 +204,7 @@ impl Pipeline {
                 let result = self.executor.router.start(op.key.clone(), command.clone());
                 SlotState::Single { result, command, op }
             }
-            // `must_wait` lets only a read behind other reads get here.
+            // Because of `must_wait`, this is a read of a key that has only reads in flight.
             Entry::Occupied(mut access) => {
                 if let KeyAccess::Reads { queued, .. } = access.get_mut() {
                     *queued += 1;
@@ -218,7 +215,6 @@ impl Pipeline {
         }
     }
 
-    /// Starts the queued reads of a key.
     fn start_queued(&mut self, key: &Key) {
         let (mut slots, mut commands) = (Vec::new(), Vec::new());
         for slot in &mut self.slots {

@@ -65,7 +65,6 @@ impl Socket {
         Ok(())
     }
 
-    /// Waits until a read may succeed.
     pub(super) async fn readable(&self) -> io::Result<()> {
         match &self.session {
             Some(session) if session.has_more => Ok(()),
@@ -110,7 +109,6 @@ impl Socket {
         }
     }
 
-    /// Writes as many bytes as fit.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.stream.try_write(bytes) };
         let taken = session.tls.writer().write(bytes)?;
@@ -146,8 +144,8 @@ impl Socket {
     }
 }
 
-/// Reads once. A short read has emptied the socket, so it reports `WouldBlock` to tokio. That
-/// clears the readiness flag, and saves a system call that would find nothing.
+/// Reads from the socket once. After a short read the socket is empty, so tokio is told
+/// `WouldBlock`. That clears its readiness flag, and saves a system call that would find nothing.
 fn read_plain(stream: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
     let mut outcome = Err(io::ErrorKind::WouldBlock.into());
     let _ = stream.try_io(Interest::READABLE, || {

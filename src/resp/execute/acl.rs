@@ -52,7 +52,7 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         |names: &[Bytes], key_use| names.iter().map(|name| (name.clone(), key_use)).collect();
     let channels =
         |names: &[Bytes], is_pattern| names.iter().map(|name| (name.clone(), is_pattern)).collect();
-    // The key of a `DYNAMO` subcommand.
+    // A `DYNAMO` subcommand has its key at index 2.
     let key = args.get(2..3).unwrap_or_default();
     match spec.name {
         "watch" => touched.keys = keys(rest, KeyAccess::METADATA),
@@ -82,7 +82,7 @@ fn check(user: &User, touched: &CommandAccess) -> Result<(), (Denial, Failure)> 
 }
 
 impl Shared {
-    /// Checks a call against the permissions of the session's user, and logs a denial.
+    /// Checks a call against the permissions of the session's user. A denial goes to the ACL log.
     pub(crate) fn authorize(
         &self,
         session: &Session,

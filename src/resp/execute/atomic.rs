@@ -69,8 +69,8 @@ impl Executor {
     /// Like [`Executor::transact`], without keyspace notifications.
     pub(crate) async fn exec(&self, watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Frame {
         let args = exec_arguments(watched, commands);
-        // A key's coordinator compares plain versions, which restart after a tombstone is
-        // collected. A watched tombstone therefore needs a full transaction.
+        // A key's coordinator compares only version numbers, which restart once a tombstone is
+        // collected. Watching a deleted key therefore needs a full transaction.
         let has_tombstone =
             watched.iter().any(|watched| intent::is_tombstone_fingerprint(watched.version));
         let Some(spec) = args.first().filter(|_| has_tombstone).and_then(|name| table::find(name))

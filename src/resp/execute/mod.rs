@@ -79,7 +79,8 @@ impl Executor {
         let keys: Vec<Key> = spec.stored_keys(args, self.database).into_iter().collect();
         match &keys[..] {
             [] => self.execute_keyless(args).await,
-            // A coordinator resolves the key names of a command in the database of its own key.
+            // A coordinator resolves all key names in the database of its own key, so that must be
+            // the selected database.
             [key] if Database::of(key).0 == self.database => {
                 let typed = operation::TypedCommand::new(args, self.shared.random());
                 Ok(self.execute_on_key(key.clone(), Command::Call(typed), ReplyShape::Plain).await)
@@ -88,7 +89,6 @@ impl Executor {
         }
     }
 
-    /// Executes one command on one stored key.
     pub(crate) async fn execute_on_key(
         &self,
         key: Key,
@@ -107,7 +107,8 @@ impl Executor {
             }
             completed => reply_of(completed, shape, read),
         };
-        // Wake waiters only now: a write that hit a transaction takes effect in the retry above.
+        // Wake waiters only now: a write that conflicted with a transaction takes effect in
+        // `resume`.
         if !read {
             self.shared.wake_waiters(&key);
         }

@@ -6,7 +6,6 @@ use simpledynamo_data::{
     commands::spec::ReplyShape, common::args::Failure, frame::Frame, operation::Command, value::Key,
 };
 
-/// How many keys of one multi-key command are in flight at a time.
 pub(crate) const KEYS_IN_FLIGHT: usize = 64;
 
 /// Executes single-key commands concurrently, at most [`KEYS_IN_FLIGHT`] at a time, and yields
@@ -53,8 +52,8 @@ pub(crate) async fn write_each(
     }
 }
 
-/// Converts the error of one step to `UNKNOWN`, because other steps may have changed some of
-/// `keys`.
+/// Converts the error of one write to `UNKNOWN`, because the command's other writes may have been
+/// applied. `keys` describes the keys in the message.
 pub(crate) fn partly_applied(text: Failure, keys: &str) -> Failure {
     let op = match text.split(' ').take(2).collect::<Vec<_>>()[..] {
         ["UNKNOWN", ..] => return text,

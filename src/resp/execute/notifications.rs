@@ -26,7 +26,7 @@ use std::rc::Rc;
 use tokio::sync::broadcast::error::RecvError;
 
 impl Shared {
-    /// Whether commands must report their events. This needs transactions, which older nodes lack.
+    /// Whether commands publish keyspace events. That needs transactions, which older nodes lack.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
             && self
@@ -35,7 +35,7 @@ impl Shared {
                 .all_support(simpledynamo_protocol::message::status::FORMAT_COLLECTIONS)
     }
 
-    /// Applies a new `notify-keyspace-events`.
+    /// Applies a new value of `notify-keyspace-events`.
     pub(crate) fn set_event_mask(self: &Rc<Shared>, mask: EventMask) {
         let Notifications { mask: current, tracks_commands, expiry } = &self.notifications;
         current.set(mask);
@@ -92,7 +92,7 @@ impl Shared {
         }
     }
 
-    /// Publishes the event of a plain `SET` or `DEL`, which its reply alone determines.
+    /// Publishes the event of a plain `SET` or `DEL`. The reply alone determines the event.
     pub(crate) fn notify_simple(&self, key: &Key, command: &Command, reply: &Frame) {
         let (class, event) = match (command, reply) {
             (Command::Del, Frame::Int(1)) => (b'g', "del"),
@@ -103,8 +103,8 @@ impl Shared {
     }
 }
 
-/// Returns the distinct keys of a write command. Scripts have none here, because their commands are
-/// not visible to this node.
+/// Returns the distinct keys of a write command. Returns none for a script, whose commands are not
+/// visible to this node.
 pub(crate) fn written_keys(args: &[Bytes]) -> Vec<Bytes> {
     let spec = args.first().and_then(|name| table::find(name));
     let spec = spec.filter(|spec| spec.has("write") && spec.group != "scripting");
@@ -177,7 +177,6 @@ impl Executor {
         }
     }
 
-    /// Executes one write command and publishes its events.
     pub(crate) async fn execute_with_events(&self, args: &[Bytes]) -> Frame {
         match self.transact(&[], &[args.to_vec()]).await {
             Frame::Array(mut replies) => replies.pop().unwrap_or(Frame::Nil),

@@ -17,7 +17,6 @@ impl RouterClient {
         RouterClient { node: shared.node.clone(), tracker }
     }
 
-    /// Sends one command to the router, and returns the receiver of its result.
     pub(crate) fn start(&self, key: Key, command: Command) -> oneshot::Receiver<Completed> {
         let (reply, completion) = oneshot::channel();
         let keep = self.tracker.keep.get();

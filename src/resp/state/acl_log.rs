@@ -21,7 +21,6 @@ pub(crate) const ENTRIES_MAX: i64 = 10_000;
 /// The limit on the logged length of a key, channel or user name.
 const NAME_CHARS_MAX: usize = 1_024;
 
-/// Where a denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DenialContext {
     Command,
@@ -104,7 +103,7 @@ pub(crate) struct DenialLog {
     /// Newest first.
     entries: RefCell<VecDeque<DenialEntry>>,
     ids: Cell<u64>,
-    /// `acllog-max-len`.
+    /// The setting `acllog-max-len`.
     pub(crate) max_len: Cell<i64>,
     pub(crate) counters: DenialCounters,
 }
@@ -192,8 +191,8 @@ impl DenialLog {
 }
 
 impl Shared {
-    /// Logs the denial if a script has failed on an ACL check. Only the error text is available,
-    /// and it names a denied command, but not a key or a channel.
+    /// Logs the denial if a script has failed on an ACL check. The only source is the error text,
+    /// which names a denied command, but not a denied key or channel.
     pub(crate) fn record_script_denial(&self, client: u64, reply: &Frame) {
         let Frame::Error(text) = reply else { return };
         let Some(detail) = text.strip_prefix(IN_SCRIPT) else { return };

@@ -27,8 +27,8 @@ impl Call<'_> {
         args::wrong_arguments(self.spec.name)
     }
 
-    /// Returns the stored form of a key that the command does not create. Only the hard length
-    /// limit applies, because the key may date from a larger `limits.key_bytes`.
+    /// Returns the stored form of a key that the command does not create. Only `KEY_BYTES_MAX`
+    /// applies, because `limits.key_bytes` may have been larger when the key was created.
     pub(crate) fn key(&self, bytes: &[u8]) -> Result<Key, Failure> {
         self.key_up_to(bytes, KEY_BYTES_MAX)
     }
@@ -59,7 +59,8 @@ impl Call<'_> {
         command: Command,
         shape: ReplyShape,
     ) -> Result<Action, Failure> {
-        // `SET … IFEQ` has two values. Each may be within its limit while both exceed a frame.
+        // `SET … IFEQ` has two values. Each may be within its limit while their sum exceeds a
+        // frame.
         const ENVELOPE_BYTES: usize = 1_024;
         let frame = self.shared.settings.limits.frame_bytes;
         let total = bytes.len() + command.size() + ENVELOPE_BYTES;

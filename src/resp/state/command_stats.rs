@@ -16,9 +16,9 @@ use std::{
 
 /// The limit on distinct error codes, because scripts can invent any number of them.
 const ERROR_KINDS_MAX: usize = 128;
-/// The code that counts all errors beyond [`ERROR_KINDS_MAX`].
+/// The error code under which all codes beyond [`ERROR_KINDS_MAX`] are counted.
 const OTHER_ERRORS: &str = "OTHER";
-/// The limit on logged arguments. The last one states how many were omitted.
+/// The limit on logged arguments. If there are more, the last entry says how many were omitted.
 const ARGUMENTS_MAX: usize = 32;
 /// The limit on the logged length of one argument.
 const ARGUMENT_BYTES_MAX: usize = 128;
@@ -36,7 +36,6 @@ pub(crate) struct CallRecord {
 }
 
 impl CallRecord {
-    /// `args` is `None` if the slow log is off.
     pub(crate) fn new(
         spec: &'static Spec,
         client: u64,
@@ -100,10 +99,9 @@ impl CommandCounters {
     }
 }
 
-/// Keyed by the address of the spec, because comparing names would slow down every request.
+/// Counters by the address of the command's spec; comparing names would slow down every request.
 type ByCommand = BTreeMap<*const Spec, (&'static str, Rc<CommandCounters>)>;
 
-/// The counters of all commands that have been called, and of all error codes.
 #[derive(Default)]
 pub(crate) struct CommandStats {
     commands: RefCell<ByCommand>,
@@ -163,7 +161,7 @@ impl CommandStats {
 }
 
 impl Shared {
-    /// Records a finished command in the statistics, the latency monitor and the slow log.
+    /// Adds a finished command to the statistics, the latency monitor and the slow log.
     pub(crate) fn record_call(&self, record: CallRecord, took: Duration, reply: &Frame) {
         let counters = self.stats.of(record.spec);
         increment(&counters.calls);

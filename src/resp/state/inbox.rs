@@ -35,7 +35,6 @@ impl LocalNotify {
         }
     }
 
-    /// Waits for a notification and consumes it.
     async fn notified(&self) {
         poll_fn(|cx| {
             if self.is_notified.take() {
@@ -111,7 +110,7 @@ pub(crate) struct Inbox {
     /// The total size of the messages in `queue`.
     bytes: Cell<usize>,
     is_registered: Cell<bool>,
-    /// Whether messages were dropped. No later message may follow the gap.
+    /// Whether messages were dropped. If so, all later ones are dropped too.
     has_overflowed: Cell<bool>,
     message_arrived: LocalNotify,
     close_requested: LocalNotify,
@@ -119,7 +118,6 @@ pub(crate) struct Inbox {
     is_graceful: Cell<bool>,
     pub(crate) subscriptions: RefCell<BTreeSet<(Subscription, Bytes)>>,
     pub(crate) counts: SubscriptionCounts,
-    /// Whether the connection has run `MONITOR`.
     pub(crate) is_monitor: Cell<bool>,
 }
 
@@ -131,7 +129,7 @@ pub(crate) enum Subscription {
 }
 
 impl Subscription {
-    /// The first element of the pushes for subscribe, unsubscribe and message.
+    /// Returns the names that start the push messages for subscribe, unsubscribe and delivery.
     pub(crate) fn push_names(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Subscription::Channel => ("subscribe", "unsubscribe", "message"),
@@ -193,7 +191,6 @@ impl Inbox {
         self.is_graceful.get()
     }
 
-    /// Waits until the inbox is not empty.
     pub(crate) async fn has_message(&self) {
         while self.bytes.get() == 0 {
             self.message_arrived.notified().await;
@@ -204,7 +201,7 @@ impl Inbox {
     pub(crate) fn pop(&self) -> Option<Value> {
         let mut queue = self.queue.borrow_mut();
         let message = queue.pop_front()?;
-        // Keep the queue's capacity close to what the backlog accounts for.
+        // Release spare capacity, because the backlog charges only `ENTRY_BYTES` per message.
         if queue.capacity() > 64.max(4 * queue.len()) {
             queue.shrink_to_fit();
         }
@@ -236,7 +233,6 @@ impl Inbox {
         !self.subscriptions.borrow().is_empty()
     }
 
-    /// Returns the numbers of subscribed channels, patterns and shard channels.
     pub(crate) fn subscription_counts(&self) -> (usize, usize, usize) {
         let SubscriptionCounts { channels, patterns, shards } = &self.counts;
         (channels.get(), patterns.get(), shards.get())

@@ -78,8 +78,8 @@ impl ClientSettings {
         Context { entities: self.entities, ..Context::new(wall_millis(), self.limits.value_bytes) }
     }
 
-    /// The per-node memory limit that applies separately to blocked commands, to subscriptions, and
-    /// to unread pub/sub messages.
+    /// Returns the node's memory limit for each of these: blocked commands, subscriptions, and
+    /// unread pub/sub messages.
     pub(crate) fn registry_bytes(&self) -> usize {
         self.limits.client_output_bytes.saturating_mul(4)
     }
@@ -123,7 +123,7 @@ pub(crate) struct Shared {
     pub(crate) denials: DenialLog,
     pub(crate) monitors: Monitors,
     pub(crate) notifications: Notifications,
-    /// `maxclients`.
+    /// The setting `maxclients`.
     pub(crate) clients_max: Cell<usize>,
     /// The totals at the last `CONFIG RESETSTAT`.
     totals_at_reset: Cell<ClientTotals>,
@@ -210,7 +210,7 @@ impl Shared {
     /// Closes the connections that match. Returns their number, and whether the calling connection
     /// `me` is among them.
     ///
-    /// The caller closes `me` after its reply. Until then it stays registered, so that a stopping
+    /// The caller closes `me` after replying. Until then `me` stays registered, so that a stopping
     /// node still finds it.
     pub(crate) fn close_connections(
         &self,
@@ -286,7 +286,6 @@ impl Shared {
     }
 }
 
-/// Milliseconds since the Unix epoch.
 pub(crate) fn wall_millis() -> WallMillis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

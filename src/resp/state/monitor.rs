@@ -43,7 +43,7 @@ impl Monitors {
         }
     }
 
-    /// Sends a starting command to all monitors. `EXEC` is preceded by its queued commands.
+    /// Sends a command to all monitors as it starts. `EXEC` is preceded by its queued commands.
     pub(crate) fn broadcast(
         &self,
         table: &CommandTable,

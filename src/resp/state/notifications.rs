@@ -29,7 +29,7 @@ impl EventMask {
         EventMask::bit(flag).is_some_and(|bit| self.0 & bit != 0)
     }
 
-    /// Whether events of any of these classes are published on some channel.
+    /// Whether one of these event classes is enabled, together with `K` or `E`.
     pub(crate) fn has_any(self, classes: &[u8]) -> bool {
         self.0 & CHANNELS != 0 && classes.iter().any(|class| self.has(*class))
     }

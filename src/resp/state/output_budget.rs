@@ -10,11 +10,10 @@ pub(crate) const HARD_LIMIT: usize = SOFT_LIMIT + 2;
 
 pub(crate) struct OutputBudget {
     pub(crate) connection_max: usize,
-    /// A reply up to this size never evicts a client.
+    /// A reply of up to this many bytes never evicts a client.
     pub(crate) ordinary: usize,
     /// The unsent bytes of all connections.
     pub(crate) used: Cell<usize>,
-    /// Wakes the connections that wait for the budget.
     freed: Notify,
 }
 
@@ -39,8 +38,8 @@ impl OutputBudget {
         }
     }
 
-    /// Waits until usage falls below the soft limit. Await it right after finding the budget used
-    /// up.
+    /// Waits until usage falls below the soft limit. An earlier wake-up is missed, so await this
+    /// right after finding the budget used up.
     pub(crate) async fn freed(&self) {
         self.freed.notified().await;
     }

@@ -7,7 +7,6 @@ use tokio::{sync::Notify, time::Instant};
 /// Longer pauses are capped at 100 years, because they would overflow `Instant`.
 const PAUSE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// The commands that a pause holds back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PauseScope {
     Writes,
@@ -43,7 +42,7 @@ impl Pause {
         }
     }
 
-    /// Starts a pause. An active pause can only be extended or widened.
+    /// Starts a pause. If one is active, the later end and the wider scope apply.
     pub(crate) fn begin(&self, scope: PauseScope, time: Duration) {
         let until = Instant::now() + time.min(PAUSE_MAX);
         let (scope, until) = match self.current() {

@@ -28,7 +28,7 @@ use tokio::sync::broadcast;
 
 /// The memory of a subscription in addition to its name, in bytes.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
-/// The limit on the patterns of a node: about 37,000 patterns of 20 bytes.
+/// The limit on the total `pattern_weight` of a node: about 37,000 patterns of 20 bytes.
 const PATTERN_WEIGHT_MAX: usize = 1024 * 1024;
 /// The limit on pattern matching steps per command. A channel name of 256 bytes never exceeds it.
 pub(crate) const MATCH_STEPS_MAX: usize = 256 * PATTERN_WEIGHT_MAX;
@@ -38,16 +38,16 @@ type Inboxes = BTreeMap<u64, Rc<Inbox>>;
 
 pub(crate) struct PubSub {
     pub(crate) subscribers: RefCell<BTreeMap<(Subscription, Bytes), Inboxes>>,
-    /// The number of names of each kind in `subscribers`.
+    /// The number of distinct channels, patterns and shard channels in `subscribers`.
     counts: SubscriptionCounts,
-    /// The memory of all subscriptions.
+    /// The memory of all subscriptions, in bytes.
     bytes: Cell<usize>,
     /// The sum of [`pattern_weight`] of all patterns.
     pattern_weight: Cell<usize>,
     pub(crate) backlog: Rc<Backlog>,
 }
 
-/// The worst-case number of matching steps that a pattern needs per byte of a channel name.
+/// Returns the worst-case number of matching steps of a pattern per byte of a channel name.
 fn pattern_weight(kind: Subscription, name: &[u8]) -> usize {
     if kind == Subscription::Pattern { name.len() + 8 } else { 0 }
 }

@@ -49,7 +49,7 @@ impl ScriptCache {
         Some(script.clone())
     }
 
-    /// Returns whether the script may list keys.
+    /// Caches a script, and returns whether it may call `KEYS` or `SCAN`.
     fn insert(&mut self, name: &str, text: &[u8]) -> bool {
         if let Some(cached) = self.get(name) {
             return cached.may_list;
@@ -83,7 +83,7 @@ impl NodeScripts {
         name
     }
 
-    /// Caches a script of `EVAL`. Returns whether it may list keys.
+    /// Caches a script of `EVAL`, and returns whether it may call `KEYS` or `SCAN`.
     pub(crate) fn cache_eval(&self, text: &[u8]) -> bool {
         let name = script::name_of(text);
         match self.loaded.borrow_mut().get(&name) {

@@ -20,7 +20,7 @@ pub(crate) enum Replies {
 }
 
 impl Replies {
-    /// Called before each command.
+    /// Advances the mode before each command.
     pub(crate) fn begin(&mut self) {
         if *self == Replies::SkipNext {
             *self = Replies::Skip;
@@ -52,8 +52,8 @@ pub(crate) struct Activity {
     pub(crate) last_input: Cell<Instant>,
     /// The name of the last command. Empty before the first.
     pub(crate) command: Cell<&'static str>,
-    /// A lookup cache: the previous command, if it has no subcommands. Clients often repeat a
-    /// command.
+    /// The previous command's spec, unless it has subcommands. Saves a lookup if the client repeats
+    /// the command.
     pub(crate) cached_spec: Cell<Option<&'static Spec>>,
     pub(crate) database: Cell<Database>,
     /// Whether an `EXEC` that contains `SELECT` is running. Later commands must wait for it.
@@ -84,7 +84,7 @@ impl Default for Activity {
 /// The state of one connection. `Shared::clients` holds a clone, which shares the `Rc` fields.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
-    /// Counts from 1 at each start of the node.
+    /// The connection id. Ids begin at 1 after each start of the node.
     pub(crate) id: u64,
     pub(crate) endpoints: Endpoints,
     pub(crate) opened: Instant,
@@ -93,7 +93,7 @@ pub(crate) struct Session {
     /// Initially true if `default` needs no password.
     pub(crate) authenticated: bool,
     pub(crate) protocol: Protocol,
-    /// `CLIENT SETNAME`. Empty if unset.
+    /// The name set by `CLIENT SETNAME`, or empty.
     pub(crate) name: Bytes,
     pub(crate) lib_name: Bytes,
     pub(crate) lib_version: Bytes,
@@ -153,7 +153,7 @@ impl Session {
         self.activity.queued.get().is_some()
     }
 
-    /// Records that a command was refused. Inside `MULTI`, this makes `EXEC` abort.
+    /// Makes `EXEC` abort if a command is refused inside `MULTI`.
     pub(crate) fn refuse_command(&self) {
         if self.in_transaction() {
             self.transaction.fail();
@@ -206,9 +206,9 @@ impl Session {
 /// Tracing and timing state that a connection shares with its requests in flight.
 #[derive(Debug, Default)]
 pub(crate) struct RequestTracker {
-    /// `DYNAMO FLOW ON`: the flow records of every request are written to disk.
+    /// Whether the flow records of every request are written to disk (`DYNAMO FLOW ON`).
     pub(crate) keep: Cell<bool>,
-    /// `DYNAMO LAST`: the most recently completed request.
+    /// The most recently completed request, for `DYNAMO LAST`.
     pub(crate) last: Cell<Option<OpId>>,
     /// How long the current command has been blocked.
     pub(crate) waited: Cell<Duration>,

@@ -32,7 +32,7 @@ pub(crate) struct SlowLog {
     ids: Cell<u64>,
     /// `slowlog-log-slower-than`, in microseconds. A negative value disables the log.
     pub(crate) threshold: Cell<i64>,
-    /// `slowlog-max-len`.
+    /// The setting `slowlog-max-len`.
     pub(crate) max_len: Cell<i64>,
 }
 
@@ -56,7 +56,6 @@ impl SlowLog {
         self.entries.borrow_mut().truncate(usize::try_from(self.max_len.get()).unwrap_or(0));
     }
 
-    /// Logs a finished command if it was slow.
     pub(crate) fn record_call(&self, shared: &Shared, record: CallRecord, took: Duration) {
         let micros = i64::try_from(took.as_micros()).unwrap_or(i64::MAX);
         if !self.is_on() || micros < self.threshold.get() || record.args.is_empty() {

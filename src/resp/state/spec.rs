@@ -20,37 +20,38 @@ pub(crate) enum Handler {
     Data(&'static CommandSpec<CommandHandler>),
 }
 
-/// A command that reads the key in its first argument.
+/// Defines a command that reads the key in its first argument.
 pub(crate) const fn read(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     Spec::read(name, arity, Handler::Function(run))
 }
 
-/// A command that writes the key in its first argument.
+/// Defines a command that writes the key in its first argument.
 pub(crate) const fn write(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     Spec::write(name, arity, Handler::Function(run))
 }
 
-/// A command without keys, which is allowed while the node is starting.
+/// Defines a command without keys, which is allowed while the node is starting.
 pub(crate) const fn keyless(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     read(name, arity, run).keys(0, 0, 0).flags(&["loading", "stale", "fast"])
 }
 
-/// A keyless command that scripts may not call.
+/// Defines a keyless command that scripts may not call.
 pub(crate) const fn noscript(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     keyless(name, arity, run).flags(&["noscript", "loading", "stale"])
 }
 
-/// A keyless command in the ACL category `@admin`.
+/// Defines a keyless command in the ACL category `@admin`.
 pub(crate) const fn admin(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     keyless(name, arity, run).flags(&["admin", "noscript", "loading", "stale"])
 }
 
-/// A keyless command that only returns information.
+/// Defines a keyless command that only returns information.
 pub(crate) const fn query(name: &'static str, arity: i64, run: HandlerFn) -> Spec {
     keyless(name, arity, run).flags(&["loading", "stale"])
 }
 
-/// A command that only groups subcommands. Its arity requires one, so its own handler never runs.
+/// Defines a command that only groups subcommands. Its arity requires one, so its handler never
+/// runs.
 pub(crate) const fn container(name: &'static str, subcommands: &'static [Spec]) -> Spec {
     Spec { subcommands, ..keyless(name, -2, |call| Err(call.wrong_arguments())).flags(&[]) }
 }
@@ -113,7 +114,7 @@ fn subcommand(container: &Spec, raw: &[u8]) -> Option<&'static Spec> {
     })
 }
 
-/// Redis's error for an unknown command, with the truncated name and arguments.
+/// Builds Redis's error for an unknown command, with the truncated name and arguments.
 fn unknown(name: &[u8], args: &[Bytes]) -> Failure {
     const SHOWN: usize = 128;
     let cut = |bytes: &[u8], max: usize| args::text(bytes.get(..max).unwrap_or(bytes));

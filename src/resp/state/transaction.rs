@@ -23,8 +23,8 @@ pub(crate) struct Transaction {
     pub(crate) bytes: Cell<usize>,
     /// Whether a command was refused inside `MULTI`.
     pub(crate) failed: Cell<bool>,
-    /// Replaced when the command that ends the watch is parsed. A `WATCH` or `EXEC` that is still
-    /// in the pipeline keeps the set that it was parsed with.
+    /// The watched keys. A command that ends the watch replaces the set as soon as it is parsed. A
+    /// `WATCH` or `EXEC` that is still in the pipeline keeps the old set.
     pub(crate) watched: RefCell<Rc<WatchSet>>,
 }
 
@@ -34,9 +34,9 @@ pub(crate) struct WatchSet {
     pub(crate) keys: RefCell<Vec<WatchedKey>>,
     /// When the first key was read, on the node's monotonic clock.
     pub(crate) since: Cell<WallMillis>,
-    /// A `WATCH` was refused because of its keys, their number, or the user's permissions.
+    /// Whether a `WATCH` was refused because of its keys, their number, or the user's permissions.
     pub(crate) refused: Cell<bool>,
-    /// A `WATCH` could not read its keys. They count as changed.
+    /// Whether a `WATCH` failed to read its keys, which then count as changed.
     pub(crate) unread: Cell<bool>,
 }
 

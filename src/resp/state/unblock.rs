@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use tokio::sync::oneshot;
 
-/// Why a blocked command ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnblockReason {
     /// `CLIENT UNBLOCK … TIMEOUT`.
@@ -12,7 +11,7 @@ pub(crate) enum UnblockReason {
     Error,
     /// The client has closed the connection, or the node is stopping.
     Closed,
-    /// The input behind the command is too large to buffer, so a close could go unnoticed.
+    /// Too much input follows the command. Reading would have to stop, and could miss a close.
     Overrun,
 }
 
@@ -20,9 +19,9 @@ pub(crate) enum UnblockReason {
 #[derive(Debug, Default)]
 pub(crate) struct Unblocker {
     sender: RefCell<Option<oneshot::Sender<UnblockReason>>>,
-    /// Why the current command must not block.
+    /// If set, the current command ends for this reason as soon as it would block.
     interruption: Cell<Option<UnblockReason>>,
-    /// Whether a command has ended without a reply. No later command may run then.
+    /// Whether a blocking command has ended without a reply. If so, no later command may run.
     pub(crate) abandoned: Cell<bool>,
 }
 

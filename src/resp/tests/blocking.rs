@@ -158,8 +158,8 @@ async fn the_operations_of_a_job_do_not_grow_with_the_waiters() {
     assert!(operations <= 6 * WAITERS as u64, "{operations} operations");
 }
 
-/// Sends `line`, lets `steps` of its operations finish, and applies a transaction while the others
-/// are delayed. Returns the reply to `line`.
+/// Sends `line` and lets `steps` of its operations finish. Applies `transaction` while the
+/// remaining operations are held, and returns the reply to `line`.
 async fn interleaved(line: &str, steps: usize, transaction: &[&str]) -> String {
     let server = TestServer::start(settings()).await;
     // One node serializes transactions on the same keys, so the writer needs a separate server.
@@ -278,7 +278,7 @@ async fn a_blocking_command_retries_when_its_key_is_busy() {
     server.state.borrow_mut().verdicts.insert("k".into(), Verdict::NotApplied(Reason::Overloaded));
     client.expect("XREAD BLOCK 1 STREAMS k $", "*-1\r\n").await;
 
-    // The pop has never seen its key empty, so it outlasts its timeout until an attempt succeeds.
+    // The pop has never seen its key empty, so it keeps retrying after its timeout.
     let before = server.state.borrow().operations();
     client.send("BLPOP k 0.001\r\n").await;
     until(|| server.state.borrow().operations() > before + 8).await;

@@ -38,7 +38,7 @@ async fn client_kill_closes_other_connections_and_its_own() {
     me.expect("CLIENT KILL TYPE pubsub", ":1\r\n").await;
     assert_eq!(subscriber.read_to_close().await, "");
     me.expect("PUBSUB NUMSUB news", "*2\r\n$4\r\nnews\r\n:0\r\n").await;
-    // First all other clients, then the caller itself after its reply.
+    // `SKIPME yes` closes all other clients; `SKIPME no` also closes the caller, after its reply.
     me.expect("CLIENT KILL SKIPME yes", ":1\r\n").await;
     assert_eq!(last.read_to_close().await, "");
     me.send("CLIENT KILL SKIPME no\r\nPING\r\n").await;

@@ -36,7 +36,7 @@ async fn commands_on_one_key_take_effect_in_order() {
     };
     // The second read of `a` waits for the first. The write waits for both, and holds up the rest.
     waiting(2).await;
-    // They start although the oldest command, `GET b`, has not finished.
+    // The second read and then the write start, although `GET b` has not finished.
     for _ in 0..2 {
         server.state.borrow_mut().waiting.rotate_left(1);
         server.state.borrow_mut().release(1);
@@ -107,7 +107,6 @@ async fn a_pipeline_may_be_written_before_its_replies_are_read() {
     }
 }
 
-/// The server stops reading from a client that does not read, and loses no reply.
 #[actix::test]
 async fn unread_replies_apply_backpressure() {
     const COMMANDS: usize = 20_000;

@@ -96,7 +96,7 @@ async fn the_slowest_reader_is_disconnected_when_all_outputs_together_are_too_la
     assert_eq!(admin.reply().await, "+OK\r\n");
     let mget = format!("MGET{}\r\n", " k".repeat(9));
 
-    // Adds clients that never read, until one is gone. The maps hold unsent bytes by client id.
+    // Add clients that never read, until one is evicted. The maps hold unsent bytes by client id.
     let (mut stalled, mut before) = (Vec::new(), BTreeMap::new());
     let evicted = loop {
         assert!(stalled.len() < 40, "no client was disconnected: {before:?}");

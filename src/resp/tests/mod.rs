@@ -71,7 +71,6 @@ impl TestServer {
     }
 }
 
-/// A client that exchanges raw bytes.
 struct TestClient {
     stream: TcpStream,
     unread: Vec<u8>,
@@ -86,7 +85,6 @@ impl TestClient {
         self.stream.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// Returns the next complete reply as text.
     async fn reply(&mut self) -> String {
         loop {
             if let Some(length) = frame_length(&self.unread) {
@@ -127,7 +125,6 @@ async fn until(mut done: impl FnMut() -> bool) {
     timeout(Duration::from_secs(20), waited).await.expect("the condition did not become true");
 }
 
-/// Encodes a request as a RESP array.
 fn request(args: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {

@@ -83,7 +83,7 @@ async fn a_subscriber_that_does_not_read_is_disconnected() {
 async fn no_message_follows_the_unsubscribe_reply() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
-    // One write, so that the message is still queued when the subscription ends.
+    // Send one packet, so that the message is still queued when the subscription ends.
     client
         .send("HELLO 3\r\nSUBSCRIBE news\r\nPUBLISH news a\r\nUNSUBSCRIBE news\r\nQUIT\r\n")
         .await;

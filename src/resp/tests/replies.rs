@@ -52,7 +52,7 @@ async fn replies_are_those_of_redis() {
     assert_eq!(transcript, GOLDEN);
 }
 
-/// Records the golden file from the empty Redis at `REDIS_ADDRESS`.
+/// Rewrites the golden file with the replies of the empty Redis at `REDIS_ADDRESS`.
 #[actix::test]
 #[ignore = "needs a redis-server"]
 async fn record_the_golden_file() {

@@ -231,7 +231,7 @@ async fn flushall_that_has_deleted_keys_does_not_say_not_applied() {
     let mut client = server.connect().await;
     let pairs: String = (0..1_001).map(|number| format!(" k{number} v")).collect();
     client.expect(&format!("MSET{pairs}"), OK).await;
-    // The only key of the second page.
+    // Fail the deletion of the last key, which is alone on the second page.
     let last: Key = server.state.borrow().rows.keys().last().unwrap().1.clone();
     server.state.borrow_mut().verdicts.insert(last, NO_QUORUM);
     assert_starts(&client.ask("FLUSHALL").await, "-UNKNOWN 5554-1-");

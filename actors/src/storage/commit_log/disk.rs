@@ -16,7 +16,7 @@ use std::{
 pub(super) struct SegmentFile {
     file: File,
     path: PathBuf,
-    /// Writes bypass the page cache, and are durable when they return.
+    /// Whether writes bypass the page cache, and are durable when they return.
     #[cfg(test)]
     direct: bool,
 }

@@ -21,7 +21,7 @@ const ROW_HEADER_BYTES: usize = 6;
 const REMOVED: u32 = u32::MAX;
 /// A buffer up to this size is reused for the next commit.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
-/// Frames start at multiples of this offset.
+/// Frames start at multiples of this many bytes.
 pub(super) const ALIGNMENT: usize = 8;
 
 /// The buffer in which a commit is encoded.
@@ -138,7 +138,7 @@ impl<'a> Iterator for Rows<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let ([k0, k1, value @ ..], rest) = self.0.split_first_chunk::<ROW_HEADER_BYTES>()?;
         let key = usize::from(u16::from_le_bytes([*k0, *k1]));
-        // Padding.
+        // A key length of 0 is the padding after the last row.
         if key == 0 {
             return None;
         }

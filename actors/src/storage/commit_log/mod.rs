@@ -76,7 +76,7 @@ impl CommitLog {
         method: SyncMethod,
     ) -> Result<(CommitLog, Option<SpareSegment>), StoreError> {
         directory::create(dir)?;
-        // Leftovers of a crash while a segment was created or reused.
+        // Remove the files of a segment creation or reuse that a crash interrupted.
         for path in files(dir)?.filter(|path| path.extension() == Some(OsStr::new(TEMPORARY))) {
             remove(&path)?;
         }
@@ -125,7 +125,7 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Bytes of commits in the current segment.
+    /// Returns the total size of the commits in the current segment, in bytes.
     pub(super) fn written(&self) -> u64 {
         self.current.end - BLOCK_BYTES as u64
     }
@@ -152,7 +152,7 @@ impl CommitLog {
 }
 
 impl SegmentPath {
-    /// Creates the segment with [`Segment::create`]. On a full disk it omits the preallocation.
+    /// Creates the segment, without preallocation if the disk is full.
     pub(super) fn create(
         self,
         capacity: u64,
@@ -189,9 +189,9 @@ impl ClosedSegment {
 /// What the segments' first blocks show about the log.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LogStart {
-    /// The lowest checkpoint that the engine may have.
+    /// The engine's checkpoint must be at least this; otherwise it has lost commits.
     pub(super) checkpoint: u64,
-    /// The log has a commit without a predecessor.
+    /// Whether the log has a commit whose previous commit number is 0.
     pub(super) from_zero: bool,
 }
 
@@ -200,7 +200,7 @@ pub(super) fn start(dir: &Path) -> Result<Option<LogStart>, StoreError> {
     let mut found = None;
     for (_, path) in segments(dir)? {
         let start = start_of(&path)?;
-        // [`read`] reports a damaged header.
+        // A damaged header is reported later, by the replay.
         let Some(header) = SegmentHeader::read(&start) else { continue };
         let first = frame::numbers_at(&start, BLOCK_BYTES, header.seed);
         let log: &mut LogStart = found.get_or_insert_default();
@@ -254,7 +254,7 @@ pub(super) fn salvage(dir: &Path, checkpoint: u64, visit: VisitRow<'_>) -> Resul
     }
     let (mut commits, mut gaps) = (Vec::new(), 0);
     for segment in &segments {
-        // An intact header may show that the engine has lost commits.
+        // Count a damaged header, or one that shows that the engine has lost commits.
         gaps += u64::from(
             SegmentHeader::read(segment)
                 .is_none_or(|header| header.checkpoint > checkpoint && checkpoint > 0),

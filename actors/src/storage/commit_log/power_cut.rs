@@ -36,7 +36,7 @@ pub(super) fn record(operation: FileOperation) {
     RECORDED.with_borrow_mut(|all| all.as_mut().map(|all| all.push(operation)));
 }
 
-/// Records this thread's operations from now on. The log's directory must be empty.
+/// Starts recording this thread's file operations. The log's directory must be empty.
 pub(in crate::storage) fn start_recording() {
     RECORDED.set(Some(Vec::new()));
 }
@@ -45,8 +45,8 @@ pub(in crate::storage) fn recorded() -> usize {
     RECORDED.with_borrow(|all| all.as_ref().map_or(0, Vec::len))
 }
 
-/// Replaces the directory `to` with the log's files after a power cut that follows the first
-/// `operations`. The seed decides what survives. With seed 0 only synced data does.
+/// Replaces the directory `to` with the log's files as a power cut leaves them after the first
+/// `operations` operations. `seed` decides what survives; with 0, only synced data does.
 pub(in crate::storage) fn cut_power(operations: usize, seed: u64, to: &Path) {
     let mut disk = SimulatedDisk { names: vec![Names::new()], files: Vec::new() };
     RECORDED.with_borrow(|all| {
@@ -104,7 +104,6 @@ impl SimulatedDisk {
 struct SimulatedFile {
     /// The content in the page cache.
     cached: Vec<u8>,
-    /// The content on disk.
     durable: Vec<u8>,
     /// Blocks written since their last sync.
     dirty: BTreeSet<usize>,

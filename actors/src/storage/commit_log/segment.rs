@@ -26,7 +26,7 @@ use std::{io, path::Path};
 
 /// Alignment of direct writes, in memory and in the file.
 pub(super) const BLOCK_BYTES: usize = 4096;
-/// Starts the header. The last byte is the format version.
+/// The first bytes of the header. The last of them is the format version.
 const MAGIC: [u8; 8] = *b"dynlog\0\x01";
 /// The extension of a file whose header is being written.
 pub(super) const TEMPORARY: &str = "new";
@@ -66,7 +66,6 @@ impl SegmentHeader {
         Some(u64::from_le_bytes(*segment.get(MAGIC.len()..)?.first_chunk()?))
     }
 
-    /// Returns `None` if the header is damaged.
     pub(super) fn read(segment: &[u8]) -> Option<SegmentHeader> {
         let (magic, rest) = segment.split_first_chunk::<{ MAGIC.len() }>()?;
         let (seed, rest) = rest.split_first_chunk()?;
@@ -198,7 +197,6 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), StoreError> {
     disk::sync_directory(to.parent().unwrap_or(Path::new(".")))
 }
 
-/// A block-aligned buffer for direct writes.
 #[derive(Default)]
 pub(super) struct AlignedBuffer {
     bytes: Vec<u8>,
@@ -243,7 +241,7 @@ impl<'a> Frames<'a> {
         Some((damage_at, before))
     }
 
-    /// The next frame follows directly, or starts at a block boundary after a sync.
+    /// Returns where the next frame may start: right here, or after a sync at the next block.
     fn next_offsets(&self) -> [usize; 2] {
         [self.at, self.at.next_multiple_of(BLOCK_BYTES)]
     }

@@ -160,13 +160,12 @@ struct PowerCutLog {
     checkpoint: u64,
     /// The last commit that was reported as durable.
     synced: u64,
-    /// The number of operations checked so far.
     checked: usize,
     image: tempfile::TempDir,
 }
 
 impl PowerCutLog {
-    /// Runs a step, and checks the power cuts during it and right after it.
+    /// Runs a step, and checks recovery from a power cut at each point during and after it.
     fn step<T>(&mut self, what: &str, step: impl FnOnce(&mut Sample) -> T) -> T {
         // Unsynced commits may survive in any order, so such a node restarts as a learner.
         let lenient = self.sample.last > self.synced;
@@ -219,7 +218,6 @@ fn a_power_cut_at_any_point_loses_no_synced_commit_and_leaves_no_damage() {
         log.step("removal", |_| first.release(2).unwrap());
         let second = log.rotate(0);
         log.commits(1);
-        // A segment is reused.
         log.checkpoint = 5;
         let header = SegmentHeader::new(5).unwrap();
         let spare = log.step("reuse", |_| Segment::reuse(second.0.path(), header).unwrap());
@@ -250,7 +248,7 @@ fn a_segment_removed_at_a_start_stays_removed_after_a_power_cut() {
     sample.commit(1, Durability::Sync);
     let first = sample.rotate(None);
     sample.commit(2, Durability::Sync);
-    // The start reuses a segment of full size, and then removes the other one.
+    // `begin` reuses the segment of full size, and then removes the other one.
     File::options().write(true).open(first).unwrap().set_len(SEGMENT_BYTES).unwrap();
     CommitLog::begin(sample.dir.path(), 1, SyncMethod::Fdatasync).unwrap();
 

@@ -47,7 +47,6 @@ pub struct EngineStore {
     last_commit: AtomicU64,
     /// The next commit's number must exceed this one.
     above: AtomicU64,
-    /// Updated after each commit.
     mark: Option<EndMark>,
     compacting: AtomicBool,
     /// The data directory's lock, which must be dropped last.
@@ -58,7 +57,7 @@ pub struct EngineStore {
 struct LogWriter {
     log: CommitLog,
     frame: Frame,
-    /// A closed segment has unsynced commits, which only its flush makes durable.
+    /// Whether a closed segment has unsynced commits, which only its flush makes durable.
     unsynced: bool,
     failed: bool,
 }
@@ -231,7 +230,7 @@ impl Target<'_> {
     }
 }
 
-/// The last write to each row, in any order. Earlier writes need not be stored.
+/// Returns the batch's last write to each row, in any order. Earlier ones need no storing.
 fn last_writes(batch: &[Write]) -> impl Iterator<Item = &Write> {
     let mut later = HashSet::with_capacity_and_hasher(batch.len(), RandomState::default());
     batch.iter().rev().filter(move |write| later.insert(Target::of(write)))

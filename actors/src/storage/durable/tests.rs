@@ -78,7 +78,7 @@ fn a_compaction_without_new_commits_keeps_the_commit_number() {
     }
 }
 
-/// The repair at the next start would hide this fault from the test above.
+/// A restart repairs a zeroed commit number, so this test checks the number without one.
 #[test]
 fn the_engines_commit_number_never_falls() {
     let dir = tempfile::tempdir().unwrap();
@@ -97,7 +97,7 @@ fn a_commit_number_that_an_older_release_zeroed_is_repaired() {
     }
 }
 
-/// An older release that opened a zeroed store with an empty log continued from commit 0.
+/// An older release restarted at commit 0 if the stored number was 0 and the log was empty.
 #[test]
 fn a_log_that_continues_from_a_zeroed_number_is_replayed() {
     let dir = tempfile::tempdir().unwrap();

@@ -20,13 +20,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The limit on probes in flight: a small part of `Limits::requests`.
 const PROBES_MAX: usize = 256;
-/// The limit on notifications per batch of messages, and also on announcements.
+/// A batch has at most this many write notifications, and this many queue announcements.
 const BATCH_MAX: usize = 64;
 /// The pause after a batch. Writes to one key during the pause share a notification.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Drives the wait queues. Never returns.
 pub(crate) async fn drive(shared: Rc<Shared>) {
     futures::join!(run_probes(&shared), send_messages(&shared));
 }
@@ -62,7 +61,7 @@ async fn run_probe(shared: &Rc<Shared>, id: QueueId) -> (QueueId, ProbeResult) {
         .await
     {
         Frame::Int(elements) => ProbeResult::Elements(usize::try_from(elements).unwrap_or(0)),
-        // As in Redis, only a group's consumers are unblocked when their key changes its type.
+        // As in Redis, a change of the key's type unblocks only the clients of `XREADGROUP`.
         Frame::Error(text)
             if text.starts_with("WRONGTYPE") && !matches!(demand, Demand::Group(_)) =>
         {

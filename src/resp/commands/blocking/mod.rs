@@ -29,8 +29,8 @@ use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The initial polling interval of `DYNAMO WATCH`. It polls because the replicas may not know of
-/// the watcher yet.
+/// The initial polling interval of `DYNAMO WATCH`. The command polls because the replicas may not
+/// know of the watcher yet.
 const WATCH_POLL: Duration = Duration::from_millis(5);
 /// The pause after an attempt that was refused as busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
@@ -44,15 +44,15 @@ const OVERRUN: Failure = Failure::Borrowed(
 pub(super) fn watch(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, key, seen @ ..] = call.args else { return Err(call.wrong_arguments()) };
     let name = Value::from(&call.key(key)?[..]);
-    // Informs this node's replica; the wait queue informs the other nodes. Sending fails only if
-    // there is no receiver.
+    // Announce the watcher to this node's replica; the wait queue tells the other nodes. Sending
+    // fails only if there is no receiver.
     let _ =
         call.shared.node.notifications.send(News { topic: Topic::Awaited, name, body: "".into() });
     let plan = WaitPlan::of_entity(Bytes::copy_from_slice(key), owned(seen), WATCH_TIMEOUT);
     start(call, plan, owned(call.args))
 }
 
-/// The handler of the commands with the `blocking` flag.
+/// Handles the commands with the `blocking` flag.
 pub(super) fn wait(call: &mut Call<'_>) -> Result<Action, Failure> {
     let (args, executor) = (owned(call.args), Executor::of(call));
     Ok(match WaitPlan::parse(&args)? {
@@ -89,7 +89,7 @@ struct BlockingCommand {
     connection: u64,
     argument_bytes: usize,
     unblocker: Rc<Unblocker>,
-    /// The user may lose a permission while the command waits.
+    /// Rechecks the ACL, because the user may lose a permission while the command waits.
     check_permission: Box<dyn Fn() -> Result<(), Failure>>,
 }
 
@@ -131,8 +131,9 @@ impl BlockingCommand {
         self.block(registration, deadline, was_empty).await
     }
 
-    /// Runs `work`, under the lock of the first key if it is a transaction. A transaction cannot be
-    /// canceled, so commands queue here instead. Returns `None` if the connection closed meanwhile.
+    /// Runs `work`, under the first key's lock if `is_transaction`. A started transaction cannot be
+    /// canceled, so commands wait at this lock instead. Returns `None` if the connection closed
+    /// during the wait.
     async fn with_key_lock<T>(
         &self,
         is_transaction: bool,
@@ -158,7 +159,7 @@ impl BlockingCommand {
         .await
     }
 
-    /// A pop tries its first key alone, which needs no transaction, and then all keys.
+    /// Makes the first attempt. A pop first tries its first key alone, which needs no transaction.
     async fn first_attempt(&self) -> Option<Frame> {
         if self.plan.has_choice() {
             let reply = self.plan.pop_from(&self.executor, 0).await;
@@ -181,7 +182,7 @@ impl BlockingCommand {
         Some(if is_wrong_type(&reply) { Frame::NilArray } else { reply })
     }
 
-    /// Makes an attempt at each wake-up.
+    /// Blocks, and makes an attempt at each wake-up until the command has a reply.
     ///
     /// `was_empty` means that all keys were empty at one moment since the command arrived. Without
     /// such a moment a nil reply would be wrong, so the timeout triggers a last attempt, which is
@@ -236,7 +237,7 @@ impl BlockingCommand {
                 reply if is_empty_reply(&reply) => {}
                 Frame::Error(text) if is_busy(&text) => {
                     sleep(BUSY_PAUSE).await;
-                    // A queue of nonconsuming readers grants no turns, so it does not repeat the
+                    // Retry at once for `XREAD` and `DYNAMO WATCH`: their queues do not repeat a
                     // wake-up.
                     is_woken = !plan.demand.consumes();
                 }

@@ -30,14 +30,13 @@ use std::{ops::Range, time::Duration};
 const TIMEOUT_MAX: f64 = 1e15;
 
 pub(super) struct WaitPlan {
-    /// The name and the arguments before the keys.
+    /// The command name and the arguments before the keys.
     head: Vec<Bytes>,
     /// Whether a `numkeys` argument precedes the keys.
     counted: bool,
     pub(super) keys: Vec<Bytes>,
     /// One id for each key, if the keys are streams.
     ids: Vec<Bytes>,
-    /// The arguments after the keys.
     tail: Vec<Bytes>,
     pub(super) demand: Demand,
     /// `None` blocks forever. Zero does not block.
@@ -62,7 +61,6 @@ fn millis(raw: &[u8]) -> Result<Option<Duration>, Failure> {
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// Whether a reply means that the keys were empty.
 pub(super) fn is_empty_reply(reply: &Frame) -> bool {
     matches!(reply, Frame::Nil | Frame::NilArray)
 }
@@ -145,14 +143,14 @@ impl WaitPlan {
             };
         }
         if demand != Demand::Entries && ids.iter().any(|id| id != ">") {
-            // A read of a consumer's history always has a reply.
+            // With an id other than `>`, `XREADGROUP` reads pending entries and never blocks.
             timeout = Some(Duration::ZERO);
         }
         let (head, keys, ids) = (head.into(), keys.into(), ids.into());
         Ok(Some(WaitPlan { head, counted: false, keys, ids, tail: Vec::new(), demand, timeout }))
     }
 
-    /// The plan of `DYNAMO WATCH`. `seen` holds the version that the client knows, if any.
+    /// Builds the plan of `DYNAMO WATCH`. `seen` holds the version that the client knows, if any.
     pub(super) fn of_entity(key: Bytes, seen: Vec<Bytes>, timeout: Duration) -> WaitPlan {
         WaitPlan {
             head: vec![Bytes::from_static(entity::STATE.as_bytes())],
@@ -170,7 +168,7 @@ impl WaitPlan {
         self.ids.get(position).and_then(|id| entry_id(id)).unwrap_or(EntryId::FIRST)
     }
 
-    /// Builds the command for a range of its keys.
+    /// Builds the command's arguments with only the keys in `range`.
     fn command(&self, range: Range<usize>) -> Vec<Bytes> {
         let mut args = self.head.clone();
         args.extend(self.counted.then(|| Bytes::from(range.len().to_string())));
@@ -230,8 +228,8 @@ impl WaitPlan {
             match executor.execute(&self.command(range)).await {
                 reply if is_empty_reply(&reply) => {}
                 reply if is_pop => return reply,
-                // The client must receive the entries that earlier batches assigned to its
-                // consumer.
+                // Earlier batches have assigned entries to the consumer, so return those instead of
+                // the error.
                 Frame::Error(text)
                     if self.demand.consumes()
                         && !parts.is_empty()
@@ -246,8 +244,8 @@ impl WaitPlan {
         frame::merged(parts)
     }
 
-    /// Replaces the first attempt of a command that must queue behind other waiters: finds the
-    /// command's errors, takes nothing, and returns whether all keys were empty.
+    /// Validates the command without taking an element, and returns whether all keys were empty.
+    /// This replaces the first attempt of a command that must queue behind other waiters.
     pub(super) async fn dry_run(&self, executor: &Executor) -> Result<bool, Failure> {
         if self.ids.is_empty() {
             self.check_syntax(executor)?;
@@ -295,7 +293,7 @@ fn batches(keys: usize) -> impl Iterator<Item = Range<usize>> {
     (0..keys).step_by(KEYS_MAX).map(move |start| start..keys.min(start + KEYS_MAX))
 }
 
-/// Builds the read that shows what a key offers for a demand: a count, or a stream's last id.
+/// Builds the read that returns a key's number of available elements, or a stream's last id.
 pub(super) fn probe(demand: &Demand, key: &Bytes) -> Vec<Bytes> {
     let (name, group) = match demand {
         Demand::List => ("LLEN", None),

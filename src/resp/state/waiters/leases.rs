@@ -24,9 +24,9 @@ use simpledynamo_protocol::ring::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// How long an element is left to the older waiter of another node.
+/// How long this node leaves an element for an older waiter at another node to take.
 pub(super) const GRACE: Duration = Duration::from_millis(100);
-/// How long a lease outlasts its queue. A worker that blocks again soon needs no new lease.
+/// How long a lease lasts after its queue empties, so that a client that blocks again reuses it.
 const LINGER: Duration = Duration::from_secs(2);
 /// The memory of a lease in addition to its key and group.
 const LEASE_BYTES: usize = 256;
@@ -43,7 +43,7 @@ pub(super) struct Announcement {
 }
 
 impl Announcement {
-    /// The format is one byte for the demand, the node id, the wait in microseconds (`u64::MAX` for
+    /// Encodes the demand (one byte), the node id, the wait in microseconds (`u64::MAX` for
     /// `None`), and the group name. The announcement for an entity is empty.
     pub(super) fn encode(&self) -> Value {
         let (kind, group): (u8, &[u8]) = match &self.demand {
@@ -77,19 +77,19 @@ impl Announcement {
     }
 }
 
-/// A queue and its node. A lease without a node came from an empty announcement, and ends with its
-/// first notification.
+/// A queue and the node that announced it. The node is `None` for an empty announcement, whose
+/// lease ends with its first notification.
 type LeaseId = (QueueId, Option<NodeId>);
 
 struct Lease {
     until: Instant,
-    /// When the oldest waiter arrived. `None` if the node has no priority.
+    /// When the remote node's oldest waiter arrived. `None` if that node has no priority.
     since: Option<Instant>,
-    /// The end of the grace period, while an element is left to the node.
+    /// The time until which an element is left for the remote node, if one is.
     grace_until: Option<Instant>,
 }
 
-/// The leases that this node holds, and the notifications that it owes.
+/// The leases that this node holds, and the write notifications that it has yet to send.
 #[derive(Default)]
 pub(super) struct Leases {
     leases: BTreeMap<LeaseId, Lease>,
@@ -163,8 +163,8 @@ impl Leases {
         leases.any(|(_, lease)| lease.since.is_some() && lease.grace_until.is_some())
     }
 
-    /// Divides `elements` by age among the local waiters, whose `arrivals` are oldest first, and
-    /// the oldest waiter of each other node. Returns the local share and the remote share.
+    /// Divides `elements` among the local waiters and the oldest waiter of each other node, longest
+    /// wait first. `arrivals` must be oldest first. Returns the local and the remote share.
     pub(super) fn divide(
         &mut self,
         queue: &QueueId,

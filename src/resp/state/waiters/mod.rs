@@ -29,7 +29,7 @@ const KEY_OVERHEAD: usize = 512;
 #[derive(Default)]
 pub(crate) struct Waiters {
     pub(crate) queues: RefCell<WaitQueues>,
-    /// The memory of all waiters.
+    /// The memory of all waiters, in bytes.
     bytes: Cell<usize>,
     /// The key locks in use, by client-visible key name.
     key_locks: RefCell<BTreeMap<Bytes, Weak<Mutex<()>>>>,
@@ -64,12 +64,10 @@ impl Waiters {
         KeyLock { waiters: self, key: key.clone(), lock }
     }
 
-    /// Handles another node's notification of a write to a key.
     pub(crate) fn wake(&self, key: &[u8]) {
         self.update(|queues| queues.wake(&Key::from(key)));
     }
 
-    /// Handles another node's announcement of waiters for a key.
     pub(crate) fn on_announcement(&self, key: &[u8], announcement: &[u8]) {
         self.update(|queues| queues.on_announcement(Key::from(key), announcement, Instant::now()));
     }
@@ -99,11 +97,11 @@ impl Shared {
     }
 }
 
-/// A waiter's membership in its queues. Dropping it passes its turns to the next waiters.
+/// A waiter's membership in its queues. On drop, the waiter's turns pass to the next waiters.
 pub(crate) struct Registration<'a> {
     waiters: &'a Waiters,
     waiter: Rc<BlockedClient>,
-    /// The turns that the current attempt uses.
+    /// The positions of the keys whose turns the current attempt uses.
     turns: Vec<usize>,
     bytes: usize,
 }
@@ -134,8 +132,8 @@ impl<'a> Registration<'a> {
         self.waiter.woken.notified().await;
     }
 
-    /// Claims the turns granted so far. Returns how many leading keys an attempt needs to cover
-    /// them.
+    /// Claims the turns granted so far. Returns how many of the command's first keys an attempt
+    /// must include to cover them, or `None` if there is no turn.
     pub(crate) fn begin_turns(&mut self) -> Result<Option<usize>, Failure> {
         self.turns.extend(self.waiter.turns.take());
         let keys = self.turns.iter().max().map(|position| position + 1);
@@ -163,7 +161,7 @@ impl Drop for Registration<'_> {
     }
 }
 
-/// Counts a client in `blocked_clients` until it is dropped.
+/// A guard that counts a client in `blocked_clients` while the guard exists.
 pub(crate) struct Blocked(Rc<Shared>);
 
 impl Blocked {

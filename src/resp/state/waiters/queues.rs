@@ -32,12 +32,12 @@ use tokio::{sync::Notify, time::Instant};
 
 /// The shortest probe interval of an idle queue.
 const POLL_MIN: Duration = Duration::from_secs(1);
-/// The interval grows by this much per queue, so a node makes about 500 idle probes per second.
+/// The idle probe interval is this times the number of queues: about 500 probes per second.
 const POLL_PER_QUEUE: Duration = Duration::from_millis(2);
 /// The longest probe interval, and the age at which an announcement is repeated. Their sum is
 /// shorter than a lease.
 const POLL_MAX: Duration = Duration::from_secs(WATCH_TTL.as_secs() / 3);
-/// A queue backs off after this many consecutive rounds of turns that serve no waiter.
+/// A queue backs off after this many consecutive probes whose turns served no waiter.
 const FUTILE_MAX: u32 = 3;
 /// The waiters get the error after this many consecutive failed probes. One slow read must not
 /// unblock all workers, but the clients of an isolated node must learn of the failure.
@@ -59,7 +59,7 @@ pub(crate) enum Demand {
 }
 
 impl Demand {
-    /// The smallest value, which starts a range over a key's queues.
+    /// The smallest `Demand`: the lower bound for iterating over all queues of a key.
     pub(crate) const FIRST: Demand = Demand::List;
 
     /// Whether serving a waiter takes the element away from the other waiters.
@@ -76,13 +76,11 @@ impl Demand {
     }
 }
 
-/// A stored key and a demand.
 pub(crate) type QueueId = (Key, Demand);
 
 /// When a command arrived, and its connection's id.
 pub(crate) type Arrival = (Instant, u64);
 
-/// A blocked command.
 pub(crate) struct BlockedClient {
     pub(crate) arrival: Arrival,
     /// The queue of each key of the command.
@@ -123,20 +121,20 @@ enum QueueState {
     /// The next probe is at this time, or after a write.
     Idle(Instant),
     Scheduled,
-    /// `stale`: the key was written after the probe began.
+    /// A probe is in flight. `stale` means that the key was written after the probe began.
     Probing {
         stale: bool,
     },
-    /// The number of turns that have not ended.
+    /// Waiters are making attempts. The number counts the turns that have not ended.
     Serving(usize),
 }
 
 struct WaitQueue {
     entries: BTreeMap<Arrival, QueueEntry>,
     state: QueueState,
-    /// Elements of the last probe that no waiter needed.
+    /// How many elements the last probe found beyond those that waiters needed.
     surplus: usize,
-    /// Rounds of turns since a waiter was served or the key was empty.
+    /// How many probes have granted turns since a waiter was last served or the key was empty.
     futile: u32,
     /// Consecutive failed probes.
     failures: u32,
@@ -192,7 +190,8 @@ impl WaitQueues {
             if is_oldest || queue.announced + POLL_MAX <= waiter.arrival.0 {
                 self.announcements.push(id);
             }
-            // The key may have been written since the waiter's first attempt.
+            // Schedule a probe, because the key may have been written since the waiter's first
+            // attempt.
             if id.1 != Demand::Change {
                 self.schedule(id);
             }
@@ -207,7 +206,8 @@ impl WaitQueues {
                 self.announcements.push(id);
             }
             queue.entries.remove(&waiter.arrival);
-            // The result of a probe must not reach a later queue of the same id.
+            // Keep an empty queue during its probe, or the result could reach a new queue of that
+            // id.
             if queue.entries.is_empty() && !matches!(queue.state, QueueState::Probing { .. }) {
                 self.set_state(id, QueueState::Scheduled);
                 self.queues.remove(id);
@@ -234,13 +234,13 @@ impl WaitQueues {
         }
     }
 
-    /// Handles a write through this node.
+    /// Handles a write to `key` by a client of this node.
     pub(crate) fn written(&mut self, key: &Key) {
         self.leases.written(key);
         self.wake(key);
     }
 
-    /// Schedules the probes, and wakes the entity watchers, of a key that may have changed.
+    /// Handles a possible change of `key`: schedules its probes and wakes its entity watchers.
     pub(crate) fn wake(&mut self, key: &Key) {
         let queues = self.queues.range((key.clone(), Demand::FIRST)..);
         let mut ids = Vec::new();
@@ -254,12 +254,11 @@ impl WaitQueues {
         ids.iter().for_each(|id| self.schedule(id));
     }
 
-    /// Handles another node's announcement of a queue.
     pub(crate) fn on_announcement(&mut self, key: Key, body: &[u8], now: Instant) {
         let announcement = Announcement::decode(body);
         if let Some(Announcement { demand, .. }) = &announcement {
             let id = (key.clone(), demand.clone());
-            // An element that was left to that node may be free now.
+            // An element that was left for the announcing node may be free again.
             if self.leases.has_priority(&id) {
                 self.schedule(&id);
             }
@@ -270,19 +269,19 @@ impl WaitQueues {
     fn schedule(&mut self, id: &QueueId) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         match queue.state {
-            // An attempt counts as a write, so a queue that backs off must ignore writes.
+            // Even a failed attempt counts as a write, so a queue that backs off must ignore
+            // writes.
             QueueState::Idle(_) if queue.futile >= FUTILE_MAX => {}
             QueueState::Idle(_) | QueueState::Scheduled => {
                 self.set_state(id, QueueState::Scheduled);
                 self.scheduled.push(id);
             }
             QueueState::Probing { .. } => queue.state = QueueState::Probing { stale: true },
-            // A probe follows the last turn.
+            // The queue is probed anyway when its last turn ends.
             QueueState::Serving(_) => {}
         }
     }
 
-    /// Changes a queue's state and its timer.
     fn set_state(&mut self, id: &QueueId, state: QueueState) {
         let Some(queue) = self.queues.get_mut(id) else { return };
         if let QueueState::Idle(due) = std::mem::replace(&mut queue.state, state) {
@@ -302,7 +301,7 @@ impl WaitQueues {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// Starts the next probe, if one is due. Written queues go before idle queues.
+    /// Starts the next due probe, if any. Queues whose key was written precede idle queues.
     pub(crate) fn next_probe(&mut self, now: Instant) -> Option<QueueId> {
         let is_scheduled = |id: &QueueId| {
             self.queues.get(id).is_some_and(|queue| queue.state == QueueState::Scheduled)
@@ -391,7 +390,6 @@ impl WaitQueues {
 }
 
 impl WaitQueue {
-    /// Grants a turn to each of the oldest `turns` waiters.
     fn give_turns(&mut self, turns: usize) {
         for QueueEntry { waiter, position, .. } in self.entries.values().take(turns) {
             waiter.turns.borrow_mut().push(*position);
