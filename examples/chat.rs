@@ -15,7 +15,7 @@ use simpledynamo::{Cx, Handle, Ring, entity};
 use std::{collections::VecDeque, env, error::Error, future::pending, io, thread};
 use tokio::sync::mpsc;
 
-/// Lines of history that a room keeps.
+/// The number of lines that a room keeps.
 const LINES_MAX: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]

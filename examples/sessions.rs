@@ -22,7 +22,7 @@ const IDLE: Duration = Duration::from_secs(3);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Session {
-    /// Unix milliseconds.
+    /// The time of the last `Touch`, in Unix milliseconds.
     last_touch: u64,
     open: bool,
 }
@@ -77,7 +77,6 @@ fn join(out: &UnboundedSender<String>) -> Result<Vec<Ring>, Box<dyn Error>> {
     Ok([5554, 5556, 5558, 5560, 5562].into_iter().map(join).collect::<Result<_, _>>()?)
 }
 
-/// Returns once the session is closed.
 async fn until_closed(ring: &Ring, name: &str) -> Result<(), Box<dyn Error>> {
     let mut session = ring.get::<Session>(name).watch();
     while session.changed().await?.open {}

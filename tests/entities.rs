@@ -34,11 +34,11 @@ mod support;
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 /// The environment variable that gives a child process its node id.
 const NODE: &str = "ENTITY_NODE";
-/// Clients in each process.
+/// The number of clients in each process.
 const CLIENTS: usize = 8;
 
-/// The body of the five child processes: a node whose clients count until the file `stop` exists.
-/// It exits only when the file `end` exists, because the last requests of other nodes need it.
+/// Runs in each child process: a node whose clients increment a shared counter until the file
+/// `stop` exists. The node exits only once the file `end` exists, because its peers still need it.
 #[test]
 #[ignore = "runs as a child process of another test"]
 fn node() {
@@ -80,7 +80,7 @@ fn start(dir: &Path, id: u32) -> Child {
     command.current_dir(dir).stdout(out).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// All lines that the nodes have written.
+/// Returns all lines that the nodes have written.
 fn lines(dir: &Path) -> Vec<String> {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let outs = files.filter(|path| path.extension().is_some_and(|end| end == "out"));
@@ -101,7 +101,7 @@ fn until(what: &str, dir: &Path, holds: impl Fn(&[String]) -> bool) {
     }
 }
 
-/// Counts from a program in client mode.
+/// Increments the counter as a client that is not a node, and returns the counts.
 fn visit(config: &Path) -> Vec<u64> {
     let ring = Ring::open(config).unwrap().visit().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -118,7 +118,7 @@ fn visit(config: &Path) -> Vec<u64> {
     })
 }
 
-/// A directory with the `cluster.toml` of five nodes.
+/// Creates a directory with the `cluster.toml` of five nodes.
 fn configure() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(3 * IDS.len());
@@ -171,7 +171,7 @@ fn each_message_counts_once_while_a_node_is_killed() {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sleeper(u64);
-/// Sleeps for this many milliseconds.
+/// A message whose handler sleeps for this many milliseconds.
 #[derive(Serialize, Deserialize)]
 struct Sleep(u64);
 
@@ -188,7 +188,7 @@ entity!(Sleeper as "sleeper": Sleep);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Clerk(u64);
-/// Creates a mail job.
+/// A message whose handler creates a mail job.
 #[derive(Serialize, Deserialize)]
 struct Write;
 #[derive(Serialize, Deserialize)]
@@ -204,7 +204,7 @@ impl Handle<Write> for Clerk {
 
 entity!(Clerk as "clerk": Write);
 
-/// A builder with all entity types of this file, for the cluster in `dir`.
+/// Returns a builder with all entity types of this file, for the cluster in `dir`.
 fn joining(dir: &Path) -> Joining {
     let ring = Ring::open(dir.join("cluster.toml")).unwrap().data_dir(dir);
     ring.with::<Counter>().with::<Sleeper>().with::<Clerk>()

@@ -15,7 +15,6 @@ use std::{
 
 /// The allowed number of type names that several source files define. It may only decrease.
 const SHARED_TYPE_NAMES: usize = 42;
-/// The packages' source directories.
 const SOURCES: [&str; 4] = ["src", "actors/src", "actors/protocol/src", "actors/data/src"];
 /// Folders whose modules must not import each other in a cycle.
 const LAYERED: [&str; 5] = [SOURCES[0], SOURCES[1], SOURCES[2], SOURCES[3], "src/resp"];
@@ -28,7 +27,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The files with this extension below `folder`, sorted.
+/// Returns the files with this extension below `folder`, sorted.
 fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut open = vec![root().join(folder)];
@@ -48,7 +47,7 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The relative path and the text of every Rust file, including tests.
+/// Returns the relative path and the text of every Rust file, including tests.
 fn rust_files() -> Vec<(String, String)> {
     ["src", "tests", "actors"]
         .iter()
@@ -57,7 +56,7 @@ fn rust_files() -> Vec<(String, String)> {
         .collect()
 }
 
-/// The Markdown pages whose links and commands are checked.
+/// Returns the Markdown pages whose links and commands are checked.
 fn pages() -> Vec<String> {
     let docs = files("docs", "md").into_iter().map(|path| relative(&path));
     docs.chain(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(str::to_owned)).collect()
@@ -75,14 +74,12 @@ fn is_source(name: &str) -> bool {
     SOURCES.iter().any(|folder| name.starts_with(&format!("{folder}/")))
 }
 
-/// Reports all findings, not only the first.
 #[track_caller]
 fn assert_no_findings(rule: &str, findings: Vec<String>) {
     assert!(findings.is_empty(), "{rule}:\n  {}", findings.join("\n  "));
 }
 
-/// The name of the type that this line defines, if any. Indented lines count, because macros define
-/// types too.
+/// Returns the type that this line defines, if any. Indented lines count: macros define types too.
 fn defined_type(line: &str) -> Option<&str> {
     let line = line.trim_start();
     let line = line.strip_prefix("pub").map_or(line, |rest| match rest.strip_prefix('(') {
@@ -117,7 +114,7 @@ fn shared_type_names_do_not_increase() {
     );
 }
 
-/// A file's text without its comments and its inline test module, which ends the file.
+/// Returns a file's text without its comments and its inline test module, which ends the file.
 fn production_code(text: &str) -> String {
     let inline_tests = text.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at).find(|at| {
         text[*at..].lines().nth(1).is_some_and(|declaration| declaration.ends_with('{'))
@@ -137,7 +134,7 @@ fn only_an_inline_test_module_is_left_out() {
     assert_eq!(paths(&production_code(text)), [["crate", "a"]]);
 }
 
-/// The paths in `text` that start with `crate` or `super`, with `use` groups expanded.
+/// Returns the paths in `text` that start with `crate` or `super`, with `use` groups expanded.
 fn paths(text: &str) -> Vec<Vec<&str>> {
     let is_name = |c: char| c.is_alphanumeric() || c == '_';
     let mut found = Vec::new();
@@ -177,13 +174,13 @@ fn use_groups_are_expanded() {
     assert_eq!(found, ["crate::a::b", "crate::a::c::d", "crate::e", "super::h"]);
 }
 
-/// The module path of a source file or folder within its package.
+/// Returns the module path of a source file or folder within its package.
 fn module_path(file: &str) -> Vec<&str> {
     let names = file.trim_end_matches(".rs").split('/').skip_while(|name| *name != "src").skip(1);
     names.filter(|name| !matches!(*name, "mod" | "lib" | "main")).collect()
 }
 
-/// For each module directly below `folder`, the sibling modules that it imports, each with an
+/// Maps each module directly below `folder` to the siblings that it imports, each with one
 /// importing file. An item of the folder's own `mod.rs` or `lib.rs` counts as the module `self`.
 fn imports(folder: &str) -> BTreeMap<String, BTreeMap<String, String>> {
     let base = module_path(folder);
@@ -264,7 +261,7 @@ fn nothing_is_left_unfinished() {
     assert_no_findings("finish the work, or file an issue", found);
 }
 
-/// The names of a manifest's table of dependencies.
+/// Returns the names in one dependency table of a manifest.
 fn dependencies(manifest: &str, table: &str) -> BTreeSet<String> {
     let manifest: toml::Table = read(manifest).parse().unwrap();
     manifest[table].as_table().unwrap().keys().cloned().collect()
@@ -294,7 +291,7 @@ fn dynamo(arguments: &[&str]) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// Every subcommand X that the text shows as `dynamo X` or `cargo run --release -- X`.
+/// Returns every subcommand X that the text shows as `dynamo X` or `cargo run --release -- X`.
 fn commands_named(text: &str) -> BTreeSet<String> {
     let mut named = BTreeSet::new();
     for before in ["dynamo ", "--release -- "] {
@@ -330,7 +327,7 @@ fn documented_commands_exist() {
     }
 }
 
-/// The fields of a struct in `src/config/file.rs`.
+/// Returns the field names of the struct `of` in `src/config/file.rs`.
 fn fields(of: &str) -> Vec<String> {
     let text = read("src/config/file.rs");
     let start = text.find(&format!("struct {of} {{")).unwrap_or_else(|| panic!("no struct {of}"));
@@ -396,12 +393,12 @@ fn every_message_is_documented() {
     assert_eq!(rows, tags, "the table of messages in docs/protocol.md");
 }
 
-/// The targets of a text's links, `[…](target)`.
+/// Returns the targets of a text's Markdown links, `[…](target)`.
 fn links(text: &str) -> Vec<&str> {
     text.match_indices("](").filter_map(|(at, _)| text[at + 2..].split(')').next()).collect()
 }
 
-/// A heading's anchor.
+/// Converts a Markdown heading to the anchor by which links refer to it.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim_start_matches('#').trim().to_lowercase();
     kept.chars()

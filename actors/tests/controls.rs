@@ -16,8 +16,8 @@ use simpledynamo_actors::harness::{
 use simpledynamo_actors::settings::Replication;
 use std::str::FromStr;
 
-/// The number of relevant seeds to search. The rarest bug shows in 6 of 1,000, so a change in what
-/// the seeds generate should not decide whether it is found.
+/// The number of relevant seeds to search. The rarest bug shows in 6 of 1,000 seeds, so it should
+/// still be found after a change to the case generator.
 const SEEDS: usize = 1_000;
 
 /// Whether the case contains the fault that the rule protects against. Most cases do not.
@@ -37,7 +37,7 @@ fn env_number<T: FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
-/// Returns the first run that detects the bug. `last` is the seed that last did.
+/// Returns the first run that detects the bug. `last` is the seed that detected it before.
 fn first_detection(rule: Rule, strategy: Replication, last: u64) -> Outcome {
     let name = strategy.name();
     let (count, operations) = (env_number("COUNT"), env_number("OPERATIONS"));

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 
 /// The reply timeout: longer than a node's deadline plus any pause.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause of a client that finds no available node.
+/// How long a client sleeps if no node is available.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The length limit of the lists of refused operations.
 const REFUSED_MAX: usize = 20;
@@ -41,11 +41,11 @@ pub(super) struct Availability {
     pub(super) open: Cell<bool>,
     /// Incremented before each kill.
     pub(super) kills: Cell<u32>,
-    /// Whether the node has a process that is not paused.
+    /// Whether the node's process is running and not paused.
     pub(super) awake: Cell<bool>,
 }
 
-/// The state that all clients of a run share. All run on one thread.
+/// The state that all clients of a run share. They all run on one thread.
 pub(super) struct ClientsState {
     pub(super) cluster: Rc<Cluster>,
     pub(super) availability: Vec<Availability>,
@@ -72,12 +72,12 @@ impl ClientsState {
         }
     }
 
-    /// Microseconds since the start.
+    /// Returns the microseconds since the start of the run.
     fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Records the start of an operation, and returns its index.
+    /// Adds a started operation to the history, and returns its index.
     fn begin(&self, operation: Operation) -> usize {
         let mut operations = self.operations.borrow_mut();
         operations.push(operation);
@@ -122,7 +122,7 @@ impl ClientsState {
     }
 }
 
-/// One connection per node, with the node's kill count when it was opened.
+/// One connection per node, each with the node's kill count at the time of connecting.
 #[derive(Default)]
 pub(super) struct Connections(BTreeMap<usize, (Client, u32)>);
 
@@ -187,7 +187,7 @@ impl Connections {
 pub(super) struct ClientGroup {
     pub(super) shared: Rc<ClientsState>,
     pub(super) mix: Mix,
-    /// Operations that may still start.
+    /// The number of operations that may still start.
     pub(super) left: Cell<u64>,
     pub(super) in_flight: Cell<u64>,
 }
@@ -230,7 +230,7 @@ pub(super) async fn work(group: Rc<ClientGroup>, mut asker: Asker, mut rng: Rng)
                     matches!(&outcome, Outcome::Reply(it) if !matches!(it, Reply::Error(_)));
                 if !replied && is_alive() {
                     let why = error.unwrap_or_else(|| outcome.to_string());
-                    // A stall explains a missing result, never a wrong one.
+                    // A stall of the host can excuse a missing reply, but never a wrong one.
                     let stalled = !matches!(outcome, Outcome::Reply(_)) && stalled();
                     shared.refuse(node, &format!("{command} of {key} → {why}"), stalled);
                 }

@@ -1,4 +1,4 @@
-//! Conversion between the commands and outcomes of a history and RESP.
+//! Converts a history's commands to RESP, and RESP replies to outcomes.
 
 use crate::local::client::Reply as RespReply;
 use simpledynamo_data::frame::Frame;

@@ -100,7 +100,7 @@ impl Ring {
         self.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Keeps the first error for the next step.
+    /// Stores the first error, which the next `step` returns.
     fn keep_error<T>(&mut self, done: Result<T, Failure>) {
         if let Err(failure) = done {
             self.failure.get_or_insert(failure.to_string());

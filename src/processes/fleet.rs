@@ -53,9 +53,8 @@ pub(crate) struct FleetConfig {
     /// The `dynamo` binary.
     pub(crate) program: PathBuf,
     pub(crate) ids: Vec<u32>,
-    /// The lines of each `cluster.toml` before the nodes.
+    /// The lines of each `cluster.toml` that precede the `[[node]]` tables.
     pub(crate) settings: String,
-    /// The seed for link delays.
     pub(crate) seed: u64,
 }
 
@@ -68,7 +67,7 @@ pub(crate) struct Fleet {
     program: PathBuf,
     links: Proxies,
     launched: Vec<Option<NodeProcess>>,
-    /// Killed but not yet reaped.
+    /// Processes that were killed but not yet reaped.
     dying: Vec<Option<NodeProcess>>,
     wiped: u32,
     _ports: Vec<Socket>,
@@ -103,7 +102,6 @@ impl Fleet {
             for (to, (id, [client, peer, http])) in ids.iter().zip(&nodes).enumerate() {
                 let proxy = links.all.iter().find(|link| Some(link.from) == of && link.to == to);
                 let peer = proxy.map_or(*peer, |link| link.address);
-                // Writing to a string cannot fail.
                 let _ = writeln!(
                     text,
                     "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
@@ -258,7 +256,7 @@ impl Fleet {
         })
     }
 
-    /// Changes the flow from `from` to `to`, on the connections that either of them has opened.
+    /// Changes the faults of the bytes from `from` to `to`, whichever node opened the connection.
     pub(crate) fn flow(&self, from: usize, to: usize, change: impl Fn(&mut Flow)) {
         for link in &self.links.all {
             if (link.from, link.to) == (from, to) {

@@ -13,10 +13,10 @@ use std::{
     time::Duration,
 };
 
-/// Processors that a test cluster keeps busy.
+/// The number of processors that a test cluster keeps busy.
 const PROCESSORS_NEEDED: u64 = 2;
 
-/// The nodes that this process has started and that still exist.
+/// The pids of the nodes that this process has started and that still exist.
 static NODES: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 /// Counts the processor time of `pid` as the cluster's own.
@@ -45,16 +45,16 @@ pub fn timeouts_for_this_host() -> &'static str {
 #[derive(Default)]
 pub(super) struct Ticks {
     processors: u64,
-    /// Of all processors, idle time included.
+    /// The time of all processors, including idle time.
     total: u64,
-    /// Excludes idle time, and the time of processes with a lower priority than this one.
+    /// `total` without idle time and the time of processes with a lower priority than this one.
     busy: u64,
-    /// By pid.
+    /// The time of this process and of each of its nodes, by pid.
     own: BTreeMap<u32, u64>,
 }
 
 impl Ticks {
-    /// Returns `None` if `/proc` cannot be read.
+    /// Reads the current times from `/proc`. Returns `None` if that fails.
     pub(super) fn now() -> Option<Ticks> {
         let me = std::process::id();
         let (ticks, niceness) = of_process(me)?;
@@ -74,8 +74,8 @@ impl Ticks {
         Some(Ticks { processors: lines.count() as u64, total, busy, own })
     }
 
-    /// The share of the needed processor time that other programs have taken since `before`, from 0
-    /// to 1.
+    /// Returns the share (0 to 1) of the cluster's processor need that other programs have taken
+    /// since `before`.
     pub(super) fn taken_since(&self, before: &Ticks) -> f64 {
         let used = |(pid, ticks): (&u32, &u64)| {
             ticks.saturating_sub(before.own.get(pid).copied().unwrap_or(0))
@@ -88,10 +88,10 @@ impl Ticks {
     }
 }
 
-/// The processor time and the niceness of a process.
+/// Returns the processor time and the niceness of a process.
 fn of_process(pid: u32) -> Option<(u64, i64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The fields from the third on follow the program's name, which may contain anything.
+    // Field 2 is the program's name and may contain anything, so parsing starts after it.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<i64>().ok();
     Some((u64::try_from(field(14)? + field(15)?).ok()?, field(19)?))
@@ -101,7 +101,7 @@ fn of_process(pid: u32) -> Option<(u64, i64)> {
 mod tests {
     use super::*;
 
-    /// The share taken in 100 ticks of each processor.
+    /// Returns the share that other programs took during 100 ticks on each processor.
     fn taken(processors: u64, busy: u64, own: u64) -> f64 {
         let after =
             Ticks { processors, total: 100 * processors, busy, own: BTreeMap::from([(1, own)]) };

@@ -64,8 +64,8 @@ pub(super) async fn wait_in_sync(shared: Rc<ClientsState>) {
     }
 }
 
-/// Waits until every key of the history or of any node's store has converged. `differs` receives
-/// the latest difference.
+/// Waits until every key in the history or in any node's store has converged. Meanwhile `differs`
+/// describes the latest difference.
 pub(super) async fn wait_converged(shared: Rc<ClientsState>, differs: Rc<RefCell<String>>) {
     let mut keys: BTreeSet<Key> =
         shared.operations.borrow().iter().map(|operation| operation.key.clone()).collect();

@@ -66,10 +66,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The client id of single operations in the history.
+/// The client id that the history shows for operations of `Cluster::client`.
 const SINGLE_CLIENT: u32 = u32::MAX;
 
-/// How often a wait of [`WAIT_TIMEOUT`] is tried while the host stalls.
+/// The maximum number of waits of [`WAIT_TIMEOUT`] for one condition while the host stalls.
 const STALLED_WAITS_MAX: usize = 5;
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -77,11 +77,11 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 /// The configuration of a cluster of processes. The default is five nodes with default settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Determines the operations, their nodes, and the link delays.
+    /// The seed, which determines the operations, the nodes that get them, and the link delays.
     pub seed: u64,
     /// The node ids.
     pub nodes: Vec<u32>,
-    /// Lines for `cluster.toml` before the nodes, such as `request_timeout = "50ms"`.
+    /// Lines for `cluster.toml` above the `[[node]]` tables, such as `request_timeout = "50ms"`.
     pub settings: String,
     /// The `dynamo` binary. The default is the environment variable `DYNAMO`, or else the binary
     /// that Cargo has built with the running test.
@@ -211,7 +211,7 @@ impl Processes {
         }
     }
 
-    /// Drives the cluster until `work` completes. Returns `None` after `span`.
+    /// Drives the cluster until `work` completes. Returns `None` if that takes longer than `span`.
     fn run_for<T>(
         &mut self,
         span: Duration,
@@ -381,7 +381,7 @@ impl Cluster for Processes {
         let goal = shared.ended.get().saturating_add(operations);
         let what = format!("{operations} more operations have ended");
         let (mut before, mut reached) = (u64::MAX, false);
-        // The timeout applies to each next operation, not to all of them together.
+        // The timeout restarts with each completed operation.
         while !reached {
             let now = shared.ended.get();
             if now == before {

@@ -31,20 +31,19 @@ use tokio::{
     time::sleep,
 };
 
-/// Per connection and direction.
+/// The buffer size for each direction of a connection.
 const CHUNK_BYTES: usize = 64 * 1024;
 const BACKLOG: i32 = 16;
-/// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The fault state of one direction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {
-    /// Bytes are not forwarded.
+    /// Whether bytes are held back instead of forwarded.
     pub(crate) held: bool,
-    /// Connections are closed, including new ones.
+    /// Whether all connections are closed, including new ones.
     pub(crate) cut: bool,
-    /// The delay of each chunk, drawn anew for each.
+    /// The range from which each chunk's delay is drawn.
     pub(crate) delay: Range<Duration>,
 }
 
@@ -61,11 +60,10 @@ pub(crate) struct Proxy {
     pub(crate) from: usize,
     /// The index of the node that is dialed.
     pub(crate) to: usize,
-    /// The proxy's listening address.
     pub(crate) address: SocketAddr,
-    /// The flow from the dialing node.
+    /// The faults of the bytes that the dialing node sends.
     pub(crate) forward: watch::Sender<Flow>,
-    /// The flow back to the dialing node.
+    /// The faults of the bytes that the dialing node receives.
     pub(crate) backward: watch::Sender<Flow>,
 }
 
@@ -126,7 +124,7 @@ impl Drop for Proxies {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // The panic hook has already reported a panic.
+            // If the thread has panicked, the panic hook has already reported it.
             let _ = thread.join();
         }
     }
@@ -176,7 +174,7 @@ async fn connection(
             pump(from_listener, to_dialer, backward_flow, &rng)
         )
     };
-    // In every case both sockets close.
+    // Both sockets close, whichever branch completes.
     tokio::select! {
         biased;
         () = forward_cut => {}

@@ -20,11 +20,11 @@ use std::{
 
 /// Lost time is added up over windows of this length.
 const WINDOW: Duration = Duration::from_millis(400);
-/// Lost time that makes a window a stall: the default `request_timeout`.
+/// A window in which a probe loses this much time is a stall. Equals the default `request_timeout`.
 const LOST_MAX: Duration = Duration::from_millis(100);
 /// Time that a cluster gets to recover from a stall: the default `deadline`.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// The processor probe's sleep, which is also its allowance. Much longer than a kernel clock tick.
+/// How long the processor probe sleeps; only the excess is lost. Much longer than a kernel tick.
 const SLEEP: Duration = Duration::from_millis(200);
 /// The disk probe's pause between two syncs.
 const SYNC_PAUSE: Duration = Duration::from_millis(50);
@@ -49,7 +49,7 @@ impl StallProbe {
         StallProbe { allowance, step: now, window: now, lost, last_stall: None, stalled }
     }
 
-    /// Lost time in the current window, including a step that has not returned.
+    /// Returns the time lost in the current window, including the running step.
     fn lost(&self, now: Instant) -> Duration {
         self.lost + (now - self.step).saturating_sub(self.allowance)
     }
@@ -110,7 +110,7 @@ impl StallDetector {
         probes.iter().any(|probe| lock(probe).stalled_since(began, Instant::now()))
     }
 
-    /// The total stall times of the processor and the disk.
+    /// Returns the total stall times of the processor and the disk.
     pub(crate) fn totals(&self) -> [Duration; 2] {
         [&self.processor, &self.disk].map(|probe| lock(probe).stalled)
     }

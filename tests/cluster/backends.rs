@@ -59,7 +59,7 @@ fn ok() -> Outcome {
     Outcome::Reply(Reply::Ok)
 }
 
-/// The key's three replicas in preference order, and one node that is not a replica.
+/// Returns the key's three replicas in preference order, and one node that is not a replica.
 fn replicas_and_other(t: &mut impl Cluster, key: &str) -> Result<([NodeId; 3], NodeId), Failure> {
     let holders = t.holders(key)?;
     let other = t.ids().into_iter().find(|id| !holders.contains(id));
@@ -159,7 +159,7 @@ fn clients_are_refused_when_two_of_three_are_gone(t: &mut impl Cluster) -> Resul
     Ok(history.assert_linearizable()?)
 }
 
-/// The directory that a failed run kept.
+/// Returns the directory that a failed run kept.
 fn kept_directory(failure: &Failure) -> PathBuf {
     let (_, dir) = failure.text.rsplit_once("kept in ").unwrap_or_default();
     PathBuf::from(dir)

@@ -25,7 +25,7 @@ fn dynamo() -> Command {
     command
 }
 
-/// Exit code, standard output, standard error.
+/// Returns the exit code, standard output and standard error.
 fn decode(output: Output) -> (i32, String, String) {
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
@@ -63,7 +63,7 @@ impl Sandbox {
         self.dir.path()
     }
 
-    /// A subcommand that runs in this directory.
+    /// Builds a `dynamo` command that runs in this directory.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = dynamo();
         command.current_dir(self.path()).args(arguments);
@@ -81,8 +81,8 @@ impl Sandbox {
         out
     }
 
-    /// The states of all nodes, by id. On a busy host a node can miss the timeout of `status`, so
-    /// this retries until every running node answers.
+    /// Returns the states of all nodes, by id. On a busy host a node can miss the timeout of
+    /// `status`, so this retries until every running node answers.
     fn states(&self) -> Vec<(u64, String)> {
         let mut states = Vec::new();
         until("an answer of every node that runs", || {
@@ -136,7 +136,7 @@ impl Sandbox {
     }
 }
 
-/// A running `up`.
+/// A running `dynamo up` process.
 struct Up {
     child: Child,
     lines: Vec<String>,
@@ -433,7 +433,7 @@ fn hangup_stops_up_but_not_under_nohup() {
     assert!(sandbox.up_stderr().contains("SIGTERM: stopping 5 nodes"), "{}", sandbox.up_stderr());
 }
 
-/// Status code and body of an HTTP GET.
+/// Sends an HTTP GET, and returns the status code and the body.
 fn page(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
@@ -466,7 +466,7 @@ fn a_node_without_a_quorum_is_not_ready_and_says_why() {
             && rows.any(|row| row.contains(" no quorum "))
             && out.contains("\n5558: no quorum for ")
     });
-    // Start them concurrently, because each may have to wait for the others.
+    // Start the nodes concurrently, because each may have to wait for the others.
     let start = |id| sandbox.command(&["start", id]).stdout(Stdio::null()).spawn().unwrap();
     let back = ["5554", "5560", "5562"].map(start);
     assert!(back.into_iter().all(|mut start| start.wait().unwrap().success()));
@@ -537,7 +537,7 @@ fn log_is_rotated_and_reopened_on_sighup() {
 fn data_files_are_private() {
     let sandbox = Sandbox::new();
     let data = sandbox.path().join("data");
-    // Permissions as an earlier release left them.
+    // Set the permissions that an earlier release used.
     fs::create_dir_all(data.join("5554/flow")).unwrap();
     fs::write(data.join("5554/flow/1.jsonl"), "").unwrap();
     for (path, mode) in [("5554", 0o755), ("5554/flow", 0o755), ("5554/flow/1.jsonl", 0o644)] {
@@ -582,7 +582,7 @@ fn stale_pid_file_is_ignored() {
     let sandbox = Sandbox::new();
     let dir = sandbox.path().join("data/5554");
     fs::create_dir_all(&dir).unwrap();
-    // A running process that is not a node: this test.
+    // Write the pid of a running process that is not a node: this test.
     fs::write(dir.join("pid"), format!("{}\n", std::process::id())).unwrap();
     let (code, _, err) = sandbox.run(&["kill", "5554"]);
     assert_eq!(code, 1);
@@ -628,7 +628,7 @@ fn one_node_runs_in_the_foreground_and_stops_cleanly() {
     assert!(!log.contains("workers"), "{log}");
 }
 
-/// Processes that end with the test.
+/// Node processes, which are killed on drop.
 struct Nodes(Vec<Child>);
 
 impl Drop for Nodes {
@@ -664,7 +664,7 @@ fn systemd_is_notified_of_readiness_and_shutdown() {
 
     nodes.0.extend(IDS[1..].iter().map(|id| start(*id).spawn().unwrap()));
     assert_eq!(decode(), "READY=1");
-    // The others may still be starting.
+    // Only the first node is checked: the others may still be starting.
     assert_ne!(sandbox.states()[0].1, "starting");
     let pid = nodes.0[0].id().to_string();
     assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
@@ -719,8 +719,8 @@ fn node_with_workers_has_them_and_stops_cleanly() {
     assert!(log.contains("keys are spread over 3 workers"), "{log}");
 }
 
-/// Only direct writes are padded to whole blocks, and a log's first segment ends with its last
-/// write.
+/// The size of a log's first segment reveals the sync method: only direct writes are padded to
+/// whole blocks, and the segment ends with its last write.
 #[test]
 fn fdatasync_is_used_if_configured_and_keys_survive_a_switch() {
     let sandbox = Sandbox::new();

@@ -51,8 +51,8 @@ struct FiveNodes {
     up: Child,
 }
 
-/// A directory with the cluster.toml of five nodes and these settings, and the nodes' client
-/// addresses.
+/// Writes the cluster.toml of five nodes, with `settings`, to a new directory. Returns the
+/// directory and the nodes' client addresses.
 fn configure(settings: &str) -> (TempDir, Vec<SocketAddr>) {
     let ports = free_ports(15).into_iter();
     let addresses: Vec<_> = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).collect();
@@ -99,7 +99,7 @@ impl FiveNodes {
         Cluster::load(&file, &Environment::default()).unwrap()
     }
 
-    /// The nodes' in-memory records; `None` if a node did not answer in time.
+    /// Fetches the flow records in the nodes' memory. Returns `None` if a node times out.
     fn in_memory(&self) -> Option<TraceIndex> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (mut index, wanted) = (TraceIndex::default(), gather::RecordFilter::default());
@@ -224,7 +224,7 @@ fn leads_to_its_command(index: &TraceIndex, trace: &RequestTrace, reply: RecordI
     false
 }
 
-/// The defects of a trace. Messages to and from `disturbed` nodes may be lost.
+/// Lists the defects of a trace. Messages to and from `disturbed` nodes may be lost.
 fn faults(index: &TraceIndex, trace: &RequestTrace, disturbed: &[u32]) -> Vec<String> {
     let mut faults = trace.missing.clone();
     let reply = trace.lines.iter().find(|line| line.event == Event::Reply);
@@ -337,13 +337,13 @@ fn inferred_receives_complete_the_diagrams() {
         let (guessed, taken): (Vec<_>, Vec<_>) = receipts.partition(|line| line.inferred);
         (recorded, inferred) = (recorded + taken.len(), inferred + guessed.len());
     }
-    // On a busy host replicas lag. Their late replies cause nothing, so those receives are
+    // On a busy host replicas lag. No later record implies the receipt of a late reply, so it is
     // recorded.
     let least = if was_busy || host_is_busy() { requests.len() } else { recorded };
     assert!(inferred > least, "{recorded} receives were recorded, {inferred} inferred");
 }
 
-/// The lines that `up` prints for one `SET` with `RUST_LOG=flow=debug`, without their prefixes.
+/// Runs one `SET` with `RUST_LOG=flow=debug`. Returns the lines that `up` logs, without prefixes.
 fn logged_messages_of_a_write(settings: &str) -> Vec<String> {
     let (dir, clients) = configure(settings);
     let mut up = command(dir.path(), &["up"]);
@@ -390,7 +390,7 @@ fn log_shows_the_messages_of_a_request_by_its_id() {
     }
 }
 
-/// A trace's missing records, and its messages that have neither a receive nor a drop record.
+/// Lists a trace's missing records, and its messages that have neither a receive nor a drop record.
 fn gaps(trace: &RequestTrace) -> Vec<String> {
     let mut gaps = trace.missing.clone();
     for row in diagram(trace).rows {

@@ -10,7 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Kills the node on drop.
 struct Node(Child);
 
 impl Drop for Node {

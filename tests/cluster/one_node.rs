@@ -11,7 +11,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// Kills the node on drop.
+/// A cluster of one node, whose process is killed on drop.
 pub(crate) struct OneNode {
     dir: TempDir,
     pub(crate) port: u16,
@@ -63,7 +63,7 @@ impl OneNode {
         node
     }
 
-    /// Starts the node without waiting.
+    /// Starts the node without waiting until it serves.
     pub(crate) fn spawn(mut self) -> OneNode {
         let log = fs::File::create(self.path().join("log")).unwrap();
         let mut command = command_in(self.path(), &["node", "1"]);
@@ -106,7 +106,6 @@ impl OneNode {
 impl Drop for OneNode {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // The node may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

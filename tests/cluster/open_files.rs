@@ -12,7 +12,6 @@ use std::{
 
 const FILES: usize = 256;
 
-/// Kills the node on drop.
 struct Node(Child);
 
 impl Drop for Node {
@@ -84,7 +83,7 @@ fn idle_clients_cannot_exhaust_file_descriptors() {
     for reply in rejected {
         assert_eq!(reply, "-ERR max number of clients reached\r\n");
     }
-    // More than the memtable holds, so that the store must open new files.
+    // Write more than the memtable holds, so that the store must open new files.
     let value = "v".repeat(1_000_000);
     for i in 0..40 {
         let set = format!("*3\r\n$3\r\nSET\r\n$1\r\n{}\r\n$1000000\r\n{value}\r\n", i % 10);

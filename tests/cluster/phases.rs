@@ -22,7 +22,7 @@ use std::{
 /// Two clients per node.
 const CLIENTS: u32 = 10;
 
-/// Seeds per phase in the simulator. Processes run one seed.
+/// The number of seeds per phase in the simulator. Real processes run only one.
 const SEEDS: u64 = 5;
 
 /// Runs each phase as four tests: two backends times two replication strategies.
@@ -208,7 +208,7 @@ fn each_node_in_turn_pauses_under_load(t: &mut impl Cluster) -> Result<(), Failu
     for node in t.ids() {
         t.progress(300)?;
         t.pause(node, ms(400));
-        // Each client soon blocks at the paused node, so this outlasts the pause.
+        // Each client soon blocks at the paused node, so 300 operations take longer than the pause.
         t.progress(300)?;
     }
     let history = t.finish()?;
@@ -234,13 +234,13 @@ fn one_node_pauses_for_ten_seconds_of_reads_and_writes(
     settled(t)
 }
 
-/// All ordered pairs of distinct nodes.
+/// Returns all ordered pairs of distinct nodes.
 fn pairs(ids: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> {
     let with_each = |from: NodeId| ids.iter().map(move |to| (from, *to));
     ids.iter().copied().flat_map(with_each).filter(|(from, to)| from != to)
 }
 
-/// A workload with almost no think time.
+/// Returns a workload with almost no think time.
 fn mix(keys: u64) -> Mix {
     Mix::default().keys(keys).think(ms(0)..ms(1))
 }

@@ -37,7 +37,7 @@ impl ThreeNodes {
         command
     }
 
-    /// Standard output if the command succeeds, else standard error.
+    /// Runs a subcommand. Returns its standard output, or its standard error if it fails.
     fn run(&self, line: &str) -> Result<String, String> {
         let output = self.command(line).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();

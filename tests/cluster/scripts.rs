@@ -46,7 +46,7 @@ impl Node {
         node
     }
 
-    /// The first line of the reply.
+    /// Sends a command, and returns the first line of the reply.
     fn try_ask(&self, args: &[&str]) -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.set_read_timeout(Some(Duration::from_secs(120)))?;

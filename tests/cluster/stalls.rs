@@ -1,9 +1,9 @@
-//! Runs scenarios on processes whose single requests must succeed, unless the host stalls.
+//! Runs scenarios on real processes. Each request must succeed, unless the host stalls.
 
 use simpledynamo::processes::{Config, Processes, timeouts_for_this_host};
 use simpledynamo_actors::harness::{Cluster, Failure, play, seed_or};
 
-/// Attempts of a scenario that stalls interrupt.
+/// How often a scenario is tried if stalls of the host interrupt it.
 const TRIES: usize = 3;
 
 /// Runs a scenario on a new cluster. `settings` are lines for `cluster.toml`.

@@ -11,7 +11,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Runs one cluster at a time, so that they do not cause timeouts for each other.
+/// Lets only one cluster run at a time, so that clusters do not cause timeouts for each other.
 static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
 fn dynamo(arguments: &[&str]) -> Command {
@@ -29,7 +29,6 @@ fn decode(output: Output) -> (i32, String, String) {
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
-/// Runs `dynamo check -` with this input.
 fn check(input: &str) -> (i32, String, String) {
     let mut command = dynamo(&["check", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -53,7 +52,7 @@ fn example_history_is_linearizable() {
 
 #[test]
 fn a_violation_is_shown_as_a_timeline() {
-    // Only the increment with the unknown outcome explains the 2.
+    // Remove the increment with an unknown outcome, which alone explains the value 2.
     let wrong: String = example()
         .lines()
         .filter(|line| !line.contains("Unknown"))
@@ -95,7 +94,7 @@ fn a_parse_error_names_its_line() {
     assert!(code == 2 && err.contains("no/such/file cannot be read"), "{code} {err}");
 }
 
-/// The negative control of torture. Its option exists only in debug builds.
+/// The negative control of `dynamo torture`. The option that it needs exists only in debug builds.
 #[cfg(debug_assertions)]
 #[test]
 fn lost_acknowledged_writes_are_detected() {

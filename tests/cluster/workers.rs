@@ -7,7 +7,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{checker::history::Outcome, command::Reply, ring::NodeId};
 
-/// More keys than shards, so that each shard has several.
+/// Returns a workload with more keys than shards, so that each shard has several.
 fn load() -> Mix {
     Mix::default().keys(20)
 }
@@ -46,7 +46,7 @@ fn every_node_serves_every_key(t: &mut impl Cluster) -> Result<(), Failure> {
     t.heal_and_settle()
 }
 
-/// Runs each body with both strategies on both backends, with three workers for an uneven split.
+/// Runs each test with both strategies on both backends. Three workers split the keys unevenly.
 macro_rules! with_workers {
     ($($body:ident),* $(,)?) => {
         mod simulated {
@@ -95,8 +95,8 @@ fn every_shard_forgets_the_votes_of_a_former_incarnation() -> Result<(), Failure
         t.cut(third, first, true);
         t.disk(first).slow(ms(300)..ms(301));
         t.after(ms(30), move |t| t.restart(second).wipe_disk());
-        // Only the third replica can complete the quorum. It returns long after the first replica's
-        // vote.
+        // Only the third replica can complete the quorum, and it is reconnected long after the
+        // first replica's vote.
         t.after(ms(1_000), Faults::heal);
         assert_eq!(t.client(first).set(&key, "after")?, Outcome::Reply(Reply::Ok), "{key}");
         let held = [t.held(second, &key)?, t.held(third, &key)?];

@@ -29,7 +29,7 @@ use std::{
 use support::WAIT_TIMEOUT;
 use tempfile::TempDir;
 
-/// A released cluster, started by this version on free ports.
+/// A cluster on the data directories of an earlier release, run by this version on free ports.
 struct Cluster {
     home: TempDir,
     clients: Vec<SocketAddr>,
@@ -60,7 +60,6 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until every node serves.
     fn wait(&mut self) {
         let end = Instant::now() + WAIT_TIMEOUT;
         for address in self.clients.clone() {
@@ -140,7 +139,7 @@ impl Client {
     }
 }
 
-/// The key and value that 2b1d859 stored as `key:0` to `key:299`. A deleted key has no value.
+/// Returns key `number` (0 to 299) of commit 2b1d859's data, and its value unless it was deleted.
 fn stored_by_2b1d859(number: usize) -> (Vec<u8>, Option<Vec<u8>>) {
     let mut key = format!("key:{number}").into_bytes();
     if number.is_multiple_of(10) {

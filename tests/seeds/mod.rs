@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-/// The first new seed: the first eight hex digits of the commit hash, as in `.ci/run`.
+/// Returns this commit's first seed: the first eight hex digits of its hash, as in `.ci/run`.
 ///
 /// Each commit gets untried seeds, and each run of a commit gets the same ones. Outside a git
 /// checkout the seed is a constant.
@@ -14,7 +14,7 @@ pub(crate) fn of_commit() -> u64 {
     hash.and_then(|hash| u64::from_str_radix(hash.get(..8)?, 16).ok()).unwrap_or(1 << 32)
 }
 
-/// The seeds that `failed.txt` lists for a simulation: `swarm` or `protocol`.
+/// Returns the seeds that `failed.txt` lists for a simulation: `swarm` or `protocol`.
 pub(crate) fn failed(simulation: &str) -> Vec<u64> {
     let lines = include_str!("failed.txt").lines();
     let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {

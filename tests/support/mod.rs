@@ -6,8 +6,7 @@ use std::{
     time::Duration,
 };
 
-/// A `cluster.toml` line for tests that are not about timeouts. It outlasts any stall of a busy
-/// host.
+/// A `cluster.toml` line whose deadline outlasts any stall, for tests that are not about timeouts.
 pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
 
 /// Timeout of waits for a condition. Only a failing test waits this long.

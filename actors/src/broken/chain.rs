@@ -24,7 +24,7 @@ const SUSPECT_AFTER: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
 pub(crate) struct ChainTamper {
-    /// The previous row of each write that was forwarded and is not yet acknowledged.
+    /// The row before each write that was forwarded and is not yet acknowledged.
     before: BTreeMap<Key, Option<Record>>,
     surveys: BTreeMap<RangeId, OpenSurvey>,
     /// Whether the disk is nearly full.
@@ -38,7 +38,7 @@ struct OpenSurvey {
 }
 
 impl ChainTamper {
-    /// Delivers a message to the chains, altered by the active control.
+    /// Alters a message as the active negative control requires, and delivers it to `chain`.
     pub(crate) fn message(
         &mut self,
         chain: &mut Chain,

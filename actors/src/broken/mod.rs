@@ -46,12 +46,13 @@ pub enum Rule {
     FreshBallot,
     /// Catch-up installs only chosen records. Disabled: it installs the newest record.
     InstallChosen,
-    /// A retried command whose condition fails is recorded. Disabled: it leaves no record.
+    /// If a retried command's condition fails, that result enters the deduplication table.
+    /// Disabled: it does not.
     RecordFailure,
     /// A learner does not vote. Disabled: it votes as soon as it has restarted.
     LearnerSilent,
-    /// "Not applied" is reported only if it is certain. Disabled: it is also reported for unknown
-    /// outcomes.
+    /// A node reports "not applied" only when that is certain. Disabled: also when the outcome is
+    /// unknown.
     HonestUnknown,
     /// A tail confirms its epoch with another node before it answers reads. Disabled: it does not.
     TailConfirms,
@@ -70,8 +71,8 @@ pub enum Rule {
     EndMark,
     /// Journals are rewritten after an unclean shutdown. Disabled: they are only read.
     JournalsAnew,
-    /// A copy that skipped values for lack of disk space is incomplete. Disabled: it counts as
-    /// complete.
+    /// A copy of a range is incomplete if it skipped values for lack of disk space. Disabled: it
+    /// counts as complete.
     SparedCounts,
     /// A node becomes a learner if its peers know a later incarnation than its directory does.
     /// Disabled: it votes.
@@ -103,7 +104,7 @@ impl Rule {
         Rule::LivesCompared,
     ];
 
-    /// The replication strategies that depend on the rule.
+    /// Returns the replication strategies that depend on the rule.
     #[must_use]
     pub fn strategies(self) -> &'static [Replication] {
         match self {
@@ -144,24 +145,23 @@ pub(crate) fn is_broken(rule: Rule) -> bool {
     BROKEN.get() == Some(rule)
 }
 
-/// The state of the controls at one coordinator.
+/// The state that the negative controls keep at one coordinator.
 #[derive(Default)]
 pub(crate) struct Tamper {
     /// The arguments for rebuilding the proposer. Each rebuilt proposer gets fresh query ids.
     proposer_args: Option<(Key, Config, RpcId)>,
     /// The first answer to each query.
     answers: BTreeMap<RpcId, (NodeId, State)>,
-    /// The coordinator's cached state before it proposed with the ballot that it owned.
+    /// The coordinator's ballot, and its cached state before it proposed with that ballot.
     before: Option<(Ballot, CachedState)>,
     /// The last ballot that was reused. Each is reused only once, or coordinators would flood each
     /// other forever.
     reused: Option<Ballot>,
-    /// Unanswered requests.
+    /// The requests that the coordinator has not yet answered.
     open: Vec<Request>,
 }
 
 impl Tamper {
-    /// Resets the state for the coordinator of `key`.
     pub(crate) fn begin(&mut self, key: Key, config: Config, rpc: RpcId) {
         *self = Tamper { proposer_args: Some((key, config, rpc)), ..Tamper::default() };
     }
@@ -247,7 +247,7 @@ impl Tamper {
         }
     }
 
-    /// `FreshBallot`: after a timeout, returns the state from before the proposal, and the open
+    /// `FreshBallot`: after a timeout, returns the state before the proposal and the unanswered
     /// requests.
     fn reuse_ballot(
         &mut self,

@@ -1,4 +1,4 @@
-//! The [`Cluster`] implementation of [`Sim`]: clients, single operations, and inspection of nodes.
+//! Implements [`Cluster`] for [`Sim`]: clients, single operations, and inspection of nodes.
 
 use super::{
     Client, Clients, Cluster, Failure, Held, Id, Mix, Pairs, Sim, World, ms,
@@ -16,7 +16,7 @@ use simpledynamo_protocol::{
 use std::{cell::RefCell, collections::BTreeMap, future::Future, rc::Rc, time::Duration};
 use tokio::sync::oneshot;
 
-/// Tries of an operation on a key that a transaction has locked.
+/// How often an operation is tried while a transaction locks its key.
 const TRIES_MAX: usize = 400;
 /// The simulated time after which clients count as stuck. Far above any deadline.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
@@ -24,7 +24,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The page size of listings.
 const ROWS: u32 = 1_000;
-/// The client id of single operations in the history.
+/// The client id that the history shows for operations of `Sim::client`.
 const SINGLE_CLIENT: u32 = u32::MAX;
 
 impl Sim {
@@ -61,7 +61,7 @@ impl Sim {
         Ok(result.take())
     }
 
-    /// Returns the reason if the node has stopped itself.
+    /// Returns why the node has stopped itself, or `None` if it has not.
     #[must_use]
     pub fn ended(&self, node: impl Id) -> Option<String> {
         match self.nodes.get(&self.checked_id(node))?.state() {
@@ -132,7 +132,7 @@ impl Sim {
     }
 }
 
-/// Returns `None` if the node stops meanwhile.
+/// Runs a command at `node`. Returns `None` if the node stops meanwhile.
 async fn execute(node: &NodeHandle, key: Key, command: Command) -> Option<Completed> {
     let (reply, end) = oneshot::channel();
     node.execute.do_send(Execute { key, command, keep: false, reply });
@@ -162,7 +162,7 @@ async fn all(node: NodeHandle) -> Option<Pairs> {
                 Verdict::Reply(Reply::Bulk(value)) => {
                     pairs.insert(key.to_string(), value.to_string());
                 }
-                // Deleted between the listing and the read.
+                // The key was deleted between the listing and the read.
                 Verdict::Reply(_) => {}
                 Verdict::NotApplied(_) | Verdict::DiskFull(_) | Verdict::Unknown => return None,
             }

@@ -33,9 +33,9 @@ pub struct Mix {
     append: u64,
     /// The share of writes that are padded (per mille), and the padding in bytes.
     large: (u64, usize),
-    /// Per mille of operations on keys with expiry.
+    /// The share of operations that go to keys with expiry, per mille.
     expiring: u64,
-    /// Per mille of operations on collections.
+    /// The share of operations that go to collections, per mille.
     collections: u64,
     /// A custom generator, which overrides the weights and keys above.
     asking: Option<Asking>,
@@ -44,7 +44,6 @@ pub struct Mix {
 /// Generates a client's next operation from the client's id, the operation's number, and an RNG.
 pub type Asking = fn(u32, u64, &mut Rng) -> (Key, Command);
 
-/// Whether values of this key may expire.
 pub(super) fn expires(key: &Key) -> bool {
     key.starts_with(b"e")
 }
@@ -113,8 +112,7 @@ impl Mix {
         rng.span(&self.think)
     }
 
-    /// Draws a key, and returns whether it is a counter. `n0`, `n2`, … are counters; `s1`, `s3`, …
-    /// hold text.
+    /// Draws a key, and tells whether it is a counter (`n0`, `n2`, …) or text (`s1`, `s3`, …).
     fn any(&self, client: u32, rng: &mut Rng) -> (Key, bool) {
         let n = rng.below(self.keys);
         let counter = n.is_multiple_of(2);
@@ -123,7 +121,7 @@ impl Mix {
         (Key::from(name.as_str()), counter)
     }
 
-    /// Pads `per_mille` of the written values to about `bytes`.
+    /// Pads a share of the written values (`per_mille` / 1000) to about `bytes` bytes.
     #[must_use]
     pub fn large(mut self, per_mille: u64, bytes: usize) -> Mix {
         self.large = (per_mille, bytes);
@@ -154,7 +152,7 @@ impl Mix {
         self
     }
 
-    /// Draws a command for a key with expiry. `wall` is the true time.
+    /// Draws a command for a key with expiry. `wall` is the Unix time in ms, without clock skew.
     fn expiring_command(fresh: &str, wall: u64, rng: &mut Rng) -> Command {
         let set = |expiry| Command::Set {
             value: fresh.into(),
@@ -214,7 +212,7 @@ impl Mix {
     }
 }
 
-/// How many read values a client remembers for its conditional writes.
+/// How many of the values that it has read a client keeps for conditional writes.
 const SEEN_MAX: usize = 50;
 
 /// Generates one client's operations from a [`Mix`], on both backends. Every written value is
@@ -234,7 +232,7 @@ impl Asker {
         Asker { id, count: 0, seen: VecDeque::new() }
     }
 
-    /// Draws the next operation. `wall` is the true time in Unix milliseconds.
+    /// Draws the next operation. `wall` is the Unix time in milliseconds, without clock skew.
     pub fn next(&mut self, mix: &Mix, wall: u64, rng: &mut Rng) -> (Key, Command) {
         if let Some(asking) = mix.asking {
             self.count += 1;
@@ -270,13 +268,13 @@ impl Asker {
         mix.command(counter, &fresh, seen, rng)
     }
 
-    /// Returns a unique value.
+    /// Returns a value that no client has written before.
     fn fresh(&mut self) -> String {
         self.count += 1;
         format!("{}.{}", self.id, self.count)
     }
 
-    /// Records the outcome of an operation, for later conditional writes.
+    /// Remembers the value that an operation returned, for later conditional writes.
     pub fn saw(&mut self, key: &Key, outcome: &Outcome) {
         if let Outcome::Reply(Reply::Bulk(value)) = outcome {
             self.seen.push_front((key.clone(), value.clone()));
@@ -294,15 +292,14 @@ struct InFlight {
 struct Client {
     asker: Asker,
     in_flight: Option<InFlight>,
-    /// The time of its next operation.
+    /// When the client starts its next operation.
     next: u64,
-    /// Sends one pipelined request, which does not count toward the run's operations.
+    /// Whether the client sends only one pipelined request, outside the run's operation count.
     one_shot: bool,
 }
 
 const REFUSED_MAX: usize = 20;
 
-/// All clients of a run, and their history.
 #[derive(Default)]
 pub(super) struct Clients {
     clients: Vec<Client>,
@@ -313,11 +310,11 @@ pub(super) struct Clients {
     /// The number of completed operations.
     pub(super) ended: u64,
     pub(super) operations: Vec<Operation>,
-    /// The first operations that a live node failed.
+    /// Descriptions of the first operations that failed although their node was up.
     pub(super) refused: Vec<String>,
     /// The node that received each operation.
     pub(super) targets: Vec<NodeId>,
-    /// Indexes of the operations whose client vanished.
+    /// The indexes of the operations whose client dropped its request.
     pub(super) dropped: BTreeSet<usize>,
 }
 
@@ -342,7 +339,7 @@ impl Clients {
         self.left == 0 && self.clients.iter().all(|client| client.in_flight.is_none())
     }
 
-    /// The time at which the next operation starts.
+    /// Returns the time at which the next operation starts.
     pub(super) fn next_due(&self) -> Option<u64> {
         let waiting = self.clients.iter().filter(|client| client.in_flight.is_none());
         waiting.map(|client| client.next).min().filter(|_| self.left > 0)
@@ -445,7 +442,7 @@ impl Clients {
         }
     }
 
-    /// A client that waits at `node` drops its request. Returns whether there was one.
+    /// Makes a client that waits for `node` drop its request. Returns `false` if none waits.
     pub(super) fn vanish(&mut self, node: NodeId, now: u64, rng: &mut Rng) -> bool {
         let flights = self.clients.iter().map(|client| client.in_flight.as_ref());
         let waiting = flights.enumerate().find_map(|(number, in_flight)| {

@@ -47,7 +47,7 @@ use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
 /// One replica's record of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// `None` for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
     /// The record's ballot and version.
     pub stamp: Stamp,
@@ -73,7 +73,7 @@ pub trait Faults {
     /// Returns the ids of all nodes, sorted.
     fn ids(&self) -> Vec<NodeId>;
 
-    /// Whether the node has a process.
+    /// Whether the node's process exists, even if it is paused.
     fn is_running(&self, node: impl Id) -> bool;
 
     /// Kills the node's process. Its memory is lost, and its peers are not notified.
@@ -135,7 +135,7 @@ pub trait Faults {
     }
 }
 
-/// All pairs of a node inside the group and a node outside it.
+/// Returns all pairs of a node inside the group and a node outside it.
 fn across(on: &impl Faults, group: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     let others: Vec<_> = on.ids().into_iter().filter(|id| !group.contains(id)).collect();
     group.iter().flat_map(|inside| others.iter().map(|outside| (*inside, *outside))).collect()
@@ -150,7 +150,7 @@ pub enum Disk {
     Wiped,
 }
 
-/// A restart that still needs its choice of disk. See [`Faults::restart`].
+/// A pending restart, for which the caller must choose a disk. See [`Faults::restart`].
 #[must_use = "call keep_disk() or wipe_disk() to restart the node"]
 pub struct Restart<'a, F: Faults> {
     on: &'a mut F,
@@ -189,7 +189,7 @@ impl<F: Faults> Partition<'_, F> {
 /// A method returns an error if the run has failed: an actor or a process died unexpectedly, an
 /// invariant was violated, or a wait timed out.
 pub trait Cluster: Faults + Sized {
-    /// The argument of an action scheduled with [`Cluster::after`].
+    /// The type that an action scheduled with [`Cluster::after`] receives to inject faults.
     type Later: Faults;
 
     /// Returns the seed of the run.
@@ -198,7 +198,7 @@ pub trait Cluster: Faults + Sized {
     /// Schedules an action. It runs after `span`, while the scenario lets time pass.
     fn after(&mut self, span: Duration, what: impl FnOnce(&mut Self::Later) + 'static);
 
-    /// Lets `span` pass.
+    /// Lets the cluster run for `span`.
     ///
     /// # Errors
     /// The run has failed.
@@ -242,8 +242,8 @@ pub trait Cluster: Faults + Sized {
     /// is empty if at most one node is down at a time.
     fn refused(&self) -> Vec<String>;
 
-    /// [`Cluster::refused`] without the timeouts during a measured stall of the host. A simulation
-    /// never stalls.
+    /// Like [`Cluster::refused`], but omits timeouts during a measured stall of the host. A
+    /// simulation never stalls.
     fn refused_outside_stalls(&self) -> Vec<String> {
         self.refused()
     }

@@ -33,11 +33,11 @@ pub fn whole(key: &Key) -> Option<Command> {
     })
 }
 
-/// Draws a command for the collection, or `None` if `key` is not one. `fresh` is a unique value.
+/// Draws a command if `key` names a collection. `fresh` is a value that was never written before.
 pub(super) fn command(key: &Key, fresh: &str, rng: &mut Rng) -> Option<Command> {
     let all = whole(key)?;
     let name = std::str::from_utf8(key).ok()?;
-    // Small ranges, so that clients conflict.
+    // Members and scores come from small ranges, so that clients conflict.
     let (member, score) = (rng.below(4).to_string(), rng.below(9).to_string());
     Some(match (name.chars().next()?, rng.below(8)) {
         (_, 0 | 1) => all,

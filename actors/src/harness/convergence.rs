@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Three passes of anti-entropy.
+/// Long enough for three passes of anti-entropy.
 const SETTLE_TIME_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = ms(250);
 

@@ -50,18 +50,18 @@ pub(super) enum DiskFault {
 /// The part of a disk's state that belongs to one incarnation.
 #[derive(Debug, Default)]
 struct DiskState {
-    /// The process has crashed.
+    /// Whether the process has crashed.
     dead: bool,
-    /// A commit has failed, so all later commits fail.
+    /// Whether a commit has failed. All later commits then fail too.
     failed: bool,
     fault: Option<DiskFault>,
     /// The batch of the sync in progress.
     syncing: Vec<Write>,
     /// The batch of a torn commit.
     torn: Vec<Write>,
-    /// The batch of a failed sync that stays in the page cache.
+    /// The batch that a failed sync left in the page cache.
     forgotten: Vec<Write>,
-    /// Commits are acknowledged before they are durable.
+    /// Whether commits are acknowledged before they are durable.
     acks_early: bool,
 }
 
@@ -155,12 +155,12 @@ impl SimDisk {
         MarkState::At(self.mark.load(Ordering::Relaxed))
     }
 
-    /// Call only when all commits are durable.
+    /// Moves the end mark to the last commit. All commits must be durable.
     fn set_mark(&self) {
         self.mark.store(self.rows.last_commit(), Ordering::Relaxed);
     }
 
-    /// Truncates the journal after a crash.
+    /// Removes the last `commits` commits from the journal of a crashed node.
     pub(super) fn lose_tail(&self, commits: usize) {
         let mut state = self.state();
         state.syncing.clear();
@@ -239,7 +239,7 @@ impl SimDisk {
         rows
     }
 
-    /// Whether the disk's node `me` is in sync in all its chains.
+    /// Whether this disk shows its node, `me`, as in sync in all its chains.
     pub(super) fn is_in_sync(&self, me: NodeId) -> bool {
         let chains = self.rows.chains().unwrap_or_default();
         chains.member_states.values().all(|member| member.is_in_sync(me))

@@ -8,7 +8,7 @@ use super::{
 use simpledynamo_protocol::{message::MessageKind, ring::NodeId};
 use std::{ops::Range, time::Duration};
 
-/// Faults of one direction of a link. See [`World::link`].
+/// Injects faults into one direction of a link. See [`World::link`].
 pub struct LinkFaults<'a> {
     pub(super) world: &'a mut World,
     pub(super) from: NodeId,
@@ -44,7 +44,7 @@ impl LinkFaults<'_> {
         self.rule(LinkAction::Duplicate(per_mille(part)))
     }
 
-    /// Delivers half of the messages of the register protocol without regard to their order.
+    /// Lets half of the register protocol's messages overtake earlier ones.
     pub fn reorder(self) -> Self {
         self.rule(LinkAction::Reorder(500))
     }

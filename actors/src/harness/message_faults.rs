@@ -14,7 +14,7 @@ pub(super) enum LinkAction {
     /// Drops this many messages.
     DropFirst(u64),
     Drop(u64),
-    /// Microseconds.
+    /// Delays the message by a time from this range, in microseconds.
     Delay(Range<u64>),
     Duplicate(u64),
     Reorder(u64),
@@ -27,7 +27,7 @@ pub(super) struct LinkRule {
     pub(super) to: NodeId,
     pub(super) tag: Option<u16>,
     pub(super) action: LinkAction,
-    /// Identifies the rule for its removal; 0 if it is never removed singly.
+    /// The id by which the rule is removed, or 0 if it is only removed with all others.
     pub(super) rule_id: u64,
 }
 
@@ -77,7 +77,7 @@ pub(super) enum Step {
     Received,
 }
 
-/// Builds a [`Trigger`]. The argument of the closure of [`super::World::crash_when`].
+/// Builds a [`Trigger`]. [`super::World::crash_when`] passes it to its closure.
 #[derive(Clone, Copy, Debug)]
 pub struct When;
 
@@ -95,7 +95,7 @@ impl When {
     }
 }
 
-/// The message at which a node crashes. A node's messages to itself do not count.
+/// Selects the message at which a node crashes. A node's messages to itself never match.
 #[derive(Clone, Copy, Debug)]
 pub struct Trigger {
     step: Step,

@@ -17,7 +17,7 @@ pub(super) struct MessageLog {
 }
 
 impl MessageLog {
-    /// `keep`: whether to keep the text.
+    /// Creates a log. It keeps the text of its entries only if `keep` is set.
     pub(super) fn new(keep: bool) -> MessageLog {
         // FNV-1a's offset basis.
         MessageLog { hash: 0xcbf2_9ce4_8422_2325, entries: 0, lines: keep.then(Vec::new) }
@@ -38,7 +38,6 @@ impl MessageLog {
         self.line(now, || format!("{indent}{from} → {to} {message}"));
     }
 
-    /// Logs an event other than a message.
     pub(super) fn event(&mut self, now: u64, text: impl FnOnce() -> String) {
         self.mix(now);
         self.line(now, text);
@@ -56,7 +55,7 @@ impl MessageLog {
         self.hash = (self.hash ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
     }
 
-    /// The number of entries and their hash.
+    /// Returns the number of entries and their hash.
     pub(super) fn digest(&self) -> (u64, u64) {
         (self.entries, self.hash)
     }

@@ -93,7 +93,7 @@ pub const fn ms(ms: u64) -> Duration {
 
 /// A node's id in a scenario: `"5554"`, `5554` or a [`NodeId`].
 pub trait Id: Copy {
-    /// Converts it to a [`NodeId`].
+    /// Converts this id to a [`NodeId`].
     ///
     /// # Panics
     /// If a string is not a number.

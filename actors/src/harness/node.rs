@@ -32,7 +32,7 @@ use tokio::{task::LocalSet, time::Instant};
 /// The wall time at the start of a run, in Unix milliseconds (November 2023).
 pub const WALL_START: WallMillis = 1_700_000_000_000;
 
-/// Records that a node has a runnable task, and wakes the simulation.
+/// A waker that marks a node as runnable and wakes the simulation.
 #[derive(Default)]
 pub(super) struct WakeFlag {
     flag: AtomicBool,
@@ -61,7 +61,7 @@ pub(super) enum ProcessState {
     Down,
     Starting,
     Running(NodeHandle),
-    /// The node has stopped itself: the reason, and whether a restart helps.
+    /// The node has stopped itself. The fields are the reason and whether a restart helps.
     Failed(String, bool),
 }
 
@@ -106,7 +106,7 @@ impl SimNode {
         matches!(&*self.state.borrow(), ProcessState::Failed(..))
     }
 
-    /// Whether the node has stopped in a way after which a real process restarts itself.
+    /// Whether the node has stopped with an error after which a real process would restart.
     pub(super) fn needs_restart(&self) -> bool {
         !self.is_up() && matches!(&*self.state.borrow(), ProcessState::Failed(_, true))
     }
@@ -184,7 +184,6 @@ impl SimNode {
         }
     }
 
-    /// Kills the process.
     pub(super) fn end(&mut self) {
         // Drops the handle, which would keep the mailboxes and their pending requests alive.
         let failed = matches!(&*self.state.borrow(), ProcessState::Failed(..));
@@ -195,7 +194,6 @@ impl SimNode {
         self.paused = false;
     }
 
-    /// Spawns a task in the node's process.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if let Some(local) = &self.local {
             local.spawn_local(task);
@@ -242,7 +240,7 @@ impl Incarnation {
             mut rng,
             beside,
         } = self;
-        // Created inside a poll, because outside the runtime tokio's clock shows real time.
+        // The clock must be created inside a poll: outside the runtime, tokio shows real time.
         let clock = Clock::with_wall(move || {
             let elapsed = u64::try_from(origin.elapsed().as_millis()).unwrap_or(0);
             (WALL_START + elapsed).saturating_add_signed(skew.load(Ordering::Relaxed))
@@ -284,7 +282,7 @@ impl Incarnation {
     }
 }
 
-/// The checks that `NodeStore::open` runs on a real disk.
+/// Runs the checks that `NodeStore::open` runs on a real disk.
 fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreError> {
     #[cfg(feature = "broken-rules")]
     let keeps = |rule| !crate::broken::is_broken(rule);
@@ -308,7 +306,7 @@ fn verify_store(identity: &mut Identity, disk: &SimDisk) -> Result<(), StoreErro
     identity.enable_end_mark()
 }
 
-/// Sleeps for `span` microseconds, which is finer than tokio's timers.
+/// Sleeps for `span` microseconds. Tokio's timers resolve only milliseconds.
 async fn sleep_micros(network: &RefCell<Wire>, span: u64) {
     let at = network.borrow().now() + span;
     let mut registered = false;

@@ -12,7 +12,7 @@ use actix::Actor;
 use simpledynamo_protocol::{node::headroom::Headroom, ring::NodeId};
 use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
-/// Faults of one node's disk. See [`World::disk`].
+/// Injects faults into one node's disk. See [`World::disk`].
 pub struct DiskFaults<'a> {
     world: &'a mut World,
     node: NodeId,
@@ -34,27 +34,27 @@ impl Clocks<'_> {
 }
 
 impl DiskFaults<'_> {
-    /// The next commit fails, and its writes are lost.
+    /// Makes the next commit fail and lose its writes.
     pub fn fail_sync(self) {
         self.fail(DiskFault::Lost);
     }
 
-    /// The next commit fails, but a nonempty prefix of its writes survives the restart.
+    /// Makes the next commit fail. A nonempty prefix of its writes survives the restart.
     pub fn torn_write(self) {
         self.fail(DiskFault::Torn);
     }
 
-    /// Commits fail for lack of space until the node restarts.
+    /// Makes all commits fail for lack of space, until the node restarts.
     pub fn full(self) {
         self.fail(DiskFault::Full);
     }
 
-    /// The disk is nearly full for `span`. The node keeps running but accepts no new values.
+    /// Makes the disk nearly full for `span`. The node keeps running but accepts no new values.
     pub fn low(self, span: Duration) {
         self.with_headroom(Headroom::Low, span);
     }
 
-    /// The disk has almost no free space for `span`. The node keeps running but stores nothing.
+    /// Leaves almost no free space for `span`. The node keeps running but stores nothing.
     pub fn spent(self, span: Duration) {
         self.with_headroom(Headroom::Exhausted, span);
     }
@@ -95,7 +95,7 @@ impl Actor for PanickingActor {
 }
 
 impl World {
-    /// Whether the node has a process.
+    /// Whether the node's process exists, even if it is paused.
     #[must_use]
     pub fn is_running(&self, node: impl Id) -> bool {
         self.nodes.get(&node.id()).is_some_and(SimNode::is_up)

@@ -14,7 +14,7 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Runs `f`, and records the panics on this thread meanwhile.
+/// Runs `f`, and collects the panics that occur on this thread while it runs.
 pub(super) fn watch<T>(f: impl FnOnce() -> T) -> T {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();

@@ -9,7 +9,7 @@ use std::{ops::Range, time::Duration};
 pub struct Rng(u64);
 
 impl Rng {
-    /// Creates the stream number `purpose` of a seed. The streams of a seed are independent.
+    /// Creates one of the independent streams of `seed`. `purpose` selects the stream.
     #[must_use]
     pub fn new(seed: u64, purpose: u64) -> Rng {
         let mut rng = Rng(seed ^ purpose.wrapping_mul(0xd6e8_feb8_6659_fd93));

@@ -38,7 +38,7 @@ use tokio::{
 /// The configuration of a simulated cluster. The default is five nodes with the default timeouts.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Determines everything that happens in the run.
+    /// The seed, which determines everything that happens in the run.
     pub seed: u64,
     /// The node ids.
     pub nodes: Vec<u32>,
@@ -160,10 +160,10 @@ impl Config {
             strategy: strategy.to_owned(),
             durability: Durability::Sync,
             sync_method: SyncMethod::Direct,
-            // Flow records stay in memory, but trace ids still travel with the messages.
+            // Flow records are kept only in memory, but messages still carry trace ids.
             flow: Flow { memory_bytes: 64 * 1024, ..Flow::default() },
             limits: Limits {
-                // Small, so that records are evicted and read again.
+                // The cache is small, so that records are evicted and read again.
                 cache_bytes: 256 * 1024,
                 coordinators: self.coordinators,
                 frame_bytes,
@@ -218,7 +218,7 @@ pub struct Sim {
     pub(super) world: World,
     pub(super) runtime: Runtime,
     pub(super) config: Config,
-    /// Whether a fatal error was returned to the scenario. If not, `drop` panics with it.
+    /// Whether the scenario has received the fatal error. If not, `drop` panics with that error.
     pub(super) reported: bool,
 }
 
@@ -309,7 +309,7 @@ impl Sim {
         format!("replay: SEED={} with the same test", self.config.seed)
     }
 
-    /// Runs until `done`, for at most `span`. Returns whether `done` was reached.
+    /// Runs the cluster until `done` returns true, for at most `span`. Returns whether it did.
     pub(super) fn run(
         &mut self,
         span: Duration,
@@ -326,7 +326,7 @@ impl Sim {
         Ok(result)
     }
 
-    /// Lets `span` pass.
+    /// Lets the cluster run for `span` of simulated time.
     ///
     /// # Errors
     /// An actor has panicked, or an invariant was violated.

@@ -120,7 +120,7 @@ impl AsyncWrite for SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        // The network is still borrowed only while a panic unwinds.
+        // This borrow fails only while a panic unwinds.
         if let Ok(mut wire) = self.wire.try_borrow_mut() {
             wire.close(self.connection, self.side);
         }

@@ -27,8 +27,8 @@ fn with_an_older_directory(mut t: Sim) -> Result<Sim, Failure> {
     Ok(t)
 }
 
-/// The old member states claim that the node is in sync. The commit that resets them fails, so the
-/// next incarnation must not trust them.
+/// The older directory claims that the node is in sync. The commit that clears this claim fails, so
+/// the next incarnation must still distrust it.
 #[test]
 fn a_learner_whose_first_commit_fails_starts_over() -> Result<(), Failure> {
     for seed in 0..6 {

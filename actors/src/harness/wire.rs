@@ -95,7 +95,7 @@ struct Pipe {
     partial: BytesMut,
     /// The arrival time of the latest in-order segment.
     last_due: u64,
-    /// Unacknowledged segments: the link is cut or the host is down.
+    /// Segments that wait because the link is cut or the receiving host is down.
     held: VecDeque<Segment>,
     held_since: Option<u64>,
 }
@@ -210,7 +210,7 @@ impl Wire {
         self.queue.insert((at, self.sequence), event);
     }
 
-    /// A timer with microsecond resolution. Tokio's timers have only milliseconds.
+    /// Wakes `waker` at the time `at`, in microseconds. Tokio's timers resolve only milliseconds.
     pub(super) fn wake_at(&mut self, at: u64, waker: Waker) {
         self.at(at, Event::Wake(waker));
     }
@@ -237,7 +237,7 @@ impl Wire {
                 disk.die();
             }
             if let Some(identity) = self.identities.get_mut(&node) {
-                // The node's remaining tasks keep the old identity, so their writes are lost.
+                // The crashed node's tasks keep the old identity, so their writes are lost.
                 *identity = identity.copy();
             }
         }
@@ -430,7 +430,7 @@ impl Wire {
         });
     }
 
-    /// Retransmits the held segments of the directions for which `selects` is true.
+    /// Retransmits the held segments of each link for which `selects(from, to)` is true.
     pub(super) fn release(&mut self, selects: impl Fn(NodeId, NodeId) -> bool) {
         let mut released = Vec::new();
         for (number, connection) in &mut self.connections {
@@ -534,7 +534,7 @@ impl Wire {
     }
 }
 
-/// Whether a coordinator has stopped a script at its budget.
+/// Whether the reply says that the coordinator stopped a script for exceeding its budget.
 pub(super) fn is_over_budget(reply: &Reply) -> bool {
     matches!(reply, Reply::Txn(txn) if **txn == TxnReply::Standalone)
 }

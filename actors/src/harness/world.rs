@@ -21,10 +21,10 @@ use std::{
 };
 use tokio::time::{Instant, Sleep};
 
-/// Events within this many microseconds are reached by advancing the clock directly.
+/// If the next event is at most this many microseconds away, the loop sets the clock to it.
 const NEAR: u64 = 1_000;
 
-/// This many steps at one instant are a livelock. A healthy run needs a few thousand.
+/// More steps than this at one instant count as a livelock. A healthy run needs a few thousand.
 const STEPS_PER_INSTANT_MAX: u64 = 1_000_000;
 
 type Action = Box<dyn FnOnce(&mut World)>;
@@ -101,7 +101,7 @@ impl World {
         id
     }
 
-    /// Runs until `done` or the time `until`. Returns whether `done` was reached.
+    /// Runs the loop until `done` returns true or the time is `until`. Returns whether `done` did.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -132,7 +132,7 @@ impl World {
             if next <= now {
                 continue;
             }
-            // Includes `NEAR` itself, because a sleep until now would return immediately.
+            // `<=`, because at exactly `NEAR` the sleep below would return immediately.
             if next - now <= NEAR {
                 // The first poll advances the clock. The rest of the future only yields.
                 let _ = pin!(tokio::time::advance(Duration::from_micros(next - now))).poll(cx);
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Sets the timer. Returns whether it is pending.
+    /// Sets the timer to `at`. Returns `true` if it has not yet expired.
     fn sleep_until(&mut self, at: u64, cx: &mut Context<'_>) -> bool {
         let deadline = self.origin + Duration::from_micros(at);
         let (_, timer) = match self.timer.take() {
@@ -247,13 +247,11 @@ impl World {
         }
     }
 
-    /// Copies the directory of a stopped node.
     pub(super) fn copy_directory(&self, id: NodeId) -> Option<DirectoryCopy> {
         let identity = self.wire.borrow().identities.get(&id)?.copy();
         Some(DirectoryCopy { disk: self.nodes.get(&id)?.disk.copy(), identity })
     }
 
-    /// Replaces the directory of a stopped node by a copy.
     pub(super) fn restore_directory(&mut self, id: NodeId, copy: &DirectoryCopy) {
         let now = self.now();
         let mut wire = self.wire.borrow_mut();
@@ -304,7 +302,6 @@ impl World {
         self.wire.borrow_mut().log.event(now, || format!("{id} {what}"));
     }
 
-    /// Cuts or restores one direction of a link.
     pub(super) fn cut(&mut self, from: NodeId, to: NodeId, cut: bool) {
         let mut wire = self.wire.borrow_mut();
         let now = wire.now();

@@ -1,4 +1,4 @@
-//! Backups under load: each key of a page must be linearizable with the clients' operations.
+//! Backups under load: each exported key, taken as a read, must keep the history linearizable.
 
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Faults, Mix, ms},

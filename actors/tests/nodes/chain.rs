@@ -134,7 +134,7 @@ fn slow_node_is_waited_for() -> Result<(), Failure> {
     Ok(())
 }
 
-/// So many keys change between two passes of the copy that the remainder never becomes small.
+/// So many keys change during each pass of the state transfer that the backlog never becomes small.
 #[test]
 fn node_joins_while_every_key_is_written() -> Result<(), Failure> {
     let mut t = chains(15);
@@ -158,8 +158,7 @@ fn wiped_node_rejoins() -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// The node crashes at every millisecond of its copy, including when only the final commit is
-/// missing.
+/// The test crashes the node at each millisecond of its state transfer, up to the final commit.
 #[test]
 fn node_that_crashes_while_rejoining_recovers() -> Result<(), Failure> {
     let mut t = chains(16);
@@ -194,12 +193,12 @@ fn partitioned_node_rejoins() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The node receives nothing, so it suspects all its peers, and they receive its proposals.
+/// The node receives nothing, so it suspects all its peers. Its proposals still reach them.
 #[test]
 fn node_that_receives_nothing_removes_no_member() -> Result<(), Failure> {
     let mut t = chains(12);
-    // After rejoining, it owns the ballots of its chains' registers and can propose without a
-    // prepare.
+    // After rejoining, 5560 owns the ballots of its configuration registers, so it can propose
+    // without a prepare.
     t.after(ms(100), |t| t.pause("5560", ms(600)));
     let history = t.clients(8).run(Mix::default().keys(40)).operations(1_500)?;
     history.assert_linearizable()?;
@@ -231,7 +230,7 @@ fn chain_without_a_majority_refuses_operations() -> Result<(), Failure> {
     Ok(history.assert_linearizable()?)
 }
 
-/// The longest duration of an operation that started at `from` or later.
+/// Returns the longest duration of an operation that started at `from` or later.
 fn slowest(history: &History, from: Duration) -> Option<Duration> {
     let counts = |operation: &&Operation| Duration::from_micros(operation.call) >= from;
     let took = |operation: &Operation| Some(operation.returned? - operation.call);
@@ -258,8 +257,8 @@ fn lost_messages_are_resent_on_reconnect() -> Result<(), Failure> {
     Ok(())
 }
 
-/// A node that reconnects reaches its peers at almost the same time. With the first one it has a
-/// majority, and could remove those that have not yet answered.
+/// A node that reconnects reaches its peers at almost the same time. Together with the first peer
+/// it is a majority, and could remove the peers that have not yet answered.
 #[test]
 fn reconnecting_node_rarely_removes_other_members() -> Result<(), Failure> {
     let mut removals = 0;
@@ -277,7 +276,7 @@ fn reconnecting_node_rarely_removes_other_members() -> Result<(), Failure> {
         t.advance(ms(700))?;
         t.finish()?;
         let lacks_another = |line: &String| {
-            // The epoch, then the members.
+            // The log line ends with the epoch and the members.
             let (_, chain) = line.rsplit_once(" e").unwrap_or_default();
             let members: Vec<_> = chain.split(' ').skip(1).collect();
             members.len() < 3 && members.contains(&"5560")
@@ -309,7 +308,7 @@ fn joining_node_delays_reads_only_briefly() -> Result<(), Failure> {
 
 /// Counts the sent messages of a type.
 fn sent(t: &Sim, name: &str) -> usize {
-    // Arrivals are indented.
+    // The log indents arrivals, but not sends.
     let sent = |line: &&String| line.get(12..).is_some_and(|rest| !rest.starts_with(' '));
     let named = |line: &&String| line.split(' ').any(|word| word == name);
     t.messages().iter().filter(sent).filter(named).count()
@@ -369,8 +368,8 @@ fn partitioned_node_does_not_spin() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The node has no space for the one range with data. It immediately becomes the tail of the empty
-/// ranges.
+/// The node has no space to copy the only range that holds data. It must still become the tail of
+/// the empty ranges immediately.
 #[test]
 fn node_that_cannot_copy_one_range_answers_for_the_others() -> Result<(), Failure> {
     let mut t = Config { nodes: vec![5554, 5556, 5558], ..config(16) }.start();

@@ -24,7 +24,7 @@ use simpledynamo_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Closes after [`IDLE`] without a message.
+/// A session that closes after [`IDLE`] without a message.
 #[derive(Default, Serialize, Deserialize)]
 struct Session {
     last: u64,
@@ -312,7 +312,7 @@ fn message_of_an_unknown_type_is_not_applied() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a job.
+/// An entity that creates a mail job for each `Write`.
 #[derive(Default, Serialize, Deserialize)]
 struct Clerk;
 #[derive(Serialize, Deserialize)]

@@ -94,7 +94,7 @@ fn lost_requests_are_resent_on_reconnect() -> Result<(), Failure> {
         let history = t.clients(20).run(Mix::default()).operations(2_000)?;
         let took = |operation: &Operation| Some(operation.returned? - operation.call);
         let slowest = history.operations.iter().filter_map(took).max();
-        // Less than one timeout. Waiting for the round or its coordinator would take five.
+        // The bound is one timeout. Waiting for the round or its coordinator would take five.
         assert!(slowest.is_some_and(|it| it < 100_000), "seed {seed}: {slowest:?} µs");
         history.assert_linearizable()?;
     }
@@ -121,7 +121,7 @@ fn nodes_reconnect_promptly_after_repeated_resets() -> Result<(), Failure> {
 
 const SEEDS: u64 = 16;
 
-/// The number of seeds that change with each commit.
+/// The number of seeds that are derived from the commit hash.
 const FRESH_SEEDS: u64 = 8;
 
 fn swarm_of(seeds: impl Iterator<Item = u64>) -> Figures {
@@ -273,7 +273,7 @@ fn torn_write_applies_nothing_twice() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Actix would swallow the panic.
+/// Without the harness's panic hook, actix would swallow the panic.
 #[test]
 fn actor_that_dies_fails_the_run() {
     let mut t = Config::new(31).start();
@@ -330,7 +330,7 @@ fn learner_answers_no_query() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Sends one command to its node when `go` is set.
+/// An actor that sends one command to its node when `go` is set.
 struct OneRequest {
     node: NodeHandle,
     key: &'static str,
@@ -418,7 +418,7 @@ fn router_discards_answers_of_an_earlier_incarnation() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether a write is refused immediately, as for lack of space.
+/// Tries a write, and returns whether it is refused immediately, as on a full disk.
 fn is_refused_immediately(t: &mut Sim, key: &str) -> Result<bool, Failure> {
     let began = t.elapsed();
     let outcome = t.client("5554").set(key, "a new value")?;
@@ -542,7 +542,7 @@ fn few_coordinators_serve_many_keys_and_stop_when_idle() -> Result<(), Failure> 
     Ok(())
 }
 
-/// A queued second pass would imply missed writes, so a large store would never be in sync.
+/// A queued anti-entropy pass implies missed writes, so a large store would never be in sync.
 #[test]
 fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
     const LATE: NodeId = NodeId(5558);

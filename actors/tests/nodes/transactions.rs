@@ -23,7 +23,7 @@ fn three_nodes(replication: Replication) -> Sim {
     Config { replication, nodes: vec![5554, 5556, 5558], ..Config::new(1) }.start()
 }
 
-/// Bypasses the harness's client, which would retry until it gets an ordinary reply.
+/// Sends a transaction step directly. The harness's client would retry until an ordinary reply.
 fn step(t: &mut Sim, key: &str, step: TxnStep) -> Result<TxnReply, Failure> {
     let (key, command) = (Key::from(key), step.into());
     t.inside(NodeId(NODE), |node| async move {
@@ -107,7 +107,7 @@ fn the_sweep_cleans_up_after_a_dead_router() -> Result<(), Failure> {
     Ok(())
 }
 
-/// No read or write reveals the dead tail.
+/// After the crash the test only scans, so no read or write reveals that the tail is dead.
 #[test]
 fn a_scan_alone_makes_a_chain_replace_its_dead_tail() -> Result<(), Failure> {
     let mut t = three_nodes(Replication::Chain);

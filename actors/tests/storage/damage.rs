@@ -56,7 +56,7 @@ fn journal(dir: &Path) -> PathBuf {
     dir.join("store/0.jnl")
 }
 
-/// The length without trailing zeros.
+/// Returns the journal's length without trailing zeros.
 fn end(journal: &[u8]) -> usize {
     journal.iter().rposition(|byte| *byte != 0).unwrap() + 1
 }
@@ -73,7 +73,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The only segment of the commit log.
+/// Returns the path of the commit log's only segment.
 fn segment(dir: &Path) -> PathBuf {
     let mut segments = files(&dir.join("store.log"));
     assert_eq!(segments.len(), 1);
@@ -87,7 +87,7 @@ struct KilledNode {
 }
 
 impl KilledNode {
-    /// All commits are in the engine only.
+    /// Creates a directory whose commits are only in the storage engine.
     fn new() -> KilledNode {
         let killed = KilledNode::with(|node| node.store.settle().unwrap());
         let node = killed.dir.path().join("node");
@@ -99,7 +99,7 @@ impl KilledNode {
         killed
     }
 
-    /// All commits are in the log only.
+    /// Creates a directory whose commits are only in the commit log.
     fn logged() -> KilledNode {
         KilledNode::with(|_| ())
     }
@@ -240,7 +240,7 @@ fn an_unacknowledged_torn_write_makes_no_learner() {
     let mut killed = KilledNode::logged();
     let torn_write = |dir: &Path| {
         edit(&segment(dir), |bytes| {
-            // The first bytes of another frame.
+            // Append the first bytes of another frame, as a torn write would.
             let last = (bytes.len() - 1) / 4096 * 4096;
             bytes.resize(last + 4096, 0);
             bytes.extend_from_within(last..last + 50);

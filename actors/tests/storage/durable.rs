@@ -99,7 +99,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
     let path = dir.path().join("store");
     let value = Value::from(vec![b'v'; 1 << 20]);
     let store = EngineStore::open(&path).unwrap();
-    // Several times the size of the memtable and of a segment.
+    // The values add up to several times the size of the memtable and of a segment.
     for key in 0..300_u32 {
         let stamp = Stamp { ballot: Ballot::ZERO, version: 1 };
         let datum = Datum::Live { value: value.clone(), expires_at: None };
@@ -212,7 +212,6 @@ fn a_changed_row_is_reported_as_damage() {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Location {
     Log,
-    /// The engine's journal only.
     Journal,
 }
 
@@ -270,12 +269,12 @@ impl Sample {
     }
 }
 
-/// The length without trailing zeros.
+/// Returns the length of `bytes` without trailing zeros.
 fn end(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1
 }
 
-/// The only segment of a store's commit log.
+/// Returns the path of the only segment of a store's commit log.
 fn the_segment(store: &Path) -> PathBuf {
     let files = fs::read_dir(store.with_extension("log")).unwrap();
     let mut segments = files.map(|entry| entry.unwrap().path());
@@ -333,7 +332,7 @@ fn a_torn_last_write_is_dropped_and_all_before_it_kept() {
 fn no_changed_byte_loses_a_commit_silently() {
     for location in [Location::Log, Location::Journal] {
         let mut sample = Sample::new(location);
-        // Cover every byte of one commit in the middle of the file.
+        // Damage each byte of one commit in the middle of the file.
         let middle = match location {
             Location::Log => sample.bytes.len() / 2 / 4096 * 4096,
             Location::Journal => sample.bytes.len() / 2,
@@ -416,7 +415,7 @@ fn compaction_frees_the_space_of_deleted_rows() {
                 match entry.metadata() {
                     Ok(it) if it.is_dir() => open.push(entry.path()),
                     Ok(it) => bytes += it.len(),
-                    // Removed concurrently.
+                    // The file was removed in the meantime.
                     Err(_) => {}
                 }
             }

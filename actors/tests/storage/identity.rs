@@ -84,7 +84,7 @@ fn changes_survive_a_restart() {
     assert_eq!(next.peers().into_iter().collect::<Vec<_>>(), known);
 }
 
-/// The copy predates the last start, which a peer remembers.
+/// The copy predates the node's last start, and a peer remembers that start.
 #[test]
 fn an_older_copy_becomes_a_learner_with_a_new_store_id() {
     let dir = tempfile::tempdir().unwrap();

@@ -99,7 +99,7 @@ fn commits_after_a_damaged_one_in_the_log_are_restored() {
     let node = member(dir.path());
     (0..5).for_each(|key| node.store.commit(&[put(key, 1)], Durability::Sync).unwrap());
     drop(node);
-    // Each synced commit starts a block, after the block of the header.
+    // The header fills the first block, and each synced commit starts a new one.
     edit(&files(&dir.path().join("store.log"))[0], |bytes| bytes[3 * 4096 + 40] ^= 1);
     drop(open(dir.path()));
     assert_eq!(restore(dir.path()), Restored { copied: 4, superseded: 0, damaged: 1 });

@@ -16,7 +16,6 @@ use simpledynamo_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Of three replicas.
 const MAJORITY: usize = 2;
 /// How many recent operations are tracked per key: more than can be in flight.
 const OPERATIONS: usize = 32;
@@ -65,7 +64,7 @@ impl Chosen {
         }
     }
 
-    /// The key's tombstone was collected, so its history starts over.
+    /// Restarts the history of a key whose tombstone was collected.
     pub(super) fn forget(&mut self, key: &Key) {
         self.states.remove(key);
     }

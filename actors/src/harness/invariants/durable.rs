@@ -33,7 +33,7 @@ pub(super) fn check(from: NodeId, message: &Message, disk: &SimDisk) -> Result<(
     let durable = match stored {
         // A record that is only in the page cache would not survive a power cut.
         Some(record) => record.stamp >= stamp && !disk.is_only_in_page_cache(key, stamp),
-        // A tombstone may have been collected since.
+        // The record may have been a tombstone that was collected in the meantime.
         None => disk.meta().is_ok_and(|meta| collected(meta.absent_floor, stamp)),
     };
     // The sender was removed from the chain while this message was queued, and discarded the write

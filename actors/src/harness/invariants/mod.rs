@@ -28,7 +28,7 @@ pub(super) struct Invariants {
     promises: promises::Promises,
     chosen: chosen::Chosen,
     provenance: provenance::Provenance,
-    /// With chains, the invariants of the register are skipped.
+    /// Whether the cluster uses chains. The register's invariants are then skipped.
     pub(super) chains: bool,
     /// Nodes that lost their disk and are not yet known to vote again.
     learners: BTreeSet<NodeId>,
@@ -39,7 +39,7 @@ pub(super) struct Invariants {
 }
 
 impl Invariants {
-    /// Checks a message. `disk` is the sender's.
+    /// Checks a message that `from` sends. `disk` is the sender's disk.
     pub(super) fn sent(
         &mut self,
         from: NodeId,
@@ -106,24 +106,23 @@ impl Invariants {
         }
     }
 
-    /// Records that a node has lost data.
+    /// Tells the invariants that `node` has lost data.
     pub(super) fn wiped(&mut self, node: NodeId) {
         self.learners.insert(node);
         self.chosen.wiped(node);
         self.ballots.wiped(node);
     }
 
-    /// Records that a node which had lost data votes again.
+    /// Tells the invariants that `node` is a voter again after a loss of data.
     pub(super) fn votes(&mut self, node: NodeId) {
         self.learners.remove(&node);
     }
 
-    /// The number of chosen states of all keys.
+    /// Returns the number of chosen states, summed over all keys.
     pub(super) fn chosen(&self) -> u64 {
         self.chosen.count
     }
 
-    /// The first violation.
     pub(super) fn violation(&self) -> Option<&str> {
         self.violation.as_deref()
     }

@@ -40,7 +40,7 @@ impl Promises {
         Ok(())
     }
 
-    /// Checks a durable record that did not come from catch-up.
+    /// Checks that a stored record violates no promise. Not for records from catch-up.
     pub(super) fn accepted(&self, at: NodeId, key: &Key, stamp: Stamp) -> Result<(), &'static str> {
         let highest = self.highest.get(&(at, key.clone())).copied().unwrap_or_default();
         if stamp.ballot < highest { Err("nothing is accepted below a promise") } else { Ok(()) }

@@ -29,7 +29,7 @@ use std::time::Duration;
 /// suspicion ends with the next answered probe.
 const MARGIN: Duration = ms(1_500);
 
-/// Whether the links and timeouts of a case permit any availability guarantee.
+/// Whether the case's link faults and timeouts are mild enough to require replies at all.
 pub(super) fn guarantees_replies(case: &Case) -> bool {
     let tolerates = |action: &LinkAction| match action {
         LinkAction::DropFirst(_) | LinkAction::Drop(_) => false,

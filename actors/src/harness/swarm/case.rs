@@ -39,7 +39,7 @@ pub const OPERATIONS_MIN: u64 = 500;
 const FAULTS_END: Duration = Duration::from_secs(15);
 /// [`Intensity::Single`]: the time between the end of one fault and the next.
 const RECOVERY: Duration = Duration::from_millis(2_500);
-/// Short enough that tombstones are collected during a run, and above twice the deadline.
+/// A tombstone grace period that ends within a run, but exceeds twice the deadline.
 const SHORT_GRACE: Duration = Duration::from_secs(8);
 
 /// The size of a value whose frame exceeds [`PLAIN_BYTES_MAX`], and must be announced to the peer.
@@ -59,7 +59,7 @@ pub(super) enum Intensity {
     Wild,
 }
 
-/// Overrides for a case. `None` keeps what the seed has drawn.
+/// Overrides for a case. A field that is `None` keeps the value that the seed generated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
     /// The indexes of the scheduled faults to inject.
@@ -135,7 +135,7 @@ impl Case {
         self
     }
 
-    /// Returns the selection of the whole case, with the current replication strategy.
+    /// Returns a selection that overrides nothing except the current replication strategy.
     #[must_use]
     pub fn whole(&self) -> Selection {
         Selection { replication: self.selection.replication, ..Selection::default() }
@@ -213,7 +213,7 @@ impl CaseGenerator {
             .reads_and_writes(self.one_of(&[20, 40, 80]), 60);
         let clients = u32::try_from(self.one_of(&[3, 5, 10])).unwrap_or(3);
         if intensity == Intensity::Single || collects {
-            // Stretches the run, for several faults or for tombstones to age.
+            // Long think times stretch the run, so that several faults fit and tombstones age.
             mix = mix.think(ms(0)..ms(u64::from(clients) * 30));
         }
         if self.one_of(&[0, 0, 0, 0, 0, 0, 1]) == 1 {
@@ -245,7 +245,7 @@ impl CaseGenerator {
             self.older_copies(&config, &mut schedule);
         }
         if self.one_of(&[0, 0, 0, 0, 1]) == 1 {
-            // Wrong clocks could break the collection of tombstones.
+            // Tombstones are collected in these runs, because wrong clocks could break that.
             config.tombstone_grace = SHORT_GRACE;
             mix = mix.think(ms(0)..ms(u64::from(clients) * 30));
             self.wrong_clocks(&config, &mut schedule);
@@ -280,7 +280,7 @@ impl CaseGenerator {
         }
     }
 
-    /// Link faults that last for the whole run.
+    /// Draws the link faults that last for the whole run.
     fn links(&mut self, config: &Config, intensity: Intensity) -> Vec<ScheduledFault> {
         let mut links = Vec::new();
         let mut add = |from, to, tag, action| {
@@ -322,7 +322,8 @@ impl CaseGenerator {
         while at < FAULTS_END {
             let duration = self.span(ms(5)..ms(900));
             let fault = match self.rng.below(8) {
-                // Isolates one node. Cuts and link faults involve two nodes, and are skipped below.
+                // Isolates one node. Cuts and link faults would involve two nodes, and are skipped
+                // below.
                 0 => Fault::Partition {
                     group: vec![self.node(config)],
                     outward: self.rng.chance(500),
@@ -430,8 +431,8 @@ impl CaseGenerator {
         }
     }
 
-    /// Pipelines, vanishing clients and hostile scripts. Their intervals double, because a run may
-    /// last anything from a fraction of a second to many seconds.
+    /// Schedules pipelines, vanishing clients and hostile scripts. The intervals between them
+    /// double, because a run may last from a fraction of a second to many seconds.
     fn client_faults(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         for step in 0..9 {
             let mut faults = vec![Fault::Vanish { node: self.node(config) }; 2];
@@ -447,7 +448,7 @@ impl CaseGenerator {
         }
     }
 
-    /// Clocks that are off by hours.
+    /// Schedules clock offsets of several hours.
     fn wrong_clocks(&mut self, config: &Config, schedule: &mut Vec<ScheduledFault>) {
         const HOUR: i64 = 3_600_000;
         for _ in 0..=self.one_of(&[0, 1, 3]) {
@@ -505,7 +506,7 @@ impl CaseGenerator {
     }
 }
 
-/// The number of kinds in [`CaseGenerator::of_kind`].
+/// The number of fault kinds in [`CaseGenerator::of_kind`].
 const KINDS: u64 = 12;
 
 /// The message types at which a node may crash, or to which a link fault may apply.

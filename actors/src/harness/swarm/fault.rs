@@ -42,7 +42,7 @@ pub(super) enum Fault {
         one: NodeId,
         other: NodeId,
     },
-    /// `outward`: only the group's outgoing links are cut.
+    /// `group` is separated from the other nodes. With `outward`, only its outgoing links are cut.
     Partition {
         group: Vec<NodeId>,
         outward: bool,
@@ -52,7 +52,7 @@ pub(super) enum Fault {
         node: NodeId,
         fault: DiskFault,
     },
-    /// `spent`: there is almost no free space at all.
+    /// The disk is too full for new values or, with `spent`, for any write.
     NearlyFull {
         node: NodeId,
         spent: bool,
@@ -87,15 +87,15 @@ pub(super) enum Fault {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ScheduledFault {
-    /// Relative to the start of the clients.
+    /// When the fault begins, measured from the start of the clients.
     pub(super) at: Duration,
-    /// `None`: until the clients have finished.
+    /// How long the fault lasts. `None` means until the clients have finished.
     pub(super) duration: Option<Duration>,
     pub(super) fault: Fault,
 }
 
 impl Fault {
-    /// The fault's name in the statistics.
+    /// Returns the fault's name in the statistics.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Fault::Crash { .. } => "crash",
@@ -127,7 +127,7 @@ impl Fault {
         }
     }
 
-    /// The node that must be running for the fault to apply.
+    /// Returns the node that must be running for the fault to apply.
     pub(super) fn node(&self) -> Option<NodeId> {
         match self {
             Fault::Crash { node }
@@ -151,7 +151,7 @@ impl Fault {
 }
 
 impl ScheduledFault {
-    /// Maps the message types that the fault names.
+    /// Replaces the fault's message type `tag`, if it has one, by `other(tag)`.
     pub(super) fn with_tags(mut self, other: impl Fn(u16) -> u16) -> ScheduledFault {
         match &mut self.fault {
             Fault::CrashAt { tag, .. } | Fault::Link { tag: Some(tag), .. } => *tag = other(*tag),

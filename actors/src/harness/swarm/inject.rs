@@ -27,9 +27,9 @@ const POLL_INTERVAL: Duration = ms(20);
 /// The downtime of a node if no fault specifies one.
 const DOWN: Duration = ms(100);
 
-/// Requests in a batch of a pipelining client.
+/// The number of requests in one batch of a pipelining client.
 const PIPELINE_DEPTH: usize = 3;
-/// The pauses between its batches. The first batch arrives as soon as the node takes requests.
+/// The pauses between pipelined batches. The first batch is sent once the node takes requests.
 const PIPELINE_PAUSES: &[Duration] = &[ms(2), ms(10)];
 
 #[derive(Clone, Copy)]
@@ -44,9 +44,9 @@ enum DiskOnRestart {
     Wiped,
     /// The journal loses this many commits.
     Cut(usize),
-    /// Kept, and a copy is made that replaces it after this time.
+    /// The disk is kept and copied. The copy replaces it after this time.
     Copied(Duration),
-    /// Replaced by the copy from before the last start.
+    /// The disk is replaced by a copy from before the last start.
     Older,
 }
 
@@ -76,12 +76,12 @@ pub(super) struct InjectorState {
     pub(super) faults: BTreeMap<&'static str, u64>,
     pub(super) disturbed: Intervals,
     pub(super) nearly_full: Intervals,
-    /// Nodes that lost data and became voters again.
+    /// The number of nodes that lost data and became voters again.
     pub(super) relearned: u64,
     /// The smallest and the largest offset of any wall clock, in milliseconds.
     pub(super) clocks: (i64, i64),
     pub(super) scripts: Vec<SentScript>,
-    /// Pipelining clients that wait for a node to start.
+    /// The number of pipelining clients that wait for a node to start.
     pipelines: u32,
     restarts: BTreeMap<NodeId, PendingRestart>,
     /// The downtime of each node after its next triggered crash.
@@ -89,11 +89,10 @@ pub(super) struct InjectorState {
     slow: BTreeMap<NodeId, u64>,
     learning: BTreeSet<NodeId>,
     copies: BTreeMap<NodeId, DirectoryCopy>,
-    /// Nodes that run on an older copy of their directory and have not yet noticed.
+    /// Nodes that were restored from an older copy of their directory and have not yet noticed.
     stale: BTreeSet<NodeId>,
 }
 
-/// Injects the faults of a case while the clients run.
 #[derive(Clone)]
 pub(super) struct Injector {
     case: Rc<Case>,
@@ -243,8 +242,8 @@ impl Injector {
         });
     }
 
-    /// Whether one node may lose data, because all nodes have theirs. A node on an older copy votes
-    /// until it notices, which a pause or a partition can delay for long.
+    /// Whether a node may safely lose data, because no node is missing any. A node restored from an
+    /// older copy votes until it notices, which a pause or a partition can delay for a long time.
     fn may_lose(&self, world: &World) -> bool {
         world.all_vote() && self.state.borrow().stale.is_empty()
     }
@@ -257,7 +256,7 @@ impl Injector {
         }
     }
 
-    /// Returns whether to count the fault as injected.
+    /// Injects a fault. Returns whether the statistics should count it now.
     fn inject(&self, scheduled: &ScheduledFault, rule_id: u64, world: &mut World) -> bool {
         let ScheduledFault { duration, fault, .. } = scheduled;
         if fault.node().is_some_and(|node| !world.is_running(node)) {
@@ -343,7 +342,7 @@ impl Injector {
             }
             Fault::Link { .. } => self.disturb_links(scheduled, rule_id, world),
             Fault::Vanish { node } => return world.clients.vanish(*node, now, &mut world.rng),
-            // These two are counted when they have taken effect.
+            // Pipelines and scripts are counted later, when they have taken effect.
             Fault::Pipeline => {
                 self.state.borrow_mut().pipelines += 1;
                 return false;
@@ -384,7 +383,7 @@ impl Injector {
             Fault::Cut { from, to } => vec![*from, *to],
             Fault::Reset { one, other } => vec![*one, *other],
             Fault::Partition { group, .. } => group.clone(),
-            // A temporary link fault counts against the sender.
+            // A temporary link fault counts as a disturbance of the sender.
             Fault::Link { from, .. } if end > now => from.iter().copied().collect(),
             Fault::Link { .. }
             | Fault::Clock { .. }

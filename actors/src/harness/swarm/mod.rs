@@ -49,7 +49,8 @@ use std::{
 /// several sweeps.
 const COLLECT_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// Retries of a final read if the deadline is short. The connection to each replica may be stale.
+/// How often a final read is retried if the deadline is short: each replica's connection may be
+/// stale.
 const READ_RETRIES: u32 = 3;
 
 /// The kind of check that a run has failed.
@@ -77,27 +78,27 @@ pub struct Outcome {
     pub selection: Selection,
     /// The replication strategy.
     pub replication: Replication,
-    /// Client operations: total, replied, not applied, unknown.
+    /// The numbers of client operations: total, replied, not applied, unknown.
     pub operations: (usize, usize, usize, usize),
-    /// Operations that the availability check required to succeed.
+    /// The number of operations that the availability check required to succeed.
     pub owed: u64,
     /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// The network's counters.
     pub traffic: Traffic,
-    /// Nodes that lost data and became voters again.
+    /// The number of nodes that lost data and became voters again.
     pub relearned: u64,
-    /// Tombstone rows collected.
+    /// The number of tombstone rows that were collected.
     pub collected: u64,
-    /// Records copied by catch-up.
+    /// The number of records that catch-up copied.
     pub copied: u64,
-    /// States that were chosen.
+    /// The number of states that were chosen.
     pub chosen: u64,
-    /// Invariant checks.
+    /// The number of invariant checks.
     pub checks: u64,
-    /// Keys whose history the checker could not decide.
+    /// The number of keys whose history the checker could not decide.
     pub undecided: u64,
-    /// Simulated time.
+    /// The duration of the run in simulated time.
     pub simulated: Duration,
     /// The number of entries in the message log, and their hash.
     pub digest: (u64, u64),
@@ -214,7 +215,7 @@ impl Case {
         outcome.faults.clone_from(&injector.state.borrow().faults);
         done.map_err(|failure| (Broke::Convergence, failure))?;
         t.heal_and_settle().map_err(|failure| (Broke::Convergence, failure))?;
-        // Counts the nodes that were still learners when the clients finished.
+        // One more poll counts the learners that became voters after the clients had finished.
         injector.poll(t);
         outcome.relearned = injector.state.borrow().relearned;
         if !injector.state.borrow().scripts.is_empty() {
@@ -289,7 +290,7 @@ impl Case {
         if !report.wrong.is_empty() || !report.unchecked.is_empty() {
             return Err((Broke::History, Box::new(report).into()));
         }
-        // A key with very many unknown outcomes exceeds the checker's limit, and is only counted.
+        // A key with very many unknown outcomes exceeds the checker's limit. That is no failure.
         outcome.undecided += report.undecided.len() as u64;
         let clock_range = |at: u64| {
             let wall = WALL_START + at / 1_000;
@@ -335,8 +336,7 @@ impl Case {
 }
 
 impl Broke {
-    /// Corrects the kind of a failure: a violated invariant or a panic can end any stage of the
-    /// run.
+    /// Returns the actual kind of failure: a violated invariant or a panic can end any stage.
     fn of(self, t: &Sim) -> Broke {
         match &t.world.died {
             None => self,

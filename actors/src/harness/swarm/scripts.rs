@@ -14,7 +14,7 @@ use crate::{
 use simpledynamo_protocol::{command::TypedCommand, ring::NodeId};
 use tokio::sync::oneshot;
 
-/// Each takes a few milliseconds at most.
+/// Scripts that exceed a limit. Each runs for a few milliseconds at most.
 pub(super) const HOSTILE: [&str; 4] = [
     "while true do end",
     "pcall(string.rep, 'x', 1e9)",

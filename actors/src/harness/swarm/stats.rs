@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 /// Totals over many runs. `Display` prints a summary.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
-    /// Runs.
+    /// The number of runs.
     pub seeds: u64,
     /// Runs with chains. The others used quorums.
     pub chains: u64,
@@ -23,8 +23,7 @@ pub struct Figures {
     pub owed: u64,
     /// Messages sent.
     pub messages: u64,
-    /// Messages that were dropped, duplicated, reordered, and held back by a cut link or a dead
-    /// host.
+    /// The numbers of messages: dropped, duplicated, reordered, held by a cut link or dead host.
     pub disturbed: [u64; 4],
     /// Injected faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
@@ -32,15 +31,15 @@ pub struct Figures {
     pub relearned: u64,
     /// Tombstone rows collected, on all replicas.
     pub collected: u64,
-    /// Records copied by catch-up.
+    /// The number of records that catch-up copied.
     pub copied: u64,
     /// States that were chosen.
     pub chosen: u64,
-    /// Invariant checks.
+    /// The number of invariant checks.
     pub checks: u64,
     /// Keys whose history the checker could not decide.
     pub undecided: u64,
-    /// Simulated time.
+    /// The total simulated time.
     pub simulated: Duration,
 }
 
@@ -75,7 +74,7 @@ impl Figures {
     }
 }
 
-/// Prints as `1234 (5.6 %)`.
+/// A count and its share of `of`, displayed as `1234 (5.6 %)`.
 struct Percentage {
     count: u64,
     of: u64,

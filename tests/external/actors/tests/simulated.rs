@@ -30,7 +30,7 @@ fn a_counter_stays_linearizable_while_nodes_die() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Keeps its count outside its state, so a handler that runs twice counts twice.
+/// A buggy counter: it counts outside its state, so a handler that runs twice counts twice.
 #[derive(Default, Serialize, Deserialize)]
 struct Careless(u64);
 #[derive(Serialize, Deserialize)]
